@@ -36,7 +36,7 @@ from kvstore.client.client import Client
 from kvstore.client.transport.url import VARIABLES, Cluster, Credentials, parse_cluster
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import ANYBODY, LEASE_TTL_MS_MAX, AccessKey
-from kvstore.protocol.secret import hash_of, new_secret
+from kvstore.protocol.secret import hash_secret, new_secret
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -377,7 +377,7 @@ def rescue(data_dir: str, output: str, connection: Connection) -> None:
     if not SystemFiles().exists(f"{data_dir}/META"):
         raise click.UsageError(f"{data_dir} is not a node's data directory")
     try:
-        write_rescue_file(SystemFiles(), data_dir, name, hash_of(secret), SystemClock.wall_ms())
+        write_rescue_file(SystemFiles(), data_dir, name, hash_secret(secret), SystemClock.wall_ms())
     except OSError as error:
         raise click.ClickException(f"cannot write to {data_dir}: {error}") from error
     _show_secret(parse_cluster(connection.endpoints), name, secret, output)

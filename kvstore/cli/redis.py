@@ -16,7 +16,7 @@ from kvstore.cli.redis_import import import_
 from kvstore.cli.shared.options import REDIS_ADDRESS, AbsolutePath, endpoints_option
 from kvstore.cli.shared.text import echo
 from kvstore.client.transport.url import parse_cluster
-from kvstore.protocol.addresses import cannot_listen, is_loopback, split_address
+from kvstore.protocol.addresses import is_loopback, listen_error, split_address
 from kvstore.protocol.errors import StartupError
 from kvstore.redis.gateway.gateway import Gateway, connect_to
 from kvstore.system.descriptors import current_limit, raise_limit, shares_of
@@ -102,13 +102,13 @@ async def _serve(
     try:
         await gateway.start(listen, wrap_tls)
     except OSError as error:
-        raise cannot_listen(listen, error) from None
+        raise listen_error(listen, error) from None
     try:
         if http_listen is not None:
             try:
                 await gateway.serve_probes(http_listen)
             except OSError as error:
-                raise cannot_listen(http_listen, error) from None
+                raise listen_error(http_listen, error) from None
         echo(f"Redis clients can connect to {gateway.address}")
         await shutdown.wait()
     finally:

@@ -116,7 +116,7 @@ from kvstore.protocol.model import (
     key_after,
     prefix_end,
 )
-from kvstore.protocol.secret import check_secret, hash_of, new_secret
+from kvstore.protocol.secret import check_secret, hash_secret, new_secret
 from kvstore.system.cancellation import clean_up
 from kvstore.system.files.paths import absolute_path
 from kvstore.system.installed import not_installed
@@ -1144,7 +1144,7 @@ class Client(Traceable):
         Raises `Refused` with the code `access_key_exists`, `admin_key_needed` or `too_many_access_keys`.
         """
         secret = "" if certificate or name == ANYBODY else check_secret(secret or new_secret())
-        secret_hash = hash_of(secret) if secret else b""
+        secret_hash = hash_secret(secret) if secret else b""
         append_rules = _encode_prefixes(append or ()), _retention_ms(retention_s)
         request = SetAccess(
             name, True, _encode_prefixes(read), _encode_prefixes(write), bool(admin), secret_hash, *append_rules
@@ -1203,7 +1203,7 @@ class Client(Traceable):
         Raises `Refused` with the code `access_key_unknown`, or `access_key_rotating` if two secrets are already valid.
         """
         secret = check_secret(secret or new_secret())
-        request = AddSecret(name, hash_of(secret), ttl_ms(overlap_s))
+        request = AddSecret(name, hash_secret(secret), ttl_ms(overlap_s))
         expect(await self._write(request, timeout), DoneResult)
         return secret
 

@@ -30,7 +30,7 @@ from aiohttp.http import HttpProcessingError
 from kvstore.console import display
 from kvstore.console.pages import PAGES, Page, Visit
 from kvstore.console.sessions import Session, Sessions
-from kvstore.protocol.addresses import cannot_listen, is_loopback, split_address
+from kvstore.protocol.addresses import is_loopback, listen_error, split_address
 from kvstore.protocol.alarms import ADVICE
 from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.system.tls.https import accept_tls
@@ -249,7 +249,7 @@ async def serve_console(
         try:
             server = await asyncio.get_running_loop().create_server(accept, host, port)
         except OSError as error:
-            raise cannot_listen(listen, error) from None
+            raise listen_error(listen, error) from None
         try:
             yield f"http{'s' if certificate else ''}://{listen.rpartition(':')[0]}:{server.sockets[0].getsockname()[1]}"
         finally:

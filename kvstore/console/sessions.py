@@ -24,7 +24,7 @@ from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.console.monitor import Monitor
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.limits import is_node_name
-from kvstore.protocol.secret import check_secret, hash_of
+from kvstore.protocol.secret import check_secret, hash_secret
 
 SESSIONS_MAX: Final = 64  # each connects to every node, and sends ten small requests a second while active
 SESSIONS_PER_KEY_MAX: Final = 8  # a few people with a few browsers
@@ -106,12 +106,12 @@ class Sessions:
             self._pending_sign_ins -= 1
         self._attempts[network] = max(0, self._attempts.get(network, 0) - 1)
         token = secrets.token_urlsafe(_TOKEN_BYTES)
-        self._sessions[hash_of(token)] = Session(name, client)
+        self._sessions[hash_secret(token)] = Session(name, client)
         return token
 
     def use(self, token: str) -> Session | None:
         """Return the token's session and reset its idle timer, or None if it is unknown or expired."""
-        session = self._sessions.get(hash_of(token)) if token.isascii() else None
+        session = self._sessions.get(hash_secret(token)) if token.isascii() else None
         if session is None or session.has_expired:
             return None
         session.last_used_at = time.monotonic()

@@ -23,16 +23,16 @@ def split_address(address: str, *, port_min: int = 1) -> tuple[str, int]:
 
     Listeners pass `port_min=0` to allow port 0, which lets the OS pick a free port.
     """
-    parts = _ADDRESS.fullmatch(address)
-    if parts is not None and port_min <= int(parts["port"]) <= _PORT_MAX:
-        host = parts["ipv6"] or parts["host"]
+    match = _ADDRESS.fullmatch(address)
+    if match is not None and port_min <= int(match["port"]) <= _PORT_MAX:
+        host = match["ipv6"] or match["host"]
         with suppress(UnicodeError):
             host.encode("idna")  # the resolver applies the same encoding
-            return host, int(parts["port"])
+            return host, int(match["port"])
     raise ValueError(f"{address!r} is not host:port, as in 127.0.0.1:7421")
 
 
-def cannot_listen(address: str, error: OSError) -> StartupError:
+def listen_error(address: str, error: OSError) -> StartupError:
     """Convert a failure to listen on `address` into a `StartupError`."""
     if error.errno == errno.EADDRINUSE:
         return StartupError(
@@ -66,19 +66,19 @@ def check_address(address: str) -> None:
     try:
         host, _ = split_address(address)
     except ValueError:
-        raise _refused(
+        raise _invalid_address(
             address, f"expected host:port, with a port from 1 to {_PORT_MAX} and brackets around an IPv6 host"
         ) from None
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
         if not _HOST_NAME.fullmatch(host):
-            raise _refused(address, "the host is neither a valid name nor an IP address") from None
+            raise _invalid_address(address, "the host is neither a valid name nor an IP address") from None
         return
     if ip.is_unspecified:
-        raise _refused(address, "it is a wildcard address; specify one that they can reach")
+        raise _invalid_address(address, "it is a wildcard address; specify one that they can reach")
 
 
-def _refused(address: str, why: str) -> Refused:
-    shown = address if len(address) <= 100 else f"{address[:100]}…"
-    return Refused(f"other machines cannot connect to {shown!r}: {why}", code="invalid_request")
+def _invalid_address(address: str, reason: str) -> Refused:
+    truncated = address if len(address) <= 100 else f"{address[:100]}…"
+    return Refused(f"other machines cannot connect to {truncated!r}: {reason}", code="invalid_request")

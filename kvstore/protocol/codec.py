@@ -353,7 +353,7 @@ Frame = Union[ClientFrame, SentFrame]
 # The tag of `model.ErrorResult`. Requests and results are encoded as short arrays, so the tag is the second byte.
 _ERROR_TAG = 127
 # KeepSession and KeepLease.
-_KEEP_TAGS = (18, 23)
+_KEEP_ALIVE_TAGS = (18, 23)
 
 _encoder = msgspec.msgpack.Encoder()
 _mutation_decoder: msgspec.msgpack.Decoder[model.Mutation] = msgspec.msgpack.Decoder(model.Mutation)
@@ -368,11 +368,11 @@ Buffer = Union[bytes, bytearray, memoryview, Raw]
 _T = TypeVar("_T")
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[_T], data: Buffer, what: str, code: str) -> _T:
+def _decode(decoder: msgspec.msgpack.Decoder[_T], data: Buffer, label: str, code: str) -> _T:
     try:
         return decoder.decode(data)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
-        raise Refused(f"not a valid {what}: {error}", code=code) from None
+        raise Refused(f"not a valid {label}: {error}", code=code) from None
 
 
 def encode_request(request: model.Mutation | model.Read) -> bytes:
@@ -381,21 +381,21 @@ def encode_request(request: model.Mutation | model.Read) -> bytes:
 
 def decode_mutation(data: Buffer) -> model.Mutation:
     """Decode a write request. Raises `Refused`: `invalid_request`, `too_many_operations`."""
-    if len(data) > _UNCOUNTED_BYTES_MAX:
-        _count_parts(data)
+    if len(data) > _PRECHECK_THRESHOLD_BYTES:
+        _check_part_count(data)
     return _decode(_mutation_decoder, data, "request", "invalid_request")
 
 
 def decode_read(data: Buffer) -> model.Read:
     """Decode a read request. Raises `Refused`: `invalid_request`, `too_many_operations`."""
-    if len(data) > _UNCOUNTED_BYTES_MAX:
-        _count_parts(data)
+    if len(data) > _PRECHECK_THRESHOLD_BYTES:
+        _check_part_count(data)
     return _decode(_read_decoder, data, "read", "invalid_request")
 
 
 # A request can contain a million operations, and decoding them would block for half a second. Requests above this size
 # therefore have their parts counted first. The stricter limits in `limits.py` are checked after decoding.
-_UNCOUNTED_BYTES_MAX = 64 * 1024
+_PRECHECK_THRESHOLD_BYTES = 64 * 1024
 _PARTS_MAX = 2 * model.COMMANDS_MAX
 _Parts = Annotated[tuple[Raw, ...], msgspec.Meta(max_length=_PARTS_MAX)]
 
@@ -423,20 +423,20 @@ class _BlockParts(Struct, array_like=True):
 _txn_parts, _commands_parts, _block_parts = map(msgspec.msgpack.Decoder, (_TxnParts, _CommandsParts, _BlockParts))
 
 
-def _count_parts(request: Buffer) -> None:
+def _check_part_count(request: Buffer) -> None:
     """Raise `Refused` if an encoded request has far too many parts, without decoding the parts themselves."""
     if len(request) > model.REQUEST_BYTES_MAX:
         raise request_too_large(len(request))
-    count, waiting = 0, [(request, 1)]
+    count, stack = 0, [(request, 1)]
     try:
-        while waiting and count <= _PARTS_MAX:
-            encoded, depth = waiting.pop()
-            tag = _tag_of(encoded)
+        while stack and count <= _PARTS_MAX:
+            encoded, depth = stack.pop()
+            tag = _peek_tag(encoded)
             if tag == model.Txn.__struct_config__.tag:
                 txn = _txn_parts.decode(encoded)
                 count += len(txn.compare) + len(txn.success) + len(txn.failure)
                 count += _PARTS_MAX * (depth > model.TXN_DEPTH_MAX) + 1
-                waiting += [(part, depth + 1) for part in (*txn.success, *txn.failure)]
+                stack += [(part, depth + 1) for part in (*txn.success, *txn.failure)]
             elif tag == model.RunCommands.__struct_config__.tag:
                 blocks = map(_block_parts.decode, _commands_parts.decode(encoded).blocks)
                 while count <= _PARTS_MAX and (block := next(blocks, None)) is not None:
@@ -453,11 +453,13 @@ def _count_parts(request: Buffer) -> None:
         )
 
 
-def _tag_of(encoded: Buffer) -> int:
+def _peek_tag(encoded: Buffer) -> int:
     """Return the integer that starts an encoded array, accepting any msgpack encoding of the array and the integer."""
     head = bytes(memoryview(encoded)[:14]).ljust(14, b"\0")
-    at = {0xDC: 3, 0xDD: 5}.get(head[0], 1)
-    return head[at] if head[at] < 0x80 else int.from_bytes(head[at + 1 : at + 1 + (1 << head[at] % 4)])
+    offset = {0xDC: 3, 0xDD: 5}.get(head[0], 1)
+    return (
+        head[offset] if head[offset] < 0x80 else int.from_bytes(head[offset + 1 : offset + 1 + (1 << head[offset] % 4)])
+    )
 
 
 def encode_result(result: model.Result) -> bytes:
@@ -469,7 +471,7 @@ def decode_result(data: Buffer) -> model.Result:
     return _decode(_result_decoder, data, "result", "malformed_frame")
 
 
-def is_refusal(result: Raw) -> bool:
+def is_error_result(result: Raw) -> bool:
     """Return whether an encoded result is an `ErrorResult`, without decoding it."""
     return memoryview(result)[1] == _ERROR_TAG
 
@@ -477,7 +479,7 @@ def is_refusal(result: Raw) -> bool:
 def is_keep_alive(request: Buffer) -> bool:
     """Return whether an encoded mutation is a `KeepSession` or `KeepLease`, without decoding it."""
     view = memoryview(request)
-    return len(view) > 1 and view[1] in _KEEP_TAGS
+    return len(view) > 1 and view[1] in _KEEP_ALIVE_TAGS
 
 
 def encode_event(event: model.Event) -> bytes:
@@ -516,12 +518,12 @@ def decode_client_frame(body: Buffer) -> ClientFrame:
         return _client_frame_decoder.decode(body)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         code = "unknown_request" if "Invalid value" in str(error) and "`$[0]`" in str(error) else "malformed_frame"
-        if code == "unknown_request" and _tag_of(body) == _RETIRED_HELLO_TAG:
-            raise other_protocol(1) from None
+        if code == "unknown_request" and _peek_tag(body) == _RETIRED_HELLO_TAG:
+            raise protocol_mismatch(1) from None
         raise Refused(f"not a valid frame: {error}", code=code) from None
 
 
-def other_protocol(protocol: int) -> Refused:
+def protocol_mismatch(protocol: int) -> Refused:
     """Return the error for a client that uses a different protocol version."""
     message = f"this node speaks protocol {PROTOCOL_VERSION}, but the client speaks {protocol}; upgrade the older side"
     return Refused(message, code="version_mismatch")
@@ -532,7 +534,7 @@ def decode_server_frame(body: Buffer) -> ServerFrame:
     return _decode(_server_frame_decoder, body, "frame", "malformed_frame")
 
 
-def oversized(size: int, size_max: int) -> Refused:
+def frame_size_error(size: int, size_max: int) -> Refused:
     """Return the error for a length prefix that exceeds the limit.
 
     The code is `frame_too_large`, or `tls_not_offered` if the prefix is really the start of a TLS handshake.
@@ -562,7 +564,7 @@ class FrameReader:
         """The number of bytes currently buffered."""
         return len(self._buffer)
 
-    def keep(self, data: bytes) -> None:
+    def append(self, data: bytes) -> None:
         """Buffer data without parsing it. The next `feed` yields its frames, even if called with no data."""
         self._buffer += data
 
@@ -574,18 +576,18 @@ class FrameReader:
                 return
             data = bytes(self._buffer)
             self._buffer.clear()
-        at, end, self._need_bytes = 0, len(data), 0
+        offset, end, self._need_bytes = 0, len(data), 0
         try:
-            while end - at >= 4:
-                (size,) = _LENGTH.unpack_from(data, at)
+            while end - offset >= 4:
+                (size,) = _LENGTH.unpack_from(data, offset)
                 if size > self.frame_bytes_max:
-                    raise oversized(size, self.frame_bytes_max)
-                if end - at - 4 < size:
+                    raise frame_size_error(size, self.frame_bytes_max)
+                if end - offset - 4 < size:
                     self._need_bytes = 4 + size
                     break
-                body = data[at + 4 : at + 4 + size]
-                at += 4 + size
+                body = data[offset + 4 : offset + 4 + size]
+                offset += 4 + size
                 yield body
         finally:
-            if at < end:
-                self._buffer += data[at:]
+            if offset < end:
+                self._buffer += data[offset:]

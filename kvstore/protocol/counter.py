@@ -26,7 +26,7 @@ def parse_number(value: bytes) -> int:
     raise Refused("the value is no signed 64-bit decimal number", code="not_a_number")
 
 
-def sum_after(add: Add, value: bytes | None) -> int:
+def apply_add(add: Add, value: bytes | None) -> int:
     """Return the result of applying `add` to `value`, which is None if the key does not exist.
 
     Raises `Refused`: `not_a_number`, `overflow`, `out_of_range`.

@@ -41,31 +41,31 @@ class PagedHash:
     """The digest of a whole store, computed from individual records or from page hashes."""
 
     def __init__(self) -> None:
-        self._whole = RecordsHash()
+        self._root = RecordsHash()
         self._page = RecordsHash()
-        self._in_page = 0
+        self._page_records = 0
         self.count = 0
 
     def add(self, record: Record) -> None:
         self._page.add(record.key, pack(record))
-        self._in_page += 1
-        if self._in_page == DIGEST_RECORDS_MAX or self._page.size_bytes >= DIGEST_BYTES_MAX:
+        self._page_records += 1
+        if self._page_records == DIGEST_RECORDS_MAX or self._page.size_bytes >= DIGEST_BYTES_MAX:
             self._end_page()
 
     def add_page(self, digest: bytes, count: int) -> None:
         if not count:
             return  # ignore the empty page that follows an exactly full last page
-        self._whole.add(b"", digest)
+        self._root.add(b"", digest)
         self.count += count
 
     def digest(self) -> bytes:
-        if self._in_page:
+        if self._page_records:
             self._end_page()
-        return self._whole.digest()
+        return self._root.digest()
 
     def _end_page(self) -> None:
-        self.add_page(self._page.digest(), self._in_page)
-        self._page, self._in_page = RecordsHash(), 0
+        self.add_page(self._page.digest(), self._page_records)
+        self._page, self._page_records = RecordsHash(), 0
 
 
 def access_digest(keys: Iterable[AccessKey], revoked: Mapping[str, int]) -> bytes:

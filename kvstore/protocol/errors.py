@@ -21,7 +21,7 @@ from typing import Self
 from kvstore.protocol.keys import show_key
 
 # Keys in error messages are truncated to this many characters.
-_SHOWN_MAX = 200
+_KEY_DISPLAY_MAX = 200
 
 
 class KvError(Exception):
@@ -37,8 +37,8 @@ class KvError(Exception):
     default_code = "internal"
 
     def __new__(cls, *_: object, code: str | None = None, **__: object) -> Self:
-        exact = _CLASSES.get(code or "", cls)
-        return super().__new__(exact if issubclass(exact, cls) else cls)
+        subclass = _CLASSES.get(code or "", cls)
+        return super().__new__(subclass if issubclass(subclass, cls) else cls)
 
     def __init__(
         self, message: str, *, code: str | None = None, operation: tuple[int, ...] = (), key: bytes | None = None
@@ -50,8 +50,8 @@ class KvError(Exception):
         self.key = key
 
     def __str__(self) -> str:
-        about = f" (key: {show_key(self.key)[:_SHOWN_MAX]})" if self.key else ""
-        return f"{self.message}{about} [{self.code}]"
+        key_suffix = f" (key: {show_key(self.key)[:_KEY_DISPLAY_MAX]})" if self.key else ""
+        return f"{self.message}{key_suffix} [{self.code}]"
 
 
 class Refused(KvError):
@@ -154,7 +154,7 @@ class InternalError(KvError):
 
 
 _CLASSES: dict[str, type[KvError]] = {
-    kind.default_code: kind for kind in (*Refused.__subclasses__(), *Unavailable.__subclasses__())
+    cls.default_code: cls for cls in (*Refused.__subclasses__(), *Unavailable.__subclasses__())
 }
 
 # All error codes, by family. Choose the family of a new code by what the caller should do about it.

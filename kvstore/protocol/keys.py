@@ -63,7 +63,7 @@ _LITERAL_STARTS = ("(", 'b"', "b'")
 _ESCAPE = r"""\\[\\'"nrt]|\\x[0-9a-fA-F]{2}"""
 _WIDE_ESCAPE = rf"{_ESCAPE}|\\u[0-9a-fA-F]{{4}}|\\U[0-9a-fA-F]{{8}}"
 _QUOTED = r"""(?:"(?:[^"\\]|{0})*"|'(?:[^'\\]|{0})*')"""
-_WRITTEN_PART = re.compile(
+_PART_LITERAL = re.compile(
     rf"\s*(?:(b{_QUOTED.format(_ESCAPE)}|{_QUOTED.format(_WIDE_ESCAPE)}|-?[0-9]+)"
     r"|Position\(([0-9]+), *([0-9]+)\)"
     r"""|UUID\(("[-0-9a-fA-F]+"|'[-0-9a-fA-F]+')\))\s*(?:,\s*|\Z)"""
@@ -79,9 +79,9 @@ def key_bytes(key: Key, name: str = "key") -> bytes:
     if isinstance(key, bytes):
         return key
     if isinstance(key, str):
-        data = _utf8(key, name)
+        data = _encode_utf8(key, name)
     elif isinstance(key, tuple) and type(key) is not Position:
-        data = b"".join([_part_bytes(part, name) for part in key])
+        data = b"".join([_encode_part(part, name) for part in key])
         if Position in map(type, key[:-1]):
             raise ValueError(f"a Position must be the last part of {name}")
     else:
@@ -96,38 +96,38 @@ def value_bytes(value: Value, name: str = "value") -> bytes:
     if isinstance(value, bytes):
         return value
     if isinstance(value, str):
-        return _utf8(value, name)
+        return _encode_utf8(value, name)
     raise TypeError(f"{name} must be str or bytes, not {type(value).__name__}; use a collection to store other types")
 
 
 def key_parts(key: bytes) -> tuple[KeyPart, ...]:
     """Decode a key into a tuple. Raises `ValueError` if it is not a tuple key."""
-    parts = _parts(key)
+    parts = _decode_tuple(key)
     if parts is None:
         raise ValueError(f"the key {show_key(key)} is not a tuple")
     return parts
 
 
-def part_end(key: bytes, at: int) -> int | None:
+def part_end(key: bytes, start: int) -> int | None:
     """Return the end offset of the key part at `start`, or None if the part is unterminated.
 
     A part is either a tuple element, or text up to and including the next `/` or `:`.
     """
-    tag = key[at : at + 1]
+    tag = key[start : start + 1]
     if tag == _INTEGER:
-        end = at + 2 + abs(key[at + 1] - _ZERO) if at + 1 < len(key) else None
+        end = start + 2 + abs(key[start + 1] - _ZERO) if start + 1 < len(key) else None
         return end if end is not None and end <= len(key) else None
-    found = (_END_OF_PART if tag in (_TEXT, _BYTES) else _SEPARATOR).search(key, at)
-    return None if found is None else found.end()
+    match = (_END_OF_PART if tag in (_TEXT, _BYTES) else _SEPARATOR).search(key, start)
+    return None if match is None else match.end()
 
 
 def show_key(key: bytes) -> str:
     r"""Return a key as one line of printable text: `user/1`, `("user", 1)` or `b"\xff"`. `parse_key` reads it back."""
-    if parts := _parts(key):
-        return f"({', '.join(map(_show_part, parts))}{',' if len(parts) == 1 else ''})"
+    if parts := _decode_tuple(key):
+        return f"({', '.join(map(_format_part, parts))}{',' if len(parts) == 1 else ''})"
     text = key.decode("utf-8", "surrogateescape")
     is_plain = text and text.isprintable() and text == text.strip() and not text.startswith(_LITERAL_STARTS)
-    return text if is_plain else _show_part(key)
+    return text if is_plain else _format_part(key)
 
 
 def parse_key(text: str) -> bytes:
@@ -139,7 +139,7 @@ def parse_key(text: str) -> bytes:
     if not text.startswith(_LITERAL_STARTS):
         return text.encode("utf-8", "surrogateescape")  # preserves command-line bytes in any locale
     is_tuple = text.startswith("(")
-    parts = _written_parts(text[1:-1] if is_tuple else text)
+    parts = _parse_parts(text[1:-1] if is_tuple else text)
     if parts is not None and is_tuple and text.endswith(")"):
         return key_bytes(parts)
     if parts is not None and not is_tuple and len(parts) == 1 and isinstance(parts[0], bytes):
@@ -149,18 +149,18 @@ def parse_key(text: str) -> bytes:
     )
 
 
-def _utf8(text: str, name: str) -> bytes:
+def _encode_utf8(text: str, name: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:
         raise ValueError(f"{name} is not valid Unicode at character {error.start}: pass bytes") from None
 
 
-def _part_bytes(part: KeyPart, name: str) -> bytes:
+def _encode_part(part: KeyPart, name: str) -> bytes:
     if isinstance(part, str):
-        return _framed(_TEXT, _utf8(part, name))
+        return _frame(_TEXT, _encode_utf8(part, name))
     if isinstance(part, bytes):
-        return _framed(_BYTES, part)
+        return _frame(_BYTES, part)
     if isinstance(part, int) and not isinstance(part, bool):
         size = (part.bit_length() + 7) // 8
         if size > INTEGER_BYTES_MAX:
@@ -169,7 +169,7 @@ def _part_bytes(part: KeyPart, name: str) -> bytes:
             return b"%b%c%b" % (_INTEGER, _ZERO - size, (part + 256**size - 1).to_bytes(size))
         return b"%b%c%b" % (_INTEGER, _ZERO + size, part.to_bytes(size))
     if isinstance(part, UUID):
-        return _framed(_UUID, part.bytes)
+        return _frame(_UUID, part.bytes)
     if type(part) is Position:
         data = POSITION_FORMAT % part
         if not POSITION_PATTERN.fullmatch(data):
@@ -178,31 +178,31 @@ def _part_bytes(part: KeyPart, name: str) -> bytes:
     raise TypeError(f"each part of {name} must be str, bytes, int or UUID, not {type(part).__name__}")
 
 
-def _framed(tag: bytes, data: bytes) -> bytes:
+def _frame(tag: bytes, data: bytes) -> bytes:
     return tag + data.replace(b"\1", b"\1\2").replace(b"\0", b"\1\1") + b"\0"
 
 
-def _parts(key: bytes) -> tuple[KeyPart, ...] | None:
+def _decode_tuple(key: bytes) -> tuple[KeyPart, ...] | None:
     """Return the tuple that encodes to exactly `key`, or None."""
     parts: list[KeyPart] = []
-    at = 0
+    offset = 0
     try:
-        while at < len(key):
-            tag = key[at : at + 1]
+        while offset < len(key):
+            tag = key[offset : offset + 1]
             if tag in (_TEXT, _BYTES):
-                end = key.index(0, at)
-                data = key[at + 1 : end].replace(b"\1\1", b"\0").replace(b"\1\2", b"\1")
-                if key.startswith(_UUID, at):
+                end = key.index(0, offset)
+                data = key[offset + 1 : end].replace(b"\1\1", b"\0").replace(b"\1\2", b"\1")
+                if key.startswith(_UUID, offset):
                     parts.append(UUID(bytes=data[1:]))
                 else:
                     parts.append(data.decode() if tag == _TEXT else data)
-                at = end + 1
+                offset = end + 1
             elif tag == _INTEGER:
-                size = key[at + 1] - _ZERO
-                start, at = at + 2, at + 2 + abs(size)
-                parts.append(int.from_bytes(key[start:at]) - (256**-size - 1 if size < 0 else 0))
-            elif parts and (found := POSITION_PATTERN.fullmatch(key, at)):
-                parts.append(Position(int(found[1]), int(found[2])))
+                size = key[offset + 1] - _ZERO
+                start, offset = offset + 2, offset + 2 + abs(size)
+                parts.append(int.from_bytes(key[start:offset]) - (256**-size - 1 if size < 0 else 0))
+            elif parts and (match := POSITION_PATTERN.fullmatch(key, offset)):
+                parts.append(Position(int(match[1]), int(match[2])))
                 break
             else:
                 return None
@@ -212,7 +212,7 @@ def _parts(key: bytes) -> tuple[KeyPart, ...] | None:
         return None
 
 
-def _show_part(part: KeyPart) -> str:
+def _format_part(part: KeyPart) -> str:
     if isinstance(part, Position):
         return f"Position({part.revision}, {part.number})"
     if isinstance(part, UUID):
@@ -223,22 +223,22 @@ def _show_part(part: KeyPart) -> str:
     return text
 
 
-def _written_parts(text: str) -> tuple[KeyPart, ...] | None:
+def _parse_parts(text: str) -> tuple[KeyPart, ...] | None:
     """Parse comma-separated key parts, or return None if they are malformed."""
     parts: list[KeyPart] = []
-    at = 0
-    while at < len(text):
-        found = _WRITTEN_PART.match(text, at)
-        if found is None:
+    offset = 0
+    while offset < len(text):
+        match = _PART_LITERAL.match(text, offset)
+        if match is None:
             return None
         try:
-            if found[1]:
-                parts.append(ast.literal_eval(found[1]))
-            elif found[2]:
-                parts.append(Position(int(found[2]), int(found[3])))
+            if match[1]:
+                parts.append(ast.literal_eval(match[1]))
+            elif match[2]:
+                parts.append(Position(int(match[2]), int(match[3])))
             else:
-                parts.append(UUID(found[4][1:-1]))
+                parts.append(UUID(match[4][1:-1]))
         except (SyntaxError, ValueError):
             return None
-        at = found.end()
+        offset = match.end()
     return tuple(parts)

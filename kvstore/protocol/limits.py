@@ -40,7 +40,7 @@ _NODE_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _SHA256_BYTES = 32
 _YEAR_10000_S = 253_402_300_800  # certificates cannot represent later dates
 _VALUE = Target.VALUE
-_ANY_SUFFIX = model.append_key(b"", 0)
+_SAMPLE_APPEND_SUFFIX = model.append_key(b"", 0)
 # The name of the single node in an embedded store.
 EMBEDDED_NODE = "embedded"
 
@@ -67,7 +67,7 @@ def check_mutation(request: model.Mutation, size_bytes: int) -> None:
     elif isinstance(request, model.RevokeCertificates):
         _check_revocation(request)
     elif isinstance(request, model.NoteBackup):
-        _check_note(request)
+        _check_backup_note(request)
 
 
 def request_too_large(size_bytes: int) -> Refused:
@@ -113,8 +113,8 @@ def check_read(request: model.Read, size_bytes: int) -> None:
             raise Refused("a new export must start at page 0", code="invalid_request")
         return
     if isinstance(request, model.ReadChanges):
-        seen = (*(request.fingerprint or ()), *(request.access_fingerprint or ()))
-        numbers = (request.revision, request.skip, request.renewed_ms, request.after_lease, *seen)
+        fingerprints = (*(request.fingerprint or ()), *(request.access_fingerprint or ()))
+        numbers = (request.revision, request.skip, request.renewed_ms, request.after_lease, *fingerprints)
         if min(numbers) < 0 or max(numbers) > INT64_MAX or request.skip >= 2**31:
             raise Refused(
                 "invalid position in ReadChanges; pass the values from the previous page", code="invalid_request"
@@ -152,10 +152,10 @@ def check_member(member: model.Member) -> None:
 
     The client address may be empty, in which case the member serves no clients.
     """
-    for what, name in (("name", member.name), ("node id", member.node_id)):
+    for label, name in (("name", member.name), ("node id", member.node_id)):
         if not is_node_name(name):
             raise Refused(
-                f"{_shortened(name)} is not a valid {what}: use 1 to 64 letters, digits, '.', '_', '-'",
+                f"{_short_repr(name)} is not a valid {label}: use 1 to 64 letters, digits, '.', '_', '-'",
                 code="invalid_request",
             )
     check_address(member.peer_address)
@@ -163,7 +163,7 @@ def check_member(member: model.Member) -> None:
         check_address(member.client_address)
 
 
-def _shortened(text: str) -> str:
+def _short_repr(text: str) -> str:
     return repr(text if len(text) <= 100 else f"{text[:100]}…")
 
 
@@ -180,14 +180,14 @@ def _check_grant(grant: GrantLease) -> None:
 def _check_access(request: SetAccess | model.AddSecret) -> None:
     if not is_node_name(request.name):
         raise Refused(
-            f"{_shortened(request.name)} is not a valid access key name: use 1 to 64 letters, digits, '.', '_', '-'"
+            f"{_short_repr(request.name)} is not a valid access key name: use 1 to 64 letters, digits, '.', '_', '-'"
         )
     if isinstance(request, model.AddSecret):
         if not 0 < request.overlap_ms <= model.LEASE_TTL_MS_MAX:
             raise Refused(f"the overlap must be from 1 to {model.LEASE_TTL_MS_MAX} ms, not {request.overlap_ms}")
-        lengths = {_SHA256_BYTES}
+        hash_lengths = {_SHA256_BYTES}
     else:
-        lengths = {0, _SHA256_BYTES} if request.is_new and request.name != model.ANYBODY else {0}
+        hash_lengths = {0, _SHA256_BYTES} if request.is_new and request.name != model.ANYBODY else {0}
         prefixes = (*(request.read or ()), *(request.write or ()), *(request.append or ()))
         if not 0 <= (request.retention_ms or 0) <= model.LEASE_TTL_MS_MAX:
             raise Refused(f"the retention must be from 0 to {model.LEASE_TTL_MS_MAX} ms, not {request.retention_ms}")
@@ -197,7 +197,7 @@ def _check_access(request: SetAccess | model.AddSecret) -> None:
                 f"an access key may have at most {model.ACCESS_PREFIXES_MAX} prefixes of up to "
                 f"{model.ACCESS_PREFIX_BYTES_MAX} bytes each"
             )
-    if len(request.secret) not in lengths:
+    if len(request.secret) not in hash_lengths:
         raise Refused(
             f"the hash of a secret must be {_SHA256_BYTES} bytes long, and {model.ANYBODY!r} cannot have a secret"
         )
@@ -210,7 +210,7 @@ def _check_revocation(request: model.RevokeCertificates) -> None:
         raise Refused(f"{request.before_s} is not a valid Unix time in seconds")
 
 
-def _check_note(note: model.NoteBackup) -> None:
+def _check_backup_note(note: model.NoteBackup) -> None:
     if not (0 <= note.revision <= INT64_MAX and 0 <= note.age_ms <= INT64_MAX):
         raise Refused("a backup's revision and age must be from 0 to 2^63 - 1")
     if len(note.problem) > model.BACKUP_PROBLEM_LENGTH_MAX:
@@ -239,15 +239,15 @@ def _check_commands(request: RunCommands) -> None:
             raise Refused(f"the database number must be from 0 to {model.DATABASES - 1}")
 
 
-def _check_lease_of_record(lease: int, path: tuple[int, ...]) -> None:
+def _check_lease_or_ttl(lease: int, path: tuple[int, ...]) -> None:
     if not model.LEASE_TTL_MS_MIN <= -lease <= model.LEASE_TTL_MS_MAX:  # a negative lease encodes a TTL
         _check_lease(lease, 0, path)
 
 
-def _check_lease(lease: int, least: int, path: tuple[int, ...] = ()) -> None:
-    if not least <= lease <= model.LEASE_ID_MAX:
+def _check_lease(lease: int, minimum: int, path: tuple[int, ...] = ()) -> None:
+    if not minimum <= lease <= model.LEASE_ID_MAX:
         raise Refused(
-            f"the lease id must be from {least} to {model.LEASE_ID_MAX}, not {lease}",
+            f"the lease id must be from {minimum} to {model.LEASE_ID_MAX}, not {lease}",
             code="invalid_request",
             operation=path,
         )
@@ -295,21 +295,21 @@ def _check_txn(txn: Txn, path: tuple[int, ...], depth: int) -> int:
     for branch in (txn.success, txn.failure):
         for position, part in enumerate(branch):
             if type(part) is Add:
-                key, most = part.key, INT64_MAX if part.max is None else part.max
-                is_usual = 0 <= (part.min or 0) <= most <= INT64_MAX and INT64_MIN <= part.delta <= INT64_MAX
+                key, maximum = part.key, INT64_MAX if part.max is None else part.max
+                is_simple = 0 <= (part.min or 0) <= maximum <= INT64_MAX and INT64_MIN <= part.delta <= INT64_MAX
             elif type(part) is Put:
-                key, is_usual = part.key, not part.lease and len(part.value) <= model.VALUE_BYTES_MAX
+                key, is_simple = part.key, not part.lease and len(part.value) <= model.VALUE_BYTES_MAX
             elif type(part) is Range:
-                key, is_usual = part.start, part.end is None and part.limit >= 0 and part.revision >= 0
+                key, is_simple = part.start, part.end is None and part.limit >= 0 and part.revision >= 0
             elif type(part) is Delete:
-                key, is_usual = part.start, part.end is None
+                key, is_simple = part.start, part.end is None
             elif type(part) is Txn:
                 count += _check_txn(part, (*path, position), depth + 1)
                 _check_count(count, path)
                 continue
             else:
-                key, is_usual = b"", False
-            if not (is_usual and 0 < len(key) <= KEY_BYTES_MAX):
+                key, is_simple = b"", False
+            if not (is_simple and 0 < len(key) <= KEY_BYTES_MAX):
                 _check_operation(part, (*path, position))
     return count
 
@@ -323,17 +323,17 @@ def _check_count(count: int, path: tuple[int, ...]) -> None:
         )
 
 
-def _appended_key(prefix: bytes) -> bytes:
+def _sample_key(prefix: bytes) -> bytes:
     """Return a key as long as those that an `Append` creates under this prefix."""
-    return prefix + _ANY_SUFFIX
+    return prefix + _SAMPLE_APPEND_SUFFIX
 
 
 def _check_operation(operation: model.Operation, path: tuple[int, ...]) -> None:
     kind = type(operation)
     if kind is Put or kind is Append:
-        _check_key(operation.key if kind is Put else _appended_key(operation.prefix), path)  # type: ignore[union-attr]
+        _check_key(operation.key if kind is Put else _sample_key(operation.prefix), path)  # type: ignore[union-attr]
         if operation.lease:  # type: ignore[union-attr]
-            _check_lease_of_record(operation.lease, path)  # type: ignore[union-attr]
+            _check_lease_or_ttl(operation.lease, path)  # type: ignore[union-attr]
         size = len(operation.value)  # type: ignore[union-attr]
         if size > model.VALUE_BYTES_MAX:
             raise Refused(
@@ -346,7 +346,7 @@ def _check_operation(operation: model.Operation, path: tuple[int, ...]) -> None:
     else:
         if not isinstance(operation, (Delete, Range)):
             raise TypeError(
-                f"an operation must be a Put, Delete, Range, Add, Append or Txn, not {kind.__name__}{_at(path)}"
+                f"an operation must be a Put, Delete, Range, Add, Append or Txn, not {kind.__name__}{_format_path(path)}"
             )
         _check_range(operation.start, operation.end, path)
         if isinstance(operation, Range) and (operation.limit < 0 or operation.revision < 0):
@@ -364,7 +364,7 @@ def _check_add(add: Add, path: tuple[int, ...]) -> None:
 
 def _check_compare(compare: Compare, path: tuple[int, ...]) -> None:
     if type(compare) is not Compare:
-        raise TypeError(f"a condition must be a Compare, not {type(compare).__name__}{_at(path)}")
+        raise TypeError(f"a condition must be a Compare, not {type(compare).__name__}{_format_path(path)}")
     _check_range(compare.key, compare.end, path)
     if isinstance(compare.operand, bytes) is not (compare.target is Target.VALUE):
         raise Refused(
@@ -378,7 +378,7 @@ def _check_compare(compare: Compare, path: tuple[int, ...]) -> None:
         )
 
 
-def _at(path: tuple[int, ...]) -> str:
+def _format_path(path: tuple[int, ...]) -> str:
     return f" (operation {'.'.join(map(str, path))})" if path else ""
 
 

@@ -136,7 +136,7 @@ def append_key(prefix: Key, revision: int, number: int = 0) -> bytes:
 APPEND_SUFFIX_BYTES = len(append_key(b"", INT64_MAX, TXN_OPERATIONS_MAX))
 
 
-def ends_like_append(key: bytes) -> bool:
+def has_append_suffix(key: bytes) -> bool:
     """Return whether an `Append` could create this key."""
     return POSITION_PATTERN.fullmatch(key[-APPEND_SUFFIX_BYTES:]) is not None
 
@@ -146,10 +146,10 @@ def append_position(key: bytes) -> Position:
 
     Raises `ValueError` if the key does not end in a position.
     """
-    found = POSITION_PATTERN.fullmatch(key[-APPEND_SUFFIX_BYTES:])
-    if found is None:
+    match = POSITION_PATTERN.fullmatch(key[-APPEND_SUFFIX_BYTES:])
+    if match is None:
         raise ValueError(f"an appended key must end like {append_key(b'', 42)!r}, not {key[-APPEND_SUFFIX_BYTES:]!r}")
-    return Position(int(found[1]), int(found[2]))
+    return Position(int(match[1]), int(match[2]))
 
 
 # --- records ---------------------------------------------------------------------------------------------------------
@@ -397,9 +397,9 @@ class Compare(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
         raise TypeError("a condition can only be evaluated by the store: use `if kv.txn(compare=[condition])`")
 
 
-def _encode_range(part: Delete | Range | Compare, start: str) -> None:
+def _encode_range(part: Delete | Range | Compare, start_field: str) -> None:
     """Encode both bounds of a range as bytes, in place."""
-    force_setattr(part, start, key_bytes(getattr(part, start)))
+    force_setattr(part, start_field, key_bytes(getattr(part, start_field)))
     if part.end is not None:
         force_setattr(part, "end", key_bytes(part.end, "end"))
 

@@ -8,7 +8,7 @@ import secrets
 
 # These characters need no quoting in URLs, shells or files. 32 random ones are enough to resist brute force.
 _SECRET = re.compile(r"[A-Za-z0-9_.~-]{32,256}")
-_LIKE_A_SECRET = re.compile(r"[A-Za-z0-9_.~-]{32,}")
+_POSSIBLE_SECRET = re.compile(r"[A-Za-z0-9_.~-]{32,}")
 # 256 random bits cannot be brute-forced, even by an attacker who knows the hash.
 _SECRET_BYTES = 32
 
@@ -28,11 +28,11 @@ def check_secret(secret: str) -> str:
     return secret
 
 
-def without_secrets(text: str) -> str:
+def redact_secrets(text: str) -> str:
     """Replace anything in `text` that looks like a secret with `…`."""
-    return _LIKE_A_SECRET.sub("…", text)
+    return _POSSIBLE_SECRET.sub("…", text)
 
 
-def hash_of(secret: str) -> bytes:
+def hash_secret(secret: str) -> bytes:
     """Return the SHA-256 that is stored in place of a secret. Random secrets do not need a slow hash."""
     return hashlib.sha256(secret.encode()).digest()

@@ -28,32 +28,34 @@ SINCE: dict[type, int] = {}
 """The minimum version of each request or operation type introduced after `OLDEST`."""
 
 
-def needed_by(mutation: model.Mutation) -> int:
+def required_version(mutation: model.Mutation) -> int:
     """Return the minimum cluster version for this request."""
     if isinstance(mutation, model.Txn):
-        return max(map(needed_by, (*mutation.success, *mutation.failure)), default=OLDEST)
+        return max(map(required_version, (*mutation.success, *mutation.failure)), default=OLDEST)
     return SINCE.get(type(mutation), OLDEST)
 
 
 def check(mutation: model.Mutation, cluster_version: int) -> None:
     """Raise `Unavailable(upgrade_pending)` if the request requires a newer cluster version."""
-    needed = needed_by(mutation)
-    if needed > cluster_version:
+    required = required_version(mutation)
+    if required > cluster_version:
         raise Unavailable(
-            f"this request needs version {needed} on all members, but the cluster is at {cluster_version}; the leader "
+            f"this request needs version {required} on all members, but the cluster is at {cluster_version}; the leader "
             "raises the version within a second once every member is upgraded and reachable",
             code="upgrade_pending",
         )
 
 
-def check_known(what: str, version: int) -> None:
+def check_supported(subject: str, version: int) -> None:
     """Raise `StartupError` if `version` is unsupported. `subject` describes the state or log entry that uses it."""
     if version > VERSION:
-        message = f"{what} has version {version}, but this release supports versions up to {VERSION}: upgrade kvstore"
+        message = (
+            f"{subject} has version {version}, but this release supports versions up to {VERSION}: upgrade kvstore"
+        )
         raise StartupError(message, code="data_format_newer")
     if version < OLDEST:
         raise StartupError(
-            f"{what} has version {version}, but this release requires version {OLDEST} or later: use the release "
+            f"{subject} has version {version}, but this release requires version {OLDEST} or later: use the release "
             'that wrote it, or see "Upgrade" in docs/operate/operations.md',
             code="data_format_older",
         )

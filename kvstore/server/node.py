@@ -42,7 +42,7 @@ import msgspec
 from msgspec import Struct
 
 from kvstore.protocol import codec, defaults, limits, model, versions
-from kvstore.protocol.addresses import cannot_listen, is_loopback_address
+from kvstore.protocol.addresses import is_loopback_address, listen_error
 from kvstore.protocol.alarms import STATE_DAMAGED
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.raft.log.storage_failure import StateDamaged, StorageFailure, check_headroom, is_damage_confirmed
@@ -645,7 +645,7 @@ class ServerNode:
             )
             respond(Refused(message, code="certificate_missing"))
         elif hello.protocol != codec.PROTOCOL_VERSION:
-            respond(codec.other_protocol(hello.protocol))
+            respond(codec.protocol_mismatch(hello.protocol))
         elif hello.cluster_id and hello.cluster_id != cluster_id:
             message = f"this is cluster {cluster_id}, not {hello.cluster_id}; check the endpoints"
             respond(Refused(message, code="wrong_cluster"))
@@ -974,7 +974,7 @@ class ServerNode:
         try:
             await start(address)
         except OSError as error:
-            raise cannot_listen(address, error) from error
+            raise listen_error(address, error) from error
 
     async def _close_listeners(self) -> None:
         if self.listener is not None:

@@ -50,9 +50,9 @@ def decode_entry(index: int, payload: bytes | memoryview) -> codec.Batch:
         entry = codec.decode_batch(payload) if len(payload) <= _AT_ONCE_BYTES_MAX else _decode_in_parts(payload)
     except Refused as error:
         if (version := _version_of(payload)) is not None:
-            versions.check_known(f"entry {index}", version)
+            versions.check_supported(f"entry {index}", version)
         raise InternalError(f"entry {index} is damaged: {error.message}") from error
-    versions.check_known(f"entry {index}", entry.version)
+    versions.check_supported(f"entry {index}", entry.version)
     if len(entry.items) > 1 << POSITION_BITS:
         raise InternalError(f"entry {index} holds {len(entry.items)} requests; at most {1 << POSITION_BITS} may be")
     return entry

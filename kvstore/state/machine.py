@@ -544,7 +544,7 @@ class Machine:
             view.revision = view.compacted_revision = view.revision + model.RESTORED_AHEAD
             return codec.encode_result(DoneResult(view.revision))
         if isinstance(request, model.RaiseVersion):
-            versions.check_known(f"entry {self._position.index + 1}", request.version)
+            versions.check_supported(f"entry {self._position.index + 1}", request.version)
             view.version = max(view.version, request.version)
             return codec.encode_result(DoneResult(view.revision))
         try:
@@ -985,7 +985,7 @@ def _read_position(storage: Storage, path: str) -> tuple[Position, bytes, list[E
         first = Epoch(0, 1, 0)
         return Position(FORMAT, 0, 0, 0, 0, 0, 0, 1, first), b"", [first]
     try:
-        versions.check_known(f"the state in {path}", int(stored_format))
+        versions.check_supported(f"the state in {path}", int(stored_format))
         position = layout.decode_position(encoded)
         check_format(position.format)
         stored_epochs = storage.get(M_EPOCHS)

@@ -25,7 +25,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from kvstore.protocol import codec, model
-from kvstore.protocol.counter import parse_number, sum_after
+from kvstore.protocol.counter import apply_add, parse_number
 from kvstore.protocol.digests import RecordsHash
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import (
@@ -289,7 +289,7 @@ class _Run:
                 before = replaced[key] = get(key)
                 if before is not None and len(before) >= LARGE_BYTES:
                     count_replaced(self._view, key, before)
-                number = sum_after(operation, None if before is None else before[HEADER_BYTES:])
+                number = apply_add(operation, None if before is None else before[HEADER_BYTES:])
                 writes[key] = next_record(before, b"%d" % number, revision)
                 results.append(AddResult(revision, number))
             elif type(operation) is Append:

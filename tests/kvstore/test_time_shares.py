@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from kvstore import Client, KvError, absent
 from kvstore.protocol import codec
 from kvstore.protocol.model import Block, Put, Range, RunCommands, SetAccess, Txn
-from kvstore.protocol.secret import hash_of
+from kvstore.protocol.secret import hash_secret
 from kvstore.redis.gateway.cluster import matching
 from kvstore.redis.gateway.commands import pubsub
 from kvstore.redis.gateway.connections.backend import Backend
@@ -55,10 +55,10 @@ class Slow(Cluster):
             for key in (b"a", b"b"):
                 members = b" ".join(b"%b%d" % (key, number) for number in range(MEMBERS))
                 await kv.run_commands(commands(b"SADD %b %b" % (key, members)), writes=True)
-            await kv._write(SetAccess("ops", True, admin=True, secret=hash_of(SECRET)), None)
+            await kv._write(SetAccess("ops", True, admin=True, secret=hash_secret(SECRET)), None)
         self.ops = self.key("ops")
         for name, write in (("costly", (b"",)), ("other", (b"",)), ("reader", ())):
-            await self.ops._write(SetAccess(name, True, (b"",), write, secret=hash_of(SECRET)), None)
+            await self.ops._write(SetAccess(name, True, (b"",), write, secret=hash_secret(SECRET)), None)
 
     def key(self, name: str, *reachable: str) -> Client:
         return self.client(*reachable or NAMES, name=name)

@@ -17,7 +17,7 @@ from kvstore.protocol.addresses import check_address
 from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.protocol.limits import check_mutation
 from kvstore.protocol.model import Member, SetAccess
-from kvstore.protocol.secret import check_secret, hash_of
+from kvstore.protocol.secret import check_secret, hash_secret
 from kvstore.system.env import Log
 from kvstore.system.files.private import read_private
 from kvstore.system.installed import version
@@ -249,7 +249,7 @@ def _load_admin_key(path: str) -> SetAccess:
     """Read an admin key from a file, and return the request that creates it. Raises `click.BadParameter`."""
     try:
         name, _, secret = read_private(path).partition(":")
-        request = SetAccess(name, True, admin=True, secret=hash_of(check_secret(secret)))
+        request = SetAccess(name, True, admin=True, secret=hash_secret(check_secret(secret)))
         check_mutation(request, 0)
     except (ValueError, Refused) as error:
         raise click.BadParameter(

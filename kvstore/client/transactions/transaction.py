@@ -42,7 +42,7 @@ from kvstore.client.checks.arguments import (
     resolve_range,
 )
 from kvstore.client.checks.async_with import AsyncOnlyContext
-from kvstore.protocol.counter import combine, sum_after
+from kvstore.protocol.counter import apply_add, combine
 from kvstore.protocol.errors import Conflict, InternalError, KvError, Refused
 from kvstore.protocol.keys import Key, Value, key_bytes
 from kvstore.protocol.model import (
@@ -452,7 +452,7 @@ def _as_added(write: Add, old: Record | None) -> Record:
 
 def _sum_text(add: Add, value: bytes | None) -> bytes:
     try:
-        return b"%d" % sum_after(add, value)
+        return b"%d" % apply_add(add, value)
     except Refused as refusal:
         refusal.key = add.key
         raise

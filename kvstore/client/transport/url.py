@@ -24,7 +24,7 @@ from msgspec import Struct
 from kvstore.protocol.addresses import is_loopback, split_address
 from kvstore.protocol.errors import KvError, StartupError
 from kvstore.protocol.limits import is_node_name
-from kvstore.protocol.secret import check_secret, without_secrets
+from kvstore.protocol.secret import check_secret, redact_secrets
 from kvstore.system.files.paths import absolute_path
 from kvstore.system.files.private import read_private
 from kvstore.system.tls.certificates import Kept
@@ -131,7 +131,7 @@ def _addresses(text: str) -> tuple[str, ...]:
         try:
             split_address(address)
         except ValueError as error:  # somebody may have written NAME:SECRET
-            raise ValueError(without_secrets(str(error))) from None
+            raise ValueError(redact_secrets(str(error))) from None
     return addresses
 
 
@@ -184,7 +184,7 @@ def _parameters(query: str) -> dict[str, str]:
     for name, value in parse_qsl(query, keep_blank_values=True):
         if name not in _PARAMETERS:
             known = ", ".join(sorted(_PARAMETERS)) or "none"
-            shown = "…" if "@" in name else without_secrets(name)[:32]  # a secret may have a ?
+            shown = "…" if "@" in name else redact_secrets(name)[:32]  # a secret may have a ?
             raise ValueError(f"the URL has an unknown parameter {shown!r}; those that it may have: {known}")
         if name in found or not value:
             raise ValueError(f"the URL needs one value for its parameter {name}")

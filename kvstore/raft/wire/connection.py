@@ -29,7 +29,7 @@ from typing import Protocol, TypeVar, cast
 
 import msgspec
 
-from kvstore.protocol.codec import oversized
+from kvstore.protocol.codec import frame_size_error
 from kvstore.protocol.errors import CODES, KvError, Refused, Unavailable, error_for
 from kvstore.raft.model.members import Admission
 
@@ -339,7 +339,7 @@ class Connection(asyncio.Protocol):
             size, kind = _HEADER.unpack_from(data, offset)
             size_max = self._frame_bytes_max if self.is_open else HANDSHAKE_BYTES_MAX
             if size > size_max:
-                self.close(oversized(size, size_max), notify_peer=True)
+                self.close(frame_size_error(size, size_max), notify_peer=True)
                 return
             body_start = offset + _HEADER_BYTES
             frame_end = body_start + size

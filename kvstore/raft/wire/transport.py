@@ -27,7 +27,7 @@ from typing import Protocol, cast
 
 from msgspec import Struct
 
-from kvstore.protocol.addresses import cannot_listen
+from kvstore.protocol.addresses import listen_error
 from kvstore.protocol.errors import KvError, StartupError, Unavailable, error_for
 from kvstore.raft.wire.connection import (
     FRAME_BYTES_MAX,
@@ -183,7 +183,7 @@ class Transport:
                 lambda error: refusal_frame(error.code, error.message),
             )
         except OSError as error:
-            raise cannot_listen(self._listen_address, error) from error
+            raise listen_error(self._listen_address, error) from error
         except ValueError as error:
             raise StartupError(f"cannot listen for peers: {error}") from error
         self._tick_timer.start(TICK_S, self._tick)

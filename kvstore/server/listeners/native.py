@@ -406,11 +406,11 @@ class _Connection(asyncio.Protocol):
             return
         listener, time = self._listener, self._listener.time
         if listener.budget_us <= 0:
-            self._reader.keep(data)
+            self._reader.append(data)
             self._yield_to_loop()
             return
         if time.waiting and self._pause_if_over_time_share():
-            self._reader.keep(data)
+            self._reader.append(data)
             return
         if self._throttle is not None:
             self._enqueue_throttled(self._throttle, data)
@@ -572,7 +572,7 @@ class _Connection(asyncio.Protocol):
     def _respond(self, kind: str, response: codec.ServerFrame) -> None:
         """Record a response in the statistics and send it."""
         if type(response) is codec.Answer:
-            outcome = "refused" if codec.is_refusal(response.result) else "ok"
+            outcome = "refused" if codec.is_error_result(response.result) else "ok"
         else:
             outcome = response.code if type(response) is codec.Failure else "ok"
         self._listener.responses[kind, outcome] += 1

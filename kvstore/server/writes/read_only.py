@@ -66,7 +66,7 @@ class ReadOnlyWrites:
 
     def _time_written(self, reads: list[PendingRead], response: codec.ServerFrame) -> None:
         for read in reads:
-            if type(response) is codec.Answer and not codec.is_refusal(response.result):
+            if type(response) is codec.Answer and not codec.is_error_result(response.result):
                 self._reads.local(read._replace(at_state_time=True), 0)
             else:
                 read.reply(_again(read))

@@ -39,7 +39,7 @@ from kvstore.protocol.model import (
     RemoveAccess,
     SetAccess,
 )
-from kvstore.protocol.secret import hash_of
+from kvstore.protocol.secret import hash_secret
 from kvstore.shares import ADMINS
 from kvstore.state.access.rights import EVERYTHING, Prefixes, Rights
 from kvstore.state.storage import layout
@@ -129,7 +129,7 @@ class Access:
     def prove(self, name: str, secret: str) -> int | None:
         """Return the number of this secret, or None if it does not prove the access key `name`."""
         key = self.by_name.get(name)
-        shown = hash_of(secret)
+        shown = hash_secret(secret)
         for valid in () if key is None else key.secrets:
             if hmac.compare_digest(valid.sha256, shown):
                 return valid.number

@@ -55,7 +55,7 @@ from kvstore.protocol.model import (
     RevokeLease,
     RunCommands,
     Txn,
-    ends_like_append,
+    has_append_suffix,
     prefix_end,
 )
 from kvstore.work import pace
@@ -195,7 +195,7 @@ class Rights:
         return Refused(f"{self.name} may not do this: it needs an admin key", code=_DENIED)
 
     def _check_not_reserved(self, key: bytes) -> None:
-        if key.startswith(self.appends.prefixes) and ends_like_append(key):
+        if key.startswith(self.appends.prefixes) and has_append_suffix(key):
             raise self._denied("put", key, None, ": only an Append creates such a key there")
 
     def _check_txn(self, txn: Txn) -> None:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.client.transactions.transaction import Transaction
-from kvstore.protocol.counter import combine, sum_after
+from kvstore.protocol.counter import apply_add, combine
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import (
@@ -320,11 +320,11 @@ def test_two_additions_joined_into_one_are_refused_when_one_of_them_is(
         return
     text = b"%d" % value
     try:
-        apart: int | None = sum_after(second, b"%d" % sum_after(first, text))
+        apart: int | None = apply_add(second, b"%d" % apply_add(first, text))
     except Refused:
         apart = None
     try:
-        together: int | None = sum_after(combine(first, second), text)
+        together: int | None = apply_add(combine(first, second), text)
     except Refused:
         together = None
     assert together == apart
@@ -335,7 +335,7 @@ def test_two_additions_joined_into_one_are_refused_when_one_of_them_is(
 )
 def test_an_addition_to_something_that_is_not_a_number(text: bytes) -> None:
     with pytest.raises(Refused) as caught:
-        sum_after(Add(b"n", 0), text)
+        apply_add(Add(b"n", 0), text)
     assert caught.value.code == "not_a_number"
 
 

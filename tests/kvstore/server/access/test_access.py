@@ -14,7 +14,7 @@ import kvstore
 from kvstore import Client, OutcomeUnknown, Refused
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol import codec, model
-from kvstore.protocol.secret import hash_of
+from kvstore.protocol.secret import hash_secret
 from kvstore.server.access import admin_keys
 from kvstore.server.assembly import build_node
 from kvstore.server.node import ServerNode, ServerOptions
@@ -24,7 +24,7 @@ from tests.support.fakes.server import CLUSTER_ID, FakeCluster, FakeNode
 from tests.support.patience import PATIENCE_S, until
 
 SECRET = "s" * 32
-ALL = model.SetAccess("ops", True, admin=True, secret=hash_of(SECRET))
+ALL = model.SetAccess("ops", True, admin=True, secret=hash_secret(SECRET))
 
 
 class Served:
@@ -176,10 +176,10 @@ async def test_a_file_in_the_data_directory_brings_a_new_admin_key(tmp_path: Pat
         await until(lambda: cluster.node.machine.access.by_name)
         now_ms = SystemClock.wall_ms()
         admin_keys.write_rescue_file(
-            SystemFiles(), path, "late", hash_of(SECRET), now_ms - admin_keys.RESCUE_VALID_MS - 1
+            SystemFiles(), path, "late", hash_secret(SECRET), now_ms - admin_keys.RESCUE_VALID_MS - 1
         )
         await until(lambda: not SystemFiles().exists(f"{path}/admin-key.json"))
-        admin_keys.write_rescue_file(SystemFiles(), path, "rescue", hash_of(SECRET), now_ms)
+        admin_keys.write_rescue_file(SystemFiles(), path, "rescue", hash_secret(SECRET), now_ms)
         await until(lambda: not SystemFiles().exists(f"{path}/admin-key.json"))
         async with cluster.client("rescue") as client:
             assert [key.name for key in await client.access_list()] == ["ops", "rescue"]

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from kvstore.protocol.model import ANYBODY, SetAccess
-from kvstore.protocol.secret import hash_of
+from kvstore.protocol.secret import hash_secret
 from kvstore.server.access.admin_keys import RESCUE_VALID_MS, AdminKeys, write_rescue_file
 from kvstore.state.access.keys import NODE, Access
 from tests.kvstore.server.fakes import RecordingLog, World
 from tests.support.fakes.files import FaultyFiles
 
-HASH = hash_of("s" * 32)
+HASH = hash_secret("s" * 32)
 FIRST = SetAccess("ops", True, admin=True, secret=HASH)
 OPEN = Access({}, NODE)
 CLOSED = OPEN.after(FIRST, 0, 0)

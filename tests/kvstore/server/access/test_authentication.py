@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Unavailable
-from kvstore.protocol.secret import hash_of
+from kvstore.protocol.secret import hash_secret
 from kvstore.raft.node import RaftNode
 from kvstore.server.access.authentication import REJECTION_DELAY_S, Authenticator
 from kvstore.server.requests.replies import ClientConnection
@@ -18,7 +18,7 @@ from kvstore.state.machine import Machine
 from tests.kvstore.server.fakes import FakeRaft, World, virtual_environment
 
 SECRET = "s" * 32
-KEY = model.SetAccess("ops", True, admin=True, secret=hash_of(SECRET))
+KEY = model.SetAccess("ops", True, admin=True, secret=hash_secret(SECRET))
 OPEN = Access({}, NODE)
 CLOSED = OPEN.after(KEY, 0, 0)
 

@@ -30,7 +30,7 @@ from kvstore.protocol.model import (
     Target,
     Txn,
 )
-from kvstore.protocol.secret import hash_of
+from kvstore.protocol.secret import hash_secret
 from kvstore.state.access.keys import NOBODY, NODE
 from kvstore.state.access.rights import Prefixes
 from tests.kvstore.state.model import Call, code_of, decoded
@@ -38,7 +38,7 @@ from tests.kvstore.state.node import StateNode
 
 SECRET = "s" * 32
 OTHER_SECRET = "t" * 32
-NEW = {"is_new": True, "secret": hash_of(SECRET)}
+NEW = {"is_new": True, "secret": hash_secret(SECRET)}
 
 
 class Setup(StateNode):
@@ -204,7 +204,7 @@ def test_a_key_may_be_without_a_secret() -> None:
     assert setup.machine.access.prove("users", "") is None
     number = setup.machine.access.by_name["users"].number
     assert setup.refusal(Range(b"user/1"), number) == ""
-    assert code_of(setup.sent(AddSecret("users", hash_of(SECRET), 5_000), setup.ops)) == "invalid_request"
+    assert code_of(setup.sent(AddSecret("users", hash_secret(SECRET), 5_000), setup.ops)) == "invalid_request"
 
 
 def test_the_last_admin_key_stays() -> None:
@@ -229,7 +229,7 @@ def test_clients_without_a_key_may_have_rights_of_their_own() -> None:
 
 def test_two_secrets_are_valid_while_one_replaces_the_other() -> None:
     setup = Setup()
-    new = AddSecret("shop", hash_of(OTHER_SECRET), 5_000)
+    new = AddSecret("shop", hash_secret(OTHER_SECRET), 5_000)
     assert code_of(setup.sent(new, setup.ops)) == ""
     assert code_of(setup.sent(new, setup.ops)) == "access_key_rotating"
     later = setup.actor("shop", OTHER_SECRET)
@@ -247,7 +247,7 @@ def test_two_secrets_are_valid_while_one_replaces_the_other() -> None:
 
 def test_the_old_secret_stays_for_good_if_the_new_one_is_ended() -> None:
     setup = Setup()
-    setup.sent(AddSecret("shop", hash_of(OTHER_SECRET), 5_000), setup.ops)
+    setup.sent(AddSecret("shop", hash_secret(OTHER_SECRET), 5_000), setup.ops)
     assert code_of(setup.sent(EndSecret("shop", setup.actor("shop", OTHER_SECRET)), setup.ops)) == ""
     assert setup.machine.access.prove("shop", OTHER_SECRET) is None
     assert setup.machine.access.due_secret(10**15) is None

@@ -145,7 +145,7 @@ def phantoms(patches: Patches) -> None:
 @mutant("X11a")
 def bounds_are_ignored(patches: Patches) -> None:
     """An `Add` is executed although the result is below its minimum."""
-    patches.rewrite(counter, "sum_after", ("if add.min is not None and number < add.min:", "if False:"), also=(txn,))
+    patches.rewrite(counter, "apply_add", ("if add.min is not None and number < add.min:", "if False:"), also=(txn,))
 
 
 @mutant("X11b")
