@@ -33,7 +33,7 @@ POLL_MIN_S, POLL_MAX_S = 0.01, 0.05
 
 
 class _Bucket:
-    __slots__ = ("_as_of", "_rate", "_tokens")
+    __slots__ = ("_rate", "_refilled_at", "_tokens")
 
     def __init__(self, rate: int, now: float) -> None:
         self._rate = float(rate)
@@ -66,7 +66,7 @@ class _QueuedRequest(NamedTuple):
 class Throttle:
     """A queue of requests that are waiting for tokens. Times are in seconds. All methods but `drain` are O(1)."""
 
-    __slots__ = ("_for_all", "_for_keep_alives", "_keep_alives", "_others", "held_bytes")
+    __slots__ = ("_keep_alive_bucket", "_keep_alives", "_others", "_shared_bucket", "held_bytes")
 
     def __init__(self, rate: int, now: float) -> None:
         """`rate` is in requests per second, and must be at least 1."""

@@ -114,14 +114,14 @@ class _Watcher:
 
     __slots__ = (
         "account",
-        "admits",
         "caller",
         "connection",
-        "gathered_bytes",
         "machine",
+        "notified_revision",
         "queue",
-        "told_revision",
-        "waits_for_room",
+        "resume_batch_size",
+        "resume_scheduled",
+        "unsent_bytes",
         "watches",
     )
 
@@ -146,13 +146,13 @@ class _Watch:
     """A watch. All events before `place` have been sent. While the watch is live, `place` may lag."""
 
     __slots__ = (
-        "_newest",
+        "_last_revision",
         "_pending",
         "_pending_bytes",
         "credit",
         "end",
-        "has_part",
         "id",
+        "mid_revision",
         "place",
         "prev",
         "serial",

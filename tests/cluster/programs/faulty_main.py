@@ -54,7 +54,7 @@ class FullFiles(SystemFiles):
 def faulty_environment(loop: asyncio.AbstractEventLoop) -> Environment:
     real = system_environment(loop)
     faults, name = Path(os.environ["KVSTORE_TEST_FAULTS"]), sys.argv[sys.argv.index("--name") + 1]
-    return Environment(real.clock, real.chance, real.scheduler, real.network, FullFiles(faults / f"full.{name}"))
+    return Environment(real.clock, real.rng, real.scheduler, real.network, FullFiles(faults / f"full.{name}"))
 
 
 if __name__ == "__main__":
