@@ -4,7 +4,7 @@ Every pool in a node or gateway follows the same rules:
 
 - The last eighth is the **reserve**. Only admins can use it, so that they can always remove an abusive key.
 - Of the remainder, a caller may hold as much as it leaves free. One caller can thus take at most 7/16 of the pool, and
-  a second half of what is left, so light users find room even when several others take all they can.
+  the next at most half of what is left, so light users find room even when several others take all they can.
 
 Admins may use the whole pool. In a cluster without access keys, every client is an admin.
 
@@ -40,7 +40,7 @@ STEP_S_MAX = 0.1
 # A client that sends requests back to back is seen at least once per interval.
 THROTTLE_CHECK_S = 0.01
 # Wrongly forgiving a large debt hurts the others more, so they must first be idle for this fraction of the debt above
-# `BURST_S`, which is at most a quarter of a second.
+# `BURST_S`. That adds at most a quarter of a second.
 _IDLE_FRACTION = 0.1
 # Socket reading time per check interval for a throttled caller, enough for a few thousand keep-alives a second.
 _RECEIVE_BUDGET_S = THROTTLE_CHECK_S / 20

@@ -189,8 +189,8 @@ class Replay:
         if timed.earliest_ms <= self._at_ms < timed.latest_ms:
             raise Refused(
                 f"revision {timed.commit.revision} was committed between {format_time(timed.earliest_ms)} and "
-                f"{format_time(timed.latest_ms)}; the exact time is unknown because of an outage or a clock change. Use "
-                f"--revision {self.revision} for the state before it, or choose another time",
+                f"{format_time(timed.latest_ms)}; the exact time is unknown because of an outage or a clock change. "
+                f"Use --revision {self.revision} for the state before it, or choose another time",
                 code="backup_time_unclear",
             )
         return timed.latest_ms <= self._at_ms

@@ -419,8 +419,8 @@ class DirectoryReader:
         self.manifest, is_accepted = read_manifest(path, trusted)
         if not is_accepted:
             raise unauthenticated_error(path)
-        # Without a private key, only `check` works. It verifies all hashes against the manifest, so it can skip the
-        # other signatures, which may come from a write key that has since been replaced.
+        # Without a private key, a signed backup can only be checked. `check` verifies all hashes against the manifest,
+        # so it can skip the other signatures, which may come from a write key that has since been replaced.
         self._trusted = trusted if identity else ()
         self.spans = [
             Span(chain.bases[0].revision, chain.revision, chain.bases[0].time_ms, chain.time_ms, len(chain.bases))
@@ -445,7 +445,7 @@ class DirectoryReader:
             if last and any(c.is_lost or c.revision > last.bases[0].revision for c, _ in candidates if c is not last):
                 raise Refused(
                     f"revision {revision} is ambiguous, because the cluster's disks were rolled back to an earlier "
-                    f"copy. Select a chain with --chain, or use --at. {self._path} can restore {self._describe_spans()}",
+                    f"copy. Use --chain or --at. {self._path} can restore {self._describe_spans()}",
                     code="backup_revision_unclear",
                 )
         elif at_ms is not None:
@@ -506,12 +506,12 @@ class DirectoryReader:
                         else error.message
                     )
                     warn(
-                        f"some changes after {format_time(step.until_ms)} cannot be read. If you have removed an access "
-                        f"key or revoked a certificate since then, do it again. {reason}"
+                        f"some changes after {format_time(step.until_ms)} cannot be read. If you have removed an "
+                        f"access key or revoked a certificate since then, do it again. {reason}"
                     )
 
     def _resolve_overlap(self, candidates: list[tuple[Chain, Base]], at_ms: int) -> list[tuple[Chain, Base]]:
-        """Return the candidates whose chain actually observed `at_ms`. Raises `Refused` if none or several did.
+        """Return the candidates whose chain actually observed `at_ms`. Raises `Refused` if that is ambiguous.
 
         Chains overlap in time only if a clock was wrong, in which case a leap does not prove that the cluster was idle.
         """
@@ -586,8 +586,8 @@ class DirectoryReader:
 
     def _damage_error(self, name: str, problem: str) -> Refused:
         return Refused(
-            f"{os.path.join(self._path, name)} {problem}. Replace it from a copy, or choose a restore point that does not "
-            "need it",
+            f"{os.path.join(self._path, name)} {problem}. Replace it from a copy, or choose a restore point that does "
+            "not need it",
             code="backup_damaged",
         )
 

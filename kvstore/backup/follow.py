@@ -186,8 +186,8 @@ class Follower:
         for expected_id in self._writer.manifest.ancestors[:1]:
             if cluster_id != expected_id:
                 raise StartupError(
-                    f"{self._writer.path} contains backups of cluster {expected_id}, but this is cluster {cluster_id}. Note "
-                    "that a restored cluster gets a new id. Check the endpoints, or use a new directory",
+                    f"{self._writer.path} contains backups of cluster {expected_id}, but this is cluster "
+                    f"{cluster_id}. A restored cluster gets a new id. Check the endpoints, or use a new directory",
                     code="wrong_cluster",
                 )
 

@@ -258,8 +258,8 @@ def _unknown_format_error(file: BinaryIO, format: int, offset: int) -> Refused:
         return _damage_error(offset, f"its first line says format {format}, but its header says {header_format}")
     suggestion = "a newer" if format > FORMAT else "an older"
     return Refused(
-        f"the backup uses format {format}, but only formats {_OLDEST_FORMAT} to {FORMAT} are supported: restore it with "
-        f"{suggestion} version of kvstore",
+        f"the backup uses format {format}, but only formats {_OLDEST_FORMAT} to {FORMAT} are supported: restore it "
+        f"with {suggestion} version of kvstore",
         code="backup_format_newer" if format > FORMAT else "backup_format_older",
     )
 

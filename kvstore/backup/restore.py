@@ -99,7 +99,7 @@ class StateBuilder:
         return hasher, leases
 
     def add_access_keys(self, keys: tuple[AccessKey, ...]) -> None:
-        """Add the access keys. Call after `add_leases`, so that the numbers of removed lease owners are not reused."""
+        """Add access keys. Call after `add_leases`, so that no new key reuses the number of a lease's removed owner."""
         numbers = [key.number for key in keys] + [secret.number for key in keys for secret in key.secrets]
         Access({key.name: key for key in keys}, max(self._max_owner, *numbers)).prepare(self._batch, Access({}, 0))
 

@@ -289,8 +289,8 @@ def _write_file(file: str, force: bool, keys: Sequence[WriteKey], output: str, c
         result = connection.call(lambda client: run_and_report(client, write(client)))
     digest = result.digest.hex()
     text = (
-        f"{name}: {result.records} records and {result.leases} leases at revision {result.revision}, {result.size_bytes} "
-        f"bytes, digest {digest}"
+        f"{name}: {result.records} records and {result.leases} leases at revision {result.revision}, "
+        f"{result.size_bytes} bytes, digest {digest}"
     )
     document = {"file": file, **asdict(result), "digest": digest}
     del document["checksum"]  # only a follower needs it
@@ -381,7 +381,7 @@ def restore(
       kvstore restore shop.backup --data-dir shop.data
       ssh vault cat shop.backup | kvstore restore - --data-dir shop.data
 
-    FILE may be a directory written by `kvstore backup --follow`. Its latest state is restored by default.
+    FILE may be a directory written by `kvstore backup --follow`. To restore a state other than its latest:
 
     \b
       kvstore restore backups --at 2030-01-31T13:00:00Z --data-dir shop.data
@@ -606,7 +606,7 @@ def inspect(data_dir: str, digest: bool, output: str) -> None:
     \b
     Exit code 0: done.
     Exit code 1: the disk failed.
-    Exit code 5: this is not the directory of a node, a node is running on it, or it is damaged.
+    Exit code 5: the directory does not belong to a node, is in use, or is damaged.
     """
     from kvstore.server import offline
     from kvstore.state.storage.storage import RocksStorage
@@ -667,7 +667,7 @@ def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[in
     \b
     Exit code 0: done.
     Exit code 1: not confirmed, an entry cannot be applied, or the disk failed.
-    Exit code 5: this is not the directory of the node, it is in use, or it is damaged.
+    Exit code 5: the directory does not belong to this node, is in use, or is damaged.
     """
     from kvstore.server import offline
     from kvstore.state.storage.storage import RocksStorage

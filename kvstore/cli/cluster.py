@@ -181,8 +181,8 @@ def _summarize_members(nodes: Responses) -> str:
     voters = [member.name for member, _ in nodes if member.voter]
     unreachable = [member.name for member, response in nodes if member.voter and isinstance(response, KvError)]
     healthy = [name for name in voters if name not in problems]
-    text = f"{len(healthy)} of {len(voters)} voters respond"
-    text += " and are up to date" if len(healthy) + len(unreachable) < len(voters) else ""
+    text = f"{len(healthy)} of {len(voters)} voters responding"
+    text += " and up to date" if len(healthy) + len(unreachable) < len(voters) else ""
     text += f" (not {', '.join(unreachable)})" if unreachable else ""
     for name, problem in problems.items():
         text += "" if name in unreachable else f"; {'' if name in voters else 'learner '}{name}: {problem}"
@@ -311,8 +311,7 @@ def promote(name: str, output: str, connection: Connection) -> None:
     \b
       kvstore member promote n4
 
-    If the leader cannot reach the learner, or if the learner is too far behind, nothing changes, and the exit code is
-    1.
+    If the learner is unreachable or too far behind, nothing changes, and the exit code is 1.
     """
     members = connection.call(lambda client: client.member_promote(name))
     _show_members(f"{name} is now a voter", members, output)

@@ -34,13 +34,13 @@ from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Refu
 from kvstore.system.installed import not_installed, version
 from kvstore.system.shortage import is_io_error
 
-EPILOG = """`kvstore COMMAND --help` shows examples of a command.
+EPILOG = """Run `kvstore COMMAND --help` for examples.
 
 \b
 Exit codes:
   0    done
   1    refused: nothing changed, and the same command would fail again
-  2    wrong usage
+  2    usage error
   3    unavailable: nothing changed; try again later
   4    outcome unknown: the change may have taken effect; check before you retry
   5    a node refused to start, or a package is missing

@@ -153,8 +153,8 @@ def _handle_redis_errors(transfers: list[Transfer]) -> Iterator[None]:
         text = ": ".join([*getattr(error, "__notes__", ()), str(error)])
         if isinstance(error, redis.AuthenticationError):
             text += (
-                f" Set {_SOURCE_ENV} (for the source) or {_TARGET_ENV} (for --to) to redis://:PASSWORD@HOST:PORT, and omit "
-                "that address from the command line."
+                f" Set {_SOURCE_ENV} (for the source) or {_TARGET_ENV} (for --to) to redis://:PASSWORD@HOST:PORT, and "
+                "omit that address from the command line."
             )
         if copied := sum(transfer.copied.total() for transfer in transfers):
             text += f" Before that, {copied:,} keys were copied"

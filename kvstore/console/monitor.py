@@ -259,9 +259,7 @@ class _Sampler:
             self._update_members(status)
 
     def _update_members(self, status: NodeStatus) -> None:
-        if (
-            self._latest_status is not None and self._latest_status.cluster_id != status.cluster_id
-        ):  # for example, after a restore
+        if self._latest_status is not None and self._latest_status.cluster_id != status.cluster_id:  # after a restore
             self._nodes, self._last_revision = {}, None
         self._latest_status = status
         self._nodes = {m.name: self._nodes.get(m.name) or _Node(self._store, m) for m in status.members}

@@ -64,7 +64,7 @@ def watch(
     output: str,
     connection: Connection,
 ) -> None:
-    """Show every change of a key, a range or a prefix.
+    """Show every change to a key, a range or a prefix.
 
     \b
       kvstore watch                          all keys

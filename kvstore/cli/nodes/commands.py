@@ -108,7 +108,7 @@ def node_options(command: F) -> F:
             "--certs",
             type=AbsolutePath(file_okay=False),
             metavar="DIR",
-            help="Use TLS, with the certificates in this directory, from `kvstore certs`: ca.pem, NAME.pem, NAME.key.",
+            help="Enable TLS with ca.pem, NAME.pem and NAME.key from this directory. See `kvstore certs`.",
         ),
         click.option("--ca", default="", metavar="FILE", help="The CA certificate, if it is not in --certs."),
         click.option("--certificate", default="", metavar="FILE", help="The node's certificate, if not in --certs."),
@@ -280,7 +280,7 @@ def _load_admin_key(path: str) -> SetAccess:
     type=Integer(50, 60_000),
     default=defaults.ELECTION_MIN_MS,
     show_default=True,
-    help="Without a leader, this node starts an election after this time, or up to twice as long.",
+    help="The minimum election timeout. The actual timeout is random, up to twice this value.",
 )
 @click.option(
     "--admin-key",
@@ -381,7 +381,7 @@ def join(options: ServerOptions, log: Log, parent_pipe: bool, learner: bool, con
     type=Integer(1024, 65000),
     default=defaults.PEER_PORT,
     show_default=True,
-    help="The first node listens here for other nodes, and 10 ports higher for clients. Each further node adds 1.",
+    help="The first node's peer port. Its client port is 10 higher, and later nodes use the next ports.",
 )
 @click.option(
     "--restart-after",

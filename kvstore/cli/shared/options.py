@@ -29,7 +29,6 @@ REDIS_ADDRESS = "127.0.0.1:6379"
 # The type for keys and prefixes, which need not be valid UTF-8.
 BYTES = click.UNPROCESSED
 
-# No character accepted here may be used as a short option, because the two would be ambiguous.
 _NEGATIVE_NUMBER = re.compile(r"-\.?[0-9][0-9._,eE+-]*")
 
 
