@@ -611,8 +611,8 @@ class DirectoryReader:
     def _records(self, base: Base) -> Generator[Commit, None, None]:
         with self._open(_base_name(base.segment)) as file:
             self._check_hash(base, file)
-            with open_plaintext(file, self._identity) as clear:
-                for chunk in read_backup(clear, self._trusted):
+            with open_plaintext(file, self._identity) as plaintext:
+                for chunk in read_backup(plaintext, self._trusted):
                     if isinstance(chunk, Records):
                         yield Commit(base.revision, 0, chunk.records, ())
                     elif isinstance(chunk, End):

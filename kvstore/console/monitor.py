@@ -171,13 +171,13 @@ class _Node:
         return None if self.probe.error else self.probe.response
 
     def view(self, leader: NodeStatus | None) -> NodeView:
-        member, status, told = self.member, self.status, self.probe.response
+        member, status, last_status = self.member, self.status, self.probe.response
         role = _ACTIVE_ROLES.get(status.role, "down") if status is not None else "down"
         if role == "leader" and status is not leader:  # superseded by a newer term, so this status is stale
             role = "down" if self.probe.is_in_flight else "follower"
         if role != "down":
             self._last_up_at = self.probe.responded_at
-        applied = told.applied_index if told is not None else 0
+        applied = last_status.applied_index if last_status is not None else 0
         lag = 0
         if leader is not None and leader.name != member.name:
             # Prefer the leader's match index, which is consistent with its commit index. A new leader has none for a
@@ -190,7 +190,7 @@ class _Node:
         else:  # hide timeout messages, which list every node that the client tried
             is_silent = self.probe.error in ("", "timeout", "unavailable")
             problem = "Not responding." if is_silent else self.probe.message
-        return NodeView(member, role, told, lag, down_for_s, problem, status is not None)
+        return NodeView(member, role, last_status, lag, down_for_s, problem, status is not None)
 
 
 class _Sampler:
