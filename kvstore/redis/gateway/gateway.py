@@ -6,7 +6,7 @@ Running several active gateways is safe, but their scripts contend with each oth
 Connections are closed when their access key is revoked or its secret expires.
 
 Each access key gets a fair share of connections, memory, sandboxes and CPU time (`kvstore/shares.py`). Unauthenticated
-clients use separate small pools, shared by address.
+clients use separate small pools, divided by IP address.
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ _KEY_LANE_S = 1.0
 _ROUTING_KEYS_MAX = 8
 
 OnReply = Callable[[bytes, int], object]
-"""Called with the replies and a revision that precedes any later change.
+"""Called with the replies and a revision. Any change that the replies do not reflect has a higher revision.
 
 If the store did not reply, the arguments are a single error and `NO_REVISION`.
 """
@@ -78,8 +78,8 @@ LOCAL = "*"
 LOADING, NOAUTH = b"-LOADING ", b"-NOAUTH "
 NOT_RUN = b"-ERR not run; retry only this command: "
 _TIMED_OUT = (
-    f"its {TIMEOUT_S} s timeout was used up in the gateway by its own earlier steps or by preceding commands; if this "
-    "happens often, send smaller batches"
+    f"timed out after {TIMEOUT_S} s in the gateway while earlier work was running; if this happens often, send "
+    "smaller batches"
 )
 INTERNAL_ERROR = error("ERR internal error; see the gateway log for details")
 _OVERSIZED_CODES = ("request_too_large", "too_many_operations")
@@ -227,7 +227,7 @@ class Store:
     def with_root_cause(self, failure: bytes) -> bytes:
         """Turn `ERR not run` into `LOADING` if the store had a problem recently.
 
-        A script that timed out behind other scripts was then really waiting for the store.
+        In that case the store, not the queue of scripts, is the real cause of the timeout.
         """
         is_recent = self._problem and asyncio.get_running_loop().time() - self._problem_at < TIMEOUT_S
         if is_recent and failure.startswith(NOT_RUN):
@@ -390,7 +390,7 @@ class _Lane:
             problem = str(failure)
         else:
             problem = f"the store took {elapsed_s:.1f} s for the previous request" if elapsed_s > _SLOW_S else ""
-        # In other lanes, the delay may be due to a script's write intent.
+        # Ignore lanes that wait for write intents, since their delays need not be the store's fault.
         if problem and (self._defers or not self._writes):
             store.record_problem(problem)
         if failure is None and not future.cancelled():

@@ -105,7 +105,7 @@ async def _restore(connection: Connection, payload: bytes, policy: bytes) -> Non
 
 
 def _merge_libraries(old: list[Library], new: list[Library], *, replaces: bool, quote: str = "") -> list[Library]:
-    """Merge `new` into `old`. Raises `CommandError` on a name clash, unless `replaces` is true.
+    """Return the union of `old` and `new`. Raises `CommandError` on a name clash, unless `replaces` is true.
 
     `quote` surrounds the library name in the error message.
     """

@@ -309,7 +309,7 @@ def command(connection: Connection, args: Command) -> bytes:
 
 @handler("WAIT", 3, Permission.LOGIN, is_local=True)
 def wait(connection: Connection, args: Command) -> bytes:
-    """Return the number of followers guaranteed to hold the client's writes, each of which has reached a majority."""
+    """Return the number of followers guaranteed to hold every acknowledged write."""
     return connection.encode(connection.backend.replicas)
 
 

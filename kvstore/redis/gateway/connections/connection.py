@@ -79,8 +79,7 @@ QUEUE_BYTES_MAX = 64 * 1024 * 1024
 UNREAD_BYTES_MAX = 32 * 1024 * 1024
 # Memory pool for authenticated connections. One access key's share can hold the largest reply.
 MEMORY_BYTES_MAX = 1024 * 1024 * 1024
-# Memory pool for unauthenticated connections. Commands may be pipelined behind AUTH, and one read returns up to 256
-# KiB.
+# Memory pool for unauthenticated clients. They may pipeline commands behind AUTH, and one read can return 256 KiB.
 ANONYMOUS_BYTES_MAX = 32 * 1024 * 1024
 _ANONYMOUS_COMMAND_BYTES_MAX = 16 * 1024  # as in Redis
 # Available to every connection even when its pool is exhausted. Enough for authentication and most commands.
@@ -862,8 +861,7 @@ class Connections:
         self.next_id = itertools.count(backend.random_number()).__next__
         self.accepted = 0
         self.slots, self.memory, self.anonymous_memory = Usage(), Usage(), Usage()
-        """Slots and memory of authenticated clients, and memory of all others. Each connection reports its own usage.
-        """
+        """Usage of the shared pools, updated by each connection. Only authenticated clients take a slot."""
         self.plain = _plain_commands()
         self.statistics: dict[str, Statistics] = {}
         """Keyed by access key name, which is empty for unauthenticated clients."""

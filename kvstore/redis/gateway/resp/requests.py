@@ -18,7 +18,7 @@ ARGUMENT_BYTES_MAX = 4 * REQUEST_BYTES_MAX
 _BULK_BYTES_MAX, _MULTIBULK_MAX = 512 * 1024 * 1024, 100_000_000
 _LINE_BYTES_MAX = 64 * 1024  # as in Redis
 # One call to `feed` parses at most this many array headers, which takes tens of milliseconds and usually covers a whole
-# socket read. An inline command counts as several headers, and as more if it contains quotes.
+# socket read. An inline command counts as `_INLINE_COST` headers, or more if it contains quotes.
 _HEADERS_PER_FEED_MAX, _INLINE_COST = 16_384, 2
 _SIZES = {b"%d" % size: size for size in range(1024)}  # a lookup is faster than parsing common lengths
 _ARRAY, _STRING = b"*$"

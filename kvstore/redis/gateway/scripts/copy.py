@@ -5,7 +5,7 @@ read. The commit succeeds only if all those keys are unchanged, so a script that
 
 A request to the store costs as much as fifty commands, so records are fetched in bulk:
 
-1. The first request loads the declared keys and both ends of their lists and sorted sets.
+1. The first request loads the declared keys and the ends of their lists and sorted sets.
 2. On a cache miss for a record that probably exists, the script waits. The same request prefetches a page of members or
    the records predicted by `hints.py`. Deleting 20,000 keys listed in a set thus takes about ten requests.
 3. On any other miss, the copy **guesses** that the record is absent and the script continues. A later request verifies
@@ -53,7 +53,7 @@ _WORK_US_MAX = 10 * WORK_US_MAX
 _REQUEST_US = 1000
 # A script that reads random keys would guess wrong forever. Others need one retry per key in a chain of lookups.
 _RETRIES_MAX = 12
-# Ranges are rarely empty, so guess that one is only after waiting for this many pages.
+# Ranges are rarely empty, so they are not guessed to be empty until this many pages have been fetched.
 _PAGES_BEFORE_GUESSING = 8
 _ID_BYTES = 12
 _PROVISIONAL_ID_PREFIX = b"\xff" * 8  # marks the IDs of tables that exist only in the copy

@@ -84,7 +84,7 @@ class LoopPredictor:
         return []
 
     def _find_template(self, key: bytes, start: int, tracked: _TrackedReply) -> tuple[bytes, bytes] | None:
-        """Return the prefix and suffix that surround one of the tracked strings in `key`, or None if it contains none."""
+        """Return the prefix and suffix around a tracked string in `key`, or None if no template is found."""
         for prefix, suffix in self._templates:
             if (
                 key.startswith(prefix)

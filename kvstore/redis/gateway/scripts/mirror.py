@@ -37,7 +37,7 @@ _RECEIVED_BYTES_MAX = 8 * 1024 * 1024
 _DECLARED_MAX, _DECLARED_BYTES_MAX = 2048, 128 * 1024
 # TTLs count from the time of the read. If the effects arrive more than this much later, the scripts are retried.
 _COMMIT_DELAY_MS_MAX = 500
-# That delay could cut a shorter TTL by more than a tenth, so the store runs such commands and counts from the commit.
+# The commit delay could consume over 10% of a shorter TTL, so the store runs such commands and starts the TTL itself.
 _TTL_MS_MIN = 10 * _COMMIT_DELAY_MS_MAX
 # Keys that scripts wrote but that never reached the store stay in the sorted key list, where they slow down scans.
 _UNCOMMITTED_KEYS_MAX = 4096

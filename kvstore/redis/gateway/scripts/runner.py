@@ -379,7 +379,7 @@ class Runner:
                     handover_timer.cancel()
         except KvError as failure:
             return Failed(error_reply(failure))
-        # If most of the time went on waiting, the script is not at fault and the client may retry.
+        # If most of the time was spent waiting, the script is not at fault and the client may retry.
         return (
             Failed(_TIMED_OUT)
             if isinstance(outcome, Failed) and outcome.is_late and remaining_s < limit_s / 2

@@ -125,7 +125,7 @@ class Done(Struct, array_like=True, tag=4):
     - `commands`, `watched`, `now_ms`: the write commands, the keys read, and the time of the run.
     - `listed`: commands that validate the key ranges that were listed (`kvstore/redis/internal/listings.py`).
     - `effects`: packed effects, which replace `commands` and `watched` if present.
-    - `is_confirmed`: all reads came from a single store reply.
+    - `is_confirmed`: a single store reply shows that all reads are consistent and current.
     - `has_followed`: the records came from the mirror.
     """
 
@@ -166,7 +166,10 @@ SendQuery = Callable[[Query], bytes | MoreParts]
 
 
 class _RestartNeeded(Exception):
-    """A part that joined late needs the time or the libraries, which predate it and are not validated at commit."""
+    """A part that joined late depends on the clock or on function libraries.
+
+    The batch must restart, because its view of them may predate the part and is not validated at commit.
+    """
 
 
 def declared_keys(args: Command) -> Sequence[bytes]:

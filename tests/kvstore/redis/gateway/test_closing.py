@@ -37,7 +37,7 @@ def short_queues(monkeypatch: pytest.MonkeyPatch) -> None:
     clock takes a second, so it sees each close long after the last command."""
     monkeypatch.setattr("kvstore.redis.gateway.connections.backend.Backend.now", iter(range(1_000_000)).__next__)
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection.QUEUE_MAX", 10)
-    monkeypatch.setattr("kvstore.redis.gateway.connections.connection._BATCH_SCRIPTS_MAX", 20)
+    monkeypatch.setattr("kvstore.redis.gateway.connections.connection._BATCH_COMMANDS_MAX", 20)
     monkeypatch.setattr("kvstore.redis.gateway.resp.requests._HEADERS_PER_FEED_MAX", 60)
 
 

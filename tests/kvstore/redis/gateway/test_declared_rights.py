@@ -83,7 +83,7 @@ async def test_a_key_does_not_change_the_settings_that_others_see(tmp_path: Path
         first, second = await logged_in(gateway, "first"), await logged_in(gateway, "second")
         assert await first.run("CONFIG", "SET", "lua-time-limit", "7") == b"OK"
         assert [await one.run("CONFIG", "GET", "lua-*") for one in (first, second)] == [[b"lua-time-limit", b"7"], []]
-        assert "may have 64" in await first.run("CONFIG", "SET", "lua-time-limit", "7" * 65)
+        assert "limited to 64" in await first.run("CONFIG", "SET", "lua-time-limit", "7" * 65)
 
 
 async def test_a_key_with_the_name_default_does_not_reach_clients_without_a_password(tmp_path: Path) -> None:

@@ -213,7 +213,7 @@ async def test_patterns_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         first, second, other = [await logged_in(gateway, name) for name in ("first", "second", "first")]
         endless, costly = b"*" + b"a" * 100_000 + b"b*", b"*" + b"a" * 1000 + b"b*"
         for command in ("PSUBSCRIBE", "PUBSUB CHANNELS", "CONFIG GET", "FUNCTION LIST LIBRARYNAME"):
-            assert "at most 1024 bytes" in await first.run(*command.split(), endless)
+            assert "limit of 1024 bytes" in await first.run(*command.split(), endless)
         assert await first.run("PSUBSCRIBE", costly) == [b"psubscribe", costly, 1]
         assert "too many patterns" in await first.run("PSUBSCRIBE", costly + b"c")
         assert await second.run("PSUBSCRIBE", "a*") == [b"psubscribe", b"a*", 1]
