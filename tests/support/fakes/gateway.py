@@ -21,7 +21,7 @@ from kvstore.client.client import Client
 from kvstore.redis.gateway.connections.connection import Connection
 from kvstore.redis.gateway.gateway import Gateway
 from kvstore.redis.gateway.scripts.hints import Hints
-from kvstore.redis.gateway.scripts.lua import Scripts
+from kvstore.redis.gateway.scripts.lua import ScriptEngine
 from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.gateway.scripts.runs import Outcome, Query, Task, execute_task
 from kvstore.redis.gateway.scripts.sandbox import QueryHandler, Sandboxes
@@ -38,7 +38,7 @@ class OwnSandbox:
     is_open = True
 
     def __init__(self, seconds_max: float = _SCRIPT_SECONDS_MAX) -> None:
-        self._scripts = Scripts(seconds_max=seconds_max)
+        self._scripts = ScriptEngine(seconds_max=seconds_max)
         self._hints = Hints()
         self._mirror = Mirror()
 

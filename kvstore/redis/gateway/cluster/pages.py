@@ -87,9 +87,9 @@ class PagedReader:
         name = args[0].upper()
         await self._snapshot.open()
         parts, count, size_bytes = [], 0, 0
-        async for page_count, part in self._scan(name, args[1]) if name in _SCANS else self._range(name, args):
+        async for element_count, part in self._scan(name, args[1]) if name in _SCANS else self._range(name, args):
             parts.append(part)
-            count += page_count
+            count += element_count
             size_bytes += len(part)
             if size_bytes > REPLY_BYTES_MAX:
                 raise CommandError(

@@ -74,7 +74,7 @@ OnLateReply = Callable[[bytes | None], object]
 it did not run."""
 NO_REVISION = -1
 # The account of passwordless clients. Unlike their user name, `default`, this cannot be the name of an access key.
-LOCAL = "*"
+LOCAL_ACCOUNT = "*"
 LOADING, NOAUTH = b"-LOADING ", b"-NOAUTH "
 NOT_RUN = b"-ERR not run; retry only this command: "
 _TIMED_OUT = (
@@ -125,7 +125,9 @@ class Store:
     for an admin key.
     """
 
-    def __init__(self, client: Client, root: bytes, rng: Random, caller: Caller = ADMINS, account: str = LOCAL) -> None:
+    def __init__(
+        self, client: Client, root: bytes, rng: Random, caller: Caller = ADMINS, account: str = LOCAL_ACCOUNT
+    ) -> None:
         self.caller, self.account = caller, account
         self.matching_lock = asyncio.Lock()
         """Held during pattern matching, which limits an access key to one time slice per event loop iteration."""
@@ -201,7 +203,7 @@ class Store:
     def handle_failure(self, pending: PendingBlock, failure: KvError, *, is_alone: bool) -> None:
         """Retry or fail a block whose request failed. `is_alone` means that it was the only block in the request."""
         if isinstance(failure, OutcomeUnknown) and not pending.writes:
-            pending.on_reply(loading(f"the store did not respond: {failure.message}"), NO_REVISION)
+            pending.on_reply(loading_error(f"the store did not respond: {failure.message}"), NO_REVISION)
         elif not (is_alone or pending.needs_log) and reports_corruption(failure.code, failure.message):
             _Lane(self, writes=False).add(pending)  # the damaged record may belong to another block
         elif not isinstance(failure, Refused) or failure.code in _UNAUTHENTICATED_CODES:
@@ -231,7 +233,7 @@ class Store:
         """
         is_recent = self._problem and asyncio.get_running_loop().time() - self._problem_at < TIMEOUT_S
         if is_recent and failure.startswith(NOT_RUN):
-            return loading(f"the command has not run: {self._problem}")
+            return loading_error(f"the command has not run: {self._problem}")
         return failure
 
     def _add(self, pending: PendingBlock) -> None:
@@ -298,7 +300,7 @@ class _Upload:
             self._pending.on_reply(reply, revision)
         else:  # whether or not the chunk was stored, the block has not run
             self._pending.on_reply(
-                not_run("the upload of this large command to the store did not finish in time"), NO_REVISION
+                not_run_error("the upload of this large command to the store did not finish in time"), NO_REVISION
             )
 
 
@@ -320,7 +322,8 @@ class _Lane:
     def add(self, pending: PendingBlock) -> None:
         if len(self._pending) >= WAITING_MAX:
             pending.on_reply(
-                not_run(f"{WAITING_MAX} commands are already queued in this gateway; send fewer at a time"), NO_REVISION
+                not_run_error(f"{WAITING_MAX} commands are already queued in this gateway; send fewer at a time"),
+                NO_REVISION,
             )
             return
         self._pending.append(pending)
@@ -372,7 +375,8 @@ class _Lane:
                 batch.append(pending)
             else:
                 pending.on_reply(
-                    loading(f"the command was not sent: {problem}") if problem else not_run(_TIMED_OUT), NO_REVISION
+                    loading_error(f"the command was not sent: {problem}") if problem else not_run_error(_TIMED_OUT),
+                    NO_REVISION,
                 )
         return batch
 
@@ -421,12 +425,12 @@ def rejection_reply(reply: bytes) -> bytes:
     return error(reply.removeprefix(block_replies.REFUSED).decode())
 
 
-def loading(reason: str) -> bytes:
+def loading_error(reason: str) -> bytes:
     """Return the error for a command that did not run because the store is unavailable."""
     return LOADING + error(reason)[1:]
 
 
-def not_run(reason: str) -> bytes:
+def not_run_error(reason: str) -> bytes:
     """Return the error for a command that did not run, although the store may be healthy."""
     return NOT_RUN + error(reason)[1:]
 
@@ -434,7 +438,7 @@ def not_run(reason: str) -> bytes:
 def error_reply(failure: KvError) -> bytes:
     """Convert a `KvError` to an error reply."""
     if isinstance(failure, GatewayBusy):
-        return not_run(failure.message)
+        return not_run_error(failure.message)
     if not isinstance(failure, (Refused, Unavailable)):  # only these two guarantee that nothing changed
         return error(f"ERR outcome unknown: {failure.message}")
     if isinstance(failure, Refused):
@@ -447,4 +451,4 @@ def error_reply(failure: KvError) -> bytes:
         if failure.code == "access_denied":
             return error(f"NOPERM {failure.message}")
         return error(f"ERR {failure.message} [{failure.code}]")
-    return loading(f"the store is unavailable, so the command did not run: {failure.message} [{failure.code}]")
+    return loading_error(f"the store is unavailable, so the command did not run: {failure.message} [{failure.code}]")

@@ -39,7 +39,7 @@ _POP_COMMANDS = frozenset({b"BLPOP", b"BRPOP", b"BLMPOP", b"BZPOPMIN", b"BZPOPMA
 class _BlockedCommand:
     """A blocking command that is retried until it returns data, times out or is cancelled."""
 
-    def __init__(self, connection: Connection, args: Command, timeout_s: float, *, types_checked: bool = False) -> None:
+    def __init__(self, connection: Connection, args: Command, timeout_s: float, *, has_blocked: bool = False) -> None:
         """`has_blocked` is true if the client already counts as blocked, which implies that the key types were valid."""
         self._connection = connection
         self._watches = connection.backend.watches_for(connection.store)
@@ -51,7 +51,7 @@ class _BlockedCommand:
         """The keys of the awaited records."""
         self.reads_streams = args[0][:1] in b"Xx"
         self._has_short_timeout = 0 < timeout_s <= _SHORT_TIMEOUT_S
-        self._types_checked = types_checked
+        self._has_blocked = has_blocked
         self._is_in_flight = False
         self._needs_retry = False
         self._cancel_reply: bytes | None = None  # set on cancellation; empty means a null reply
@@ -66,16 +66,16 @@ class _BlockedCommand:
             return
         self._is_in_flight, self._needs_retry = True, False
         self._connection.started_at = self._connection.backend.now()
-        if self._types_checked and not self._has_short_timeout:
+        if self._has_blocked and not self._has_short_timeout:
             self._connection.reset_deadline()  # the client may have waited for hours
-        retry_prefix = [b"_WRITE_AGAIN" if self._writes else b"_READ_AGAIN"] if self._types_checked else []
+        retry_prefix = [b"_WRITE_AGAIN" if self._writes else b"_READ_AGAIN"] if self._has_blocked else []
         on_late = self._undo_pop if self._args[0].upper() in _POP_COMMANDS else None
         self._connection.run([*retry_prefix, *self._args], self._on_reply, writes=self._writes, on_late=on_late)
 
     def _on_reply(self, reply: bytes, revision: int) -> bytes | None:
         self._is_in_flight = False
         if reply in _NULLS:
-            self._types_checked = True
+            self._has_blocked = True
             self._null_reply = self._connection.encode(NO_LIST)  # a timeout returns a null array for every command
             if self._cancel_reply is not None:
                 return self._finish(self._cancel_reply or self._null_reply)
@@ -175,7 +175,7 @@ class _LastIdResolver:
             if self._connection.at_eof or self._connection.is_closing:
                 self._connection.close()
             else:
-                _BlockedCommand(self._connection, args, self._timeout_s, types_checked=True).wake()
+                _BlockedCommand(self._connection, args, self._timeout_s, has_blocked=True).wake()
             return
         count = len(_stream_ids(args))
         index = args.index(b"$", len(args) - count)

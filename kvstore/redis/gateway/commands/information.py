@@ -60,9 +60,9 @@ def render_info(connection: Connection, args: Command) -> bytes:
     """
     backend, connections, counts = connection.backend, connection.connections, connection.store.counts
     size_bytes = None if counts is None else counts.size_bytes
-    sees_all = size_bytes is not None or connection.store.caller == ADMINS
-    stats = connections.all_statistics() if sees_all else connection.statistics
-    clients = [client for client in connections.by_id.values() if sees_all or client.statistics is stats]
+    has_global_view = size_bytes is not None or connection.store.caller == ADMINS
+    stats = connections.all_statistics() if has_global_view else connection.statistics
+    clients = [client for client in connections.by_id.values() if has_global_view or client.statistics is stats]
     uptime_s = int(backend.now() - backend.started_at)
     sections: dict[str, dict[str, object]] = {
         "Server": {
@@ -84,7 +84,7 @@ def render_info(connection: Connection, args: Command) -> bytes:
             "used_memory_human": None if size_bytes is None else _format_size(size_bytes),
             "maxmemory": 0,
             "maxmemory_policy": "noeviction",
-            "number_of_cached_scripts": backend.script_cache.count if sees_all else None,
+            "number_of_cached_scripts": backend.script_cache.count if has_global_view else None,
         },
         "Persistence": {
             "loading": 0,
@@ -99,7 +99,7 @@ def render_info(connection: Connection, args: Command) -> bytes:
             "total_net_input_bytes": stats.received_bytes,
             "total_net_output_bytes": stats.sent_bytes,
             "evicted_keys": 0,
-            "pubsub_channels": len(backend.channels.channels) if sees_all else None,
+            "pubsub_channels": len(backend.channels.channels) if has_global_view else None,
             "total_error_replies": stats.errors.total(),
             "keyspace_age_seconds": -1 if counts is None else int(backend.now() - counts.at),
         },

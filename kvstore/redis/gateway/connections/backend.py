@@ -50,7 +50,7 @@ class Backend:
         self.has_key = credentials is not None
         self._stores: dict[Credentials, Store] = {}
         self._runners: dict[Store, Runner] = {}
-        self._waits: dict[Store, Watches] = {}
+        self._watches: dict[Store, Watches] = {}
         self.cursors = Cursors(self.random_number)
         self._pending_logins: dict[Credentials, asyncio.Task[Store]] = {}
         self._login_usage = Usage()  # by address
@@ -129,7 +129,7 @@ class Backend:
             if store not in used and store not in self.channels.feeds:
                 del self._stores[credentials]
                 self._runners.pop(store, None)
-                self._waits.pop(store, None)
+                self._watches.pop(store, None)
                 self.spawn(store.client.close())
                 return
 
@@ -139,6 +139,6 @@ class Backend:
         return self._runners[store]
 
     def watches_for(self, store: Store) -> Watches:
-        if store not in self._waits:
-            self._waits[store] = Watches(store)
-        return self._waits[store]
+        if store not in self._watches:
+            self._watches[store] = Watches(store)
+        return self._watches[store]

@@ -39,7 +39,7 @@ from kvstore.redis.gateway.cluster.pages import PagedReader, can_paginate
 from kvstore.redis.gateway.cluster.store import (
     INTERNAL_ERROR,
     LOADING,
-    LOCAL,
+    LOCAL_ACCOUNT,
     NO_REVISION,
     NOAUTH,
     NOT_RUN,
@@ -48,7 +48,7 @@ from kvstore.redis.gateway.cluster.store import (
     OnReply,
     Store,
     error_reply,
-    loading,
+    loading_error,
     rejection_reply,
 )
 from kvstore.redis.gateway.cluster.timing import run_metered, wait_for_turn
@@ -245,13 +245,13 @@ class Connection(asyncio.Protocol):
         self._has_slot = False
         self.is_closing = False
         """True if no further command will run."""
-        self._is_ending = self._is_released = False
-        self._plain: dict[bytes, bool] = {}  # empty until authenticated
+        self._is_close_scheduled = self._is_released = False
+        self._plain_commands: dict[bytes, bool] = {}  # empty until authenticated
         self._parser = RequestParser()
         self._queue: deque[Command] = deque()
         self._out: list[bytes] = []
         self._transport: asyncio.Transport | None = None
-        self._is_paused = False
+        self._is_writing_paused = False
         self._is_reading = True
         self._is_feed_scheduled = False
         self.at_eof = False
@@ -275,7 +275,7 @@ class Connection(asyncio.Protocol):
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        transport, self._transport, self._is_paused = self._transport, None, False
+        transport, self._transport, self._is_writing_paused = self._transport, None, False
         if self.is_closing:
             self._release()
             return
@@ -300,7 +300,7 @@ class Connection(asyncio.Protocol):
         )
 
     def _receive(self, data: bytes) -> None:
-        if self.is_closing or self._is_ending:
+        if self.is_closing or self._is_close_scheduled:
             return
         self.statistics.received_bytes += len(data)
         commands = self._parser.feed(data)
@@ -320,11 +320,11 @@ class Connection(asyncio.Protocol):
         return True
 
     def pause_writing(self) -> None:
-        self._is_paused = True
+        self._is_writing_paused = True
         self._update_reading()
 
     def resume_writing(self) -> None:
-        self._is_paused = False
+        self._is_writing_paused = False
         if self._queue and not self.is_busy:
             self._process_queue()
         self._update_reading()
@@ -348,10 +348,10 @@ class Connection(asyncio.Protocol):
             self._has_slot = True
             self.connections.slots.add(store.caller)
         self.user = user
-        self.statistics = self.connections.statistics_for(LOCAL if store is self.backend.own else user)
+        self.statistics = self.connections.statistics_for(LOCAL_ACCOUNT if store is self.backend.own else user)
         self.statistics.logins += 1
         self.may_subscribe_until = 0.0
-        self._plain = self.connections.plain
+        self._plain_commands = self.connections.plain_commands
 
     def send_reply(self, reply: bytes) -> None:
         """Send a handler's asynchronous reply and resume processing the queue."""
@@ -427,7 +427,7 @@ class Connection(asyncio.Protocol):
     def unbatch(self) -> None:
         """Undo `extend_batch`, requeueing the commands to run individually."""
         self._running, joined = self._running[:1], self._running[1:]
-        if joined and not (self.is_closing or self._is_ending):
+        if joined and not (self.is_closing or self._is_close_scheduled):
             self._queue.extendleft(reversed(joined))
             size_bytes = sum(map(size_of, joined))
             self._queued_bytes += size_bytes
@@ -482,7 +482,7 @@ class Connection(asyncio.Protocol):
         if failure.startswith(NOAUTH) and (
             self.may_have_written or (self._store is self.backend.own and self.backend.has_key)
         ):
-            failure = loading("the store rejected this connection's access key [unauthenticated]")
+            failure = loading_error("the store rejected this connection's access key [unauthenticated]")
         if self.at_eof and failure.startswith((LOADING, NOT_RUN)):
             self.connections.warn(f"commands from closed connection {self.peer} did not run: {failure[1:-2]!r}")
         if not failure.startswith(LOADING):
@@ -546,7 +546,7 @@ class Connection(asyncio.Protocol):
         self.connections.unsubscribe(self)
         self.database, self.protocol, self.name = 0, 2, b""
         self._leave_pools()
-        self._store, self._plain = None, {}
+        self._store, self._plain_commands = None, {}
         self.statistics = self.connections.statistics_for("")
         self.set_reply_mode(b"ON")
         self.connections.apply_default_access(self)
@@ -565,7 +565,7 @@ class Connection(asyncio.Protocol):
 
     def close_soon(self) -> None:
         """Stop running commands, and close once the replies from this event loop iteration are sent."""
-        self._is_ending = True
+        self._is_close_scheduled = True
         self._queue.clear()
         asyncio.get_running_loop().call_soon(self.close)
 
@@ -594,7 +594,7 @@ class Connection(asyncio.Protocol):
         """Run queued commands until one has to wait for its reply. CPU time is charged from `started_at`."""
         queue, work, time, account = self._queue, 0, self._time, self._account
         started_at = started_at or time.now()
-        while queue and not self.is_busy and not (self._is_paused and self._unread_bytes > UNREAD_BYTES_MAX):
+        while queue and not self.is_busy and not (self._is_writing_paused and self._unread_bytes > UNREAD_BYTES_MAX):
             if self._sent_loading:
                 self._out.append(_AFTER_LOADING * len(queue))
                 queue.clear()
@@ -603,7 +603,12 @@ class Connection(asyncio.Protocol):
             elif work and (work >= _SLICE_WORK_MAX or time.now() - started_at > _SLICE_S):
                 self.is_busy = True
                 asyncio.get_running_loop().call_soon(self._resume)
-            elif queue[0][0] in self._plain and self.transaction is None and not self.channels and not self.patterns:
+            elif (
+                queue[0][0] in self._plain_commands
+                and self.transaction is None
+                and not self.channels
+                and not self.patterns
+            ):
                 self._run_plain()
             else:
                 work += 1 + self._run_one(queue.popleft()) // 1024
@@ -652,7 +657,7 @@ class Connection(asyncio.Protocol):
 
     def _run_plain(self) -> None:
         """Run the plain commands at the front of the queue as one block."""
-        queue, plain = self._queue, self._plain
+        queue, plain = self._queue, self._plain_commands
         commands: list[Command] = []
         size_bytes, writes = 0, False
         while queue and len(commands) < _BATCH_COMMANDS_MAX and size_bytes < _BATCH_BYTES_MAX:
@@ -737,9 +742,9 @@ class Connection(asyncio.Protocol):
         reply: bytes | None
         if self._store is None and (handler is None or handler.needs is not Permission.NONE):
             reply = error("NOAUTH Authentication required.")
-        elif self.is_subscribed and self.protocol == 2 and name not in _WHILE_SUBSCRIBED:
+        elif self.is_subscribed and self.protocol == 2 and name not in _ALLOWED_WHILE_SUBSCRIBED:
             reply = self._run_while_subscribed(args)
-        elif self.transaction is not None and name not in _IN_TRANSACTION:
+        elif self.transaction is not None and name not in _NOT_QUEUED_BY_MULTI:
             reply = self.transaction.add(args)
         elif handler is not None:
             reply = self._run_handler(handler, args)
@@ -834,7 +839,7 @@ class Connection(asyncio.Protocol):
         should_read = (
             len(self._queue) < QUEUE_MAX or self.cancel_wait is not None
         ) and self._queued_bytes < QUEUE_BYTES_MAX
-        should_read = should_read and (self._store is not None or not (self._is_paused or self.is_busy))
+        should_read = should_read and (self._store is not None or not (self._is_writing_paused or self.is_busy))
         should_read = should_read and not is_throttled
         if should_read and self._parser.has_more:
             should_read = False
@@ -862,7 +867,7 @@ class Connections:
         self.accepted = 0
         self.slots, self.memory, self.anonymous_memory = Usage(), Usage(), Usage()
         """Usage of the shared pools, updated by each connection. Only authenticated clients take a slot."""
-        self.plain = _plain_commands()
+        self.plain_commands = _plain_commands()
         self.statistics: dict[str, Statistics] = {}
         """Keyed by access key name, which is empty for unauthenticated clients."""
         self._names = frozenset(name for name in (*COMMANDS, *HANDLERS) if not name.startswith(b"_"))
@@ -967,8 +972,8 @@ class _SequentialRun:
             self._on_reply(b"".join(self._replies), revision)
 
 
-_AFTER_LOADING = loading("not run because the previous command did not run")
+_AFTER_LOADING = loading_error("not run because the previous command did not run")
 _NAME_BYTES_MAX = 64
 _MAY_WRITE = frozenset({b"EXEC", b"EVAL", b"EVALSHA", b"FCALL", b"FUNCTION"})
-_IN_TRANSACTION = frozenset({b"EXEC", b"DISCARD", b"MULTI", b"WATCH", b"QUIT", b"RESET"})
-_WHILE_SUBSCRIBED = frozenset({b"SUBSCRIBE", b"PSUBSCRIBE", b"UNSUBSCRIBE", b"PUNSUBSCRIBE", b"QUIT", b"RESET"})
+_NOT_QUEUED_BY_MULTI = frozenset({b"EXEC", b"DISCARD", b"MULTI", b"WATCH", b"QUIT", b"RESET"})
+_ALLOWED_WHILE_SUBSCRIBED = frozenset({b"SUBSCRIBE", b"PSUBSCRIBE", b"UNSUBSCRIBE", b"PUNSUBSCRIBE", b"QUIT", b"RESET"})

@@ -65,7 +65,7 @@ Raises `TooLarge`, `Denied` or `RequestRefused`.
 """
 
 
-class Changed(Exception):
+class StaleRead(Exception):
     """A key has changed since it was fetched. Restart with a new copy."""
 
 
@@ -228,7 +228,7 @@ class RecordCache:
             )
         records, *replies = self._read_keys(database, keys, [*commands, *map(self._command_for, pages)])
         if None in replies:
-            raise Changed
+            raise StaleRead
         for member_keys, values in zip(members.values(), replies, strict=False):
             self.records.update(zip(member_keys, values, strict=True))
         for page, reply in zip(pages, replies[len(members) :], strict=True):
@@ -296,7 +296,7 @@ class RecordCache:
         if reply[2] == first.revision:  # both keys really share the table, so a retry would fail too
             raise RequestRefused(DAMAGED)
         # The key was renamed. Members fetched under the old name may be stale, and that name is not watched.
-        raise Changed
+        raise StaleRead
 
     def _add_owner(self, key: bytes, stored: Stored) -> None:
         if isinstance(stored.body, Large):
@@ -311,9 +311,9 @@ class RecordCache:
     def _add_range(self, start: bytes, end: bytes, keys: list[bytes]) -> None:
         """Mark `[start, end)` as fully cached, with `keys` as its contents."""
         if start < end:
-            order, bounds = self.sorted_keys(), self.bounds
-            low, high = bisect_left(order, start), bisect_left(order, end)
-            order[low:high] = sorted({*order[low:high], *keys} if low < high else keys)
+            sorted_keys, bounds = self.sorted_keys(), self.bounds
+            low, high = bisect_left(sorted_keys, start), bisect_left(sorted_keys, end)
+            sorted_keys[low:high] = sorted({*sorted_keys[low:high], *keys} if low < high else keys)
             low, high = bisect_left(bounds, start), bisect_right(bounds, end)
             bounds[low:high] = [start][low % 2 :] + [end][high % 2 :]
 
@@ -390,7 +390,7 @@ class Copy:
         self._expected.update(dict.fromkeys([prefix + name for name in names]))
 
     def check_guesses(self) -> None:
-        """Verify all outstanding guesses. Raises `WrongGuess`, `Changed` or `RequestRefused`."""
+        """Verify all outstanding guesses. Raises `WrongGuess`, `StaleRead` or `RequestRefused`."""
         if self._guessed:
             self._fetch_and_verify(())
 

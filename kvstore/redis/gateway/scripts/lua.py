@@ -67,7 +67,7 @@ class _Script(Struct):
     writes: bool
 
 
-class Scripts:
+class ScriptEngine:
     """A Lua interpreter that isolates each script from the previous one. Not thread-safe.
 
     While a script runs, `on_tick` is called about every 10 ms. If it raises, the script is aborted and the exception

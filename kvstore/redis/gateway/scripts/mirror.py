@@ -24,7 +24,7 @@ from typing import Any
 from kvstore.protocol.model import AT, WatchedKey
 from kvstore.protocol.versions import VERSION
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.gateway.scripts.copy import Changed, Denied, Page, ReadStore, RecordCache, Target, TooLarge
+from kvstore.redis.gateway.scripts.copy import Denied, Page, ReadStore, RecordCache, StaleRead, Target, TooLarge
 from kvstore.redis.internal import effects
 from kvstore.redis.internal.copies import decode_changes, decode_raw
 from kvstore.redis.protocol.errors import DAMAGED, RequestRefused
@@ -140,8 +140,8 @@ class Mirror(RecordCache):
         """
         if relative_deadlines and min(relative_deadlines) < self.now_ms + _TTL_MS_MIN:
             return False
-        is_time_sure = self.late_ms is not None and not self._has_moving_deadline
-        return self._is_raw and is_time_sure and self._version == VERSION
+        is_time_certain = self.late_ms is not None and not self._has_moving_deadline
+        return self._is_raw and is_time_certain and self._version == VERSION
 
     def effects(self, read: Iterable[bytes], written: dict[bytes, bytes | None]) -> bytes | None:
         """Return the packed effects of this batch, or None if the store must run its commands.
@@ -178,11 +178,11 @@ class Mirror(RecordCache):
         return WatchedKey(watched.database, watched.key, 0) if key in self._expired else watched
 
     def fetch(self, targets: Iterable[Target], prefetch: Sequence[Target] = ()) -> None:
-        """Fetch records, raising `Changed` on any rejection because the mirror's revision may have been compacted."""
+        """Fetch records, raising `StaleRead` on any rejection because the mirror's revision may have been compacted."""
         super().fetch(targets, prefetch)
         if self.denied:
             self.denied.clear()
-            raise Changed
+            raise StaleRead
 
     def _read_keys(self, database: int, keys: list[bytes], commands: list[Command]) -> list[Any]:
         self.requests += 1
@@ -190,7 +190,7 @@ class Mirror(RecordCache):
         changes_command = [b"_CHANGES", revision, *[key[name_offset:] for key in keys]]
         replies = self._read_store(database, [[AT, revision], changes_command, *commands])
         if type(replies[0]) is not bytes:  # a permission has been revoked
-            raise Changed
+            raise StaleRead
         self._apply(decode_changes(replies[0]).asked)
         return [[replies[0]], *replies[1:]]
 

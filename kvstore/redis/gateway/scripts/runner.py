@@ -48,7 +48,7 @@ from kvstore.redis.gateway.cluster.store import (
     REMAINING_MIN_S,
     Store,
     error_reply,
-    not_run,
+    not_run_error,
     rejection_reply,
 )
 from kvstore.redis.gateway.cluster.timing import wait_for_turn
@@ -77,7 +77,7 @@ _READ_TIMEOUT_S, _READ_SANDBOX_TIMEOUT_S = 30.0, 9.0
 _MIRROR_BACKOFF_S = 1.0
 # A batch grows only if its scripts have this much time left, because one slow addition forces the others to rerun.
 _GROW_REMAINING_MIN_S = 3.5
-_TIMED_OUT = not_run("timed out waiting for other scripts, or because other clients kept changing its keys")
+_TIMED_OUT = not_run_error("timed out waiting for other scripts, or because other clients kept changing its keys")
 
 _Source = Snapshot | WriteIntent | None
 """How a task reads the store: from a snapshot, or under an intent that may not be held. None for a `Check`."""
@@ -102,7 +102,7 @@ class Runner:
     def run(self, run: ScriptRun) -> None:
         loop = asyncio.get_running_loop()
         if run.until <= loop.time():  # its deadline would otherwise apply to the whole batch
-            loop.call_soon(run.on_reply, not_run("timed out before the script could start"), NO_REVISION)
+            loop.call_soon(run.on_reply, not_run_error("timed out before the script could start"), NO_REVISION)
             return
         if not run.watched and all(_is_read_only(command[0]) for command in run.commands):
             self._reads.add(task := loop.create_task(self._read(run)))
@@ -240,8 +240,8 @@ class Runner:
                 self._requeue(runs)
                 return
         intent.end()
-        is_unchecked = reply == block_replies.TOO_LARGE or reply.startswith(block_replies.REFUSED)
-        is_stuck = is_unchecked or (reply == block_replies.CHANGED and lost_s is not None)
+        is_rejected = reply == block_replies.TOO_LARGE or reply.startswith(block_replies.REFUSED)
+        is_stuck = is_rejected or (reply == block_replies.CHANGED and lost_s is not None)
         is_read_only = not (isinstance(result, Done) and result.writes)
         if is_stuck and is_read_only and not any(run.watched for run in runs):
             parts = [part for run in runs for part in run.parts]

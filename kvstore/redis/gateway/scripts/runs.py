@@ -22,10 +22,10 @@ from kvstore.redis.gateway.cluster.cursors import COMMANDS as WITH_CURSOR
 from kvstore.redis.gateway.cluster.cursors import UNKNOWN_CURSOR
 from kvstore.redis.gateway.cluster.store import INTERNAL_ERROR, rejection_reply
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.gateway.scripts.copy import Changed, Copy, Denied, RecordCache, TooLarge, WrongGuess
+from kvstore.redis.gateway.scripts.copy import Copy, Denied, RecordCache, StaleRead, TooLarge, WrongGuess
 from kvstore.redis.gateway.scripts.hints import LOOP_MIN, Hints, ScriptCalls
 from kvstore.redis.gateway.scripts.libraries import Library, find_function, unpack_libraries
-from kvstore.redis.gateway.scripts.lua import Call, Scripts
+from kvstore.redis.gateway.scripts.lua import Call, ScriptEngine
 from kvstore.redis.gateway.scripts.lua_values import to_str
 from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.internal import effects
@@ -38,10 +38,10 @@ from kvstore.redis.run import run_one
 from kvstore.redis.storage.database import Shared
 from kvstore.work import TooMuchWork
 
-EVAL = {b"EVAL": False, b"EVAL_RO": True}
+EVAL_COMMANDS = {b"EVAL": False, b"EVAL_RO": True}
 """Maps each command that carries a script's source to whether it is read-only."""
 FCALL_COMMANDS = frozenset({b"FCALL", b"FCALL_RO"})
-_CODE_COMMANDS = frozenset({*EVAL, *FCALL_COMMANDS})
+_CODE_COMMANDS = frozenset({*EVAL_COMMANDS, *FCALL_COMMANDS})
 _WRITES = frozenset(name for name, command in COMMANDS.items() if command.writes)
 # These commands affect only the members of a single key and are often no-ops, which the nodes need not replay. The
 # first call for each command and key is always sent, so that the store checks permissions and removes the key if it has
@@ -54,7 +54,7 @@ _TOO_LARGE = "ERR the command has run, but its reply is too large; request less 
 
 # The first request fetches this many members from the ends of a queue, plus two per script.
 _ENDS_MIN = 6
-# Approximate interval between calls to `Scripts.on_tick`.
+# Approximate interval between calls to `ScriptEngine.on_tick`.
 _TICK_US = 10_000
 # The effects of a longer batch might arrive too late for its TTLs to be accurate.
 _EFFECTS_US_MAX = 100_000
@@ -189,7 +189,7 @@ def declared_keys(args: Command) -> Sequence[bytes]:
     return args[3 : 3 + count]
 
 
-def execute_task(task: Task, scripts: Scripts, hints: Hints, mirror: Mirror, send_query: SendQuery) -> Outcome:
+def execute_task(task: Task, scripts: ScriptEngine, hints: Hints, mirror: Mirror, send_query: SendQuery) -> Outcome:
     """Execute a task and return its outcome. Raises `MemoryError`."""
     try:
         if isinstance(task, Run):
@@ -219,7 +219,7 @@ def execute_task(task: Task, scripts: Scripts, hints: Hints, mirror: Mirror, sen
 
 
 class _Runner:
-    def __init__(self, task: Run, scripts: Scripts, hints: Hints, mirror: Mirror, send_query: SendQuery) -> None:
+    def __init__(self, task: Run, scripts: ScriptEngine, hints: Hints, mirror: Mirror, send_query: SendQuery) -> None:
         self._task = task
         self._scripts = scripts
         scripts.on_tick = self._on_tick
@@ -249,7 +249,7 @@ class _Runner:
         """Run the batch. Raises `RequestRefused` or `_RestartNeeded`."""
         try:
             return self._run()
-        except Changed:
+        except StaleRead:
             return Stale(self._copy.watched)
 
     def _sync_mirror(self) -> bool:
@@ -285,7 +285,7 @@ class _Runner:
         done = Done(replies, commands, watched, cache.now_ms, self._effects, is_confirmed, self._uses_mirror, listed)
         if copy.retries:
             shared = self._reset(may_guess=False)
-            with suppress(Changed):  # the result is then stale too, which the commit will detect
+            with suppress(StaleRead):  # the result is then stale too, which the commit will detect
                 for calls in _group_calls(self.parts):
                     self._hints.learn(calls, shared.database(calls.database), read)
         return done
@@ -316,7 +316,7 @@ class _Runner:
                 shared = self._reset(may_guess=True)
                 replies = self._run_parts(shared, libraries)
                 self._effects = self._pack_effects(shared) if self._uses_mirror and self._commands else None
-            except (WrongGuess, Changed, _RestartNeeded):
+            except (WrongGuess, StaleRead, _RestartNeeded):
                 raise
             except Exception:
                 self._copy.check_guesses()  # a wrong guess can cause arbitrary errors
@@ -384,16 +384,16 @@ class _Runner:
         call: Call = partial(self._call, shared)
         if name in (b"EVALSHA", b"EVALSHA_RO"):
             return CommandError(NO_SCRIPT)
-        if name not in EVAL and name not in FCALL_COMMANDS:
+        if name not in EVAL_COMMANDS and name not in FCALL_COMMANDS:
             return call(command)
         try:
-            resolved = None if name in EVAL else find_function(libraries, command[1])
+            resolved = None if name in EVAL_COMMANDS else find_function(libraries, command[1])
             keys = declared_keys(command)
             args = command[3 + len(keys) :]
             if len(args) >= LOOP_MIN:
                 self._copy.loops.track(args)
             if resolved is None:
-                return self._scripts.run(command[1], keys, args, call, EVAL[name])
+                return self._scripts.run(command[1], keys, args, call, EVAL_COMMANDS[name])
             (library, function), is_read_only = resolved, name == b"FCALL_RO"
             return self._scripts.run_function(library.code, function, keys, args, call, is_read_only)
         except CommandError as failure:

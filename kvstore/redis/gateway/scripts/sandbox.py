@@ -29,9 +29,9 @@ from msgspec import DecodeError, Struct, msgpack, structs
 from kvstore.redis.gateway.cluster.store import GatewayBusy
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.hints import Hints
-from kvstore.redis.gateway.scripts.lua import Scripts
+from kvstore.redis.gateway.scripts.lua import ScriptEngine
 from kvstore.redis.gateway.scripts.mirror import Mirror
-from kvstore.redis.gateway.scripts.runs import EVAL, Failed, MoreParts, Outcome, Query, Run, Task, execute_task
+from kvstore.redis.gateway.scripts.runs import EVAL_COMMANDS, Failed, MoreParts, Outcome, Query, Run, Task, execute_task
 from kvstore.redis.protocol.reply import REPLY_BYTES_MAX, error
 from kvstore.shares import Caller, Usage
 
@@ -50,8 +50,8 @@ _IDLE_S = 60.0
 BATCH_TIMEOUT_S = 1.5
 """The time limit for a batch. If the batch is killed, each script still has time to run alone."""
 # Size of a sandbox's script cache. Applications have a few dozen scripts, and a large one is 50 kB.
-_TEXTS_BYTES_MAX = 8 * 1024 * 1024
-_TEXT_OVERHEAD_BYTES = 128
+_SOURCES_BYTES_MAX = 8 * 1024 * 1024
+_SOURCE_OVERHEAD_BYTES = 128
 # Garbage collection thresholds, which shift most collections to the idle time between tasks.
 _GC_IDLE_THRESHOLD, _GC_BUSY_THRESHOLD = 700, 20_000
 _TIMED_OUT = error(
@@ -121,7 +121,7 @@ class SandboxProcess:
         self.is_open = True
         self._writer: asyncio.StreamWriter | None = None
         self._script_indexes: dict[bytes, bytes] = {}  # source -> index in the sandbox's cache
-        self._texts_bytes = 0
+        self._sources_bytes = 0
 
     async def start(self) -> None:
         self._reader, self._writer = await asyncio.open_unix_connection(sock=self._socket, limit=_BUFFER_BYTES)
@@ -160,20 +160,20 @@ class SandboxProcess:
             self._writer.transport.abort()
 
     def _build_message(self, task: Task | MoreParts) -> _TaskMessage:
-        indexes, texts = self._script_indexes, list[bytes]()
-        if self._texts_bytes > _TEXTS_BYTES_MAX:
+        indexes, new_sources = self._script_indexes, list[bytes]()
+        if self._sources_bytes > _SOURCES_BYTES_MAX:
             indexes.clear()
-            self._texts_bytes = 0
+            self._sources_bytes = 0
 
-        def intern_script(text: bytes) -> bytes:
-            if text not in indexes:
-                indexes[text] = b"%d" % len(indexes)
-                texts.append(text)
-                self._texts_bytes += len(text) + _TEXT_OVERHEAD_BYTES
-            return indexes[text]
+        def intern_script(source: bytes) -> bytes:
+            if source not in indexes:
+                indexes[source] = b"%d" % len(indexes)
+                new_sources.append(source)
+                self._sources_bytes += len(source) + _SOURCE_OVERHEAD_BYTES
+            return indexes[source]
 
         cached_count = len(indexes)
-        return _TaskMessage(_map_scripts(task, intern_script), cached_count, texts)
+        return _TaskMessage(_map_scripts(task, intern_script), cached_count, new_sources)
 
     async def _receive(self, limit_s: float) -> bytes:
         """Return the next message. Raises `TimeoutError` after `limit_s`, or another `OSError` on failure."""
@@ -255,7 +255,7 @@ def _map_scripts(task: _Work, transform: Callable[[bytes], bytes]) -> _Work:
     """Return the task with `transform` applied to each script."""
 
     def map_command(command: Command) -> Command:
-        is_script = len(command) > 1 and command[0].upper() in EVAL
+        is_script = len(command) > 1 and command[0].upper() in EVAL_COMMANDS
         return [command[0], transform(command[1]), *command[2:]] if is_script else command
 
     if not isinstance(task, (Run, MoreParts)):
@@ -291,17 +291,17 @@ def _read_exactly(sock: socket.socket, size_bytes: int) -> bytearray:
     return data
 
 
-def _receive_task(gateway: socket.socket, texts: list[bytes]) -> Task | MoreParts:
+def _receive_task(gateway: socket.socket, sources: list[bytes]) -> Task | MoreParts:
     """Receive the next task and restore its script sources. Raises `OSError`."""
     message = _decode_task(_receive(gateway))
-    texts[message.kept :] = message.texts
-    return _map_scripts(message.task, lambda index: texts[int(index)])
+    sources[message.kept :] = message.texts
+    return _map_scripts(message.task, lambda index: sources[int(index)])
 
 
-def _send_query(gateway: socket.socket, texts: list[bytes], query: Query) -> bytes | MoreParts:
+def _send_query(gateway: socket.socket, sources: list[bytes], query: Query) -> bytes | MoreParts:
     try:
         _send(gateway, msgpack.encode(query))
-        return cast(MoreParts, _receive_task(gateway, texts)) if query.kind == "more" else bytes(_receive(gateway))
+        return cast(MoreParts, _receive_task(gateway, sources)) if query.kind == "more" else bytes(_receive(gateway))
     except OSError:
         sys.exit()  # the gateway has exited
 
@@ -313,19 +313,19 @@ def _serve() -> None:
         limit = _MEMORY_BYTES_MAX if hard_limit == resource.RLIM_INFINITY else min(hard_limit, _MEMORY_BYTES_MAX)
         resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    scripts, hints, mirror = Scripts(), Hints(), Mirror()
-    texts: list[bytes] = []
+    scripts, hints, mirror = ScriptEngine(), Hints(), Mirror()
+    sources: list[bytes] = []
     gc.freeze()  # exclude the imported modules from future collections
     gc.set_threshold(_GC_BUSY_THRESHOLD)
     with socket.socket(fileno=0) as gateway:
         try:
             _send(gateway, b"")
             while True:
-                task = cast(Task, _receive_task(gateway, texts))
+                task = cast(Task, _receive_task(gateway, sources))
                 signal.setitimer(signal.ITIMER_PROF, _CPU_LIMIT_S)
                 _send(
                     gateway,
-                    msgpack.encode(execute_task(task, scripts, hints, mirror, partial(_send_query, gateway, texts))),
+                    msgpack.encode(execute_task(task, scripts, hints, mirror, partial(_send_query, gateway, sources))),
                 )
                 if gc.get_count()[0] > _GC_IDLE_THRESHOLD or any(gc.get_count()[1:]):
                     gc.collect()

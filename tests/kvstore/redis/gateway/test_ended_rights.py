@@ -71,7 +71,7 @@ async def test_a_subscriber_gets_nothing_after_its_right_has_ended(tmp_path: Pat
 
 async def test_a_blocked_command_ends_with_its_right(tmp_path: Path) -> None:
     async with gateway(tmp_path) as (opened, ops), sent(opened, "shop", b"BLPOP jobs 0", b"+OK\r\n") as blocked:
-        await until(lambda: any(watches._keys for watches in opened.backend._waits.values()))
+        await until(lambda: any(watches._keys for watches in opened.backend._watches.values()))
         await ops.access_change("shop", read=[b"other/"])
         assert (await rest_of(blocked)).startswith(b"-NOPERM")
 

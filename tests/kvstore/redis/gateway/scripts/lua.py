@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.redis.gateway.scripts.lua import Scripts
+from kvstore.redis.gateway.scripts.lua import ScriptEngine
 from kvstore.redis.protocol.reply import encode
 from kvstore.redis.run import run_one
 from kvstore.redis.storage.database import Shared
@@ -35,7 +35,7 @@ class Both:
     def __init__(self, redis: Redis) -> None:
         self._store = Store()
         self._theirs = redis
-        self._scripts = Scripts()
+        self._scripts = ScriptEngine()
 
     def run(self, script: bytes, keys: Sequence[bytes] = (), args: Sequence[bytes] = ()) -> bytes:
         """Return the reply. Raises `AssertionError` if the two differ."""

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.protocol.model import ANYBODY, Block, SetAccess
 from kvstore.redis.gateway.scripts.hints import Hints
-from kvstore.redis.gateway.scripts.lua import Scripts
+from kvstore.redis.gateway.scripts.lua import ScriptEngine
 from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.gateway.scripts.runs import Done, Failed, Outcome, Part, Query, Run, Stale, execute_task
 from kvstore.redis.protocol import block_replies
@@ -19,7 +19,7 @@ from tests.kvstore.redis.gateway.test_like_redis import IN_ANY_ORDER, Chance
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import Call
 
-LUA = Scripts()
+LUA = ScriptEngine()
 
 
 class Sandbox:

@@ -9,7 +9,7 @@ from threading import Thread
 
 import pytest
 
-from kvstore.redis.gateway.scripts.lua import Scripts
+from kvstore.redis.gateway.scripts.lua import ScriptEngine
 from kvstore.redis.protocol.errors import CommandError, RequestRefused
 from kvstore.redis.protocol.reply import Reply
 from tests.kvstore.redis.gateway.scripts.lua import SHOW, Both, items
@@ -99,7 +99,7 @@ def test_a_script_gets_replies_as_values_of_lua(both: Both, protocol: bytes) -> 
 # --- what the comparison cannot show ----------------------------------------------------------------------------------
 
 
-def run(scripts: Scripts, code: str, *args: bytes, is_read_only: bool = False) -> Reply:
+def run(scripts: ScriptEngine, code: str, *args: bytes, is_read_only: bool = False) -> Reply:
     """Run a script whose commands all return `v`."""
     return scripts.run(code.encode(), [], args, lambda command: b"v", is_read_only)
 
@@ -120,7 +120,7 @@ coroutine.wrap(function() left = 1 end)()
 
 
 def test_a_script_sees_nothing_of_the_one_before() -> None:
-    scripts = Scripts()
+    scripts = ScriptEngine()
     probe = """
         local found = {#KEYS, KEYS.left or 0, cjson.encode({{1 / 3}}), ('a'):upper(), true}
         for _, list in ipairs({_G, redis, string, cjson, getmetatable('')}) do
@@ -149,14 +149,14 @@ def test_a_script_sees_nothing_of_the_one_before() -> None:
     ],
 )
 def test_a_script_that_does_not_end_is_stopped(loop: str) -> None:
-    scripts = Scripts(seconds_max=0.05)
+    scripts = ScriptEngine(seconds_max=0.05)
     with pytest.raises(RequestRefused, match=r"more than 0\.05 s"):
         run(scripts, loop)
     assert run(scripts, "return 1") == 1
 
 
 def test_memory_is_bounded() -> None:
-    scripts, numbers = Scripts(memory_bytes_max=4 * 1024 * 1024), count()
+    scripts, numbers = ScriptEngine(memory_bytes_max=4 * 1024 * 1024), count()
 
     def call(command: list[bytes]) -> Reply:
         text = b"%100000d" % next(numbers)
@@ -185,7 +185,7 @@ def test_an_error_of_the_caller_ends_the_script() -> None:
         calls.append(command)
         raise LookupError("changed")
 
-    scripts = Scripts()
+    scripts = ScriptEngine()
     code = b"pcall(redis.call, 'get', 'a') redis.pcall('get', 'b') return 1"
     with pytest.raises(LookupError, match="changed"):
         scripts.run(code, [], [], call)
@@ -194,7 +194,7 @@ def test_an_error_of_the_caller_ends_the_script() -> None:
 
 
 def test_a_read_only_script_cannot_write() -> None:
-    scripts = Scripts()
+    scripts = ScriptEngine()
     assert run(scripts, "return redis.call('get', 'k')", is_read_only=True) == b"v"
     assert "not allowed from read-only scripts" in error(run(scripts, "redis.call('set', 'k', 1)", is_read_only=True))
     assert "write flag using *_ro" in error(run(scripts, "#!lua\nreturn 1", is_read_only=True))
@@ -203,7 +203,7 @@ def test_a_read_only_script_cannot_write() -> None:
 
 
 def test_scripts_are_compiled_once_and_forgotten_when_there_are_many() -> None:
-    scripts = Scripts()
+    scripts = ScriptEngine()
     for number in range(1200):
         assert run(scripts, f"return {number}") == number
     with pytest.raises(CommandError, match="Error compiling script"):
@@ -213,7 +213,7 @@ def test_scripts_are_compiled_once_and_forgotten_when_there_are_many() -> None:
 
 def test_functions_that_would_crash_lua_refuse() -> None:
     """In a thread, because that has the smaller stack."""
-    scripts, replies = Scripts(), list[Reply]()
+    scripts, replies = ScriptEngine(), list[Reply]()
     codes = [
         f"return string.{name}(('a'):rep(2^20), ('.?'):rep(2^20), '')" for name in ("find", "gsub", "match", "gfind")
     ]
