@@ -1,4 +1,4 @@
-"""A durable queue: work that stays in the store until it is done.
+"""A durable job queue.
 
 Applications use `Client.queue` (`typed.py`). It is built on a low-level queue, which `kvstore.unstable` exports:
 
@@ -11,29 +11,28 @@ Applications use `Client.queue` (`typed.py`). It is built on a low-level queue, 
 
     await Worker(kv, emails, {"welcome": welcome}).run()
 
-- A job is written in the transaction of its cause. So it exists if and only if its cause does.
-- A job is deleted in the transaction of its effect. So this effect happens exactly once, whichever process dies.
-- Delivery is at least once. A handler may be called again for the same job, also with the same `attempt`: its worker
-  may have died. A worker that has lost its lease may still be running. So external calls must be idempotent.
-- Among workers that have their lease, jobs with the same kind and subject never run at the same time. No order of jobs
-  is promised.
-- Give different work different subjects. A job replaces one with the same kind, subject and due time, also when it is
-  retried. A job that fails permanently becomes a *dead letter* (`ParkedJob`). There is at most one for each kind and
-  subject, and it is deleted when another such job finishes.
-- A failed job stays in its partition, so all workers of a queue need the same handlers and settings. Stop a worker that
-  cannot reach the systems that its handlers call: the others then take over its partitions.
+- A job is enqueued in the same transaction as the change that triggers it, so either both commit or neither does.
+- A job is deleted in the same transaction as its results, so those are written exactly once despite crashes.
+- Delivery is at least once, so external calls must be idempotent. After a crash, a handler may run again with the same
+  `attempt`, and a worker that has lost its lease may still be running.
+- Jobs with the same kind and subject never run concurrently on workers with valid leases. Order is not guaranteed.
+- Use distinct subjects for distinct work. A new or retried job replaces any job with the same kind, subject and due
+  time. A job that fails permanently becomes a *dead letter* (`ParkedJob`). There is at most one per kind and subject,
+  and it is deleted when a matching job finishes.
+- A failed job stays in its partition, so all workers of a queue need the same handlers and settings. If a worker cannot
+  reach the systems that its handlers call, stop it so that the others take over its partitions.
 
-| module | has |
+| module | responsibility |
 |---|---|
-| `typed.py` | `Client.queue`: jobs of one type, and handlers that run as transactions |
-| `threads.py` | the threads for the handlers of a blocking client |
-| `store.py` | the calls of the client that a queue uses |
-| `jobs.py` | the records and their keys |
-| `attempts.py` | the ways in which an attempt ends: success, retry, dead letter |
-| `worker.py` | how a worker calls its handlers, and how it stops |
-| `sharing.py` | how workers share the partitions |
-| `dispatch.py` | how a worker learns of the jobs of its partitions |
-| `suspects.py` | how workers find the job that kills them |
-| `sigterm.py` | how SIGTERM stops the workers of a process |
-| `upgrade.py` | how the jobs of version 1.0.0 get to their new keys |
+| `typed.py` | `Client.queue`: typed jobs, with handlers that run as transactions |
+| `threads.py` | the thread pool for blocking handlers |
+| `store.py` | the subset of `Client` that a queue uses |
+| `jobs.py` | records and key layout |
+| `attempts.py` | attempts and their outcomes: success, retry or dead letter |
+| `worker.py` | calling handlers, and graceful shutdown |
+| `sharing.py` | balancing partitions across workers |
+| `dispatch.py` | discovering and starting due jobs |
+| `suspects.py` | identifying jobs that crash their workers |
+| `sigterm.py` | SIGTERM handling |
+| `upgrade.py` | migrating jobs written by version 1.0.0 |
 """

@@ -1,7 +1,7 @@
-"""An attempt at a job, and the one transaction that ends it.
+"""A single attempt at a job, and the transaction that records its outcome.
 
-This transaction compares that the worker still owns the job's partition, and that the job is unchanged. So a worker
-that has lost its lease can change nothing.
+That transaction is fenced: it commits only if the worker still owns the partition and the job is unchanged. A worker
+that has lost its lease therefore cannot write anything.
 """
 
 from __future__ import annotations
@@ -18,32 +18,32 @@ from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import HANDSHAKE_CODES, Conflict, KvError, Refused
 from kvstore.protocol.model import Compare, Delete, Operation, Put, Record, TxnResult, unchanged
 
-# Of the results that one worker has under way. The store applies them in about 0.2 s.
+# In-flight result operations per worker. The store applies this many in about 0.2 s.
 _OPERATIONS_MAX: Final = 8192
 INTERRUPTED: Final = "interrupted"
-CONFLICTS: Final = ("conflict", "revision_compacted")  # the codes of a transaction that others have overtaken
+CONFLICTS: Final = ("conflict", "revision_compacted")
 
 
 def affects_all_workers(refused: Refused) -> bool:
-    """Return whether a refusal is like an outage of the store, as when it is full, and so is not a failed attempt.
+    """Return whether `error` amounts to an outage, such as a full store, and should not count as a failed attempt.
 
-    A refused connection is not: it may be the handler's own, to another cluster. If it is the worker's, the attempt
-    cannot be recorded anyway.
+    Handshake errors are excluded, because they may come from the handler's own connection to another cluster. If they
+    come from the worker's connection, the attempt cannot be recorded anyway.
     """
     return refused.is_transient and refused.code not in HANDSHAKE_CODES
 
 
-# An attempt fails after this many conflicts. That is as often as `run_transaction` tries by default.
+# An attempt fails after this many conflicts, matching the default of `run_transaction`.
 _CONFLICTS_MAX: Final = 32
-# A slow handler gets fewer, because it calls other systems each time, and other writers wait for its write intents.
+# Slow handlers get fewer retries, because each one repeats external calls and blocks other writers with its intent.
 _SLOW_CONFLICTS_MAX: Final = 3
-_SLOW_S: Final = 1.0  # all calls of the handler together
-DELAY_MAX_S: Final = 100 * 365 * 24 * 3600  # a longer delay is a mistake, such as a time in milliseconds
-_CODE_CHARS_MAX: Final = 100  # a job and its dead letter have a code each, and must still fit into a record
+_SLOW_S: Final = 1.0  # total time across all calls of the handler
+DELAY_MAX_S: Final = 100 * 365 * 24 * 3600  # a longer delay is a mistake, such as a timestamp in milliseconds
+_CODE_CHARS_MAX: Final = 100  # a dead letter contains two codes, and must still fit in one record
 
 
 class Ending(StrEnum):
-    """The outcome of an attempt. Only a job with `once` is dropped."""
+    """The outcome of an attempt. `DROPPED` applies only to jobs with `once` set."""
 
     FINISHED = "finished"
     RETRIED = "retried"
@@ -52,23 +52,23 @@ class Ending(StrEnum):
 
 
 class Again(Exception):
-    """Raised by a handler: retry the job, after `after_s` or the usual backoff. `code` identifies the reason.
+    """Raised by a handler to retry the job after `after_s` or the usual backoff. `code` identifies the reason.
 
-    Raises `TypeError` if `code` is not text, and `ValueError` unless `after_s` is at most 100 years.
+    Raises `TypeError` if `code` is not a string, and `ValueError` if `after_s` exceeds 100 years.
     """
 
     def __init__(self, code: str, after_s: float | None = None) -> None:
         super().__init__(code)
         if after_s is not None and not -DELAY_MAX_S <= after_s <= DELAY_MAX_S:
-            raise ValueError(f"after_s must be seconds from now, at most 100 years, not {after_s}")
+            raise ValueError(f"after_s must be a delay in seconds of at most 100 years, not {after_s}")
         self.code = _storable("code", code)[:_CODE_CHARS_MAX]
         self.after_s = after_s and max(after_s, 0.0)
 
 
 class Park(Exception):
-    """Raised by a handler: no retry will help, so the job becomes a dead letter.
+    """Raised by a handler to dead-letter the job without further retries.
 
-    Raises `TypeError` if `code` or `detail` is not text.
+    Raises `TypeError` if `code` or `detail` is not a string.
     """
 
     def __init__(self, code: str, detail: str) -> None:
@@ -78,31 +78,30 @@ class Park(Exception):
 
 
 def _storable(name: str, text: str) -> str:
-    """Return text that a job's record can hold. With anything else, the job could not be stored or read again."""
+    """Replace characters that UTF-8 cannot encode, so that the job can be stored and read back."""
     if not isinstance(text, str):
-        raise TypeError(f"{name} must be text, not {type(text).__name__}")
+        raise TypeError(f"{name} must be a string, not {type(text).__name__}")
     return text.encode(errors="replace").decode()
 
 
 class JobLost(Exception):
-    """The job was cancelled or replaced, or it belongs to another worker now. Nothing was changed. A handler lets this
-    exception pass."""
+    """The job was cancelled, replaced or reassigned, and nothing was written. Handlers should let this propagate."""
 
 
 class Results:
-    """Sends the transactions that end attempts, in order. It limits the operations that are under way.
+    """Sends result transactions in order, limiting the number of operations in flight.
 
-    The store applies the writes of one access key in order. So a thousand large results would hold up the keep-alive
-    of the worker's lease until the lease has expired, and all other writes with this key as well.
+    The store applies each access key's writes in order. Without a limit, a thousand large results would delay all other
+    writes made with that key, including the keep-alives of the worker's lease.
     """
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._free = _OPERATIONS_MAX
-        self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()  # empty while there is room
+        self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()  # empty while there is capacity
 
     async def txn(self, compare: Sequence[Compare], success: Sequence[Operation] = ()) -> TxnResult:
-        """Wait for room, and then call `Client.txn`."""
+        """Wait for capacity, then call `Client.txn`."""
         operations, ready = 1 + len(success), None
         if self._free > 0:
             self._free -= operations
@@ -127,10 +126,10 @@ class Results:
 
 
 class JobRun:
-    """One attempt at `job`. A worker makes it for the handler. `fence` holds while the worker owns the job's partition.
+    """One attempt at `job`, as passed to its handler.
 
-    `key` is that of the job's record, and `revision` that of the transaction that wrote it. `unread` has the bytes of
-    a job that cannot be read; no handler gets such a job.
+    `fence` holds while the worker owns the partition. `key` and `revision` identify the job's record. If the job cannot
+    be decoded, `unread` contains its raw bytes, and no handler is called.
     """
 
     __slots__ = (
@@ -143,9 +142,9 @@ class JobRun:
         self._queue = queue
         self.key = record.key
         self._fence = fence
-        self._mark: Put | None = None  # `suspects.py` decides this, and `_has_crashed`
-        self._has_crashed = False  # an earlier worker has died in this attempt, while it ran alone
-        self._is_cut_off = False  # the worker has cancelled the handler
+        self._mark: Put | None = None  # set by `suspects.py`, as is `_has_crashed`
+        self._has_crashed = False  # a previous worker died while running this attempt in isolation
+        self._is_cut_off = False
         self._conflicts = 0
         self.revision = record.mod_revision
         self.is_ended = False
@@ -157,41 +156,46 @@ class JobRun:
         self.job: Job = job
 
     async def finish(self, compare: Sequence[Compare] = (), success: Sequence[Operation] = ()) -> bool:
-        """Delete the job and any dead letter of its kind and subject, and write `success`, in one transaction.
+        """Atomically apply `success`, and delete the job and any dead letter with its kind and subject.
 
-        Return False if one of `compare` does not hold. Then nothing has changed: read and decide again. The 32nd time,
-        this raises `Conflict`, which fails the attempt. Also raises `JobLost`, and the errors of `Client.txn`.
+        Returns False without writing if a condition in `compare` fails, in which case the handler should read again and
+        retry. The 32nd such failure raises `Conflict`, which fails the attempt. Also raises `JobLost` and the errors of
+        `Client.txn`.
         """
         if await self._end(compare, (Delete(self._queue.parked_key(self.job.kind, self.job.subject)), *success)):
             return True
         self._conflicts += 1
         if self._conflicts >= _CONFLICTS_MAX:
-            raise Conflict(f"other writers were faster in each of {self._conflicts} tries to finish this job")
+            raise Conflict(f"could not finish this job after {self._conflicts} conflicts with other writers")
         return False
 
     async def _write_mark(self, mark: Put) -> None:
-        """Note in the store that this attempt begins. Raises `Again` if it has begun before, and has killed its worker.
-        Raises `JobLost`."""
+        """Record that this attempt has started.
+
+        Raises `Again` if the attempt has already crashed a worker, or `JobLost`.
+        """
         if self._has_crashed:
             raise Again(INTERRUPTED)
         try:
             marked = await self._store.txn((self._fence, unchanged(self.key, self.revision)), [mark])
         except Refused as refused:
-            if refused.code != "quota_exceeded":  # the job may make room, so it runs without a mark
+            if refused.code != "quota_exceeded":  # in a full store, run unmarked: the job may free space
                 raise
         else:
             if not marked.succeeded:
                 raise JobLost(f"{self.job.kind} {self.job.subject}")
 
     async def _end_in_transaction(self, store: Store, body: Callable[[Transaction], Awaitable[None]]) -> None:
-        """Run `body` with `run_transaction`, whose commit also ends the job. Raises `JobLost`, and `Conflict` after
-        repeated conflicts."""
+        """Run `body` in a transaction that also deletes the job.
+
+        Raises `JobLost`, or `Conflict` after repeated conflicts.
+        """
         ours, time = (self._fence, unchanged(self.key, self.revision)), asyncio.get_running_loop().time
         calls, spent_s = 0, 0.0
 
         async def with_the_end(txn: Transaction) -> None:
             nonlocal calls, spent_s
-            if calls and not (await store.txn(ours)).succeeded:  # that was the conflict
+            if calls and not (await store.txn(ours)).succeeded:  # losing the job caused the conflict
                 raise JobLost(f"{self.job.kind} {self.job.subject}")
             calls, began_s = calls + 1, time()
             txn._conditions += ours
@@ -200,9 +204,9 @@ class JobRun:
             try:
                 await body(txn)
             except KvError as error:
-                # Only the transaction's own reads prove an outage. A lock that is held, or another cluster that is
-                # unavailable, must count as a failure. Otherwise a few such jobs would keep all places of the worker
-                # for ever.
+                # Only a failure of the transaction's own reads indicates an outage. Other errors, such as a held lock
+                # or another cluster being unavailable, must fail the attempt, or a few such jobs could occupy all of
+                # the worker's slots indefinitely.
                 if error is txn._read_error or (isinstance(error, Refused) and not error.is_transient):
                     raise
                 raise RuntimeError(f"the handler raised {type(error).__name__}: {error}") from error
@@ -228,14 +232,14 @@ class JobRun:
 
     async def _end(self, compare: Sequence[Compare], success: Sequence[Operation]) -> bool:
         ours = (self._fence, unchanged(self.key, self.revision))
-        # A transaction must not both put and delete a key. `success` may put a new job with the key of this one.
+        # A transaction cannot both put and delete a key, and `success` may enqueue a new job under the same key.
         for key in self._keys_to_delete():
             if not any(type(operation) is Put and operation.key == key for operation in success):
                 success = (Delete(key), *success)
         if (await self._store.txn((*ours, *compare), success)).succeeded:
             self.is_ended = True
             return True
-        # A failure is rare. So a second request asks for its reason, and the first one is cheaper.
+        # Failures are rare, so diagnosing them with a second request keeps the common case cheap.
         if compare and (await self._store.txn(ours)).succeeded:
             return False
         raise JobLost(f"{self.job.kind} {self.job.subject}")

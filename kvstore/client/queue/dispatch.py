@@ -1,17 +1,18 @@
-"""Finds the jobs of the partitions that a worker owns, and starts each one when it is due and there is room.
+"""Discovers the jobs in a worker's partitions, and starts them when they are due and a slot is free.
 
-**The watch.** Each partition has one. Its events carry the new jobs. A job that can start at once needs no read.
+**Watches.** Each partition has a watch whose events contain the new jobs, so a job that can start immediately needs no
+read.
 
-**Cursors.** Any other job is not kept in memory. It only moves a cursor back to its position. The rule: each job before
-the cursor of its kind is running, or waits for a running job of the same name, or the watch has still to bring it. So a
-partition is read only when a cursor is due, and only from there. After a takeover, and after a gap in the watch, all
-cursors go back to the beginning.
+**Cursors.** Other jobs are not kept in memory, and only rewind a cursor to their position. Invariant: every job before
+its kind's cursor is running, queued behind a running job with the same name (kind and subject), or yet to be delivered
+by the watch. A partition is therefore read only when a cursor is due, starting at that cursor. All cursors are reset
+after a takeover or a gap in the watch.
 
-**Kinds.** Each kind has its own room and its own cursors. So a slow kind does not delay the others. But a read
-goes through the jobs of all kinds by their times. So a job that needs a read waits until the reads have reached it.
+**Kinds.** Each kind has its own slots and cursors, so a slow kind does not delay the others. However, reads scan all
+kinds in order of due time, so a job that needs a read waits until the scan reaches it.
 
-**No job starts twice.** A read leaves out the records that the watch has still to bring, and those whose job has ended
-while the read was under way.
+**No job starts twice.** A read skips records that the watch has yet to deliver, and jobs that ended while the read was
+in flight.
 """
 
 from __future__ import annotations
@@ -29,24 +30,24 @@ from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Record, key_after
 from kvstore.system.timing.backoff import backoff_s
 
-PAUSE_S: Final = 1.0  # after an error of the store
-# The pause of a job doubles while the store cannot take its outcome, because each attempt may call another system.
+PAUSE_S: Final = 1.0  # after a store error
+# Back off exponentially while a job's outcome cannot be written, because each attempt may call an external system.
 PAUSE_MAX_S: Final = 60.0
-_PAGE_JOBS_MAX: Final = 256  # a node reads them in about a millisecond
-# A read also looks for the next job that is not due yet. It looks only this far, because cancelled jobs leave
-# tombstones in the future. If it finds a job, the next read looks less far: there may be very many.
+_PAGE_JOBS_MAX: Final = 256  # about a millisecond of work for a node
+# Reads also look ahead for the next scheduled job. The lookahead is bounded because cancelled jobs leave tombstones at
+# future times, and it shrinks after finding a job because there may be many more.
 _AHEAD_MAX_MS: Final = 60_000
 _AHEAD_MIN_MS: Final = 250
 _AHEAD_GROWTH: Final = 16
-# If jobs come due all the time, one read takes those of this time together. A job may start this much too late.
+# Jobs that fall due within this interval share one read, so a job may start up to this late.
 _GATHER_MS: Final = 100
-_WATCH_MIN_MS: Final = 1000  # a watch that ends sooner does not prove that watches work again
+_WATCH_MIN_MS: Final = 1000  # a watch that fails sooner does not count as a recovery
 _OTHER_KINDS: Final = b""
-_END: Final = b"\xff"  # after all positions
+_END: Final = b"\xff"  # sorts after all positions
 
 
 class _Name:
-    """A kind and subject that has a job running. `waiting` has the keys of its other jobs that are due."""
+    """The running job for one kind and subject, and the keys of the due jobs queued behind it."""
 
     __slots__ = ("run", "task", "waiting")
     task: asyncio.Task[None]
@@ -57,7 +58,7 @@ class _Name:
 
 
 class Partition:
-    """A partition that this worker owns while the fence of its `marks` holds."""
+    """A partition that this worker owns for as long as `marks.fence` holds."""
 
     watching: asyncio.Task[None]
 
@@ -65,10 +66,10 @@ class Partition:
         self.prefix = prefix
         self.marks = marks
         self.is_open = True  # new jobs may start
-        self.cursors: dict[bytes, bytes] = {}  # by kind. Empty until the watch stands
-        self.watched_to = 0  # the watch brings all records from this revision on
-        self.unwatched_since_ms: int | None = now_ms  # None while the watch stands
-        self.unread_since_ms: int | None = None  # None unless the last read has failed
+        self.cursors: dict[bytes, bytes] = {}  # by kind; empty until the watch is established
+        self.watched_to = 0  # the first revision that the watch has yet to deliver
+        self.unwatched_since_ms: int | None = now_ms  # None while the watch is healthy
+        self.unread_since_ms: int | None = None  # None unless the last read failed
         self.read_ms = 0
         self.ahead_ms = _AHEAD_MAX_MS
         self.names: dict[bytes, _Name] = {}
@@ -77,7 +78,7 @@ class Partition:
 class Dispatcher:
     """Runs jobs under one lease. All its tasks belong to `group`.
 
-    `attempt` returns False if the job may still be in the store as it was. `warn` gets a text and an error's code.
+    `attempt` returns False if the job may still be in the store unchanged. `warn` takes a message and an error code.
     """
 
     def __init__(
@@ -97,41 +98,43 @@ class Dispatcher:
         self._attempt = attempt
         self._warn = warn
         self._at_once = at_once
-        # The watch leaves the last places to reads. Otherwise new jobs would keep a backlog waiting for ever.
+        # Reserve the last slots for reads, so that new jobs from the watch cannot starve a backlog.
         self._page_jobs = min(_PAGE_JOBS_MAX, max(1, at_once // 4))
         self._readable_at = at_once - self._page_jobs
         self._held = dict.fromkeys((_OTHER_KINDS, *(kind.encode() for kind in kinds)), 0)  # running or waiting
-        self._ended: set[tuple[bytes, int]] | None = None  # keys and revisions, while a read is under way
+        self._ended: set[tuple[bytes, int]] | None = None  # (key, revision) of jobs ended during the current read
         self._woken = asyncio.Event()
         self.partitions: dict[int, Partition] = {}
         self.gate = Gate()
-        self.unwritten_since_ms: int | None = None  # the worker sets it if the store keeps failing its attempts
+        self.unwritten_since_ms: int | None = None  # set by the worker while outcomes cannot be written
         group.create_task(self._read_when_due())
 
     @property
     def trouble_since_ms(self) -> int | None:
-        """Since when a partition cannot be watched or read, or outcomes cannot be written. None if all is well."""
+        """When watches, reads or result writes started failing, or None if the dispatcher is healthy."""
         unseen = [ms for one in self.partitions.values() for ms in (one.unwatched_since_ms, one.unread_since_ms)]
         return min((ms for ms in (*unseen, self.unwritten_since_ms) if ms is not None), default=None)
 
     @property
     def oldest_due_ms(self) -> int | None:
-        """Since when the oldest running job is due. A backlog is read from its oldest job on. If a partition cannot be
-        watched or read, a job may have been due there since that began."""
+        """When the oldest running job became due, or `failing_since_ms` if that is earlier.
+
+        This approximates the age of the backlog, which is read oldest first.
+        """
         due = [name.run.job.due_since_ms for one in self.partitions.values() for name in one.names.values()]
         return min((ms for ms in (*due, self.trouble_since_ms) if ms is not None), default=None)
 
     def open(self, number: int, marks: Marks) -> None:
-        """Begin to do the jobs of a partition."""
+        """Start processing a partition."""
         queue = self._queue
         partition = self.partitions[number] = Partition(queue.partition_prefixes[number], marks, queue.clock_ms())
         partition.watching = self._group.create_task(self._watch(partition))
 
     def shed(self, share: int, *, is_leaving: bool) -> list[int]:
-        """Start no jobs in the partitions above `share`. Return the numbers of those in which no job runs any more.
+        """Drain the partitions in excess of `share`, and return the numbers of those that are now idle.
 
-        Idle partitions are chosen first. A partition with a long job goes on working, unless the worker `is_leaving`.
-        So its other jobs do not wait for the long one. Call this again and again, until the share is reached.
+        Idle partitions are preferred. Unless the worker `is_leaving`, a partition with a long-running job stays open so
+        that its other jobs are not held up. Call this repeatedly until the share is reached.
         """
         gate, surplus = self.gate, len(self.partitions) - share
 
@@ -143,27 +146,27 @@ class Dispatcher:
         costs = sorted((cost(number), number) for number in self.partitions)[:surplus] if surplus > 0 else []
         is_busy = {number: has_runs for (has_long_run, has_runs, _), number in costs if not has_long_run}
         for number, partition in self.partitions.items():
-            if not partition.is_open and number not in is_busy:  # it has ignored jobs meanwhile
+            if not partition.is_open and number not in is_busy:  # rescan for jobs skipped while draining
                 partition.cursors = dict.fromkeys(partition.cursors, b"")
                 self._woken.set()
             partition.is_open = number not in is_busy
         return [number for number, has_runs in is_busy.items() if not has_runs]
 
     async def close(self, number: int) -> None:
-        """Forget a partition, cut off its running jobs, and return when they have ended."""
+        """Drop a partition, cancel its running jobs, and wait for them to exit."""
         partition = self.partitions.pop(number, None)
         if partition is None:
             return
         self._cut_off(partition)
         partition.watching.cancel()
         if tasks := [name.task for name in partition.names.values()]:
-            await asyncio.sleep(0)  # a task that is cancelled before it begins would not free its places
+            await asyncio.sleep(0)  # a task cancelled before it starts would not free its slots
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
 
     def stop(self) -> None:
-        """Start no more attempts. Call it before `group` cancels its tasks: a handler may swallow its cancellation."""
+        """Stop starting attempts. Call this before `group` cancels its tasks, as handlers may swallow cancellation."""
         for partition in self.partitions.values():
             self._cut_off(partition)
 
@@ -193,7 +196,7 @@ class Dispatcher:
                 now = self._queue.clock_ms()
                 has_worked = stood_ms and now - stood_ms > _WATCH_MIN_MS
                 partition.unwatched_since_ms = now if has_worked else since_ms
-                self._warn("the watch of jobs has ended, and begins again", error.code)
+                self._warn("job watch failed; restarting it", error.code)
                 await asyncio.sleep(PAUSE_S)
 
     async def _read_when_due(self) -> None:
@@ -203,7 +206,7 @@ class Dispatcher:
             wait_s = (due_ms - self._queue.clock_ms()) / 1000
             if partition is None or wait_s > 0:
                 with contextlib.suppress(TimeoutError):
-                    # The clock may be set meanwhile, so do not wait too long.
+                    # Cap the wait, because the wall clock may be adjusted.
                     async with asyncio.timeout(None if partition is None else min(wait_s, _AHEAD_MAX_MS / 1000)):
                         await self._woken.wait()
                 continue
@@ -212,11 +215,11 @@ class Dispatcher:
             except KvError as error:
                 if partition.unread_since_ms is None:
                     partition.unread_since_ms = self._queue.clock_ms()
-                self._warn("jobs cannot be read now", error.code)
+                self._warn("cannot read jobs; retrying", error.code)
                 await asyncio.sleep(PAUSE_S)
 
     def _reads(self) -> Iterable[tuple[int, bytes, Partition]]:
-        """Yield the next read of each partition: its time, and its first position. Only kinds with room count."""
+        """Yield the time and start position of each partition's next read, ignoring kinds without enough free slots."""
         kinds = [kind for kind, held in self._held.items() if held <= self._readable_at]
         for partition in self.partitions.values():
             if kinds and partition.is_open and partition.cursors:
@@ -226,10 +229,11 @@ class Dispatcher:
                 yield due_ms if is_backlog else max(due_ms, partition.read_ms + _GATHER_MS), start, partition
 
     async def _read(self, partition: Partition, start: bytes) -> None:
-        """Read one page from the position `start` on, and move the cursors over it."""
+        """Read one page from `start`, and advance the cursors past it."""
         prefix, now = partition.prefix, self._queue.clock_ms()
         end = position_after(now + partition.ahead_ms)
-        # While the read is under way, the watch may move cursors back. So begin anew, and take the lower one later.
+        # The watch may rewind cursors during the read. Set them to the end for now, and keep the lower value
+        # afterwards.
         moved = {kind: cursor for kind, cursor in partition.cursors.items() if cursor >= start}
         partition.cursors.update(dict.fromkeys(moved, _END))
         ended = self._ended = set()
@@ -248,12 +252,12 @@ class Dispatcher:
                 self._offer(partition, record, now, self._at_once)
 
     def _offer(self, partition: Partition, record: Record, now_ms: int, held_max: int) -> None:
-        """Start a job, or let it wait for the running job of its name, or leave it to a later read."""
+        """Start a job, queue it behind the running job with the same name, or leave it for a later read."""
         if not partition.is_open:
             return
         position = POSITION.fullmatch(record.key, len(partition.prefix))
-        if position is None:  # only a person can have written it
-            self._warn(f"{record.key!r} is not the key of a job, and is ignored", "invalid_key")
+        if position is None:  # must have been written by hand
+            self._warn(f"ignoring {record.key!r}, which is not a valid job key", "invalid_key")
             return
         kind = position[3] if position[3] in self._held else _OTHER_KINDS
         name = partition.names.get(position[2])
@@ -274,7 +278,7 @@ class Dispatcher:
         name.task = self._group.create_task(self._run(partition, kind, position[2], name))
 
     def _is_due(self, record: Record, in_ms: int) -> bool:
-        """A job that was due at once for its writer is also due here, although the writer's clock may be ahead."""
+        """Return whether a job is due. A job enqueued without a delay is, even if the producer's clock is ahead."""
         if in_ms <= 0:
             return True
         job = self._queue.read(record) if in_ms < _AHEAD_MAX_MS else None
@@ -286,7 +290,7 @@ class Dispatcher:
         return JobRun(self._results, self._queue, record, partition.marks.fence)
 
     async def _run(self, partition: Partition, kind: bytes, named: bytes, name: _Name) -> None:
-        """Do the jobs of one name, one after the other."""
+        """Run the jobs in a lane sequentially."""
         interruptions = 0
         try:
             while True:
@@ -315,7 +319,7 @@ class Dispatcher:
             self.unwritten_since_ms = None
 
     async def _pass_gate(self, partition: Partition, run: JobRun) -> bool:
-        """Make an attempt when the gate lets it. Return False if the job may still be in the store as it was."""
+        """Run an attempt once the gate admits it. Returns False if the job may still be in the store unchanged."""
         marks = partition.marks
         mark = marks.prepare(run, sum(len(one.marks.found) for one in self.partitions.values()) if marks.found else 0)
         if not mark and self.gate.is_open:
@@ -334,12 +338,11 @@ class Dispatcher:
             partition.marks.forget(run)
 
     async def _current(self, partition: Partition, key: bytes) -> Record | None:
-        """Return the record of a job as it is now. Return None if it is gone, or the watch has still to bring it, or
-        the partition is being closed."""
+        """Fetch a job's record, or None if it is gone, the watch has yet to deliver it, or the partition is closing."""
         while partition.is_open:
             try:
                 record = await self._store.get(key)
-            except KvError:  # the attempt before it, or the watch, has logged this
+            except KvError:  # already logged by the previous attempt or the watch
                 await asyncio.sleep(PAUSE_S)
             else:
                 is_ours = partition.is_open and record is not None and record.mod_revision < partition.watched_to

@@ -28,7 +28,7 @@ async def run_isolated(handler: Callable[[], Awaitable[T]]) -> T:
         loop.set_task_factory(_create_task)
     try:
         return await asyncio.create_task(_convert_exits(handler))
-    except (Exception, KeyboardInterrupt, SystemExit, GeneratorExit):  # these exits cannot be the handler's
+    except (Exception, KeyboardInterrupt, SystemExit, GeneratorExit):  # the handler's own exits are already converted
         raise
     except BaseException as error:
         is_stopping = isinstance(error, asyncio.CancelledError) and caller.cancelling()

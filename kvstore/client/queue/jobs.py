@@ -1,16 +1,16 @@
-"""The records of a queue, and their keys below its prefix.
+"""Queue records and their key layout, relative to the queue's prefix.
 
-| key | holds |
+| key | value |
 |---|---|
-| `job/{partition, 2 digits}/{due, 16 digits of milliseconds}/{kind}/{subject}` | `Job`: it may begin at that time |
-| `parked/{kind}/{subject}` | `ParkedJob`: a dead letter, which has failed permanently |
+| `job/{partition, 2 digits}/{due, 16 digits of milliseconds}/{kind}/{subject}` | a `Job` |
+| `parked/{kind}/{subject}` | a `ParkedJob` (dead letter) |
 | `id/{kind}/{subject}` | the due time of an indexed job, from which its key can be derived |
-| `begun/{partition}` | the number of its owners since the last release. Above 1, an owner may have crashed |
-| `begun/{partition}/{hash of a job's key}` | a mark: a worker has begun this job after a crash (`suspects.py`) |
-| `worker/member/{lease}` | nothing, or `away` if this worker wants no share. The record is under its lease |
-| `worker/owner/{partition}` | nothing: the worker with this record's lease does the jobs of the partition |
+| `begun/{partition}` | the number of owners since the last clean release. More than 1 suggests a crash |
+| `begun/{partition}/{hash of a job's key}` | a mark showing that the job was started after a crash (`suspects.py`) |
+| `worker/member/{lease}` | empty, or `away` if the worker takes no partitions. Attached to the worker's lease |
+| `worker/owner/{partition}` | empty. Attached to the lease of the worker that owns the partition |
 
-The subject decides the partition. The part of a job's key after the partition is its *position*.
+The subject determines the partition. The part of a job's key after the partition is its *position*.
 """
 
 from __future__ import annotations
@@ -30,24 +30,23 @@ from kvstore.client.queue.store import Store
 from kvstore.protocol.keys import Key, key_bytes
 from kvstore.protocol.model import Compare, Delete, Operation, Put, Record, key_after, unchanged
 
-# At most this many workers have work. Each partition costs a watch, and a read in each minute.
+# Limits the number of active workers. Each partition costs a watch and one read per minute.
 PARTITIONS: Final = 16
 _PARTITIONS_MAX: Final = 100  # two digits
-# The first attempts follow soon, because the usual cause is a restart. Then one follows every five minutes, for about
-# two hours.
+# Retry quickly at first, because most failures are caused by restarts, then every five minutes for about two hours.
 PAUSE_MIN_S: Final = 0.5
 PAUSE_MAX_S: Final = 300.0
 ATTEMPTS_MAX: Final = 34
-# The largest part of a pause that is taken off at random. Without it, all jobs that an outage has stopped would come
-# again at the same moment. It is small, so that the attempts still last about two hours.
+# The largest fraction by which a delay is randomly shortened, to spread out retries after an outage. It is small so
+# that the attempts still span about two hours.
 _JITTER: Final = 0.25
-_DOUBLINGS_MAX: Final = 32  # far past any useful pause, and far from the largest float
+_DOUBLINGS_MAX: Final = 32  # beyond any useful delay, but far from float overflow
 _DUE_MS_END: Final = 10**16
-_LISTED_MAX: Final = 128  # of one partition for one page, which reads from all partitions
+_LISTED_MAX: Final = 128  # kept low because a page reads from every partition
 
 UNREADABLE: Final = "unreadable"
 POSITION: Final = re.compile(rb"([0-9]{16})/(([^/]+)/(.+))", re.DOTALL)
-"""Its groups are the due time, the name, the kind and the subject."""
+"""Captures the due time, the name (`kind/subject`), the kind and the subject."""
 _NOT_READABLE: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _NO_VALUE: Final = msgspec.Raw(b"null")
 
@@ -55,12 +54,12 @@ _NO_VALUE: Final = msgspec.Raw(b"null")
 class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """A unit of work. Times are in milliseconds since 1970.
 
-    - `kind` chooses the handler. `subject` says what the job is about. `arguments` are for the handler.
-    - `attempt` counts the attempts that have failed, and `code` says why the last one did.
-    - `traceparent` is the trace of the request that caused the job.
-    - A job with `once` gets one attempt, and is dropped if that fails.
-    - `value` is the JSON of a job of a `TypedQueue`. It is kept byte for byte.
-    - A job with `is_indexed` has an index entry, which is written and deleted in the same transactions as the job.
+    - `kind` selects the handler, `subject` identifies what the job is about, and `arguments` are the handler's input.
+    - `attempt` is the number of failed attempts, and `code` the reason for the last failure.
+    - `traceparent` links the job to the trace of the request that created it.
+    - A job with `once` gets a single attempt, and is dropped if that fails.
+    - `value` is the JSON payload of a `TypedQueue` job, preserved byte for byte.
+    - A job with `is_indexed` has an index entry, which is written and deleted atomically with it.
     """
 
     kind: str
@@ -77,13 +76,15 @@ class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def due_since_ms(self) -> int:
-        """The first moment at which a worker could have begun the job."""
+        """The earliest time at which a worker could have started the job."""
         return max(self.due_ms, self.created_ms)
 
 
 class ParkedJob(Struct, frozen=True, tag_field="v", tag=1):
-    """A dead letter: a job that has failed permanently. `code` and `detail` say why. If the job could not be read,
-    `unread` has its bytes, and `job` has only the fields that its key told."""
+    """A dead letter: a job that has failed permanently, for the reason in `code` and `detail`.
+
+    If the job could not be decoded, `unread` contains its raw bytes, and `job` only the fields derived from its key.
+    """
 
     job: Job
     code: str
@@ -107,7 +108,7 @@ def _now_ms() -> int:
 
 
 class Queue:
-    """A durable queue below `prefix`. It has no connection: it makes the operations for your transactions.
+    """A durable queue under `prefix`. It holds no connection, and builds operations for your transactions.
 
     Applications use `Client.queue`, which is built on this class.
 
@@ -118,10 +119,10 @@ class Queue:
       while the queue is empty.
     - `attempts_max`: a job becomes a dead letter when this many attempts have failed.
     - `pause_min_s`, `pause_max_s`: the bounds of the exponential backoff between attempts.
-    - `parked`: another prefix for the dead letters. Queues with different kinds of jobs can share one.
+    - `parked`: a custom prefix for the dead letters. Queues with different kinds of jobs can share one.
     - `clock_ms`: returns the time in milliseconds since 1970.
 
-    Raises `ValueError` unless there are 1 to 100 partitions and at least one attempt, or if a pause is negative.
+    Raises `ValueError` unless there are 1 to 100 partitions and at least one attempt, or if a delay is negative.
     """
 
     def __init__(
@@ -136,11 +137,13 @@ class Queue:
         clock_ms: Callable[[], int] = _now_ms,
     ) -> None:
         if not 1 <= partitions <= _PARTITIONS_MAX:
-            raise ValueError(f"a queue has 1 to {_PARTITIONS_MAX} partitions, not {partitions}")
+            raise ValueError(f"a queue must have 1 to {_PARTITIONS_MAX} partitions, not {partitions}")
         if attempts_max < 1:
             raise ValueError(f"attempts_max must be at least 1, not {attempts_max}")
         if not (0 <= pause_min_s < math.inf and 0 <= pause_max_s < math.inf):
-            raise ValueError(f"pauses must be seconds from 0 on, not {pause_min_s} and {pause_max_s}")
+            raise ValueError(
+                f"pause_min_s and pause_max_s must be finite and non-negative, not {pause_min_s} and {pause_max_s}"
+            )
         self.prefix = prefix = key_bytes(prefix, "prefix")
         self.jobs_prefix = prefix + b"job/"
         self.parked_prefix = prefix + b"parked/" if parked is None else key_bytes(parked, "parked")
@@ -164,44 +167,47 @@ class Queue:
         once: bool = False,
         traceparent: str = "",
     ) -> Put:
-        """Return the write of a new job, for the transaction that makes the job necessary.
+        """Return the operation that enqueues a new job.
 
-        The job is due at `due_ms`, or at once. It replaces a job with the same kind, subject and due time. A job with
-        `once` has the due time 0, so several calls make one job. `arguments` are stored as JSON.
+        The job is due at `due_ms`, or immediately by default, and replaces any job with the same kind, subject and due
+        time. Jobs with `once` always have the due time 0, so repeated calls coalesce. `arguments` are stored as JSON.
 
-        Raises `ValueError` if the kind or the subject is empty, the kind has a slash, or the time is negative.
+        Raises `ValueError` if the kind or subject is empty, the kind contains a slash, or the time is negative.
         """
         now = self.clock_ms()
         due = 0 if once else now if due_ms is None else due_ms
         return self.write(Job(kind, subject, due, now, arguments or {}, traceparent=traceparent, once=once))
 
     def write(self, job: Job) -> Put:
-        """Return the write of a job as it is. Raises `ValueError` like `put`."""
+        """Return the operation that stores `job` unchanged. Raises `ValueError` like `put`."""
         if not (job.kind and job.subject) or "/" in job.kind:
-            raise ValueError(f"a job needs a kind without a slash, and a subject: not {job.kind!r}, {job.subject!r}")
+            raise ValueError(
+                f"a job needs a subject and a kind without slashes, got kind {job.kind!r} and subject {job.subject!r}"
+            )
         if not 0 <= job.due_ms < _DUE_MS_END:
             raise ValueError(f"due_ms must be in milliseconds since 1970, not {job.due_ms}")
         return Put(self.key(job.kind, job.subject, job.due_ms), encode(job))
 
     def write_with_index(self, job: Job) -> list[Put]:
-        """Return the writes of a job and of its index entry, if it has one. Raises `ValueError` like `put`."""
+        """Return the operations that store a job and its index entry, if any. Raises `ValueError` like `put`."""
         index = [Put(self.index_key(job.kind, job.subject), b"%d" % job.due_ms)] if job.is_indexed else []
         return [self.write(job), *index]
 
     def cancel(self, kind: str, subject: str, due_ms: int) -> Delete:
-        """Return the delete of a job, for the transaction that makes it needless. If a worker has begun the job, its
-        handler runs on, but cannot finish it."""
+        """Return the operation that deletes a job. A running handler continues, but cannot finish the job."""
         return Delete(self.key(kind, subject, due_ms))
 
     def move(self, record: Record, job: Job, due_ms: int) -> tuple[Job, list[Compare], list[Operation]]:
-        """Return the job of a record with another due time, and the comparisons and writes that move it there."""
+        """Return `job` rescheduled to `due_ms`, with the conditions and operations that apply the change."""
         moved = msgspec.structs.replace(job, due_ms=due_ms)
         writes: list[Operation] = [] if due_ms == job.due_ms else [Delete(record.key), *self.write_with_index(moved)]
         return moved, [unchanged(record.key, record.mod_revision)], writes
 
     def unpark(self, record: Record) -> tuple[ParkedJob, list[Compare], list[Operation]] | None:
-        """Return the dead letter of a record, and the comparisons and writes that give it back to the workers as if it
-        were new. Return None if this version cannot read the record."""
+        """Return the dead letter in `record`, with the conditions and operations that requeue it as a new job.
+
+        Returns None if this version cannot decode the record.
+        """
         parked = self.read_parked(record)
         job = parked.job
         if parked.unread is not None:
@@ -213,8 +219,10 @@ class Queue:
         return parked, [unchanged(record.key, record.mod_revision)], [Delete(record.key), *puts]
 
     def pause_s(self, attempt: int, chance: float = 0.0) -> float:
-        """Return the pause after a failed attempt, in seconds. The first attempt has the number 0. `chance`, from 0 to
-        1, shortens the pause by up to a quarter."""
+        """Return the backoff in seconds after the zero-based `attempt` has failed.
+
+        `jitter`, between 0 and 1, shortens it by up to a quarter.
+        """
         doubled_s = self.pause_min_s * 2.0 ** min(attempt, _DOUBLINGS_MAX)
         return min(self.pause_max_s, doubled_s) * (1.0 - _JITTER * chance)
 
@@ -226,7 +234,7 @@ class Queue:
         return b"%b%016d/%b/%b" % (self._partition_of(about), due_ms, kind.encode(), about)
 
     def parked_key(self, kind: str, subject: str) -> bytes:
-        """Return the key that a job has as a dead letter."""
+        """Return the key of a job's dead letter."""
         return self.parked_prefix + f"{kind}/{subject}".encode()
 
     def index_key(self, kind: str, subject: str) -> bytes:
@@ -243,7 +251,7 @@ class Queue:
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def read(self, record: Record) -> Job | None:
-        """Return the job of a record, or None if this version cannot read it or the key does not fit the job."""
+        """Decode a job. Returns None if this version cannot decode it, or if it does not match its key."""
         try:
             job = _decode_job(record.value)
         except _NOT_READABLE:
@@ -251,18 +259,18 @@ class Queue:
         return job if self.key(job.kind, job.subject, job.due_ms) == record.key else None
 
     def read_parked(self, record: Record) -> ParkedJob:
-        """Return the dead letter of a record. If this version cannot read the record, the code is `unreadable`."""
+        """Decode a dead letter. If that fails, return a placeholder with the code `unreadable`."""
         try:
             return _decode_parked(record.value)
         except _NOT_READABLE:
             kind, _, subject = record.key[len(self.parked_prefix) :].decode(errors="replace").partition("/")
-            return ParkedJob(Job(kind, subject, 0, 0), UNREADABLE, "The record of the parked job cannot be read", 0)
+            return ParkedJob(Job(kind, subject, 0, 0), UNREADABLE, "The dead letter's record cannot be decoded", 0)
 
     async def page(self, store: Store, until_ms: int, limit: int, after: bytes = b"") -> tuple[list[Record], bytes]:
-        """Return the records of at most `limit` jobs that are due by `until_ms`, the earliest first, and a cursor.
+        """Return up to `limit` records of jobs due by `until_ms`, earliest first, and a cursor.
 
-        If more jobs follow, pass the cursor as `after` to read them. Otherwise it is empty. A page of more than 128
-        jobs, or of large ones, may be shorter than `limit` although more follow.
+        Pass the cursor as `after` to get the next page. It is empty on the last page. Earlier pages may be short if
+        `limit` exceeds 128 or the jobs are large.
         """
         start, end, most = key_after(after) if after else b"", position_after(until_ms), min(limit, _LISTED_MAX)
         if start >= end:
@@ -279,12 +287,14 @@ class Queue:
         return found, self.cursor_of(found[-1]) if has_more else b""
 
     def cursor_of(self, record: Record) -> bytes:
-        """Return the cursor with which `page` continues after this record."""
+        """Return the cursor that makes `page` resume after this record."""
         return record.key[self._position_at :]
 
     async def keys_of(self, store: Store, kind: str, subject: str, until_ms: int) -> list[bytes]:
-        """Return the keys of the jobs with this kind and subject that are due by `until_ms`. This reads all such keys
-        of one partition, so use it only for what a person asks now and then."""
+        """Return the keys of the jobs with this kind and subject that are due by `until_ms`.
+
+        This scans a whole partition up to that time, so use it only for occasional manual requests.
+        """
         prefix, name = self._partition_of(subject.encode()), f"{kind}/{subject}".encode()
         records = store.scan(prefix, prefix + position_after(until_ms), keys_only=True)
         return [record.key async for record in records if self.cursor_of(record).partition(b"/")[2] == name]

@@ -1,13 +1,13 @@
-"""How the workers of a queue share its partitions.
+"""Balances a queue's partitions across its workers.
 
-Each worker has one lease. Under it are a record that makes it a member, and one for each partition that it owns. The
-revision of the latter is its fencing token. All workers watch these records. A worker with less than its fair share
-takes free partitions. So no job needs a claim of its own, and no two workers ask for the same job.
+Each worker attaches a membership record to its lease, plus an ownership record for each of its partitions, whose
+revision serves as a fencing token. All workers watch these records, and any worker below its fair share claims free
+partitions. Jobs therefore need no individual claims, and workers never compete for them.
 
-A worker with more than its share releases partitions, but only those in which no job runs (`Dispatcher.shed`).
+A worker above its share releases partitions once they are idle (`Dispatcher.shed`).
 
-A member is *unavailable* while it stops, while it cannot work, and while a suspect runs alone for long. Its share is
-then 0. If it cannot even release its partitions, it revokes its lease.
+A member is *unavailable*, with a share of 0, while it is stopping, unhealthy, or blocked by a long-running suspect (see
+`suspects.py`). If it cannot even release its partitions, it revokes its lease.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from kvstore.protocol.model import Add, Compare, Delete, Put, Txn, absent, uncha
 from kvstore.system.timing.backoff import backoff_s
 
 _AWAY: Final = b"away"
-_HANGS_S: Final = 600.0  # few jobs take ten minutes, so a job that does is logged, once
+_HANGS_S: Final = 600.0  # a job that runs this long is probably stuck, and is logged once
 
 
 class Member:
-    """One worker among the others, through all its leases. `log` is `Worker.log`.
+    """A worker's membership of a queue, across all its leases. `log` is `Worker.log`.
 
-    For each lease, call `join`, and then run `follow` and `shed` together.
+    For each lease, call `join`, then run `balance_loop` and `shed_loop` concurrently.
     """
 
     _dispatcher: Dispatcher
@@ -48,26 +48,26 @@ class Member:
         self._assumes_crash = assumes_crash
         self._log = log
         self._woken = asyncio.Event()
-        self._unreleased: list[Marks] = []  # of partitions that are closed, and may still be ours in the store
+        self._unreleased: list[Marks] = []  # closed partitions that we may still own in the store
         self._is_stopping = False
-        self._failures = 0  # how often the worker could not work, since it last worked for a while
+        self._failures = 0  # relapses since the worker was last stable
         self._next_try_s = 0.0  # on the loop's clock
         self._lease = self._share = 0
-        self._is_needed = False  # all members are unavailable
-        self._value = b""  # of the member's record
-        self._opened: dict[int, Compare] = {}  # the last fence of each partition. None is opened twice
+        self._is_needed = False
+        self._value = b""  # the value of the membership record
+        self._opened: dict[int, Compare] = {}  # by partition, so that no fence is reused
         self._unbalanced_since_ms: int | None = None
         self.knows_share = False
         self.unable_since_ms: int | None = None
 
     def _warn(self, error: KvError) -> None:
-        # Closing the client stops a worker, so it is not a fault. If the worker goes on, `Worker.run` warns.
+        # Closing the client is a normal way to stop a worker. `Worker.run` warns if the worker keeps running.
         level = logging.DEBUG if error.code == "closed" else logging.WARNING
-        self._log(level, "worker waits for the store", code=error.code)
+        self._log(level, "worker is waiting for the store", code=error.code)
 
     async def join(self, lease: int) -> None:
-        """Become a member. Raises `KvError`."""
-        await self.release()  # after an outage, the last lease may still exist
+        """Register as a member. Raises `KvError`."""
+        await self.release()  # the previous lease may have survived an outage
         self._lease, self._share, self._unbalanced_since_ms = lease, 0, None
         await self._tell(b"" if self.unable_since_ms is None else _AWAY)
 
@@ -77,18 +77,18 @@ class Member:
         self._value = value
 
     def stop(self) -> None:
-        """Start no more jobs. `shed` returns when none is running."""
+        """Stop starting jobs. `shed_loop` returns once none are running."""
         self._is_stopping = True
         self._dispatcher.shed(0, is_leaving=True)
         self._woken.set()
 
     def end(self) -> None:
-        """Note that the running jobs are being cut off. Call `release` when they have ended."""
+        """Mark all partitions for release. Call `release` once their cancelled jobs have exited."""
         self.knows_share = False
         self._unreleased += [partition.marks for partition in self._dispatcher.partitions.values()]
 
     async def release(self) -> bool:
-        """Release the partitions that are closed. Return False if the store has not taken all of that."""
+        """Release the closed partitions. Returns False if any release failed."""
 
         async def release(marks: Marks) -> None:
             try:
@@ -104,26 +104,26 @@ class Member:
             self._warn(errors[0])
         return not errors
 
-    # --- taking partitions --------------------------------------------------------------------------------------------
+    # --- claiming partitions ------------------------------------------------------------------------------------------
 
     def use(self, dispatcher: Dispatcher) -> None:
         """Set the dispatcher of the current lease."""
         self._dispatcher = dispatcher
 
     async def follow(self) -> None:
-        """Keep the share up to date, and take free partitions. Return if the lease is gone."""
+        """Keep the share up to date and claim free partitions, until the lease is gone."""
         while True:
             try:
                 if not await self._balance():
                     return
-            except KvError as error:  # running jobs go on as long as the lease does
+            except KvError as error:  # running jobs continue while the lease is valid
                 if isinstance(error, Refused) and affects_all_workers(error):
                     self._unbalanced_since_ms = None
                 self._warn(error)
                 await asyncio.sleep(PAUSE_S)
 
     async def _balance(self) -> bool:
-        """Take partitions. If there is none to take, wait for a change. Return False if the lease is gone."""
+        """Claim partitions, or wait for a change if there are none to claim. Returns False if the lease is gone."""
         store, queue, dispatcher, lease = self._store, self._queue, self._dispatcher, self._lease
         if self._unbalanced_since_ms is None:
             self._unbalanced_since_ms = queue.clock_ms()
@@ -143,7 +143,7 @@ class Member:
             if key in records and records[key].lease == lease
         }
         for number, partition in tuple(dispatcher.partitions.items()):
-            if fences.get(number) != partition.marks.fence:  # the store was restored, or a person deleted the record
+            if fences.get(number) != partition.marks.fence:  # the store was restored, or the record was deleted by hand
                 await dispatcher.close(number)
         new = {n: Marks(queue, n, fence) for n, fence in fences.items() if self._opened.get(n) != fence}
         loads = (marks.load(store, self._assumes_crash) for marks in new.values())
@@ -158,7 +158,7 @@ class Member:
         free = [number for number, key in enumerate(keys) if key not in records and not self._is_stopping]
         if wanted := free[: max(0, self._share - len(fences))]:
             takes = [Txn((absent(keys[n]),), (Put(keys[n], b"", lease), Add(queue.begun_key(n), 1))) for n in wanted]
-            # No record has the key `prefix`. But a full store takes only writes that also delete.
+            # The delete is a no-op, but a full store accepts only transactions that contain one.
             await store.txn(success=[Delete(prefix), *takes])
             return True
         self.knows_share, self._unbalanced_since_ms = True, None
@@ -166,10 +166,10 @@ class Member:
             await anext(changes)
         return True
 
-    # --- giving partitions up -----------------------------------------------------------------------------------------
+    # --- releasing partitions -----------------------------------------------------------------------------------------
 
     async def shed(self) -> None:
-        """Release the partitions above the share. Return after `stop`, or if only the end of the lease frees them."""
+        """Release surplus partitions. Returns after `stop`, or when only revoking the lease can free them."""
         dispatcher, hanging = self._dispatcher, None
         while True:
             self._woken.clear()
@@ -181,7 +181,7 @@ class Member:
             for number in dispatcher.shed(share, is_leaving=is_unavailable):
                 self._unreleased.append(dispatcher.partitions[number].marks)
                 await dispatcher.close(number)
-                break  # `close` lets other tasks run, so choose again
+                break  # `close` yields to other tasks, so the selection may be stale
             else:
                 if self._is_stopping and not dispatcher.partitions:
                     return
@@ -192,13 +192,15 @@ class Member:
                 oldest = next(iter(gate.running), None)
                 if oldest is not None and oldest is not hanging and gate.age_s(oldest) > _HANGS_S:
                     hanging, job = oldest, oldest.job
-                    self._log(logging.WARNING, "job has run for ten minutes", kind=job.kind, subject=job.subject)
+                    self._log(
+                        logging.WARNING, "job has been running for ten minutes", kind=job.kind, subject=job.subject
+                    )
                 with suppress(TimeoutError):
                     async with asyncio.timeout(POLL_S if is_told and len(dispatcher.partitions) > share else PAUSE_S):
                         await self._woken.wait()
 
     async def _publish(self, value: bytes) -> bool:
-        """Write the member's record, and release the closed partitions. Return False if the store refuses."""
+        """Update the membership record and release closed partitions. Returns False on a store error."""
         try:
             if value != self._value:
                 await self._tell(value)
@@ -211,14 +213,14 @@ class Member:
         return since_ms is not None and self._queue.clock_ms() - since_ms > self._lease_s * 1000
 
     async def _check_ability(self) -> None:
-        """Set `unable_since_ms` after trouble for the time of a lease. Clear it when the jobs can be seen again."""
+        """Mark the worker unhealthy after failing for a full lease TTL, and healthy once it can read jobs again."""
         queue, now_s = self._queue, asyncio.get_running_loop().time()
         troubles = (self._dispatcher.trouble_since_ms, self._unbalanced_since_ms)
         since_ms = min((ms for ms in troubles if ms is not None), default=None)
         is_unable = self._has_lasted(since_ms)
         if self.unable_since_ms is None:
             if is_unable:
-                self._log(logging.ERROR, "worker cannot work, and gives its share to the others")
+                self._log(logging.ERROR, "worker is unhealthy; releasing its partitions")
                 self._failures = self._failures + 1 if now_s < self._next_try_s + 2 * PAUSE_MAX_S else 0
                 self.unable_since_ms = since_ms
                 self._next_try_s = now_s + backoff_s(self._failures, PAUSE_S, PAUSE_MAX_S, 1.0)
@@ -230,5 +232,5 @@ class Member:
             except KvError as error:
                 self._warn(error)
             else:
-                self._log(logging.INFO, "worker asks for its share again")
+                self._log(logging.INFO, "worker has recovered; reclaiming its share of partitions")
                 self.unable_since_ms = None

@@ -1,7 +1,7 @@
-"""Lets running jobs end before SIGTERM ends the process.
+"""Graceful shutdown of workers on SIGTERM.
 
-This acts only if the program has no handler of its own for SIGTERM, and only while the main thread is in a worker's
-call. The signal then stops all workers of the process. After the last one, it ends the process, as it would have done.
+The handler is installed only while the main thread is running a worker, and only if the program has no SIGTERM handler
+of its own. It stops every worker in the process, then terminates the process as the default action would.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 
-# Both have process ids, because the child of a fork inherits the handler, but not the workers.
+# Both track process ids, because a forked child inherits the handler but not the workers.
 _workers: dict[asyncio.Task[object], int] = {}
 _terminated: set[int] = set()
-_blocks = 0  # the open blocks of `handling_sigterm` in the main thread
+_blocks = 0  # open `handling_sigterm` blocks in the main thread
 
 
 def _own_workers() -> list[asyncio.Task[object]]:
@@ -32,7 +32,7 @@ def _on_sigterm(*_: object) -> None:
     if all(task.get_loop().is_closed() for task in workers):
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.raise_signal(signal.SIGTERM)
-        os._exit(128 + signal.SIGTERM)  # the first process of a container does not get the signal
+        os._exit(128 + signal.SIGTERM)  # PID 1 in a container ignores unhandled signals
 
 
 @contextmanager
@@ -55,7 +55,7 @@ def handling_sigterm() -> Iterator[None]:
 
 @asynccontextmanager
 async def cancelled_by_sigterm() -> AsyncIterator[None]:
-    """Let each SIGTERM cancel the block. After a SIGTERM, the task waits here for the end of the process."""
+    """Cancel the block on each SIGTERM. The task then waits here until the process exits."""
     task = asyncio.current_task()
     assert task is not None
     with handling_sigterm():
@@ -69,4 +69,4 @@ async def cancelled_by_sigterm() -> AsyncIterator[None]:
             if os.getpid() in _terminated:
                 if not _own_workers():
                     os.kill(os.getpid(), signal.SIGTERM)
-                await asyncio.Event().wait()  # the caller might end the program while other workers still have jobs
+                await asyncio.Event().wait()  # returning could end the program while other workers are still draining

@@ -1,4 +1,4 @@
-"""The calls of `Client` that a queue uses. `Client.queue` makes queues, so this package cannot import `Client`."""
+"""A protocol that avoids an import cycle between `Client` and this package."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class Store(Protocol):
-    """A `Client`."""
+    """The subset of `Client` that a queue uses."""
 
     _tracing: Tracing
 

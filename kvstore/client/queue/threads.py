@@ -1,7 +1,7 @@
-"""The threads in which the handlers of a blocking worker run.
+"""The thread pool for blocking handlers.
 
-`ThreadPoolExecutor` does not fit. It refuses all work once the main thread has ended, although a worker in another
-thread goes on. And it keeps the process alive for a handler whose result nobody will store.
+`ThreadPoolExecutor` is unsuitable for two reasons. It rejects work once the main thread has exited, even if a worker is
+still running in another thread, and it delays process exit for handlers whose results will never be stored.
 """
 
 from __future__ import annotations
@@ -16,8 +16,11 @@ from queue import SimpleQueue
 
 
 class HandlerThreads:
-    """`count` threads for a `with` block. They are used again and again, because Django and others keep a connection
-    for each thread. After the block, each thread ends when its call has returned."""
+    """A context manager that runs a pool of `count` threads.
+
+    Threads are reused because frameworks such as Django keep one connection per thread. On exit, each thread stops
+    after its current call.
+    """
 
     def __init__(self, count: int) -> None:
         self._count = count
@@ -37,7 +40,7 @@ class HandlerThreads:
             self._calls.put(None)
 
     async def call(self, work: Callable[[], None]) -> None:
-        """Wait for a free thread, and call `work` in it. If this is cancelled after `work` began, it runs on."""
+        """Run `work` in the next free thread. Cancellation does not interrupt work that has already started."""
         done: Future[None] = Future()
         self._calls.put((partial(copy_context().run, work), done))
         await asyncio.wrap_future(done)

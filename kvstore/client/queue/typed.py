@@ -1,7 +1,7 @@
-"""A queue as most programs use it: jobs of one type, and a handler that runs as a transaction.
+"""The high-level queue API: typed jobs, with a handler that runs as a transaction.
 
-It is a view of a `Queue`, and its workers are `Worker`s. All its jobs have the same kind. The subject of a job is its
-id, which is either random or chosen by the caller. Only jobs with a chosen id are indexed, so others take one write.
+This wraps `Queue` and `Worker`. All jobs have the same kind, and a job's subject is its id, which is either random or
+chosen by the caller. Only caller-chosen ids are indexed, so other jobs cost a single write.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from kvstore.system.cancellation import clean_up
 
 T = TypeVar("T")
 
-# Each handler may need a thread, and a connection to another system. PostgreSQL allows 100 of those by default.
+# Each handler may need a thread and an external connection. PostgreSQL allows 100 connections by default.
 HANDLERS_AT_ONCE: Final = 16
-# A dead letter is one record. It has the value, the other fields of the job, and a detail of at most 12,000 bytes.
+# A dead letter must fit the value, the job's other fields and up to 12,000 bytes of detail in one record.
 _VALUE_BYTES_MAX: Final = VALUE_BYTES_MAX - 16 * 1024
-_ID_CHARS_MAX: Final = 200  # an id is part of a key, and one of the other fields of a dead letter
+_ID_CHARS_MAX: Final = 200  # an id must fit in both a key and a dead letter
 _KIND: Final = "job"
-QUEUES: Final = b"_queue/"  # no tuple begins like this, and so no key of a collection
+QUEUES: Final = b"_queue/"  # cannot collide with collections, because no encoded tuple starts this way
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class TypedJob(Generic[T]):
 class DeadLetter(Generic[T]):
     """A job that has failed permanently. `code` and `detail` say why, and `failed_ms` when, in milliseconds since 1970.
 
-    `json` is the value as it is stored. If that does not fit the type of the queue, `value` is None.
+    `json` is the value as it is stored. If that does not match the type of the queue, `value` is None.
     """
 
     id: str
@@ -81,10 +81,10 @@ class JobCounts(NamedTuple):
 
 
 def queue_prefix(name: str | tuple[KeyPart, ...]) -> bytes:
-    """Return the prefix of a queue with a name: `_queue/emails/`, or `_queue/("emails", 7)/`.
+    """Return the key prefix for a queue name, such as `_queue/emails/` or `_queue/("emails", 7)/`.
 
-    `/` and `%` in a name become `%2F` and `%25`, and a `(` at the start of a text becomes `%28`. So no prefix is the
-    beginning of another one. Raises `ValueError` or `TypeError` if the name is not a key.
+    `/`, `%` and a string's leading `(` are percent-encoded, so that no two queues overlap. Raises `ValueError` or
+    `TypeError` if the name is not a valid key.
     """
     key = key_bytes((name,) if isinstance(name, str) else name, "name")
     match key_parts(key):
@@ -98,11 +98,11 @@ def queue_prefix(name: str | tuple[KeyPart, ...]) -> bytes:
 
 
 class _Worker(Worker):
-    _assumes_crash = True  # a program's own handlers are the most likely ones to need too much memory
+    _assumes_crash = True  # application handlers are the most likely to run out of memory
 
 
 class QueueLayout(Generic[T]):
-    """The keys and values of a typed queue. It needs no client. The arguments are those of `Client.queue`."""
+    """The key layout and value encoding of a typed queue. See `Client.queue` for the arguments."""
 
     def __init__(
         self, name: Key, kind: object, attempts_max: int, pause_min_s: float, pause_max_s: float, tracing: Tracing
@@ -115,19 +115,19 @@ class QueueLayout(Generic[T]):
         self._tracing = tracing
 
     def new_job(self, value: T, delay_s: float) -> tuple[str, Put]:
-        """Return the id and the write of a new job. Raises like `TypedQueue.put`."""
+        """Return a new job's id and the operation that enqueues it. See `TypedQueue.put` for the errors."""
         job = self.build_job(secrets.token_hex(16), value, delay_s, is_indexed=False)
         return job.subject, self.queue.write(job)
 
     def build_job(self, id: str, value: T, delay_s: float, *, is_indexed: bool) -> Job:
-        """Validate the value and the delay, and return the job. Raises like `TypedQueue.put`."""
+        """Validate the value and delay, and build the job. See `TypedQueue.put` for the errors."""
         if not 0 <= delay_s <= DELAY_MAX_S:
-            raise ValueError(f"delay_s must be seconds from now, from 0 to 100 years, not {delay_s}")
+            raise ValueError(f"delay_s must be a delay in seconds between 0 and 100 years, not {delay_s}")
         data = self._values.encode(self.queue.prefix, value)
         if len(data) > _VALUE_BYTES_MAX:
             raise ValueError(
-                f"this job takes {len(data)} bytes, and the limit is {_VALUE_BYTES_MAX}: store the data in records of "
-                "their own, and give the job their keys"
+                f"this job is {len(data)} bytes, but the limit is {_VALUE_BYTES_MAX}: store the data in separate "
+                "records, and pass their keys to the job"
             )
         now = self.queue.clock_ms()
         due_ms, traceparent = now + math.ceil(delay_s * 1000), self._tracing.traceparent()
@@ -135,7 +135,7 @@ class QueueLayout(Generic[T]):
 
     @contextmanager
     def naming_rights(self) -> Iterator[None]:
-        """Add to an `access_denied` of the block which rights this queue needs."""
+        """Add the permissions that this queue requires to any `access_denied` error raised in the block."""
         try:
             yield
         except Refused as refused:
@@ -143,14 +143,14 @@ class QueueLayout(Generic[T]):
                 raise
             new, old = show_key(self.queue.prefix), show_key(self.old_prefix)
             raise Refused(
-                f"{refused.message}. Since version 2.0.0, this queue is below {new}: give the key --read-write '{new}' "
-                f"with `kvstore access change`. If version 1.0.0 has used the queue, also keep --read-write '{old}' "
-                "until its jobs have been moved",
+                f"{refused.message}. Since version 2.0.0, this queue is stored under {new}: grant the key "
+                f"--read-write '{new}' with `kvstore access change`. If the queue was used with version 1.0.0, also "
+                f"keep --read-write '{old}' until its jobs have been moved",
                 code=refused.code,
             ) from None
 
     def value_of(self, key: bytes, job: Job) -> T:
-        """Return the value of the job with this key. Raises `RecordMismatch`."""
+        """Decode a job's value. Raises `RecordMismatch`, which names `key`."""
         return self._values.decode(Record(key, bytes(job.value), 0, 0, 0))
 
 
@@ -174,12 +174,12 @@ class TypedQueue(Generic[T]):
         self._layout = layout
         self._queue = layout.queue
 
-    # --- putting jobs -------------------------------------------------------------------------------------------------
+    # --- enqueueing ---------------------------------------------------------------------------------------------------
 
     async def put(self, value: T, *, delay_s: float = 0.0) -> str:
-        """Add a job that begins after `delay_s` seconds, and return its id.
+        """Add a job that is due after `delay_s` seconds, and return its id.
 
-        Raises `TypeError` if the value does not fit the type of the queue. Raises `ValueError` if JSON cannot hold it,
+        Raises `TypeError` if the value does not match the type of the queue. Raises `ValueError` if it is not valid JSON,
         if it takes more than 1,008 KiB, or if the delay is negative. After `OutcomeUnknown` the job may exist, so a
         retry may add a duplicate.
         """
@@ -223,10 +223,10 @@ class TypedQueue(Generic[T]):
         return await self._store.run_transaction(lambda txn: self.within(txn).cancel(id))
 
     def within(self, txn: Transaction) -> QueueInTransaction[T]:
-        """Return the queue as a part of a transaction: `emails.within(txn).put(Email("ada@example.com"))`."""
+        """Return a view of the queue bound to `txn`: `emails.within(txn).put(Email("ada@example.com"))`."""
         return QueueInTransaction(self._layout, txn)
 
-    # --- doing jobs ---------------------------------------------------------------------------------------------------
+    # --- processing ---------------------------------------------------------------------------------------------------
 
     async def work(
         self,
@@ -243,8 +243,8 @@ class TypedQueue(Generic[T]):
         may happen again: after a conflict, or if a worker dies.
 
         If the handler raises an exception, nothing is written, and the job is retried with exponential backoff. After
-        the last attempt it becomes a dead letter. Raise `Again` to choose the delay, and `Park` to make a dead letter
-        at once. A job that does not fit the type of the queue becomes a dead letter with the code `record_mismatch`.
+        the last attempt it becomes a dead letter. Raise `Again` to choose the delay, or `Park` to skip all further
+        retries. A job that does not match the type of the queue becomes a dead letter with the code `record_mismatch`.
 
         Repeated conflicts count as a failed attempt, with the code `conflict`. After a crash, the jobs that were
         running are retried one at a time. Only a crash during such a run counts as a failed attempt, with the code
@@ -254,7 +254,7 @@ class TypedQueue(Generic[T]):
         - `lease_s`: if this worker dies, others take over its jobs after this many seconds.
         - `stop_s`: after a cancellation or SIGTERM, running jobs get this many seconds to finish.
 
-        Raises `Refused` (`access_denied`) at the start, if the access key has no right to the queue.
+        Raises `Refused` (`access_denied`) on startup if the access key lacks permission to use the queue.
 
         Up to 16 workers share the jobs, in any number of processes. Additional workers stand by. Failures are logged to
         `kvstore.queue`.
@@ -263,7 +263,7 @@ class TypedQueue(Generic[T]):
 
         async def handle(run: JobRun) -> None:
             async def body(txn: Transaction) -> None:
-                try:  # each time, because the handler may change the value
+                try:  # decode on every retry, because the handler may mutate the value
                     value = self._layout.value_of(run.key, run.job)
                 except RecordMismatch as mismatch:
                     raise Park(mismatch.code, mismatch.message) from mismatch
@@ -279,13 +279,13 @@ class TypedQueue(Generic[T]):
             return await worker.run()
         try:
             with self._layout.naming_rights():
-                await store.delete(queue.prefix)  # no record has this key, but the store checks both rights
+                await store.delete(queue.prefix)  # a no-op that checks both read and write permission
         except KvError as error:
-            if error.code == "access_denied":  # the worker waits for the end of any other error, and logs it
+            if error.code == "access_denied":  # the worker logs and retries all other errors
                 raise
 
         def warn(error: KvError) -> None:
-            worker.log(logging.WARNING, "cannot look for jobs of version 1.0.0 now", why=str(error))
+            worker.log(logging.WARNING, "cannot migrate jobs from version 1.0.0; retrying", why=str(error))
 
         moving = asyncio.create_task(move_with_retries(store, old, queue.prefix, warn))
         try:
@@ -294,7 +294,7 @@ class TypedQueue(Generic[T]):
             moving.cancel()
             await clean_up(asyncio.wait([moving]))
 
-    # --- looking after the queue --------------------------------------------------------------------------------------
+    # --- administration -----------------------------------------------------------------------------------------------
 
     async def counts(self) -> JobCounts:
         """Count the jobs in one snapshot. This takes time proportional to their number."""
@@ -310,7 +310,7 @@ class TypedQueue(Generic[T]):
         return JobCounts(due, jobs.count - due, dead.count)
 
     async def dead_letters(self) -> AsyncIterator[DeadLetter[T]]:
-        """Yield the jobs that have failed permanently, in the order of their ids. They stay until `retry` or `drop`."""
+        """Yield the jobs that have failed permanently, sorted by id. They are kept until `retry` or `drop`."""
         await self._upgrade()
         async for record in self._store.scan(prefix=self._queue.parked_prefix):
             parked = self._queue.read_parked(record)
@@ -322,8 +322,7 @@ class TypedQueue(Generic[T]):
             yield DeadLetter(job.subject, value, bytes(job.value), parked.code, parked.detail, parked.parked_ms)
 
     async def retry(self, id: str) -> bool:
-        """Requeue a dead letter, with all its attempts. Return False if there is none with this id,
-        or if its record is damaged."""
+        """Requeue a dead letter and reset its attempt count. Return False if it does not exist or is damaged."""
         await self._upgrade()
         record = await self._store.get(self._parked_key(id))
         change = None if record is None else self._queue.unpark(record)
@@ -335,14 +334,14 @@ class TypedQueue(Generic[T]):
         return (await self._store.delete(self._parked_key(id))).deleted > 0
 
     async def _upgrade(self) -> None:
-        """Move the jobs of version 1.0.0, so that the caller sees them. Raises `KvError`."""
+        """Migrate any jobs written by version 1.0.0, so that the caller sees them. Raises `KvError`."""
         if self._layout.old_prefix is not None:
             with self._layout.naming_rights():
                 await self._store.range(self._queue.prefix)
             try:
                 await move_old_jobs(self._store, self._layout.old_prefix, self._queue.prefix)
             except Refused as refused:
-                # A key that only reads, or a full store, leaves the move to the workers.
+                # With a read-only key or a full store, leave the migration to the workers.
                 if refused.code not in ("access_denied", "quota_exceeded"):
                     raise
 
@@ -353,20 +352,20 @@ class TypedQueue(Generic[T]):
 
 
 class QueueInTransaction(Generic[T]):
-    """A queue as a part of a transaction. `TypedQueue.within` returns one."""
+    """A queue bound to a transaction, returned by `TypedQueue.within`."""
 
     def __init__(self, layout: QueueLayout[T], txn: Transaction) -> None:
         self._layout = layout
         self._txn = txn
 
     def put(self, value: T, *, delay_s: float = 0.0) -> str:
-        """Add a job at the commit, and return its id. The delay counts from now. See `TypedQueue.put`."""
+        """Add a job on commit, and return its id. The delay counts from now. See `TypedQueue.put`."""
         id, put = self._layout.new_job(value, delay_s)
         self._txn.put(put.key, put.value)
         return id
 
     async def put_if_absent(self, id: str, value: T, *, delay_s: float = 0.0) -> bool:
-        """Add a job at the commit, unless its id is in use. See `TypedQueue.put_if_absent`."""
+        """Add a job on commit, unless its id is in use. See `TypedQueue.put_if_absent`."""
         job = self._layout.build_job(id, value, delay_s, is_indexed=True)
         if await self._find(id):
             return False
@@ -374,28 +373,28 @@ class QueueInTransaction(Generic[T]):
         return True
 
     async def replace(self, id: str, value: T, *, delay_s: float = 0.0) -> bool:
-        """Add or replace a job at the commit. See `TypedQueue.replace`."""
+        """Add or replace a job on commit. See `TypedQueue.replace`."""
         job = self._layout.build_job(id, value, delay_s, is_indexed=True)
         existed = await self.cancel(id)
         self._write(job)
         return existed
 
     async def cancel(self, id: str) -> bool:
-        """Delete a job at the commit. See `TypedQueue.cancel`."""
+        """Delete a job on commit. See `TypedQueue.cancel`."""
         keys = await self._find(id)
         for key in (*keys, self._layout.queue.index_key(_KIND, id)):
             self._txn.delete(key)
         return bool(keys)
 
     async def _find(self, id: str) -> list[bytes]:
-        """Return the keys at which this id has a job or a dead letter."""
+        """Return the keys of any job or dead letter with this id."""
         if not isinstance(id, str):
-            raise TypeError(f"id must be text, not {type(id).__name__}")
+            raise TypeError(f"id must be a string, not {type(id).__name__}")
         if not 1 <= len(id) <= _ID_CHARS_MAX:
             raise ValueError(f"id must have 1 to {_ID_CHARS_MAX} characters, not {len(id)}")
         queue = self._layout.queue
         keys = [queue.parked_key(_KIND, id)]
-        # An index entry does not prove that the job exists, because workers of 3.0.0 do not delete it.
+        # The index entry may be stale, because workers running 3.0.0 do not delete it.
         if (entry := await self._txn.get(queue.index_key(_KIND, id))) is not None:
             keys.append(queue.key(_KIND, id, int(entry.value)))
         return [record.key for record in await self._txn.get_many(keys) if record is not None]

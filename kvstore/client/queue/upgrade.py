@@ -1,10 +1,10 @@
-"""Moves the jobs that release 1.0.0 wrote through `Client.queue` to their current keys.
+"""Migrates jobs that release 1.0.0 wrote through `Client.queue` to the current key layout.
 
-That release kept the queue `emails` below the tuple `("emails",)`, like the collection of this name. After this prefix,
-its keys continue with `begun/`, `job/` or `parked/`, which no key of a collection does.
+That release stored the queue `emails` under the tuple `("emails",)`, sharing a prefix with the collection of the same
+name. Queue keys continue with `begun/`, `job/` or `parked/`, which collection keys never do.
 
-Each record is moved by one compare-and-set transaction, so a job exists exactly once, even if several workers move it
-or one dies. One pass is enough, because programs of 1.0.0 cannot connect to this release.
+Each record is moved by one compare-and-set transaction, so concurrent or interrupted migrations neither lose nor
+duplicate jobs. One pass is enough, because 1.0.0 clients cannot connect to this release.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from kvstore.client.queue.store import Store
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Delete, Put, key_after, unchanged
 
-# The kind `job` and a random id. Any other key belongs to a `Queue` that has chosen the same prefix.
+# Matches the kind `job` with a random id. Other keys belong to a low-level `Queue` with the same prefix.
 _KEY: Final = re.compile(rb"(?:job/[0-9]{2}/[0-9]{16}|parked|(begun))/job/[0-9a-f]{32}")
-_PAGE_RECORDS: Final = 256  # their moves share a log entry
+_PAGE_RECORDS: Final = 256  # the moves for one page share a log entry
 _START, _END = b"begun/", b"worker/"
 
 
@@ -37,7 +37,7 @@ async def move_old_jobs(store: Store, old: bytes, new: bytes) -> None:
         except KvError as error:
             if error.code != "access_denied":
                 raise
-            return  # a key that was made for this release needs no right there
+            return  # access keys created for this release need not cover the old prefix
         moves = []
         for record in page.records:
             start = key_after(record.key)
