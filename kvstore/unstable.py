@@ -12,7 +12,7 @@ together with the store. It contains:
 from __future__ import annotations
 
 from kvstore.client.collections.collection import TransactionCollection
-from kvstore.client.queue.attempts import Ending, JobLost, JobRun
+from kvstore.client.queue.attempts import AttemptOutcome, JobLost, JobRun
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
 from kvstore.client.queue.typed import QueueInTransaction
 from kvstore.client.queue.worker import Worker

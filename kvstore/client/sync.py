@@ -45,7 +45,7 @@ from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
 from kvstore.client.queue.sigterm import handling_sigterm
 from kvstore.client.queue.threads import HandlerThreads
 from kvstore.client.queue.typed import (
-    HANDLERS_AT_ONCE,
+    HANDLER_CONCURRENCY,
     DeadLetter,
     QueueInTransaction,
     QueueLayout,
@@ -789,7 +789,7 @@ class SyncTypedQueue(Generic[T]):
         self,
         handler: Callable[[SyncTransaction, TypedJob[T]], object],
         *,
-        at_once: int = HANDLERS_AT_ONCE,
+        at_once: int = HANDLER_CONCURRENCY,
         lease_s: float = LEASE_S,
         stop_s: float = STOP_S,
     ) -> None:

@@ -70,7 +70,7 @@ class OrderJobs:
 
     def __init__(self, store: kvstore.Client, *providers: Provider, share: Callable[[], float] = lambda: 1.0) -> None:
         orders, payments = OrderStore(store), PaymentJobs(store, providers, share)
-        self.also_parked: Final = payments.also_parked
+        self.on_dead_letter: Final = payments.on_dead_letter
         self.handlers: Final[dict[str, Handler]] = {
             **payments.handlers,
             HOLD_BLOCKED_JOB: partial(hold_orders_of_blocked, store, orders),

@@ -83,7 +83,12 @@ async def _work(
             registry, jobs.handlers, {*PARK_REASONS, Worker.INTERNAL, Worker.CONFLICT, Worker.INTERRUPTED}
         )
         worker = Worker(
-            store, queue_of(Service.ORDERS), jobs.handlers, also_parked=jobs.also_parked, metrics=metrics, stop_s=stop_s
+            store,
+            queue_of(Service.ORDERS),
+            jobs.handlers,
+            on_dead_letter=jobs.on_dead_letter,
+            metrics=metrics,
+            stop_s=stop_s,
         )
         app = operators_app(store, metrics=Metrics(registry), why_not_ready=lambda: worker.why_not_working)
         if listener is not None:

@@ -21,16 +21,16 @@ from kvstore.protocol.model import Compare, Delete, Operation, Put, Record, TxnR
 # In-flight result operations per worker. The store applies this many in about 0.2 s.
 _OPERATIONS_MAX: Final = 8192
 INTERRUPTED: Final = "interrupted"
-CONFLICTS: Final = ("conflict", "revision_compacted")
+CONFLICT_CODES: Final = ("conflict", "revision_compacted")
 
 
-def affects_all_workers(refused: Refused) -> bool:
+def affects_all_workers(error: Refused) -> bool:
     """Return whether `error` amounts to an outage, such as a full store, and should not count as a failed attempt.
 
     Handshake errors are excluded, because they may come from the handler's own connection to another cluster. If they
     come from the worker's connection, the attempt cannot be recorded anyway.
     """
-    return refused.is_transient and refused.code not in HANDSHAKE_CODES
+    return error.is_transient and error.code not in HANDSHAKE_CODES
 
 
 # An attempt fails after this many conflicts, matching the default of `run_transaction`.
@@ -42,7 +42,7 @@ DELAY_MAX_S: Final = 100 * 365 * 24 * 3600  # a longer delay is a mistake, such 
 _CODE_CHARS_MAX: Final = 100  # a dead letter contains two codes, and must still fit in one record
 
 
-class Ending(StrEnum):
+class AttemptOutcome(StrEnum):
     """The outcome of an attempt. `DROPPED` applies only to jobs with `once` set."""
 
     FINISHED = "finished"
@@ -61,7 +61,7 @@ class Again(Exception):
         super().__init__(code)
         if after_s is not None and not -DELAY_MAX_S <= after_s <= DELAY_MAX_S:
             raise ValueError(f"after_s must be a delay in seconds of at most 100 years, not {after_s}")
-        self.code = _storable("code", code)[:_CODE_CHARS_MAX]
+        self.code = _sanitize("code", code)[:_CODE_CHARS_MAX]
         self.after_s = after_s and max(after_s, 0.0)
 
 
@@ -73,11 +73,11 @@ class Park(Exception):
 
     def __init__(self, code: str, detail: str) -> None:
         super().__init__(f"{detail} [{code}]")
-        self.code = _storable("code", code)[:_CODE_CHARS_MAX]
-        self.detail = _storable("detail", detail)
+        self.code = _sanitize("code", code)[:_CODE_CHARS_MAX]
+        self.detail = _sanitize("detail", detail)
 
 
-def _storable(name: str, text: str) -> str:
+def _sanitize(name: str, text: str) -> str:
     """Replace characters that UTF-8 cannot encode, so that the job can be stored and read back."""
     if not isinstance(text, str):
         raise TypeError(f"{name} must be a string, not {type(text).__name__}")
@@ -88,7 +88,7 @@ class JobLost(Exception):
     """The job was cancelled, replaced or reassigned, and nothing was written. Handlers should let this propagate."""
 
 
-class Results:
+class ResultWriter:
     """Sends result transactions in order, limiting the number of operations in flight.
 
     The store applies each access key's writes in order. Without a limit, a thousand large results would delay all other
@@ -97,14 +97,14 @@ class Results:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._free = _OPERATIONS_MAX
+        self._capacity = _OPERATIONS_MAX
         self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()  # empty while there is capacity
 
     async def txn(self, compare: Sequence[Compare], success: Sequence[Operation] = ()) -> TxnResult:
         """Wait for capacity, then call `Client.txn`."""
         operations, ready = 1 + len(success), None
-        if self._free > 0:
-            self._free -= operations
+        if self._capacity > 0:
+            self._capacity -= operations
         else:
             ready = asyncio.get_running_loop().create_future()
             self._waiting.append((operations, ready))
@@ -117,11 +117,11 @@ class Results:
                 self._release(operations)
 
     def _release(self, operations: int) -> None:
-        self._free += operations
-        while self._waiting and self._free > 0:
-            wanted, ready = self._waiting.popleft()
+        self._capacity += operations
+        while self._waiting and self._capacity > 0:
+            needed, ready = self._waiting.popleft()
             if not ready.cancelled():
-                self._free -= wanted
+                self._capacity -= needed
                 ready.set_result(None)
 
 
@@ -137,14 +137,14 @@ class JobRun:
         "is_ended", "job", "key", "revision", "unread",
     )  # fmt: skip
 
-    def __init__(self, store: Store | Results, queue: Queue, record: Record, fence: Compare) -> None:
+    def __init__(self, store: Store | ResultWriter, queue: Queue, record: Record, fence: Compare) -> None:
         self._store = store
         self._queue = queue
         self.key = record.key
         self._fence = fence
         self._mark: Put | None = None  # set by `suspects.py`, as is `_has_crashed`
         self._has_crashed = False  # a previous worker died while running this attempt in isolation
-        self._is_cut_off = False
+        self._is_cancelled = False
         self._conflicts = 0
         self.revision = record.mod_revision
         self.is_ended = False
@@ -177,12 +177,12 @@ class JobRun:
         if self._has_crashed:
             raise Again(INTERRUPTED)
         try:
-            marked = await self._store.txn((self._fence, unchanged(self.key, self.revision)), [mark])
-        except Refused as refused:
-            if refused.code != "quota_exceeded":  # in a full store, run unmarked: the job may free space
+            result = await self._store.txn((self._fence, unchanged(self.key, self.revision)), [mark])
+        except Refused as error:
+            if error.code != "quota_exceeded":  # in a full store, run unmarked: the job may free space
                 raise
         else:
-            if not marked.succeeded:
+            if not result.succeeded:
                 raise JobLost(f"{self.job.kind} {self.job.subject}")
 
     async def _end_in_transaction(self, store: Store, body: Callable[[Transaction], Awaitable[None]]) -> None:
@@ -190,15 +190,15 @@ class JobRun:
 
         Raises `JobLost`, or `Conflict` after repeated conflicts.
         """
-        ours, time = (self._fence, unchanged(self.key, self.revision)), asyncio.get_running_loop().time
+        ownership, time = (self._fence, unchanged(self.key, self.revision)), asyncio.get_running_loop().time
         calls, spent_s = 0, 0.0
 
-        async def with_the_end(txn: Transaction) -> None:
+        async def run_and_delete_job(txn: Transaction) -> None:
             nonlocal calls, spent_s
-            if calls and not (await store.txn(ours)).succeeded:  # losing the job caused the conflict
+            if calls and not (await store.txn(ownership)).succeeded:  # losing the job caused the conflict
                 raise JobLost(f"{self.job.kind} {self.job.subject}")
-            calls, began_s = calls + 1, time()
-            txn._conditions += ours
+            calls, started_s = calls + 1, time()
+            txn._conditions += ownership
             for key in self._keys_to_delete():
                 txn.delete(key)
             try:
@@ -211,15 +211,15 @@ class JobRun:
                     raise
                 raise RuntimeError(f"the handler raised {type(error).__name__}: {error}") from error
             finally:
-                spent_s += time() - began_s
+                spent_s += time() - started_s
 
         while not self.is_ended:
             try:
-                await store.run_transaction(with_the_end, attempts=_SLOW_CONFLICTS_MAX)
+                await store.run_transaction(run_and_delete_job, attempts=_SLOW_CONFLICTS_MAX)
                 self.is_ended = True
-            except Refused as refused:
+            except Refused as error:
                 calls_max = _CONFLICTS_MAX if spent_s < _SLOW_S else _SLOW_CONFLICTS_MAX
-                if refused.code not in CONFLICTS or calls >= calls_max:
+                if error.code not in CONFLICT_CODES or calls >= calls_max:
                     raise
 
     def _keys_to_delete(self) -> list[bytes]:
@@ -231,15 +231,15 @@ class JobRun:
         return keys
 
     async def _end(self, compare: Sequence[Compare], success: Sequence[Operation]) -> bool:
-        ours = (self._fence, unchanged(self.key, self.revision))
+        ownership = (self._fence, unchanged(self.key, self.revision))
         # A transaction cannot both put and delete a key, and `success` may enqueue a new job under the same key.
         for key in self._keys_to_delete():
             if not any(type(operation) is Put and operation.key == key for operation in success):
                 success = (Delete(key), *success)
-        if (await self._store.txn((*ours, *compare), success)).succeeded:
+        if (await self._store.txn((*ownership, *compare), success)).succeeded:
             self.is_ended = True
             return True
         # Failures are rare, so diagnosing them with a second request keeps the common case cheap.
-        if compare and (await self._store.txn(ours)).succeeded:
+        if compare and (await self._store.txn(ownership)).succeeded:
             return False
         raise JobLost(f"{self.job.kind} {self.job.subject}")

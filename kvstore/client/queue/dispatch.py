@@ -22,7 +22,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
-from kvstore.client.queue.attempts import JobRun, Results
+from kvstore.client.queue.attempts import JobRun, ResultWriter
 from kvstore.client.queue.jobs import POSITION, Queue, position_after
 from kvstore.client.queue.store import Store
 from kvstore.client.queue.suspects import Gate, Marks
@@ -30,23 +30,23 @@ from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Record, key_after
 from kvstore.system.timing.backoff import backoff_s
 
-PAUSE_S: Final = 1.0  # after a store error
+RETRY_DELAY_S: Final = 1.0  # after a store error
 # Back off exponentially while a job's outcome cannot be written, because each attempt may call an external system.
-PAUSE_MAX_S: Final = 60.0
+RETRY_DELAY_MAX_S: Final = 60.0
 _PAGE_JOBS_MAX: Final = 256  # about a millisecond of work for a node
 # Reads also look ahead for the next scheduled job. The lookahead is bounded because cancelled jobs leave tombstones at
 # future times, and it shrinks after finding a job because there may be many more.
-_AHEAD_MAX_MS: Final = 60_000
-_AHEAD_MIN_MS: Final = 250
-_AHEAD_GROWTH: Final = 16
+_LOOKAHEAD_MAX_MS: Final = 60_000
+_LOOKAHEAD_MIN_MS: Final = 250
+_LOOKAHEAD_GROWTH: Final = 16
 # Jobs that fall due within this interval share one read, so a job may start up to this late.
-_GATHER_MS: Final = 100
+_READ_INTERVAL_MS: Final = 100
 _WATCH_MIN_MS: Final = 1000  # a watch that fails sooner does not count as a recovery
 _OTHER_KINDS: Final = b""
 _END: Final = b"\xff"  # sorts after all positions
 
 
-class _Name:
+class _Lane:
     """The running job for one kind and subject, and the keys of the due jobs queued behind it."""
 
     __slots__ = ("run", "task", "waiting")
@@ -60,19 +60,19 @@ class _Name:
 class Partition:
     """A partition that this worker owns for as long as `marks.fence` holds."""
 
-    watching: asyncio.Task[None]
+    watch_task: asyncio.Task[None]
 
     def __init__(self, prefix: bytes, marks: Marks, now_ms: int) -> None:
         self.prefix = prefix
         self.marks = marks
         self.is_open = True  # new jobs may start
         self.cursors: dict[bytes, bytes] = {}  # by kind; empty until the watch is established
-        self.watched_to = 0  # the first revision that the watch has yet to deliver
-        self.unwatched_since_ms: int | None = now_ms  # None while the watch is healthy
-        self.unread_since_ms: int | None = None  # None unless the last read failed
-        self.read_ms = 0
-        self.ahead_ms = _AHEAD_MAX_MS
-        self.names: dict[bytes, _Name] = {}
+        self.watch_revision = 0  # the first revision that the watch has yet to deliver
+        self.watch_down_since_ms: int | None = now_ms  # None while the watch is healthy
+        self.reads_failing_since_ms: int | None = None  # None unless the last read failed
+        self.last_read_ms = 0
+        self.lookahead_ms = _LOOKAHEAD_MAX_MS
+        self.lanes: dict[bytes, _Lane] = {}
 
 
 class Dispatcher:
@@ -86,34 +86,40 @@ class Dispatcher:
         store: Store,
         queue: Queue,
         kinds: Iterable[str],
-        at_once: int,
+        concurrency: int,
         group: asyncio.TaskGroup,
         attempt: Callable[[JobRun], Awaitable[bool]],
         warn: Callable[[str, str], None],
     ) -> None:
         self._store = store
-        self._results = Results(store)
+        self._results = ResultWriter(store)
         self._queue = queue
         self._group = group
         self._attempt = attempt
         self._warn = warn
-        self._at_once = at_once
+        self._concurrency = concurrency
         # Reserve the last slots for reads, so that new jobs from the watch cannot starve a backlog.
-        self._page_jobs = min(_PAGE_JOBS_MAX, max(1, at_once // 4))
-        self._readable_at = at_once - self._page_jobs
-        self._held = dict.fromkeys((_OTHER_KINDS, *(kind.encode() for kind in kinds)), 0)  # running or waiting
-        self._ended: set[tuple[bytes, int]] | None = None  # (key, revision) of jobs ended during the current read
-        self._woken = asyncio.Event()
+        self._page_size = min(_PAGE_JOBS_MAX, max(1, concurrency // 4))
+        self._read_threshold = concurrency - self._page_size
+        self._used_slots = dict.fromkeys((_OTHER_KINDS, *(kind.encode() for kind in kinds)), 0)  # running or waiting
+        self._ended_during_read: set[tuple[bytes, int]] | None = (
+            None  # (key, revision) of jobs ended during the current read
+        )
+        self._wakeup = asyncio.Event()
         self.partitions: dict[int, Partition] = {}
         self.gate = Gate()
-        self.unwritten_since_ms: int | None = None  # set by the worker while outcomes cannot be written
+        self.writes_failing_since_ms: int | None = None  # set by the worker while outcomes cannot be written
         group.create_task(self._read_when_due())
 
     @property
-    def trouble_since_ms(self) -> int | None:
+    def failing_since_ms(self) -> int | None:
         """When watches, reads or result writes started failing, or None if the dispatcher is healthy."""
-        unseen = [ms for one in self.partitions.values() for ms in (one.unwatched_since_ms, one.unread_since_ms)]
-        return min((ms for ms in (*unseen, self.unwritten_since_ms) if ms is not None), default=None)
+        failure_times = [
+            ms
+            for partition in self.partitions.values()
+            for ms in (partition.watch_down_since_ms, partition.reads_failing_since_ms)
+        ]
+        return min((ms for ms in (*failure_times, self.writes_failing_since_ms) if ms is not None), default=None)
 
     @property
     def oldest_due_ms(self) -> int | None:
@@ -121,14 +127,16 @@ class Dispatcher:
 
         This approximates the age of the backlog, which is read oldest first.
         """
-        due = [name.run.job.due_since_ms for one in self.partitions.values() for name in one.names.values()]
-        return min((ms for ms in (*due, self.trouble_since_ms) if ms is not None), default=None)
+        due_times = [
+            lane.run.job.due_since_ms for partition in self.partitions.values() for lane in partition.lanes.values()
+        ]
+        return min((ms for ms in (*due_times, self.failing_since_ms) if ms is not None), default=None)
 
     def open(self, number: int, marks: Marks) -> None:
         """Start processing a partition."""
         queue = self._queue
         partition = self.partitions[number] = Partition(queue.partition_prefixes[number], marks, queue.clock_ms())
-        partition.watching = self._group.create_task(self._watch(partition))
+        partition.watch_task = self._group.create_task(self._watch(partition))
 
     def shed(self, share: int, *, is_leaving: bool) -> list[int]:
         """Drain the partitions in excess of `share`, and return the numbers of those that are now idle.
@@ -140,26 +148,26 @@ class Dispatcher:
 
         def cost(number: int) -> tuple[bool, bool, bool]:
             partition = self.partitions[number]
-            runs = [name.run for name in partition.names.values() if name.run in gate.running]
+            runs = [lane.run for lane in partition.lanes.values() if lane.run in gate.running]
             return not is_leaving and any(gate.is_long(gate.age_s(run)) for run in runs), bool(runs), partition.is_open
 
         costs = sorted((cost(number), number) for number in self.partitions)[:surplus] if surplus > 0 else []
-        is_busy = {number: has_runs for (has_long_run, has_runs, _), number in costs if not has_long_run}
+        draining = {number: has_runs for (has_long_run, has_runs, _), number in costs if not has_long_run}
         for number, partition in self.partitions.items():
-            if not partition.is_open and number not in is_busy:  # rescan for jobs skipped while draining
+            if not partition.is_open and number not in draining:  # rescan for jobs skipped while draining
                 partition.cursors = dict.fromkeys(partition.cursors, b"")
-                self._woken.set()
-            partition.is_open = number not in is_busy
-        return [number for number, has_runs in is_busy.items() if not has_runs]
+                self._wakeup.set()
+            partition.is_open = number not in draining
+        return [number for number, has_runs in draining.items() if not has_runs]
 
     async def close(self, number: int) -> None:
         """Drop a partition, cancel its running jobs, and wait for them to exit."""
         partition = self.partitions.pop(number, None)
         if partition is None:
             return
-        self._cut_off(partition)
-        partition.watching.cancel()
-        if tasks := [name.task for name in partition.names.values()]:
+        self._mark_cancelled(partition)
+        partition.watch_task.cancel()
+        if tasks := [lane.task for lane in partition.lanes.values()]:
             await asyncio.sleep(0)  # a task cancelled before it starts would not free its slots
             for task in tasks:
                 task.cancel()
@@ -168,90 +176,98 @@ class Dispatcher:
     def stop(self) -> None:
         """Stop starting attempts. Call this before `group` cancels its tasks, as handlers may swallow cancellation."""
         for partition in self.partitions.values():
-            self._cut_off(partition)
+            self._mark_cancelled(partition)
 
-    def _cut_off(self, partition: Partition) -> None:
+    def _mark_cancelled(self, partition: Partition) -> None:
         partition.is_open = False
-        for name in partition.names.values():
-            name.run._is_cut_off = True
+        for lane in partition.lanes.values():
+            lane.run._is_cancelled = True
 
     # --- finding jobs -------------------------------------------------------------------------------------------------
 
     async def _watch(self, partition: Partition) -> None:
         while True:
-            since_ms, stood_ms = partition.unwatched_since_ms, 0
+            since_ms, established_ms = partition.watch_down_since_ms, 0
             try:
                 async with self._store.watch(prefix=partition.prefix, deletes=False) as watch:
-                    stood_ms = self._queue.clock_ms()
-                    partition.watched_to, partition.unwatched_since_ms = watch.next_revision, None
-                    partition.cursors = dict.fromkeys(self._held, b"")
-                    self._woken.set()
+                    established_ms = self._queue.clock_ms()
+                    partition.watch_revision, partition.watch_down_since_ms = watch.next_revision, None
+                    partition.cursors = dict.fromkeys(self._used_slots, b"")
+                    self._wakeup.set()
                     async for events in watch.revisions():
                         now = self._queue.clock_ms()
                         for event in events:
                             assert event.record is not None
-                            partition.watched_to = event.revision + 1
-                            self._offer(partition, event.record, now, max(1, self._readable_at))
+                            partition.watch_revision = event.revision + 1
+                            self._offer(partition, event.record, now, max(1, self._read_threshold))
             except KvError as error:
                 now = self._queue.clock_ms()
-                has_worked = stood_ms and now - stood_ms > _WATCH_MIN_MS
-                partition.unwatched_since_ms = now if has_worked else since_ms
+                was_healthy = established_ms and now - established_ms > _WATCH_MIN_MS
+                partition.watch_down_since_ms = now if was_healthy else since_ms
                 self._warn("job watch failed; restarting it", error.code)
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RETRY_DELAY_S)
 
     async def _read_when_due(self) -> None:
         while True:
-            self._woken.clear()
-            due_ms, start, partition = min(self._reads(), key=lambda read: read[:2], default=(0, b"", None))
+            self._wakeup.clear()
+            due_ms, start, partition = min(self._next_reads(), key=lambda read: read[:2], default=(0, b"", None))
             wait_s = (due_ms - self._queue.clock_ms()) / 1000
             if partition is None or wait_s > 0:
                 with contextlib.suppress(TimeoutError):
                     # Cap the wait, because the wall clock may be adjusted.
-                    async with asyncio.timeout(None if partition is None else min(wait_s, _AHEAD_MAX_MS / 1000)):
-                        await self._woken.wait()
+                    async with asyncio.timeout(None if partition is None else min(wait_s, _LOOKAHEAD_MAX_MS / 1000)):
+                        await self._wakeup.wait()
                 continue
             try:
                 await self._read(partition, start)
             except KvError as error:
-                if partition.unread_since_ms is None:
-                    partition.unread_since_ms = self._queue.clock_ms()
+                if partition.reads_failing_since_ms is None:
+                    partition.reads_failing_since_ms = self._queue.clock_ms()
                 self._warn("cannot read jobs; retrying", error.code)
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RETRY_DELAY_S)
 
-    def _reads(self) -> Iterable[tuple[int, bytes, Partition]]:
+    def _next_reads(self) -> Iterable[tuple[int, bytes, Partition]]:
         """Yield the time and start position of each partition's next read, ignoring kinds without enough free slots."""
-        kinds = [kind for kind, held in self._held.items() if held <= self._readable_at]
+        kinds = [kind for kind, used in self._used_slots.items() if used <= self._read_threshold]
         for partition in self.partitions.values():
             if kinds and partition.is_open and partition.cursors:
                 start = min(partition.cursors[kind] for kind in kinds)
                 due_ms = int(start[:16]) if start[:16].isdigit() else 0
-                is_backlog = due_ms <= partition.read_ms
-                yield due_ms if is_backlog else max(due_ms, partition.read_ms + _GATHER_MS), start, partition
+                is_backlog = due_ms <= partition.last_read_ms
+                yield (
+                    due_ms if is_backlog else max(due_ms, partition.last_read_ms + _READ_INTERVAL_MS),
+                    start,
+                    partition,
+                )
 
     async def _read(self, partition: Partition, start: bytes) -> None:
         """Read one page from `start`, and advance the cursors past it."""
         prefix, now = partition.prefix, self._queue.clock_ms()
-        end = position_after(now + partition.ahead_ms)
+        end = position_after(now + partition.lookahead_ms)
         # The watch may rewind cursors during the read. Set them to the end for now, and keep the lower value
         # afterwards.
-        moved = {kind: cursor for kind, cursor in partition.cursors.items() if cursor >= start}
-        partition.cursors.update(dict.fromkeys(moved, _END))
-        ended = self._ended = set()
+        new_cursors = {kind: cursor for kind, cursor in partition.cursors.items() if cursor >= start}
+        partition.cursors.update(dict.fromkeys(new_cursors, _END))
+        ended = self._ended_during_read = set()
         try:
-            page = await self._store.range(prefix + min(start, end), prefix + end, limit=self._page_jobs)
-            reached = key_after(page.records[-1].key)[len(prefix) :] if page.more else end
-            moved = {kind: reached if cursor == start else max(cursor, reached) for kind, cursor in moved.items()}
+            page = await self._store.range(prefix + min(start, end), prefix + end, limit=self._page_size)
+            page_end = key_after(page.records[-1].key)[len(prefix) :] if page.more else end
+            new_cursors = {
+                kind: page_end if cursor == start else max(cursor, page_end) for kind, cursor in new_cursors.items()
+            }
         finally:
-            self._ended = None
-            for kind, cursor in moved.items():
+            self._ended_during_read = None
+            for kind, cursor in new_cursors.items():
                 partition.cursors[kind] = min(partition.cursors[kind], cursor)
-        partition.read_ms, partition.unread_since_ms = now, None
-        partition.ahead_ms = _AHEAD_MIN_MS if page.records else min(_AHEAD_MAX_MS, partition.ahead_ms * _AHEAD_GROWTH)
+        partition.last_read_ms, partition.reads_failing_since_ms = now, None
+        partition.lookahead_ms = (
+            _LOOKAHEAD_MIN_MS if page.records else min(_LOOKAHEAD_MAX_MS, partition.lookahead_ms * _LOOKAHEAD_GROWTH)
+        )
         for record in page.records:
-            if record.mod_revision < partition.watched_to and (record.key, record.mod_revision) not in ended:
-                self._offer(partition, record, now, self._at_once)
+            if record.mod_revision < partition.watch_revision and (record.key, record.mod_revision) not in ended:
+                self._offer(partition, record, now, self._concurrency)
 
-    def _offer(self, partition: Partition, record: Record, now_ms: int, held_max: int) -> None:
+    def _offer(self, partition: Partition, record: Record, now_ms: int, slots_max: int) -> None:
         """Start a job, queue it behind the running job with the same name, or leave it for a later read."""
         if not partition.is_open:
             return
@@ -259,29 +275,29 @@ class Dispatcher:
         if position is None:  # must have been written by hand
             self._warn(f"ignoring {record.key!r}, which is not a valid job key", "invalid_key")
             return
-        kind = position[3] if position[3] in self._held else _OTHER_KINDS
-        name = partition.names.get(position[2])
-        if name is not None:
-            is_running = name.run.key == record.key and name.run.revision == record.mod_revision
-            if is_running or record.key in name.waiting:
+        kind = position[3] if position[3] in self._used_slots else _OTHER_KINDS
+        lane = partition.lanes.get(position[2])
+        if lane is not None:
+            is_running = lane.run.key == record.key and lane.run.revision == record.mod_revision
+            if is_running or record.key in lane.waiting:
                 return
-        if self._held[kind] >= held_max or not self._is_due(record, int(position[1]) - now_ms):
+        if self._used_slots[kind] >= slots_max or not self._is_due(record, int(position[1]) - now_ms):
             if position[0] < partition.cursors[kind]:
                 partition.cursors[kind] = position[0]
-                self._woken.set()
+                self._wakeup.set()
             return
-        self._held[kind] += 1
-        if name is not None:
-            name.waiting[record.key] = None
+        self._used_slots[kind] += 1
+        if lane is not None:
+            lane.waiting[record.key] = None
             return
-        name = partition.names[position[2]] = _Name(self._new_run(partition, record))
-        name.task = self._group.create_task(self._run(partition, kind, position[2], name))
+        lane = partition.lanes[position[2]] = _Lane(self._new_run(partition, record))
+        lane.task = self._group.create_task(self._run_lane(partition, kind, position[2], lane))
 
-    def _is_due(self, record: Record, in_ms: int) -> bool:
+    def _is_due(self, record: Record, due_in_ms: int) -> bool:
         """Return whether a job is due. A job enqueued without a delay is, even if the producer's clock is ahead."""
-        if in_ms <= 0:
+        if due_in_ms <= 0:
             return True
-        job = self._queue.read(record) if in_ms < _AHEAD_MAX_MS else None
+        job = self._queue.read(record) if due_in_ms < _LOOKAHEAD_MAX_MS else None
         return job is not None and job.due_ms <= job.created_ms and not job.attempt
 
     # --- running jobs -------------------------------------------------------------------------------------------------
@@ -289,45 +305,47 @@ class Dispatcher:
     def _new_run(self, partition: Partition, record: Record) -> JobRun:
         return JobRun(self._results, self._queue, record, partition.marks.fence)
 
-    async def _run(self, partition: Partition, kind: bytes, named: bytes, name: _Name) -> None:
+    async def _run_lane(self, partition: Partition, kind: bytes, job_name: bytes, lane: _Lane) -> None:
         """Run the jobs in a lane sequentially."""
         interruptions = 0
         try:
             while True:
-                run = name.run
-                if await self._pass_gate(partition, run):
-                    if self._ended is not None:
-                        self._ended.add((run.key, run.revision))
+                run = lane.run
+                if await self._attempt_when_admitted(partition, run):
+                    if self._ended_during_read is not None:
+                        self._ended_during_read.add((run.key, run.revision))
                     record, interruptions = None, 0
                 elif not partition.is_open:
                     return
                 else:
-                    await asyncio.sleep(backoff_s(interruptions, PAUSE_S, PAUSE_MAX_S, 1.0))
+                    await asyncio.sleep(backoff_s(interruptions, RETRY_DELAY_S, RETRY_DELAY_MAX_S, 1.0))
                     interruptions += 1
-                    record = await self._current(partition, run.key)
-                while record is None and name.waiting:
-                    key = next(iter(name.waiting))
-                    del name.waiting[key]
+                    record = await self._reload(partition, run.key)
+                while record is None and lane.waiting:
+                    key = next(iter(lane.waiting))
+                    del lane.waiting[key]
                     self._release(kind, 1)
-                    record = await self._current(partition, key)
+                    record = await self._reload(partition, key)
                 if record is None:
                     return
-                name.run = self._new_run(partition, record)
+                lane.run = self._new_run(partition, record)
         finally:
-            del partition.names[named]
-            self._release(kind, 1 + len(name.waiting))
-            self.unwritten_since_ms = None
+            del partition.lanes[job_name]
+            self._release(kind, 1 + len(lane.waiting))
+            self.writes_failing_since_ms = None
 
-    async def _pass_gate(self, partition: Partition, run: JobRun) -> bool:
+    async def _attempt_when_admitted(self, partition: Partition, run: JobRun) -> bool:
         """Run an attempt once the gate admits it. Returns False if the job may still be in the store unchanged."""
         marks = partition.marks
-        mark = marks.prepare(run, sum(len(one.marks.found) for one in self.partitions.values()) if marks.found else 0)
+        mark = marks.prepare(
+            run, sum(len(owned.marks.inherited) for owned in self.partitions.values()) if marks.inherited else 0
+        )
         if not mark and self.gate.is_open:
-            return await self._pass(partition, run)
-        async with self.gate.admitted(mark):
-            return await self._pass(partition, run)
+            return await self._run_attempt(partition, run)
+        async with self.gate.admit(mark):
+            return await self._run_attempt(partition, run)
 
-    async def _pass(self, partition: Partition, run: JobRun) -> bool:
+    async def _run_attempt(self, partition: Partition, run: JobRun) -> bool:
         if not partition.is_open:
             return False
         self.gate.enter(run)
@@ -337,20 +355,22 @@ class Dispatcher:
             self.gate.leave(run)
             partition.marks.forget(run)
 
-    async def _current(self, partition: Partition, key: bytes) -> Record | None:
+    async def _reload(self, partition: Partition, key: bytes) -> Record | None:
         """Fetch a job's record, or None if it is gone, the watch has yet to deliver it, or the partition is closing."""
         while partition.is_open:
             try:
                 record = await self._store.get(key)
             except KvError:  # already logged by the previous attempt or the watch
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RETRY_DELAY_S)
             else:
-                is_ours = partition.is_open and record is not None and record.mod_revision < partition.watched_to
-                return record if is_ours else None
+                is_runnable = (
+                    partition.is_open and record is not None and record.mod_revision < partition.watch_revision
+                )
+                return record if is_runnable else None
         return None
 
-    def _release(self, kind: bytes, places: int) -> None:
-        before = self._held[kind]
-        self._held[kind] = before - places
-        if before > self._readable_at >= before - places:
-            self._woken.set()
+    def _release(self, kind: bytes, slots: int) -> None:
+        before = self._used_slots[kind]
+        self._used_slots[kind] = before - slots
+        if before > self._read_threshold >= before - slots:
+            self._wakeup.set()

@@ -42,12 +42,12 @@ ATTEMPTS_MAX: Final = 34
 _JITTER: Final = 0.25
 _DOUBLINGS_MAX: Final = 32  # beyond any useful delay, but far from float overflow
 _DUE_MS_END: Final = 10**16
-_LISTED_MAX: Final = 128  # kept low because a page reads from every partition
+_PARTITION_PAGE_MAX: Final = 128  # kept low because a page reads from every partition
 
 UNREADABLE: Final = "unreadable"
 POSITION: Final = re.compile(rb"([0-9]{16})/(([^/]+)/(.+))", re.DOTALL)
 """Captures the due time, the name (`kind/subject`), the kind and the subject."""
-_NOT_READABLE: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+_DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _NO_VALUE: Final = msgspec.Raw(b"null")
 
 
@@ -153,7 +153,7 @@ class Queue:
         self.pause_min_s = pause_min_s
         self.pause_max_s = pause_max_s
         self.clock_ms = clock_ms
-        self._position_at = len(self.partition_prefixes[0])
+        self._position_offset = len(self.partition_prefixes[0])
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -218,20 +218,20 @@ class Queue:
             puts = self.write_with_index(msgspec.structs.replace(job, due_ms=self.clock_ms(), attempt=0))
         return parked, [unchanged(record.key, record.mod_revision)], [Delete(record.key), *puts]
 
-    def pause_s(self, attempt: int, chance: float = 0.0) -> float:
+    def pause_s(self, attempt: int, jitter: float = 0.0) -> float:
         """Return the backoff in seconds after the zero-based `attempt` has failed.
 
         `jitter`, between 0 and 1, shortens it by up to a quarter.
         """
-        doubled_s = self.pause_min_s * 2.0 ** min(attempt, _DOUBLINGS_MAX)
-        return min(self.pause_max_s, doubled_s) * (1.0 - _JITTER * chance)
+        uncapped_s = self.pause_min_s * 2.0 ** min(attempt, _DOUBLINGS_MAX)
+        return min(self.pause_max_s, uncapped_s) * (1.0 - _JITTER * jitter)
 
     # --- keys ---------------------------------------------------------------------------------------------------------
 
     def key(self, kind: str, subject: str, due_ms: int) -> bytes:
         """Return the key of a job."""
-        about = subject.encode()
-        return b"%b%016d/%b/%b" % (self._partition_of(about), due_ms, kind.encode(), about)
+        raw_subject = subject.encode()
+        return b"%b%016d/%b/%b" % (self._partition_prefix(raw_subject), due_ms, kind.encode(), raw_subject)
 
     def parked_key(self, kind: str, subject: str) -> bytes:
         """Return the key of a job's dead letter."""
@@ -241,11 +241,11 @@ class Queue:
         """Return the key of a job's index entry."""
         return self.prefix + f"id/{kind}/{subject}".encode()
 
-    def begun_key(self, partition: int) -> bytes:
+    def owner_count_key(self, partition: int) -> bytes:
         """Return the key that counts the owners of a partition. It is also the prefix of the partition's marks."""
         return b"%bbegun/%02d" % (self.prefix, partition)
 
-    def _partition_of(self, subject: bytes) -> bytes:
+    def _partition_prefix(self, subject: bytes) -> bytes:
         return self.partition_prefixes[zlib.crc32(subject) % len(self.partition_prefixes)]
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -254,7 +254,7 @@ class Queue:
         """Decode a job. Returns None if this version cannot decode it, or if it does not match its key."""
         try:
             job = _decode_job(record.value)
-        except _NOT_READABLE:
+        except _DECODE_ERRORS:
             return None
         return job if self.key(job.kind, job.subject, job.due_ms) == record.key else None
 
@@ -262,7 +262,7 @@ class Queue:
         """Decode a dead letter. If that fails, return a placeholder with the code `unreadable`."""
         try:
             return _decode_parked(record.value)
-        except _NOT_READABLE:
+        except _DECODE_ERRORS:
             kind, _, subject = record.key[len(self.parked_prefix) :].decode(errors="replace").partition("/")
             return ParkedJob(Job(kind, subject, 0, 0), UNREADABLE, "The dead letter's record cannot be decoded", 0)
 
@@ -272,29 +272,33 @@ class Queue:
         Pass the cursor as `after` to get the next page. It is empty on the last page. Earlier pages may be short if
         `limit` exceeds 128 or the jobs are large.
         """
-        start, end, most = key_after(after) if after else b"", position_after(until_ms), min(limit, _LISTED_MAX)
+        start, end, partition_limit = (
+            key_after(after) if after else b"",
+            position_after(until_ms),
+            min(limit, _PARTITION_PAGE_MAX),
+        )
         if start >= end:
             return [], b""
         pages = await asyncio.gather(
-            *(store.range(prefix + start, prefix + end, limit=most) for prefix in self.partition_prefixes)
+            *(store.range(prefix + start, prefix + end, limit=partition_limit) for prefix in self.partition_prefixes)
         )
-        at = self._position_at
-        complete_to = min((page.records[-1].key[at:] for page in pages if page.more), default=end)
-        found = [record for page in pages for record in page.records if record.key[at:] <= complete_to]
-        found.sort(key=lambda record: record.key[at:])
-        has_more = complete_to != end or len(found) > limit
-        del found[limit:]
-        return found, self.cursor_of(found[-1]) if has_more else b""
+        offset = self._position_offset
+        complete_until = min((page.records[-1].key[offset:] for page in pages if page.more), default=end)
+        records = [record for page in pages for record in page.records if record.key[offset:] <= complete_until]
+        records.sort(key=lambda record: record.key[offset:])
+        has_more = complete_until != end or len(records) > limit
+        del records[limit:]
+        return records, self.cursor_of(records[-1]) if has_more else b""
 
     def cursor_of(self, record: Record) -> bytes:
         """Return the cursor that makes `page` resume after this record."""
-        return record.key[self._position_at :]
+        return record.key[self._position_offset :]
 
-    async def keys_of(self, store: Store, kind: str, subject: str, until_ms: int) -> list[bytes]:
+    async def find_keys(self, store: Store, kind: str, subject: str, until_ms: int) -> list[bytes]:
         """Return the keys of the jobs with this kind and subject that are due by `until_ms`.
 
         This scans a whole partition up to that time, so use it only for occasional manual requests.
         """
-        prefix, name = self._partition_of(subject.encode()), f"{kind}/{subject}".encode()
+        prefix, name = self._partition_prefix(subject.encode()), f"{kind}/{subject}".encode()
         records = store.scan(prefix, prefix + position_after(until_ms), keys_only=True)
         return [record.key async for record in records if self.cursor_of(record).partition(b"/")[2] == name]

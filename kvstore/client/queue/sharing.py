@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore.client.queue.attempts import affects_all_workers
-from kvstore.client.queue.dispatch import PAUSE_MAX_S, PAUSE_S, Dispatcher
+from kvstore.client.queue.dispatch import RETRY_DELAY_MAX_S, RETRY_DELAY_S, Dispatcher
 from kvstore.client.queue.jobs import Queue
 from kvstore.client.queue.store import Store
 from kvstore.client.queue.suspects import POLL_S, Marks
@@ -28,7 +28,7 @@ from kvstore.protocol.model import Add, Compare, Delete, Put, Txn, absent, uncha
 from kvstore.system.timing.backoff import backoff_s
 
 _AWAY: Final = b"away"
-_HANGS_S: Final = 600.0  # a job that runs this long is probably stuck, and is logged once
+_LONG_JOB_WARNING_S: Final = 600.0  # a job that runs this long is probably stuck, and is logged once
 
 
 class Member:
@@ -47,18 +47,18 @@ class Member:
         self._lease_s = lease_s
         self._assumes_crash = assumes_crash
         self._log = log
-        self._woken = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._unreleased: list[Marks] = []  # closed partitions that we may still own in the store
         self._is_stopping = False
         self._failures = 0  # relapses since the worker was last stable
-        self._next_try_s = 0.0  # on the loop's clock
+        self._retry_at_s = 0.0  # on the loop's clock
         self._lease = self._share = 0
-        self._is_needed = False
-        self._value = b""  # the value of the membership record
-        self._opened: dict[int, Compare] = {}  # by partition, so that no fence is reused
+        self._all_unavailable = False
+        self._published_state = b""  # the value of the membership record
+        self._last_fences: dict[int, Compare] = {}  # by partition, so that no fence is reused
         self._unbalanced_since_ms: int | None = None
-        self.knows_share = False
-        self.unable_since_ms: int | None = None
+        self.is_balanced = False
+        self.unhealthy_since_ms: int | None = None
 
     def _warn(self, error: KvError) -> None:
         # Closing the client is a normal way to stop a worker. `Worker.run` warns if the worker keeps running.
@@ -69,22 +69,22 @@ class Member:
         """Register as a member. Raises `KvError`."""
         await self.release()  # the previous lease may have survived an outage
         self._lease, self._share, self._unbalanced_since_ms = lease, 0, None
-        await self._tell(b"" if self.unable_since_ms is None else _AWAY)
+        await self._write_state(b"" if self.unhealthy_since_ms is None else _AWAY)
 
-    async def _tell(self, value: bytes) -> None:
-        self._value = b"unknown"  # until the store responds
+    async def _write_state(self, value: bytes) -> None:
+        self._published_state = b"unknown"  # until the store responds
         await self._store.put(b"%bmember/%d" % (self._queue.workers_prefix, self._lease), value, lease=self._lease)
-        self._value = value
+        self._published_state = value
 
     def stop(self) -> None:
         """Stop starting jobs. `shed_loop` returns once none are running."""
         self._is_stopping = True
         self._dispatcher.shed(0, is_leaving=True)
-        self._woken.set()
+        self._wakeup.set()
 
-    def end(self) -> None:
+    def retire_partitions(self) -> None:
         """Mark all partitions for release. Call `release` once their cancelled jobs have exited."""
-        self.knows_share = False
+        self.is_balanced = False
         self._unreleased += [partition.marks for partition in self._dispatcher.partitions.values()]
 
     async def release(self) -> bool:
@@ -106,11 +106,11 @@ class Member:
 
     # --- claiming partitions ------------------------------------------------------------------------------------------
 
-    def use(self, dispatcher: Dispatcher) -> None:
+    def set_dispatcher(self, dispatcher: Dispatcher) -> None:
         """Set the dispatcher of the current lease."""
         self._dispatcher = dispatcher
 
-    async def follow(self) -> None:
+    async def balance_loop(self) -> None:
         """Keep the share up to date and claim free partitions, until the lease is gone."""
         while True:
             try:
@@ -120,7 +120,7 @@ class Member:
                 if isinstance(error, Refused) and affects_all_workers(error):
                     self._unbalanced_since_ms = None
                 self._warn(error)
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RETRY_DELAY_S)
 
     async def _balance(self) -> bool:
         """Claim partitions, or wait for a change if there are none to claim. Returns False if the lease is gone."""
@@ -128,15 +128,19 @@ class Member:
         if self._unbalanced_since_ms is None:
             self._unbalanced_since_ms = queue.clock_ms()
         prefix = queue.workers_prefix
-        found = await store.range(prefix=prefix)
+        result = await store.range(prefix=prefix)
         keys = [b"%bowner/%02d" % (prefix, number) for number in range(len(queue.partition_prefixes))]
-        records = {record.key: record for record in sorted(found.records, key=lambda record: record.create_revision)}
+        records = {record.key: record for record in sorted(result.records, key=lambda record: record.create_revision)}
         members = {record.lease: record.value for key, record in records.items() if key.startswith(prefix + b"member/")}
         if lease not in members:
             return False
-        able = [member for member, value in members.items() if value != _AWAY]
-        self._is_needed = not able
-        self._share = len(keys) // len(able) + (able.index(lease) < len(keys) % len(able)) if lease in able else 0
+        available = [member for member, value in members.items() if value != _AWAY]
+        self._all_unavailable = not available
+        self._share = (
+            len(keys) // len(available) + (available.index(lease) < len(keys) % len(available))
+            if lease in available
+            else 0
+        )
         fences = {
             number: unchanged(key, records[key].mod_revision)
             for number, key in enumerate(keys)
@@ -145,24 +149,26 @@ class Member:
         for number, partition in tuple(dispatcher.partitions.items()):
             if fences.get(number) != partition.marks.fence:  # the store was restored, or the record was deleted by hand
                 await dispatcher.close(number)
-        new = {n: Marks(queue, n, fence) for n, fence in fences.items() if self._opened.get(n) != fence}
-        loads = (marks.load(store, self._assumes_crash) for marks in new.values())
+        acquired = {n: Marks(queue, n, fence) for n, fence in fences.items() if self._last_fences.get(n) != fence}
+        loads = (marks.load(store, self._assumes_crash) for marks in acquired.values())
         for error in filter(None, await asyncio.gather(*loads, return_exceptions=True)):
             raise error
-        for number, marks in new.items():
-            self._opened[number] = marks.fence
+        for number, marks in acquired.items():
+            self._last_fences[number] = marks.fence
             dispatcher.open(number, marks)
         if self._is_stopping:
             self.stop()
-        self._woken.set()
+        self._wakeup.set()
         free = [number for number, key in enumerate(keys) if key not in records and not self._is_stopping]
-        if wanted := free[: max(0, self._share - len(fences))]:
-            takes = [Txn((absent(keys[n]),), (Put(keys[n], b"", lease), Add(queue.begun_key(n), 1))) for n in wanted]
+        if to_claim := free[: max(0, self._share - len(fences))]:
+            claims = [
+                Txn((absent(keys[n]),), (Put(keys[n], b"", lease), Add(queue.owner_count_key(n), 1))) for n in to_claim
+            ]
             # The delete is a no-op, but a full store accepts only transactions that contain one.
-            await store.txn(success=[Delete(prefix), *takes])
+            await store.txn(success=[Delete(prefix), *claims])
             return True
-        self.knows_share, self._unbalanced_since_ms = True, None
-        async with store.watch(prefix=prefix, from_revision=found.revision + 1) as changes:
+        self.is_balanced, self._unbalanced_since_ms = True, None
+        async with store.watch(prefix=prefix, from_revision=result.revision + 1) as changes:
             await anext(changes)
         return True
 
@@ -170,13 +176,15 @@ class Member:
 
     async def shed(self) -> None:
         """Release surplus partitions. Returns after `stop`, or when only revoking the lease can free them."""
-        dispatcher, hanging = self._dispatcher, None
+        dispatcher, reported_run = self._dispatcher, None
         while True:
-            self._woken.clear()
+            self._wakeup.clear()
             if not self._is_stopping:
-                await self._check_ability()
+                await self._check_health()
             gate = dispatcher.gate
-            is_unavailable = self._is_stopping or self.unable_since_ms is not None or gate.alone_for_s > self._lease_s
+            is_unavailable = (
+                self._is_stopping or self.unhealthy_since_ms is not None or gate.isolated_for_s > self._lease_s
+            )
             share = 0 if is_unavailable else self._share
             for number in dispatcher.shed(share, is_leaving=is_unavailable):
                 self._unreleased.append(dispatcher.partitions[number].marks)
@@ -185,46 +193,48 @@ class Member:
             else:
                 if self._is_stopping and not dispatcher.partitions:
                     return
-                is_told = await self._publish(_AWAY if is_unavailable else b"")
-                is_stuck = not is_told or self._has_lasted(self._unbalanced_since_ms)
-                if is_stuck and self.unable_since_ms is not None and not dispatcher.partitions:
+                is_published = await self._publish(_AWAY if is_unavailable else b"")
+                is_stuck = not is_published or self._exceeds_lease_ttl(self._unbalanced_since_ms)
+                if is_stuck and self.unhealthy_since_ms is not None and not dispatcher.partitions:
                     return
                 oldest = next(iter(gate.running), None)
-                if oldest is not None and oldest is not hanging and gate.age_s(oldest) > _HANGS_S:
-                    hanging, job = oldest, oldest.job
+                if oldest is not None and oldest is not reported_run and gate.age_s(oldest) > _LONG_JOB_WARNING_S:
+                    reported_run, job = oldest, oldest.job
                     self._log(
                         logging.WARNING, "job has been running for ten minutes", kind=job.kind, subject=job.subject
                     )
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(POLL_S if is_told and len(dispatcher.partitions) > share else PAUSE_S):
-                        await self._woken.wait()
+                    async with asyncio.timeout(
+                        POLL_S if is_published and len(dispatcher.partitions) > share else RETRY_DELAY_S
+                    ):
+                        await self._wakeup.wait()
 
     async def _publish(self, value: bytes) -> bool:
         """Update the membership record and release closed partitions. Returns False on a store error."""
         try:
-            if value != self._value:
-                await self._tell(value)
+            if value != self._published_state:
+                await self._write_state(value)
         except KvError as error:
             self._warn(error)
             return False
         return not self._unreleased or await self.release()
 
-    def _has_lasted(self, since_ms: int | None) -> bool:
+    def _exceeds_lease_ttl(self, since_ms: int | None) -> bool:
         return since_ms is not None and self._queue.clock_ms() - since_ms > self._lease_s * 1000
 
-    async def _check_ability(self) -> None:
+    async def _check_health(self) -> None:
         """Mark the worker unhealthy after failing for a full lease TTL, and healthy once it can read jobs again."""
         queue, now_s = self._queue, asyncio.get_running_loop().time()
-        troubles = (self._dispatcher.trouble_since_ms, self._unbalanced_since_ms)
-        since_ms = min((ms for ms in troubles if ms is not None), default=None)
-        is_unable = self._has_lasted(since_ms)
-        if self.unable_since_ms is None:
-            if is_unable:
+        failure_times = (self._dispatcher.failing_since_ms, self._unbalanced_since_ms)
+        since_ms = min((ms for ms in failure_times if ms is not None), default=None)
+        is_unhealthy = self._exceeds_lease_ttl(since_ms)
+        if self.unhealthy_since_ms is None:
+            if is_unhealthy:
                 self._log(logging.ERROR, "worker is unhealthy; releasing its partitions")
-                self._failures = self._failures + 1 if now_s < self._next_try_s + 2 * PAUSE_MAX_S else 0
-                self.unable_since_ms = since_ms
-                self._next_try_s = now_s + backoff_s(self._failures, PAUSE_S, PAUSE_MAX_S, 1.0)
-        elif self.knows_share and not is_unable and (now_s >= self._next_try_s or self._is_needed):
+                self._failures = self._failures + 1 if now_s < self._retry_at_s + 2 * RETRY_DELAY_MAX_S else 0
+                self.unhealthy_since_ms = since_ms
+                self._retry_at_s = now_s + backoff_s(self._failures, RETRY_DELAY_S, RETRY_DELAY_MAX_S, 1.0)
+        elif self.is_balanced and not is_unhealthy and (now_s >= self._retry_at_s or self._all_unavailable):
             prefix = queue.partition_prefixes[0]
             try:
                 async with self._store.watch(prefix=prefix, deletes=False):
@@ -233,4 +243,4 @@ class Member:
                 self._warn(error)
             else:
                 self._log(logging.INFO, "worker has recovered; reclaiming its share of partitions")
-                self.unable_since_ms = None
+                self.unhealthy_since_ms = None

@@ -15,16 +15,16 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 
 # Both track process ids, because a forked child inherits the handler but not the workers.
 _workers: dict[asyncio.Task[object], int] = {}
-_terminated: set[int] = set()
-_blocks = 0  # open `handling_sigterm` blocks in the main thread
+_terminated_pids: set[int] = set()
+_active_contexts = 0  # open `handling_sigterm` blocks in the main thread
 
 
 def _own_workers() -> list[asyncio.Task[object]]:
-    return [task for task, process in _workers.copy().items() if process == os.getpid()]
+    return [task for task, pid in _workers.copy().items() if pid == os.getpid()]
 
 
 def _on_sigterm(*_: object) -> None:
-    _terminated.add(os.getpid())
+    _terminated_pids.add(os.getpid())
     workers = _own_workers()
     for task in workers:
         with suppress(RuntimeError):  # its loop is closed
@@ -38,18 +38,18 @@ def _on_sigterm(*_: object) -> None:
 @contextmanager
 def handling_sigterm() -> Iterator[None]:
     """Handle SIGTERM during the block, if this is the main thread and the program does not handle it."""
-    global _blocks
+    global _active_contexts
     if threading.current_thread() is not threading.main_thread():
         yield
         return
     if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _on_sigterm)
-    _blocks += 1
+    _active_contexts += 1
     try:
         yield
     finally:
-        _blocks -= 1
-        if not _blocks and signal.getsignal(signal.SIGTERM) is _on_sigterm:
+        _active_contexts -= 1
+        if not _active_contexts and signal.getsignal(signal.SIGTERM) is _on_sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
@@ -61,12 +61,12 @@ async def cancelled_by_sigterm() -> AsyncIterator[None]:
     with handling_sigterm():
         _workers[task] = os.getpid()
         try:
-            if os.getpid() in _terminated:
+            if os.getpid() in _terminated_pids:
                 raise asyncio.CancelledError
             yield
         finally:
             del _workers[task]
-            if os.getpid() in _terminated:
+            if os.getpid() in _terminated_pids:
                 if not _own_workers():
                     os.kill(os.getpid(), signal.SIGTERM)
                 await asyncio.Event().wait()  # returning could end the program while other workers are still draining

@@ -36,7 +36,7 @@ MANY, FEW, ALONE = b"many", b"few", b"alone"
 POLL_S: Final = 0.02  # for in-memory checks while waiting for running jobs to finish
 # A busy worker leaves a thousand suspects. Running them one at a time would block other work for many minutes.
 _FEW_MAX: Final = 32
-_PATIENCE_MIN_S: Final = 1.0  # longer than a typical external call
+_LONG_RUN_MIN_S: Final = 1.0  # longer than a typical external call
 
 
 class Marks:
@@ -44,36 +44,36 @@ class Marks:
 
     def __init__(self, queue: Queue, number: int, fence: Compare) -> None:
         self.fence = fence
-        self.found: dict[bytes, bytes] = {}  # marks of unfinished jobs, left by previous owners
+        self.inherited: dict[bytes, bytes] = {}  # marks of unfinished jobs, left by previous owners
         self._queue = queue
         self._jobs_prefix = queue.partition_prefixes[number]
-        self._key = queue.begun_key(number)
+        self._key = queue.owner_count_key(number)
         self._written: set[bytes] = set()  # marks of unfinished jobs, written by this owner
-        self._doubt_until_ms = -1  # jobs due by this time may have crashed a previous owner
+        self._crash_cutoff_ms = -1  # jobs due by this time may have crashed a previous owner
 
     async def load(self, store: Store, assumes_crash: bool) -> None:
         """Read the marks left by previous owners. Raises `KvError`."""
-        self.found = {record.key: record.value async for record in store.scan(prefix=self._key)}
-        if self.found.pop(self._key, b"1") != b"1" or assumes_crash:
-            self._doubt_until_ms = self._queue.clock_ms()
+        self.inherited = {record.key: record.value async for record in store.scan(prefix=self._key)}
+        if self.inherited.pop(self._key, b"1") != b"1" or assumes_crash:
+            self._crash_cutoff_ms = self._queue.clock_ms()
 
-    def prepare(self, run: JobRun, suspects: int) -> bytes:
+    def prepare(self, run: JobRun, suspect_count: int) -> bytes:
         """Assign and return an attempt's mark, which may be empty. `suspect_count` covers the whole worker."""
-        job, taken = run.job, self.fence.operand
-        assert isinstance(taken, int)
-        is_in_doubt = job.due_ms <= self._doubt_until_ms and run.revision < taken
-        if not (is_in_doubt or self.found or job.code == INTERRUPTED):
+        job, claim_revision = run.job, self.fence.operand
+        assert isinstance(claim_revision, int)
+        predates_crash = job.due_ms <= self._crash_cutoff_ms and run.revision < claim_revision
+        if not (predates_crash or self.inherited or job.code == INTERRUPTED):
             return b""
         key = b"%b/%b" % (self._key, hashlib.sha256(run.key).hexdigest()[:32].encode())  # the job's key may be long
-        last = self.found.get(key)
-        if last == ALONE:
+        previous_mark = self.inherited.get(key)
+        if previous_mark == ALONE:
             run._mark, run._has_crashed = Put(key, ALONE), True
             return b""
-        if last == MANY and suspects > _FEW_MAX:
+        if previous_mark == MANY and suspect_count > _FEW_MAX:
             mark = FEW
-        elif last or job.code == INTERRUPTED:
+        elif previous_mark or job.code == INTERRUPTED:
             mark = ALONE
-        elif is_in_doubt:
+        elif predates_crash:
             mark = MANY
         else:
             return b""
@@ -84,22 +84,24 @@ class Marks:
     def forget(self, run: JobRun) -> None:
         """Stop tracking an attempt's mark if its outcome was recorded."""
         if run._mark is not None and run.is_ended:
-            self.found.pop(run._mark.key, None)
+            self.inherited.pop(run._mark.key, None)
             self._written.discard(run._mark.key)
 
     async def release(self, store: Store) -> None:
         """Release the partition cleanly if we still own it. Safe to retry. Raises `KvError`."""
         writes: list[Operation] = [Delete(self._key, prefix_end(self._key))]
-        if self._doubt_until_ms >= 0:
-            end = self._jobs_prefix + position_after(self._doubt_until_ms)
+        if self._crash_cutoff_ms >= 0:
+            end = self._jobs_prefix + position_after(self._crash_cutoff_ms)
             if (await store.range(self._jobs_prefix, end, limit=1)).records:  # the next owner continues the search
-                writes = [Put(key, self.found[key]) if key in self.found else Delete(key) for key in self._written]
+                writes = [
+                    Put(key, self.inherited[key]) if key in self.inherited else Delete(key) for key in self._written
+                ]
         writes.append(Delete(self.fence.key))
-        for at in range(0, len(writes), TXN_OPERATIONS_MAX - 1):
-            await store.txn([self.fence], writes[at : at + TXN_OPERATIONS_MAX - 1])
+        for offset in range(0, len(writes), TXN_OPERATIONS_MAX - 1):
+            await store.txn([self.fence], writes[offset : offset + TXN_OPERATIONS_MAX - 1])
 
 
-class _Process:
+class _ProcessState:
     """State shared by all gates in a process, across threads."""
 
     def __init__(self) -> None:
@@ -108,12 +110,12 @@ class _Process:
 
     def _reset_after_fork(self) -> None:
         self.running: dict[JobRun, float] = {}  # start times
-        self.alone_lock = threading.Lock()  # held by the suspect that is running in isolation or is next
+        self.isolation_lock = threading.Lock()  # held by the suspect that is running in isolation or is next
         self.is_open = True  # attempts may start
-        self.alone_since: float | None = None
+        self.isolated_since: float | None = None
 
 
-_process: Final = _Process()
+_process: Final = _ProcessState()
 
 
 class Gate:
@@ -121,10 +123,10 @@ class Gate:
 
     def __init__(self) -> None:
         self._time = asyncio.get_running_loop().time
-        self._one = asyncio.Lock()
-        self._few = asyncio.Semaphore(_FEW_MAX)
-        self._polling = asyncio.Lock()  # ensures that only the first waiting attempt polls
-        self._took_s = 0.0
+        self._suspect_lock = asyncio.Lock()
+        self._suspect_slots = asyncio.Semaphore(_FEW_MAX)
+        self._poll_lock = asyncio.Lock()  # ensures that only the first waiting attempt polls
+        self._last_duration_s = 0.0
         self.running: dict[JobRun, float] = {}  # start times, oldest first
 
     def enter(self, run: JobRun) -> None:
@@ -132,7 +134,7 @@ class Gate:
 
     def leave(self, run: JobRun) -> None:
         _process.running.pop(run, None)
-        self._took_s = self._time() - self.running.pop(run)
+        self._last_duration_s = self._time() - self.running.pop(run)
 
     def age_s(self, run: JobRun) -> float:
         """Return how long an attempt has been running, in seconds."""
@@ -140,7 +142,7 @@ class Gate:
 
     def is_long(self, age_s: float) -> bool:
         """Return whether `age_s` far exceeds the last attempt's duration. Other jobs should not wait for such a run."""
-        return age_s > _PATIENCE_MIN_S + 2 * self._took_s
+        return age_s > _LONG_RUN_MIN_S + 2 * self._last_duration_s
 
     @property
     def is_open(self) -> bool:
@@ -148,43 +150,43 @@ class Gate:
         return _process.is_open
 
     @property
-    def alone_for_s(self) -> float:
+    def isolated_for_s(self) -> float:
         """How long the current suspect has been running in isolation, in seconds, or 0."""
-        since = _process.alone_since
+        since = _process.isolated_since
         return 0.0 if since is None else self._time() - since
 
     @asynccontextmanager
-    async def admitted(self, mark: bytes) -> AsyncIterator[None]:
+    async def admit(self, mark: bytes) -> AsyncIterator[None]:
         """Wait until an attempt with this mark may start. Call `enter` immediately afterwards."""
         if mark == ALONE:
-            async with self._one:
-                async with self._alone():
+            async with self._suspect_lock:
+                async with self._isolate():
                     yield
                 await asyncio.sleep(POLL_S)  # let waiting jobs start before the next suspect
         elif mark == FEW:
-            async with self._few, self.admitted(MANY):
+            async with self._suspect_slots, self.admit(MANY):
                 yield
         else:
-            async with self._polling:
+            async with self._poll_lock:
                 while not self.is_open:  # noqa: ASYNC110  # another thread may open it
                     await asyncio.sleep(POLL_S)
             yield
 
     @asynccontextmanager
-    async def _alone(self) -> AsyncIterator[None]:
-        lock = _process.alone_lock
+    async def _isolate(self) -> AsyncIterator[None]:
+        lock = _process.isolation_lock
         while not lock.acquire(blocking=False):  # noqa: ASYNC110  # another thread may hold it
             await asyncio.sleep(POLL_S)
         try:
-            since, _process.is_open = self._time(), False
+            waiting_since, _process.is_open = self._time(), False
             while running := _process.running.copy():
                 # Keep admitting other jobs while a long one runs. To stop overlapping long jobs from starving the
                 # suspect, a job must also be long relative to the suspect's wait.
                 age_s = self._time() - min(running.values())
-                _process.is_open = self.is_long(age_s) and age_s > (self._time() - since) / 2
+                _process.is_open = self.is_long(age_s) and age_s > (self._time() - waiting_since) / 2
                 await asyncio.sleep(POLL_S)
-            _process.is_open, _process.alone_since = False, self._time()
+            _process.is_open, _process.isolated_since = False, self._time()
             yield
         finally:
-            _process.is_open, _process.alone_since = True, None
+            _process.is_open, _process.isolated_since = True, None
             lock.release()

@@ -35,12 +35,12 @@ from kvstore.system.cancellation import clean_up
 T = TypeVar("T")
 
 # Each handler may need a thread and an external connection. PostgreSQL allows 100 connections by default.
-HANDLERS_AT_ONCE: Final = 16
+HANDLER_CONCURRENCY: Final = 16
 # A dead letter must fit the value, the job's other fields and up to 12,000 bytes of detail in one record.
 _VALUE_BYTES_MAX: Final = VALUE_BYTES_MAX - 16 * 1024
 _ID_CHARS_MAX: Final = 200  # an id must fit in both a key and a dead letter
 _KIND: Final = "job"
-QUEUES: Final = b"_queue/"  # cannot collide with collections, because no encoded tuple starts this way
+QUEUES_PREFIX: Final = b"_queue/"  # cannot collide with collections, because no encoded tuple starts this way
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +94,7 @@ def queue_prefix(name: str | tuple[KeyPart, ...]) -> bytes:
             special = r"[%/]|^\("
         case _:
             text, special = show_key(key), r"[%/]"
-    return b"%b%b/" % (QUEUES, re.sub(special, lambda found: f"%{ord(found[0]):02X}", text).encode())
+    return b"%b%b/" % (QUEUES_PREFIX, re.sub(special, lambda match: f"%{ord(match[0]):02X}", text).encode())
 
 
 class _Worker(Worker):
@@ -134,22 +134,22 @@ class QueueLayout(Generic[T]):
         return Job(_KIND, id, due_ms, now, traceparent=traceparent, value=msgspec.Raw(data), is_indexed=is_indexed)
 
     @contextmanager
-    def naming_rights(self) -> Iterator[None]:
+    def explain_access_denied(self) -> Iterator[None]:
         """Add the permissions that this queue requires to any `access_denied` error raised in the block."""
         try:
             yield
-        except Refused as refused:
-            if refused.code != "access_denied" or self.old_prefix is None:
+        except Refused as error:
+            if error.code != "access_denied" or self.old_prefix is None:
                 raise
             new, old = show_key(self.queue.prefix), show_key(self.old_prefix)
             raise Refused(
-                f"{refused.message}. Since version 2.0.0, this queue is stored under {new}: grant the key "
+                f"{error.message}. Since version 2.0.0, this queue is stored under {new}: grant the key "
                 f"--read-write '{new}' with `kvstore access change`. If the queue was used with version 1.0.0, also "
                 f"keep --read-write '{old}' until its jobs have been moved",
-                code=refused.code,
+                code=error.code,
             ) from None
 
-    def value_of(self, key: bytes, job: Job) -> T:
+    def decode_value(self, key: bytes, job: Job) -> T:
         """Decode a job's value. Raises `RecordMismatch`, which names `key`."""
         return self._values.decode(Record(key, bytes(job.value), 0, 0, 0))
 
@@ -187,7 +187,7 @@ class TypedQueue(Generic[T]):
         try:
             await self._store.put(put.key, put.value)
         except Refused:
-            with self._layout.naming_rights():
+            with self._layout.explain_access_denied():
                 raise
         return id
 
@@ -232,7 +232,7 @@ class TypedQueue(Generic[T]):
         self,
         handler: Callable[[Transaction, TypedJob[T]], Awaitable[object]],
         *,
-        at_once: int = HANDLERS_AT_ONCE,
+        at_once: int = HANDLER_CONCURRENCY,
         lease_s: float = LEASE_S,
         stop_s: float = STOP_S,
     ) -> None:
@@ -264,7 +264,7 @@ class TypedQueue(Generic[T]):
         async def handle(run: JobRun) -> None:
             async def body(txn: Transaction) -> None:
                 try:  # decode on every retry, because the handler may mutate the value
-                    value = self._layout.value_of(run.key, run.job)
+                    value = self._layout.decode_value(run.key, run.job)
                 except RecordMismatch as mismatch:
                     raise Park(mismatch.code, mismatch.message) from mismatch
                 result = handler(txn, TypedJob(run.job.subject, value, run.job.attempt))
@@ -273,12 +273,12 @@ class TypedQueue(Generic[T]):
 
             await run._end_in_transaction(self._store, body)
 
-        store, queue, old = self._store, self._queue, self._layout.old_prefix
+        store, queue, old_prefix = self._store, self._queue, self._layout.old_prefix
         worker = _Worker(store, queue, {_KIND: handle}, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
-        if old is None:
+        if old_prefix is None:
             return await worker.run()
         try:
-            with self._layout.naming_rights():
+            with self._layout.explain_access_denied():
                 await store.delete(queue.prefix)  # a no-op that checks both read and write permission
         except KvError as error:
             if error.code == "access_denied":  # the worker logs and retries all other errors
@@ -287,12 +287,12 @@ class TypedQueue(Generic[T]):
         def warn(error: KvError) -> None:
             worker.log(logging.WARNING, "cannot migrate jobs from version 1.0.0; retrying", why=str(error))
 
-        moving = asyncio.create_task(move_with_retries(store, old, queue.prefix, warn))
+        migration = asyncio.create_task(move_with_retries(store, old_prefix, queue.prefix, warn))
         try:
             await worker.run()
         finally:
-            moving.cancel()
-            await clean_up(asyncio.wait([moving]))
+            migration.cancel()
+            await clean_up(asyncio.wait([migration]))
 
     # --- administration -----------------------------------------------------------------------------------------------
 
@@ -316,7 +316,7 @@ class TypedQueue(Generic[T]):
             parked = self._queue.read_parked(record)
             job = parked.job
             try:
-                value = self._layout.value_of(record.key, job)
+                value = self._layout.decode_value(record.key, job)
             except RecordMismatch:
                 value = None
             yield DeadLetter(job.subject, value, bytes(job.value), parked.code, parked.detail, parked.parked_ms)
@@ -336,13 +336,13 @@ class TypedQueue(Generic[T]):
     async def _upgrade(self) -> None:
         """Migrate any jobs written by version 1.0.0, so that the caller sees them. Raises `KvError`."""
         if self._layout.old_prefix is not None:
-            with self._layout.naming_rights():
+            with self._layout.explain_access_denied():
                 await self._store.range(self._queue.prefix)
             try:
                 await move_old_jobs(self._store, self._layout.old_prefix, self._queue.prefix)
-            except Refused as refused:
+            except Refused as error:
                 # With a read-only key or a full store, leave the migration to the workers.
-                if refused.code not in ("access_denied", "quota_exceeded"):
+                if error.code not in ("access_denied", "quota_exceeded"):
                     raise
 
     def _parked_key(self, id: str) -> bytes:

@@ -14,7 +14,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.client.queue.dispatch import PAUSE_S
+from kvstore.client.queue.dispatch import RETRY_DELAY_S
 from kvstore.client.queue.store import Store
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Delete, Put, key_after, unchanged
@@ -41,8 +41,8 @@ async def move_old_jobs(store: Store, old: bytes, new: bytes) -> None:
         moves = []
         for record in page.records:
             start = key_after(record.key)
-            if found := _KEY.fullmatch(record.key, len(old)):
-                put = [] if found[1] else [Put(new + found[0], record.value)]
+            if match := _KEY.fullmatch(record.key, len(old)):
+                put = [] if match[1] else [Put(new + match[0], record.value)]
                 moves.append(store.txn([unchanged(record.key, record.mod_revision)], [Delete(record.key), *put]))
         for result in await asyncio.gather(*moves, return_exceptions=True):
             if isinstance(result, BaseException):
@@ -57,4 +57,4 @@ async def move_with_retries(store: Store, old: bytes, new: bytes, warn: Callable
             return await move_old_jobs(store, old, new)
         except KvError as error:
             warn(error)
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(RETRY_DELAY_S)

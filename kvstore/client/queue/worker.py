@@ -26,16 +26,16 @@ import msgspec
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.queue import jobs
 from kvstore.client.queue.attempts import (
-    CONFLICTS,
+    CONFLICT_CODES,
     INTERRUPTED,
     Again,
-    Ending,
+    AttemptOutcome,
     JobLost,
     JobRun,
     Park,
     affects_all_workers,
 )
-from kvstore.client.queue.dispatch import PAUSE_S, Dispatcher
+from kvstore.client.queue.dispatch import RETRY_DELAY_S, Dispatcher
 from kvstore.client.queue.failures import run_isolated
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
 from kvstore.client.queue.sharing import Member
@@ -50,15 +50,15 @@ from kvstore.system.cancellation import anyio_shield, clean_up
 LEASE_S: Final = 5.0
 # Per kind. Jobs are I/O-bound, and at 300 ms each this is enough to saturate one process. At least 1,024 run whenever
 # there is a backlog.
-AT_ONCE: Final = 1280
+CONCURRENCY: Final = 1280
 # The grace period for running jobs at shutdown. Kubernetes kills a process 30 s after SIGTERM.
 STOP_S: Final = 25.0
 # Immediate retries of a dead-letter transaction whose `on_dead_letter` conditions fail. This is also the number of
 # extra attempts that the job gets before it is dead-lettered without the hook's writes.
-_PARKINGS_MAX: Final = 8
+_DEAD_LETTER_TRIES_MAX: Final = 8
 _DETAIL_CHARS_MAX: Final = 2000  # keeps listings readable; the log contains the full text
 
-AlsoParked = Callable[[Job, str], Awaitable[tuple[list[Compare], list[Operation]]]]
+DeadLetterHook = Callable[[Job, str], Awaitable[tuple[list[Compare], list[Operation]]]]
 
 _log = logging.getLogger("kvstore.queue")
 
@@ -109,11 +109,11 @@ class Worker:
         queue: Queue,
         handlers: Mapping[str, Callable[[JobRun], Awaitable[None]]],
         *,
-        at_once: int = AT_ONCE,
+        at_once: int = CONCURRENCY,
         lease_s: float = LEASE_S,
         stop_s: float = STOP_S,
-        also_parked: AlsoParked | None = None,
-        chance: random.Random | None = None,
+        on_dead_letter: DeadLetterHook | None = None,
+        rng: random.Random | None = None,
     ) -> None:
         if at_once < 1:
             raise ValueError(f"at_once must be at least 1, not {at_once}")
@@ -122,20 +122,20 @@ class Worker:
         self._store = store
         self._queue = queue
         self._handlers = handlers
-        self._at_once = at_once
+        self._concurrency = at_once
         self._lease_s = lease_s
         self._stop_s = stop_s
-        self._also_parked = also_parked
-        self._chance = chance or random.Random()  # noqa: S311  # jitter only
+        self._on_dead_letter = on_dead_letter
+        self._chance = rng or random.Random()  # noqa: S311  # jitter only
         self._interrupted_since_ms: int | None = None
         self._member: Member | None = None  # set by `run`
         self._dispatcher: Dispatcher | None = None  # set while the worker holds a lease
-        self._left_due_ms: int | None = None  # stands in for `oldest_due_ms` until partitions are balanced
+        self._fallback_due_ms: int | None = None  # stands in for `oldest_due_ms` until partitions are balanced
 
     @property
     def is_working(self) -> bool:
         """True if the worker holds a lease, has claimed the partitions available to it, and is healthy."""
-        return self._member is not None and self._member.knows_share and self._member.unable_since_ms is None
+        return self._member is not None and self._member.is_balanced and self._member.unhealthy_since_ms is None
 
     @property
     def share(self) -> float:
@@ -154,8 +154,8 @@ class Worker:
         if member is None:
             return None
         times = (
-            member.unable_since_ms,
-            None if member.knows_share else self._left_due_ms,
+            member.unhealthy_since_ms,
+            None if member.is_balanced else self._fallback_due_ms,
             None if dispatcher is None else dispatcher.oldest_due_ms,
         )
         return min((ms for ms in times if ms is not None), default=None)
@@ -167,7 +167,7 @@ class Worker:
         thread, if the program has no SIGTERM handler, that signal stops the worker in the same way and then terminates
         the process.
         """
-        self._left_due_ms = self._queue.clock_ms()
+        self._fallback_due_ms = self._queue.clock_ms()
         self._member = Member(self._store, self._queue, self._lease_s, self._assumes_crash, self.log)
         spans = self._store._tracing.spans
         async with cancelled_by_sigterm():
@@ -178,17 +178,17 @@ class Worker:
         task = asyncio.current_task()
         assert task is not None
         while not task.cancelling():  # a failing task group can swallow a cancellation
-            must_pause = False
+            should_back_off = False
             try:
-                await self._work_under_a_lease(member)
+                await self._work_with_lease(member)
             except* _LeaseLost:
                 self.on_lease_lost()
-                must_pause = member.unable_since_ms is not None
+                should_back_off = member.unhealthy_since_ms is not None
             except* KvError as group:
                 self.log(logging.WARNING, "worker is waiting for the store", errors=list(map(str, group.exceptions)))
-                must_pause = True
-            if must_pause:  # inside `except*`, Python 3.11.2 would wrap a cancellation in an exception group
-                await asyncio.sleep(PAUSE_S)
+                should_back_off = True
+            if should_back_off:  # inside `except*`, Python 3.11.2 would wrap a cancellation in an exception group
+                await asyncio.sleep(RETRY_DELAY_S)
         raise asyncio.CancelledError
 
     def on_lease_lost(self) -> None:
@@ -210,46 +210,50 @@ class Worker:
         # Closing the client is a normal way to stop a blocking worker. `run` warns if the worker keeps running.
         self.log(logging.DEBUG if code == "closed" else logging.WARNING, text, code=code)
 
-    async def _work_under_a_lease(self, member: Member) -> None:
+    async def _work_with_lease(self, member: Member) -> None:
         lost = asyncio.Event()
         async with self._store.lease(self._lease_s, on_lost=lost.set) as lease:
             await member.join(lease.id)
             try:
-                with ExitStack() as stopping:
+                with ExitStack() as exit_stack:
                     async with asyncio.TaskGroup() as group:
-                        await self._dispatch(member, group, lease, lost, stopping)
+                        await self._dispatch(member, group, lease, lost, exit_stack)
             finally:
                 if not lease.lost:
                     await clean_up(member.release())
 
     async def _dispatch(
-        self, member: Member, group: asyncio.TaskGroup, lease: Lease, lost: asyncio.Event, stopping: ExitStack
+        self, member: Member, group: asyncio.TaskGroup, lease: Lease, lost: asyncio.Event, exit_stack: ExitStack
     ) -> None:
         """Run jobs in `group` until `_LeaseLost` or `CancelledError` makes it cancel the handlers."""
-        attempt = partial(self._try, lease)
-        dispatcher = Dispatcher(self._store, self._queue, self._handlers, self._at_once, group, attempt, self._warn)
+        attempt = partial(self._run_attempt, lease)
+        dispatcher = Dispatcher(self._store, self._queue, self._handlers, self._concurrency, group, attempt, self._warn)
         self._dispatcher = dispatcher
-        member.use(dispatcher)
-        ends = [group.create_task(member.follow()), group.create_task(member.shed()), group.create_task(lost.wait())]
+        member.set_dispatcher(dispatcher)
+        tasks = [
+            group.create_task(member.balance_loop()),
+            group.create_task(member.shed()),
+            group.create_task(lost.wait()),
+        ]
         try:
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             raise _LeaseLost
         except asyncio.CancelledError:
-            stopping.enter_context(anyio_shield())  # AnyIO cancels repeatedly, so shield until `group` exits
+            exit_stack.enter_context(anyio_shield())  # AnyIO cancels repeatedly, so shield until `group` exits
             member.stop()
-            await asyncio.wait(ends, timeout=self._stop_s, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(tasks, timeout=self._stop_s, return_when=asyncio.FIRST_COMPLETED)
             raise
         finally:
             dispatcher.stop()
             for job in (run.job for run in dispatcher.gate.running if not lease.lost):
                 self._log_job(logging.WARNING, "job cancelled and left for another worker", job)
             due_ms, self._dispatcher = self.oldest_due_ms, None
-            self._left_due_ms = self._queue.clock_ms() if due_ms is None else due_ms
-            member.end()
+            self._fallback_due_ms = self._queue.clock_ms() if due_ms is None else due_ms
+            member.retire_partitions()
 
     # --- attempts -----------------------------------------------------------------------------------------------------
 
-    async def _try(self, lease: Lease, run: JobRun) -> bool:
+    async def _run_attempt(self, lease: Lease, run: JobRun) -> bool:
         """Run one attempt. Returns False if the job may still be in the store unchanged."""
         if lease.lost:  # the process may have stalled, and another worker may now own the job
             return False
@@ -265,7 +269,7 @@ class Worker:
         except KvError as error:
             self.log(logging.WARNING, "job interrupted", kind=job.kind, subject=job.subject, code=error.code)
             if not isinstance(error, Refused) or error.code == "access_denied":  # other jobs would fail too
-                self._note_interruption()
+                self._record_interruption()
             return False
         except Exception as error:  # one job must not stop all others
             self.log(logging.ERROR, "job interrupted", error, kind=job.kind, subject=job.subject, code=self.INTERNAL)
@@ -273,15 +277,15 @@ class Worker:
         self._interrupted_since_ms = None
         return True
 
-    def _note_interruption(self) -> None:
+    def _record_interruption(self) -> None:
         """Notify the dispatcher once all attempts have been interrupted for a full lease TTL."""
         now = self._queue.clock_ms()
         if self._interrupted_since_ms is None:
             self._interrupted_since_ms = now
         elif self._dispatcher is not None and now - self._interrupted_since_ms > self._lease_s * 1000:
-            self._dispatcher.unwritten_since_ms = self._interrupted_since_ms
+            self._dispatcher.writes_failing_since_ms = self._interrupted_since_ms
 
-    async def attempt(self, run: JobRun) -> tuple[Ending, str]:
+    async def attempt(self, run: JobRun) -> tuple[AttemptOutcome, str]:
         """Call the handler. If it fails, schedule a retry or write a dead letter. Return the outcome and its code.
 
         Raises `JobLost`, and `KvError` if the outcome cannot be written.
@@ -298,55 +302,59 @@ class Worker:
             await run_isolated(partial(handler, run))
             if not run.is_ended:
                 raise RuntimeError(f"the handler for {job.kind} returned without finishing its job")
-        except Again as again:
+        except Again as retry:
             if run._has_crashed:
                 self._log_job(
                     logging.ERROR,
                     "a worker died or lost its lease while running this job in isolation",
                     job,
-                    code=again.code,
+                    code=retry.code,
                 )
             else:
-                self._log_job(logging.INFO, "job postponed", job, code=again.code)
-            return await self._again(run, again.code, again.after_s), again.code
+                self._log_job(logging.INFO, "job postponed", job, code=retry.code)
+            return await self._retry_or_dead_letter(run, retry.code, retry.after_s), retry.code
         except Park as park:
-            return await self._park(run, park.code, park.detail), park.code
-        except Refused as refused:
-            if refused.code in CONFLICTS:
-                self._log_job(logging.WARNING, "job failed after repeated conflicts", job, why=str(refused))
-                return await self._again(run, self.CONFLICT, detail=str(refused)), self.CONFLICT
-            if affects_all_workers(refused):
+            return await self._dead_letter(run, park.code, park.detail), park.code
+        except Refused as rejection:
+            if rejection.code in CONFLICT_CODES:
+                self._log_job(logging.WARNING, "job failed after repeated conflicts", job, why=str(rejection))
+                return await self._retry_or_dead_letter(run, self.CONFLICT, detail=str(rejection)), self.CONFLICT
+            if affects_all_workers(rejection):
                 raise
-            self._log_job(logging.ERROR, "job rejected by the store", job, refused)
-            return await self._again(run, self.STORE_REFUSED, detail=str(refused)), self.STORE_REFUSED
+            self._log_job(logging.ERROR, "job rejected by the store", job, rejection)
+            return await self._retry_or_dead_letter(run, self.STORE_REFUSED, detail=str(rejection)), self.STORE_REFUSED
         except (JobLost, KvError):
             raise
         except Exception as error:
             self._log_job(logging.ERROR, "job failed", job, error)
-            return await self._again(run, self.INTERNAL, detail=self.describe(error)), self.INTERNAL
-        return Ending.FINISHED, ""
+            return await self._retry_or_dead_letter(run, self.INTERNAL, detail=self.describe(error)), self.INTERNAL
+        return AttemptOutcome.FINISHED, ""
 
-    async def _again(self, run: JobRun, code: str, after_s: float | None = None, detail: str = "") -> Ending:
+    async def _retry_or_dead_letter(
+        self, run: JobRun, code: str, after_s: float | None = None, detail: str = ""
+    ) -> AttemptOutcome:
         """Schedule a retry, or dead-letter the job if it has no attempts left."""
-        if run._is_cut_off:  # the handler converted its cancellation into another error
+        if run._is_cancelled:  # the handler converted its cancellation into another error
             raise JobLost(f"{run.job.kind} {run.job.subject}")
-        failed = run.job.attempt + 1
-        if failed >= self._queue.attempts_max:
-            return await self._park(run, code, f"{failed} attempts failed{': ' if detail else ''}{detail}")
+        failed_attempts = run.job.attempt + 1
+        if failed_attempts >= self._queue.attempts_max:
+            return await self._dead_letter(
+                run, code, f"{failed_attempts} attempts failed{': ' if detail else ''}{detail}"
+            )
         return await self._postpone(run, code, after_s)
 
-    async def _postpone(self, run: JobRun, code: str, after_s: float | None = None) -> Ending:
+    async def _postpone(self, run: JobRun, code: str, after_s: float | None = None) -> AttemptOutcome:
         job, queue = run.job, self._queue
         if job.once:
             await run._end((), ())
-            return Ending.DROPPED
-        pause_s = queue.pause_s(job.attempt, self._chance.random()) if after_s is None else after_s
-        due_ms = queue.clock_ms() + int(pause_s * 1000)
-        later = msgspec.structs.replace(job, due_ms=due_ms, attempt=job.attempt + 1, code=code)
-        await run._end((), queue.write_with_index(later))
-        return Ending.RETRIED
+            return AttemptOutcome.DROPPED
+        delay_s = queue.pause_s(job.attempt, self._chance.random()) if after_s is None else after_s
+        due_ms = queue.clock_ms() + int(delay_s * 1000)
+        rescheduled = msgspec.structs.replace(job, due_ms=due_ms, attempt=job.attempt + 1, code=code)
+        await run._end((), queue.write_with_index(rescheduled))
+        return AttemptOutcome.RETRIED
 
-    async def _park(self, run: JobRun, code: str, detail: str) -> Ending:
+    async def _dead_letter(self, run: JobRun, code: str, detail: str) -> AttemptOutcome:
         """Dead-letter the job.
 
         If the writes from `on_dead_letter` keep failing, that counts as a failed attempt. After the last attempt, the
@@ -358,31 +366,31 @@ class Worker:
             return await self._postpone(run, code)
         self._log_job(logging.ERROR, "job dead-lettered", job, code=code, detail=detail)
         record = ParkedJob(job, code, detail[:_DETAIL_CHARS_MAX], queue.clock_ms(), run.unread)
-        parked = Put(queue.parked_key(job.kind, job.subject), jobs.encode(record))
-        attempts_max, why = queue.attempts_max + _PARKINGS_MAX, "a condition failed on every try"
-        for _ in range(_PARKINGS_MAX):
-            compare, also = await self._with_parking(job, code)
+        put_dead_letter = Put(queue.parked_key(job.kind, job.subject), jobs.encode(record))
+        attempts_max, reason = queue.attempts_max + _DEAD_LETTER_TRIES_MAX, "a condition failed on every try"
+        for _ in range(_DEAD_LETTER_TRIES_MAX):
+            compare, hook_writes = await self._call_dead_letter_hook(job, code)
             try:
-                if await run._end(compare, [parked, *also]):
-                    return Ending.PARKED
-            except Refused as refused:
-                if affects_all_workers(refused):
+                if await run._end(compare, [put_dead_letter, *hook_writes]):
+                    return AttemptOutcome.PARKED
+            except Refused as error:
+                if affects_all_workers(error):
                     raise
-                attempts_max, why = queue.attempts_max, str(refused)  # an immediate retry would be rejected too
+                attempts_max, reason = queue.attempts_max, str(error)  # an immediate retry would be rejected too
                 break
         if run.unread is None and job.attempt + 1 < attempts_max:
-            self._log_job(logging.WARNING, "cannot dead-letter the job; retrying later", job, code=code, why=why)
+            self._log_job(logging.WARNING, "cannot dead-letter the job; retrying later", job, code=code, why=reason)
             return await self._postpone(run, code)
-        self._log_job(logging.ERROR, "job dead-lettered without related writes", job, code=code, why=why)
-        await run._end((), [parked])
-        return Ending.PARKED
+        self._log_job(logging.ERROR, "job dead-lettered without related writes", job, code=code, why=reason)
+        await run._end((), [put_dead_letter])
+        return AttemptOutcome.PARKED
 
-    async def _with_parking(self, job: Job, code: str) -> tuple[list[Compare], list[Operation]]:
+    async def _call_dead_letter_hook(self, job: Job, code: str) -> tuple[list[Compare], list[Operation]]:
         """Return the conditions and operations from `on_dead_letter`, or empty lists if the hook fails."""
-        if self._also_parked is None:
+        if self._on_dead_letter is None:
             return [], []
         try:
-            return await run_isolated(partial(self._also_parked, job, code))
+            return await run_isolated(partial(self._on_dead_letter, job, code))
         except (Unavailable, OutcomeUnknown):
             raise
         except Exception as error:

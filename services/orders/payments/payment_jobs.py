@@ -125,7 +125,7 @@ class PaymentJobs:
             LIST_PAYMENTS_JOB: unknown.list_page,
         }
 
-    async def also_parked(self, job: Job, code: str) -> tuple[list[kvstore.Compare], list[kvstore.Operation]]:
+    async def on_dead_letter(self, job: Job, code: str) -> tuple[list[kvstore.Compare], list[kvstore.Operation]]:
         """Flag an order for staff, in the transaction that dead-letters its job."""
         if job.kind not in (PAYMENT_JOB, REFUND_JOB, EXPIRY_JOB):
             return [], []

@@ -14,7 +14,7 @@ from typing import Final
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from kvstore import unstable
-from kvstore.unstable import Ending
+from kvstore.unstable import AttemptOutcome
 
 _OTHER: Final = "(other)"
 _INTERRUPTED: Final = "interrupted"
@@ -48,15 +48,15 @@ class WorkMetrics:
         # Begin with zeros: an alert looks for an increase, and would not see the change from no value to 1.
         for kind in sorted({*self._kinds, _OTHER}):
             self._taken(kind)
-            self._ended(kind, Ending.FINISHED, "")
+            self._ended(kind, AttemptOutcome.FINISHED, "")
             for code in sorted({*self._codes, _OTHER}):
-                self._ended(kind, Ending.PARKED, code)
+                self._ended(kind, AttemptOutcome.PARKED, code)
 
     def began(self, kind: str) -> None:
         self._running.inc()
         self._taken(self._kind(kind)).inc()
 
-    def ended(self, kind: str, ending: Ending, code: str) -> None:
+    def ended(self, kind: str, ending: AttemptOutcome, code: str) -> None:
         """Count the end of an attempt. `code` is the reason, or empty if the job is finished."""
         self._running.dec()
         known = code if not code or code in self._codes else _OTHER

@@ -84,7 +84,7 @@ async def run_now(
 async def _failed(store: kvstore.Client, queue: unstable.Queue, kind: str, subject: str) -> tuple[kvstore.Record, Job]:
     """Return the record of a waiting job, and the job. Raises `Problem`: `not_found`, `contended`."""
     for _ in range(_RACES_MAX):
-        records = [await store.get(key) for key in await queue.keys_of(store, kind, subject, _until_ms(queue))]
+        records = [await store.get(key) for key in await queue.find_keys(store, kind, subject, _until_ms(queue))]
         if None in records:
             continue
         for record in filter(None, records):

@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry
 
 import kvstore
 from kvstore import unstable
-from kvstore.unstable import Ending, JobRun
+from kvstore.unstable import AttemptOutcome, JobRun
 from services.shared.serving.runner import GRACE_S
 from services.shared.telemetry import tracing
 from services.shared.work.metrics import WorkMetrics
@@ -61,7 +61,7 @@ class Worker(unstable.Worker):
                 log.error("worker failed", exc_info=error)
                 await asyncio.sleep(PAUSE_S)
 
-    async def attempt(self, run: JobRun) -> tuple[Ending, str]:
+    async def attempt(self, run: JobRun) -> tuple[AttemptOutcome, str]:
         job = run.job
         tracing.resume(job.traceparent)  # jobs that run at the same time have tasks of their own
         with tracing.work(f"job {job.kind}", "CONSUMER", job.traceparent, {"job.attempt": job.attempt}):
@@ -76,7 +76,7 @@ class Worker(unstable.Worker):
                 raise
             else:
                 self._metrics.ended(job.kind, ending, code)
-                is_failure = ending is Ending.PARKED or code == self.INTERNAL
+                is_failure = ending is AttemptOutcome.PARKED or code == self.INTERNAL
                 tracing.note("job.outcome", code or ending.value, is_failure=is_failure)
                 return ending, code
         raise interruption  # outside of the span, because this is not a failure of the job

@@ -102,7 +102,7 @@ class FuzzedShop:
             workers_store = as_program(store, "worker")
             jobs = OrderJobs(workers_store, open_provider(session))
             working = asyncio.create_task(
-                Worker(workers_store, queue_of(Service.ORDERS), jobs.handlers, also_parked=jobs.also_parked).run()
+                Worker(workers_store, queue_of(Service.ORDERS), jobs.handlers, on_dead_letter=jobs.on_dead_letter).run()
             )
             stack.push_async_callback(_stop, working)
             await self._open_accounts(store)

@@ -147,8 +147,8 @@ class PaidShop:
             work.handlers,
             lease_s=self._lease_s,
             stop_s=0,
-            chance=random.Random(seed),
-            also_parked=work.also_parked,
+            rng=random.Random(seed),
+            on_dead_letter=work.on_dead_letter,
         )
         return asyncio.create_task(self.worker.run())
 

@@ -10,7 +10,7 @@ import pytest
 
 import kvstore
 from kvstore import Again, Park, unstable
-from kvstore.client.queue.worker import AlsoParked
+from kvstore.client.queue.worker import DeadLetterHook
 from kvstore.unstable import Job, JobLost, JobRun
 from tests.kvstore.client.queue.helpers import (
     DONE,
@@ -47,7 +47,7 @@ async def hopeless(run: JobRun) -> None:
     raise Park("hopeless", "it cannot be done")
 
 
-def parking_that(how: str, marks: list[int]) -> AlsoParked:
+def parking_that(how: str, marks: list[int]) -> DeadLetterHook:
     """Return a function that writes something together with a parked job, and fails. `marks` gets the attempt of each
     try."""
 
@@ -138,7 +138,7 @@ async def test_a_job_that_cannot_become_a_dead_letter_counts_as_a_failed_attempt
     store: kvstore.Client, how: str, tries: int, last: int
 ) -> None:
     marks: list[int] = []
-    worker = unstable.Worker(store, QUEUE, {"kind": hopeless}, also_parked=parking_that(how, marks))
+    worker = unstable.Worker(store, QUEUE, {"kind": hopeless}, on_dead_letter=parking_that(how, marks))
     before_ms = QUEUE.clock_ms()
     async with running(worker):
         await store.txn(success=[QUEUE.put("kind", "a")])
@@ -153,10 +153,10 @@ async def test_a_job_that_cannot_become_a_dead_letter_counts_as_a_failed_attempt
 async def test_failed_jobs_wait_for_different_times_also_if_they_cannot_become_a_dead_letter(
     store: kvstore.Client, how: str
 ) -> None:
-    worker = unstable.Worker(store, QUEUE, {"kind": hopeless}, also_parked=parking_that(how, []))
+    worker = unstable.Worker(store, QUEUE, {"kind": hopeless}, on_dead_letter=parking_that(how, []))
     runs = await asyncio.gather(*(begun(store, Job("kind", str(n), 1, 1, attempt=20)) for n in range(20)))
     before = QUEUE.clock_ms()
-    assert set(await asyncio.gather(*map(worker.attempt, runs))) == {(unstable.Ending.RETRIED, "hopeless")}
+    assert set(await asyncio.gather(*map(worker.attempt, runs))) == {(unstable.AttemptOutcome.RETRIED, "hopeless")}
     later = await jobs_in(store)
     assert {(job.attempt, job.code) for job in later} == {(21, "hopeless")}
     due = [job.due_ms for job in later]
@@ -196,7 +196,7 @@ async def test_records_that_cannot_be_handled_do_not_stop_the_worker(store: kvst
     await store.put(QUEUE.key("kind", "small", 1), b"nonsense")
     foreign = [prefix + key for prefix in QUEUE.partition_prefixes for key in (b"0000000000000001", b"0/kind/a")]
     await store.txn(success=[kvstore.Put(key, b"") for key in foreign])
-    async with running(unstable.Worker(store, QUEUE, {"kind": counted}, also_parked=parking_that("refused", []))):
+    async with running(unstable.Worker(store, QUEUE, {"kind": counted}, on_dead_letter=parking_that("refused", []))):
         await store.txn(success=[QUEUE.put("kind", "good")])
         await count_becomes(store, QUEUE.jobs_prefix, len(foreign) + 1)
     assert await count_of(store, DONE) == 1
@@ -211,7 +211,7 @@ async def test_a_job_becomes_a_dead_letter_even_if_its_side_write_fails(store: k
 
     unreadable = [kvstore.Put(QUEUE.key("kind", subject, 1), b"nonsense") for subject in "bc"]
     await store.txn(success=[QUEUE.put("kind", "a"), *unreadable])
-    async with running(unstable.Worker(store, QUEUE, {"kind": hopeless}, also_parked=fails)):
+    async with running(unstable.Worker(store, QUEUE, {"kind": hopeless}, on_dead_letter=fails)):
         await all_done(store)
     assert len(await parked_in(store)) == 3
     assert [record.value for record in (await store.range(b"flag")).records] == [b"unreadable"]

@@ -109,7 +109,7 @@ async def test_a_dead_letter_is_written_whatever_also_parked_raises(store: kvsto
     async def hopeless(run: JobRun) -> None:
         raise Park("hopeless", "")
 
-    async with running(Worker(store, QUEUE, {"kind": hopeless}, also_parked=lambda *_: throw(make()))):
+    async with running(Worker(store, QUEUE, {"kind": hopeless}, on_dead_letter=lambda *_: throw(make()))):
         await store.txn(success=[QUEUE.put("kind", "a")])
         await all_done(store)
     assert [one.code for one in await parked_in(store)] == ["hopeless"]

@@ -40,7 +40,7 @@ MEMBERS = QUEUE.workers_prefix + b"member/"
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.client.queue.suspects._PATIENCE_MIN_S", 0.02)
+    monkeypatch.setattr("kvstore.client.queue.suspects._LONG_RUN_MIN_S", 0.02)
 
 
 class Broken:

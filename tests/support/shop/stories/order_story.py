@@ -148,7 +148,7 @@ class OrderStory(Transcript):
             await run.finish()
         except kvstore.Park as park:
             self.effect("parked:", park)
-            await run.finish(*await handlers.also_parked(run.job, park.code))
+            await run.finish(*await handlers.on_dead_letter(run.job, park.code))
         assert run.is_ended
         assert not self._responses
         self._tell(*before, 0)
