@@ -1,9 +1,9 @@
-"""The notes on the backups of a cluster. They are a part of the state, so they outlast restarts and changes of leader.
+"""The cluster's backup status, replicated so that it survives restarts and leader changes.
 
-A note takes no revision and makes no event. Otherwise each note would be a change that needs another backup. A backup
-does not hold the notes: a restored cluster has no backup yet.
+Updating it creates no revision or event, because otherwise every backup would cause a change that needs another backup.
+The status itself is not backed up, since a restored cluster has no backup yet.
 
-Times are by the clock of the leader that took the note. Log time would not do: it stands still while all nodes are off.
+Timestamps come from the leader's wall clock rather than log time, which stops while the whole cluster is down.
 """
 
 from __future__ import annotations
@@ -17,19 +17,23 @@ from kvstore.state.storage.layout import M_BACKUPS
 from kvstore.state.storage.storage import Storage
 
 BACKUP_FAILED, BACKUP_LATE = "backup_failed", "backup_late"
-"""The names of the alarms."""
+"""Alarm names."""
 
-# A follower of backups that has lost history goes on with a new base. The alarm must last until somebody has seen it.
+# A backup follower that misses history recovers with a new base backup, so keep the alarm on long enough to be seen.
 _FAILED_MS_MIN = 3600 * 1000
-# A follower sends a note every 10 s. Two minutes are enough for a restart of its machine.
+# A follower reports every 10 s. Two minutes allows for a reboot of its host.
 _LATE_MS = 120 * 1000
-# After a week without a note, the follower counts as switched off on purpose.
+# A follower that has been silent for a week is assumed to have been stopped deliberately.
 _FORGOTTEN_MS = 7 * 24 * 3600 * 1000
 
 
 class BackupNotes(Struct, array_like=True, frozen=True):
-    """The newest backup has the store as it was at `saved_ms` and at `revision`. That of a follower has it as it was at
-    `followed_ms`. At `failed_ms`, a backup last failed with `problem`. Times are since 1970, and 0 means never."""
+    """The latest backup results. Timestamps are Unix times, with 0 meaning never.
+
+    - `saved_ms`, `revision`: the point in time that the newest backup covers.
+    - `followed_ms`: the point in time that the backup follower has reached.
+    - `failed_ms`, `problem`: the time and cause of the last failure.
+    """
 
     saved_ms: int = 0
     revision: int = 0
@@ -43,7 +47,7 @@ class BackupNotes(Struct, array_like=True, frozen=True):
         return cls() if stored is None else decode(stored, type=cls)
 
     def after(self, note: NoteBackup) -> BackupNotes:
-        """Return the notes with one more. A time in the future came from a wrong clock, and is replaced."""
+        """Return a copy updated with `note`. Stored timestamps in the future are due to clock errors and are replaced."""
         if note.problem:
             return replace(self, failed_ms=note.clock_ms, problem=note.problem)
         saved_ms = max(1, note.clock_ms - note.age_ms)
@@ -55,17 +59,17 @@ class BackupNotes(Struct, array_like=True, frozen=True):
         return notes
 
     def alarms(self, now_ms: int) -> tuple[str, ...]:
-        """Return the alarms that are on at this time since 1970."""
+        """Return the alarms that are active at the Unix time `now_ms`."""
         has_failed = self.failed_ms and (self.saved_ms < self.failed_ms or now_ms - self.failed_ms < _FAILED_MS_MIN)
         is_late = _LATE_MS < now_ms - self.followed_ms < _FORGOTTEN_MS and self.followed_ms
         return (BACKUP_FAILED,) * bool(has_failed) + (BACKUP_LATE,) * bool(is_late)
 
     def is_followed(self, now_ms: int) -> bool:
-        """Return whether a follower of backups has reported lately."""
+        """Return whether a backup follower has reported recently."""
         return bool(self.followed_ms) and now_ms - self.followed_ms <= _LATE_MS
 
     def statistics(self, now_ms: int) -> dict[str, float]:
-        """Return the ages in seconds, and the revision. Without such a backup, they are left out."""
+        """Return the backup ages and revision as metrics, omitting those for which no backup exists."""
         found: dict[str, float] = {}
         if self.saved_ms:
             found.update(backup_age_seconds=max(0, now_ms - self.saved_ms) / 1000, backup_revision=self.revision)

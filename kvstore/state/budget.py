@@ -1,29 +1,25 @@
-"""The budget of a request: how many records it may scan, and how many it may replace.
+"""Per-request limits on the records scanned, the records replaced and the work done.
 
-A request that scans very many records holds up all others on the node. Records that it replaces stay in memory until
-the entry is written. So each request has a budget: `SCANNED_MAX` and the limits after it in `model.py`. All parts of a
-transaction share one budget. A request that needs more is refused (`range_too_large`). Only a single `Range` is cut
-instead, and says so (`more`).
+A long scan delays every other request on the node, and replaced records stay in memory until the entry is written. Each
+request therefore has a budget (`SCANNED_MAX` and the following limits in `model.py`), shared by all parts of a
+transaction. Exceeding it fails with `range_too_large`, except that a standalone `Range` is truncated and sets `more`.
 
-- **Scanned** is each record of a range that the request returns, counts, compares, sorts or deletes. Two more
-  kinds count: a record that the same entry has deleted before, and a large record that is read by its key. Some other
-  costs of a range count as a number of records.
-- **Replaced** is each record of a deleted range. A large record also counts if it is deleted or
-  overwritten by its key.
+- A record counts as **scanned** if it is returned, counted, compared, sorted or deleted as part of a range. The same
+  goes for large records read by key, and for records that a scan skips because the same entry deleted them. Some other
+  range costs are converted into an equivalent number of records.
+- A record counts as **replaced** if it is in a deleted range, or if it is large and is deleted or overwritten by key.
 
-Commands that write have no limit on the number of these records, only on their bytes (`lift_counts`). Their work
-bounds the number.
+For write commands, only the byte limits apply (`disable_record_limits`), and the work limit bounds the record count.
 
-`apply` decides by this budget, so all replicas must count the same. They count the records before the entry, and what
-the entry did to them. They do not count history, of which each replica may keep more or less.
+The results of `apply` depend on the budget, so all replicas must count identically and use the same error messages
+(`versions.py`). Only live records and the entry's own changes count, because replicas retain different amounts of
+history.
 
-The requests of one log entry also share a budget of the same size. When it is used up, requests that would need more
-are not executed (`RETRY_LATER`), and the client retries them. So no entry takes much longer than its largest
-request.
+The requests in a log entry also share a budget of the same size, so that no entry takes much longer than the largest
+allowed request. Once it is exhausted, requests that need it get `RETRY_LATER`, and the client retries them.
 
-**Work** is the time that a request takes, in all that it does (`kvstore/work.py`). A request may do `WORK_US_MAX`.
-When an entry has done a third of that, it only takes cheap requests, and the others are retried. So a costly request
-cannot starve the cheap ones of other clients.
+**Work** is a request's estimated total CPU time (`kvstore/work.py`), limited to `WORK_US_MAX`. Once an entry has used a
+third of that, only cheap requests run and the rest are retried, so expensive requests cannot starve cheap ones.
 """
 
 from __future__ import annotations
@@ -38,30 +34,29 @@ from kvstore.work import TooMuchWork, Work
 
 Pairs = Iterator[tuple[bytes, bytes]]
 
-# A record that is read or replaced by its key counts only from this size on. Smaller records need no limit: a
-# transaction replaces at most half a MiB of them, and an entry about 50 MiB.
+# Records accessed by key are counted only if they are at least this large. Smaller ones need no limit, because they add
+# up to at most 0.5 MiB per transaction and about 50 MiB per entry.
 LARGE_BYTES = 512
-# A range at an older revision also scans history. This does not count, because replicas keep more or less of it.
-# Instead, a transaction may have at most this many such ranges, and nothing else then.
+# A range at an older revision also scans history, which differs between replicas and cannot be counted. Each such range
+# is charged a flat cost instead, so that this many use up a transaction's whole budget.
 _PAST_RANGES_MAX = 16
-# A range also looks through the keys that its entry has written. This many of them take as long as one record.
+# A range also checks the keys written by its entry. This many keys cost as much as scanning one record.
 _WRITTEN_PER_RECORD = 16
-# The work to read a record and to do something with it, and to copy its bytes a few times.
+# The cost of reading and processing a record, and of copying its bytes a few times.
 _SCANNED_US = 3
 BYTES_PER_US = 256
-# A usual transaction or command takes a tenth of this.
+# Ten times the cost of a typical transaction or command.
 _CHEAP_US = 500
-# When an entry has changed this many records, the rest of its requests must be retried. The storage writes an entry in
-# one step, which cannot pause. With the largest transaction on top, this takes about 50 ms. Only commands
-# can change more, and these are written in steps (`Storage.stage_large_batch`).
+# Once an entry has changed this many records, its remaining requests must be retried. Writing an entry cannot pause,
+# and takes about 50 ms at this size plus one maximal transaction. Only commands can change more, and those changes are
+# written incrementally (`Storage.stage_large_batch`).
 CHANGES_PER_ENTRY_MAX = 16_384
-# A request must also be retried if its entry would replace more than this: a quarter more than one request may. The
-# storage writes an entry in one step, which cannot pause.
+# For the same reason, a request must be retried if its entry would replace more than 125% of the per-request limit.
 _ENTRY_REPLACED, _ENTRY_REPLACED_BYTES = model.REPLACED_MAX * 5 // 4, model.REPLACED_BYTES_MAX * 5 // 4
 
 
 class _Count:
-    """Records and their bytes, of a whole entry. At the `…_end`, the current request must stop."""
+    """Running totals of records and bytes for an entry, and the values that the current request must not exceed."""
 
     __slots__ = ("bytes_end", "records", "records_end", "size_bytes")
 
@@ -74,17 +69,17 @@ class _Count:
         self.bytes_end = self.size_bytes + bytes_max
 
     def add(self, records: int, size_bytes: int) -> bool:
-        """Count records, and return True if the request has passed its budget."""
+        """Add to the totals, and return whether the request is now over budget."""
         self.records += records
         self.size_bytes += size_bytes
         return self.records > self.records_end or self.size_bytes > self.bytes_end
 
 
 class Budget:
-    """Counts what the requests of one entry scan and replace, or the reads between two entries.
+    """Tracks what is scanned and replaced by the requests in one entry, or by reads between entries.
 
-    Call `next_request` before each request, and `begin` before the request counts anything. The methods that count
-    raise `Refused(range_too_large)` beyond the budget.
+    Call `next_request` before each request, and `begin` before counting anything for it. The counting methods raise
+    `Refused(range_too_large)` when the budget is exceeded.
     """
 
     __slots__ = (
@@ -104,7 +99,7 @@ class Budget:
         self._only_cheap = False
         self.work = Work()
         self.written_bytes = 0
-        """How much the commands of the entry have written. A short command can write a large record."""
+        """Bytes written by the entry's commands. Even a short command can write a large record."""
         self._has_begun, self._limits_counts = False, True
         self._scanned, self._ahead, self._replaced = _Count(), _Count(), _Count()
 
@@ -118,14 +113,14 @@ class Budget:
             self.work.allow(_CHEAP_US if done_us < 3 * work.WORK_US_MAX // 2 else 0)
 
     def too_much_work(self) -> Refused | Unavailable:
-        """Return the error for a request that has raised `TooMuchWork`."""
+        """Return the error for a request that raised `TooMuchWork`."""
         return retry_later() if self._only_cheap else Refused(TooMuchWork.message, code="range_too_large")
 
     def begin(self) -> None:
-        """Give the request its budget. A second call for the same request does nothing.
+        """Allocate the current request's budget. Idempotent within a request.
 
-        Raises `Unavailable(overloaded)` if the entry has used up its own budget. The request must then do nothing, and
-        the client may retry it.
+        Raises `Unavailable(overloaded)` if the entry's budget is exhausted. The request must then have no effect, so
+        that the client can retry it.
         """
         if self._has_begun:
             return
@@ -140,7 +135,7 @@ class Budget:
 
     @property
     def spent(self) -> bool:
-        """True if all requests of the entry together have used the budget of one."""
+        """Whether the entry's requests have together used up a full request budget."""
         scanned, replaced = self._scanned, self._replaced
         return (
             scanned.records >= model.SCANNED_MAX
@@ -151,7 +146,7 @@ class Budget:
 
     @property
     def left(self) -> tuple[int, int]:
-        """How many records the request may still scan, and how many bytes."""
+        """The number of records and bytes that the request may still scan."""
         scanned = self._scanned
         return max(0, scanned.records_end - scanned.records), max(0, scanned.bytes_end - scanned.size_bytes)
 
@@ -168,26 +163,26 @@ class Budget:
             yield pair
 
     def count_scanned(self, records: int, size_bytes: int, each_us: int = _SCANNED_US) -> None:
-        """Count records as scanned. `each_us` is the work of each."""
+        """Count records as scanned, at a cost of `each_us` per record."""
         if self._scanned.add(records, size_bytes):
             raise _scanned_too_far() if self._limits_counts else _too_many_bytes("read", model.SCANNED_BYTES_MAX)
         self.work.spend(records * each_us + size_bytes // BYTES_PER_US)
 
     def scanned_too_far(self, records: int, size_bytes: int) -> Refused:
-        """Return the error for a request that has scanned too many records. Counts them as well."""
+        """Count the records, and return the error for exceeding the scan limit."""
         self._scanned.add(records, size_bytes)
         return _scanned_too_far()
 
     def count_written(self, count: int) -> None:
-        """Count the keys written by this entry that a range looks through."""
+        """Charge a range for checking `count` keys written by this entry."""
         self.count_scanned(count // _WRITTEN_PER_RECORD, 0)
 
     def count_past_range(self) -> None:
-        """Count a range at an older revision in a transaction."""
+        """Charge a transaction for a range at an older revision."""
         self.count_scanned(model.SCANNED_MAX // _PAST_RANGES_MAX, 0)
 
     def count_ahead(self, pairs: Pairs) -> int:
-        """Return how many pairs there are, as far as the request may look. At least 1 is known."""
+        """Count `pairs` up to the look-ahead limit. The first pair is counted even if the limit has been reached."""
         ahead = self._ahead
         count = size_bytes = 0
         count_max, bytes_max = max(1, ahead.records_end - ahead.records), ahead.bytes_end - ahead.size_bytes
@@ -201,12 +196,11 @@ class Budget:
         return count
 
     def lift_counts(self) -> None:
-        """Let the request scan and replace any number of records, as far as its work and their bytes allow. Call this
-        before `begin`."""
+        """Limit the current request only by bytes and work. Must be called before `begin`."""
         self._limits_counts = False
 
     def widen(self, size_bytes: int) -> None:
-        """Let the request scan this many bytes more. Raises what `begin` raises."""
+        """Allow the request to scan another `size_bytes`. Raises the same errors as `begin`."""
         self.begin()
         self._scanned.bytes_end += size_bytes
 
@@ -234,8 +228,7 @@ class Budget:
             yield pair
 
     def end_lease(self, records: int, size_bytes: int) -> None:
-        """Count the records of a lease that expires or is revoked. There is no limit: all of them are deleted with
-        it."""
+        """Count the records of an expired or revoked lease. No limit applies, because all of them must be deleted."""
         self._replaced.add(records, size_bytes)
 
 

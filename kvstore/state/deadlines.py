@@ -1,8 +1,7 @@
-"""Finds the ids whose deadline has passed. This is cheap even if most deadlines are moved before they pass.
+"""A lazily updated heap of (deadline, id) pairs, for deadlines that are usually extended before they pass.
 
-It is a heap of (deadline, id). When a deadline is moved, the heap stays as it is. When the id comes to the top with its
-old deadline, it is put back with the true one. So a renewal costs nothing, and an id that is renewed again and again
-costs O(log n) once in each time to live. The caller passes the time, so there is no clock here.
+Extending a deadline does not touch the heap. When a stale pair reaches the top, it is reinserted with the current
+deadline. A frequently renewed id therefore costs only O(log n) per TTL.
 """
 
 from __future__ import annotations
@@ -10,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush, heapreplace
 
-# Ids that are gone stay in the heap until their deadline, which may be a year away. They are removed when the heap has
-# grown to twice its size after the last removal, plus this number.
+# Removed ids would stay in the heap until their deadline, which may be a year away. They are purged when the heap
+# reaches twice its size after the last purge, plus this margin.
 _GONE_MAX = 1024
 
 
@@ -19,7 +18,7 @@ class Deadlines:
     __slots__ = ("_deadline_of", "_heap", "_size_max")
 
     def __init__(self, deadline_of: Callable[[int], int | None], known: Iterable[tuple[int, int]] = ()) -> None:
-        """`deadline_of` returns the true deadline of an id, or None if the id is gone. `known` are (deadline, id)."""
+        """Build a heap from `initial`. `get_deadline` returns an id's current deadline, or None if it was removed."""
         self._deadline_of = deadline_of
         self._heap = list(known)
         heapify(self._heap)
@@ -33,7 +32,7 @@ class Deadlines:
         heappush(self._heap, (deadline, which))
 
     def due(self, now: int) -> int | None:
-        """Return the id whose deadline passed first, or None. If two are equal, the lower id is first."""
+        """Return the expired id with the earliest deadline, or None. Ties go to the lower id."""
         heap = self._heap
         while heap and heap[0][0] <= now:
             deadline, which = heap[0]
@@ -47,5 +46,5 @@ class Deadlines:
         return None
 
     def take(self) -> int:
-        """Remove the id that `due` has just returned."""
+        """Remove and return the id that `due` just returned."""
         return heappop(self._heap)[1]

@@ -1,12 +1,12 @@
-"""Reads the payload of a log entry that holds requests.
+"""Decoding of log entries that contain requests.
 
-A follower decodes the payload. The leader has decoded and authorized each request when it came, and keeps that work
-until the entry is applied (`ProposedEntries`). This cannot make its state differ from a follower's:
+Followers decode the payload. The leader has already decoded and authorised each request on arrival, and caches the
+results until the entry is applied (`ProposedEntries`). The cache cannot cause the leader to diverge, because:
 
-- A kept entry is found by its bytes, and not by its index. If another leader's entry takes its place, that is decoded.
-- Each kept request was decoded from the bytes that the entry has, and requests are immutable.
-- Whether a request is authorized depends only on the request and on a `Rights`, which is immutable too. The check is
-  skipped only if the client has the very same object at the request's position in the log.
+- Entries are looked up by payload rather than by index, so an entry overwritten by another leader misses the cache.
+- Cached requests are immutable, and were decoded from the same bytes that the entry contains.
+- Authorisation depends only on the request and on an immutable `Rights` object. It is skipped only if that same object
+  is still in effect at the request's position in the log.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from kvstore.state.access.rights import Rights
 from kvstore.state.sessions import POSITION_BITS
 from kvstore.work import pace
 
-# In the worst case, one microsecond decodes this many bytes. So a larger entry is decoded request by request.
+# Worst-case decoding speed. Large entries are decoded one request at a time, so that decoding can pause.
 _DECODED_BYTES_PER_US = 8
 _AT_ONCE_BYTES_MAX = 128 * 1024
 
 DecodedEntry = tuple[codec.Batch, Iterable[Rights | None]]
-"""The requests of an entry, and for each of them the rights that are known to allow it, or None."""
+"""An entry's requests, and for each one the `Rights` that already authorised it, or None."""
 
 
 class ProposedEntries(dict[int, tuple[bytes, DecodedEntry]]):
-    """The entries that this node has in flight, with their payloads. The batcher numbers, adds and removes them."""
+    """This node's in-flight entries and their payloads, maintained by the batcher."""
 
     def decode(self, index: int, payload: bytes | memoryview) -> DecodedEntry:
-        """Return the kept entry that has this payload, or decode it. Raises what `decode_entry` raises."""
+        """Return the cached entry for this payload, falling back to `decode_entry`."""
         for proposed, entry in self.values():
             if len(proposed) == len(payload) and proposed.startswith(payload):  # `==` is slow for a memoryview
                 return entry
@@ -42,9 +42,9 @@ class ProposedEntries(dict[int, tuple[bytes, DecodedEntry]]):
 
 
 def decode_entry(index: int, payload: bytes | memoryview) -> codec.Batch:
-    """Return the requests of the log entry at `index`.
+    """Decode the log entry at `index`.
 
-    Raises `InternalError` if it is damaged, and `StartupError` if this program lacks the rules of its version.
+    Raises `InternalError` if it is damaged, and `StartupError` if its version is unsupported.
     """
     try:
         entry = codec.decode_batch(payload) if len(payload) <= _AT_ONCE_BYTES_MAX else _decode_in_parts(payload)
@@ -54,7 +54,7 @@ def decode_entry(index: int, payload: bytes | memoryview) -> codec.Batch:
         raise InternalError(f"entry {index} is damaged: {error.message}") from error
     versions.check_supported(f"entry {index}", entry.version)
     if len(entry.items) > 1 << POSITION_BITS:
-        raise InternalError(f"entry {index} holds {len(entry.items)} requests; at most {1 << POSITION_BITS} may be")
+        raise InternalError(f"entry {index} holds {len(entry.items)} requests; the limit is {1 << POSITION_BITS}")
     return entry
 
 
@@ -70,7 +70,7 @@ _decode_item = msgspec.msgpack.Decoder(codec.BatchItem).decode
 
 
 def _decode_in_parts(payload: bytes | memoryview) -> codec.Batch:
-    """Do the same as `codec.decode_batch`. May pause."""
+    """Decode a batch like `codec.decode_batch`, but allow pauses between requests."""
     items = []
     try:
         batch = _decode_raw_batch(payload)

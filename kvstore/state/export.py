@@ -1,9 +1,8 @@
-"""All records of one moment, read page by page while others write. Backups are made from this.
+"""A point-in-time view of all records, which backups read page by page while writes continue.
 
-An export is one long scan. A scan sees everything as it was when it began. So an export needs no history,
-compaction cannot disturb it, and it costs the same however much is written meanwhile. The price is disk space: until
-the export ends, the disk keeps the records that were replaced or deleted, at most the size of the store at the
-beginning.
+An export is one long scan over a storage snapshot. It needs no history, is unaffected by compaction, and costs the same
+regardless of the write load. The trade-off is disk space: replaced and deleted records stay on disk until the export
+ends, up to the size of the store when it started.
 """
 
 from __future__ import annotations
@@ -22,22 +21,22 @@ class Export:
     def __init__(
         self, pairs: Generator[tuple[bytes, bytes], None, None], at: model.Fingerprint, size_bytes: int
     ) -> None:
-        """`pairs` is a scan over all records that has not begun yet. `size_bytes` is the size of these records."""
+        """Start an export from `pairs`, an unstarted scan of all records, whose total size is `size_bytes`."""
         self._pairs: Generator[tuple[bytes, bytes], None, None] | None = pairs
         self.revision, self.checksum = at
         self.size_bytes = size_bytes
-        self._next = next(pairs, None)  # begins the scan: the export shows the records of this moment
+        self._next = next(pairs, None)  # starting the scan pins its snapshot
 
     @property
     def is_open(self) -> bool:
         return self._pairs is not None
 
     def page(self, limit: int) -> tuple[tuple[Record, ...], bool]:
-        """Return the next records, and whether more follow: at most `limit` records, and as many as a result holds.
+        """Return up to `limit` records that fit in one result, and whether more follow.
 
-        Raises `StorageFailed`. The export is closed then, because a failed scan looks like one that has ended.
+        Raises `StorageFailed` after closing the export, because a failed scan would otherwise look complete.
         """
-        assert self._pairs is not None, "a closed export has no pages"
+        assert self._pairs is not None, "the export is closed"
         if self._next is None:
             return (), False
         rest = chain((self._next,), self._pairs)
@@ -50,7 +49,7 @@ class Export:
         return page.records, page.next is not None
 
     def close(self) -> None:
-        """End the scan, so that the storage can free its files. May be called twice."""
+        """End the scan so that the storage can release its files. Idempotent."""
         if self._pairs is not None:
             self._pairs.close()
             self._pairs = self._next = None

@@ -1,14 +1,14 @@
-"""The interface through which *commands* come into the store. `server/assembly.py` passes in its only implementation.
+"""The interface for running *commands* in the state machine. `server/assembly.py` supplies the only implementation.
 
-Commands are the requests of another protocol, which run inside the state machine. Example: a client of Redis sends
-`INCR visits` to a gateway, which forwards it in a `model.RunCommands`. The store orders and replicates this request
-like any other, but does not know what it means. The extension reads a record below its `prefix`, and writes it back.
+Commands are requests in another protocol. For example, a Redis client sends `INCR visits` to a gateway, which forwards
+it as `model.RunCommands`. The store orders and replicates the request without interpreting it, and the extension
+updates the corresponding record under its `prefix`.
 
-The store keeps two values for the extension, and writes them with each log entry (`layout.Position`):
-- `command_counts` summarize the records below the prefix. If they are missing, `load` counts them again.
-- `command_time` is the time by which the keys of commands expire. It follows the `ClockStamp`s of the entries.
+The store persists two values for the extension with each log entry (`layout.Position`):
+- `command_counts` summarises the records under the prefix. `load` recomputes it if it is missing.
+- `command_time` is the clock that expires the extension's keys. It is derived from each entry's `ClockStamp`.
 
-All that `apply` uses must be deterministic: `apply`, `refusal` and `state_after`.
+`apply`, `authorize` and `state_after` run while an entry is applied, so they must be deterministic.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from kvstore.state.mvcc import Overlay, ReadView, Records
 from kvstore.state.storage.layout import Position
 
 RealTime = Callable[[], tuple[int, int] | None]
-"""Returns the bounds of the real time that a majority confirms, in ms since 1970, or None if they are not known."""
+"""Returns majority-confirmed bounds on the Unix time in milliseconds, or None if they are unknown."""
 
 
 class ReadContext(NamedTuple):
-    """The facts that a read of commands needs besides the records.
+    """The inputs to read-only commands, other than the records.
 
-    - `now_ms`: what command time would be now. None: only the log can tell. 0: use the time of the last entry.
-    - `latest_ms`: the upper bound of the real time, if it is known.
-    - `seed`: for random numbers. Each read gets another one.
+    - `now_ms`: the current command time. None if only a log entry can determine it, or 0 to use the last entry's time.
+    - `latest_ms`: an upper bound on the real time, if known.
+    - `seed`: a random seed, different for each read.
     """
 
     now_ms: int | None
@@ -46,7 +46,7 @@ class CommandClock(Protocol):
     """The source of command time on one node. It is not replicated."""
 
     def observe(self, applied: Any) -> None:
-        """Take the command time of the state, after entries were applied."""
+        """Update the clock from the state's command time after entries have been applied."""
 
     def leadership_changed(self) -> None: ...
 
@@ -58,31 +58,33 @@ class CommandClock(Protocol):
 
 
 class Extension(Protocol):
-    """It has no state of its own, so all machines of a process can share one."""
+    """Executes commands. Implementations are stateless, so all machines in a process can share one."""
 
     prefix: bytes
-    """The records of commands have keys with this prefix."""
+    """The key prefix of the extension's records."""
     needs_log: bytes
-    """The response to a block of a read that needs a newer time than the log has."""
+    """The response to a read-only block that needs a more recent command time than the log provides."""
 
-    # --- running commands. Both methods return the encoded result, and may pause --------------------------------------
+    # --- execution (both methods return the encoded result and may pause) ---------------------------------------------
 
     def apply(
         self, view: Overlay, request: RunCommands, before: Position, clocks: ClockStamp | None, log_time_ms: int
     ) -> bytes:
-        """Run a request of the entry after `before`, which has these `clocks` and this log time."""
+        """Execute a request in the entry that follows `before`. `clocks` and `log_time_ms` come from that entry."""
 
     def read(self, view: ReadView, request: RunCommands, rights: Rights, at: Position, context: ReadContext) -> bytes:
-        """Run a request without changing anything."""
+        """Execute a read-only request."""
 
-    # --- looking at a request without running it ----------------------------------------------------------------------
+    # --- request inspection -------------------------------------------------------------------------------------------
 
     def refusal(self, request: object, rights: Rights, *, is_screening: bool = False) -> bytes | None:
-        """Return the encoded refusal if this write, of any type, could corrupt the records of commands. With
-        `is_screening`, also if the client may run none of its commands, so that it need not enter the log."""
+        """Return an encoded error if a write of any type could corrupt the extension's records.
+
+        With `is_screening`, also reject a request whose commands are all denied, to keep it out of the log.
+        """
 
     def named_keys(self, root: bytes, block: Block, most: int) -> Iterable[bytes]:
-        """Return a cheap guess of the keys that the first `most` commands read."""
+        """Return a cheap guess at the keys that the first `limit` commands read."""
 
     def written_keys(self, root: bytes, block: Block) -> Iterable[bytes]:
         """Return the keys that a block may write."""
@@ -91,22 +93,22 @@ class Extension(Protocol):
         """Return whether a request that was sent as a write can be served as a read."""
 
     def growth(self, request: RunCommands) -> Literal["none", "mixed", "only"]:
-        """Return whether a request adds no lasting records, also deletes some, or only adds. The quota asks this."""
+        """Classify a request for the quota check: it adds no persistent records, adds and deletes, or only adds."""
 
-    # --- the state for each entry -------------------------------------------------------------------------------------
+    # --- per-entry state ----------------------------------------------------------------------------------------------
 
     def load(self, stored: Position, records: Records) -> Position:
-        """Return the position with its two values decoded. Raises `msgspec.ValidationError` if they are damaged."""
+        """Decode the extension's two fields in `stored`. Raises `msgspec.ValidationError` if they are damaged."""
 
     def state_after(
         self, view: Overlay, before: Position, clocks: ClockStamp | None, log_time_ms: int
     ) -> tuple[Any, Any]:
-        """Return the counts and the time after an entry, whose changes are in `view`. May pause."""
+        """Return `command_counts` and `command_time` after the entry whose changes are in `view`. May pause."""
 
     def clock(self, monotonic: Callable[[], float], real_time: RealTime) -> CommandClock: ...
 
     def leapt_ms(self, time: Any, log_lag_ms: int) -> int:
-        """Return what a backup has to carry of command time. Log time is `log_lag_ms` behind the node's clock."""
+        """Return the command time offset to store in a backup. `log_lag_ms` is how far log time lags the node's clock."""
 
     def restored_time(self, leapt_ms: int) -> Any:
-        """Return the command time of a state that is restored from such a backup."""
+        """Return the command time for a state restored from a backup with this offset."""

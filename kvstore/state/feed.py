@@ -1,11 +1,10 @@
-"""The changes of the store, in the order of revisions. Watches read them here.
+"""The change feed that watches read, in revision order.
 
-The changes of the last entries are in memory (`Feed.fresh`). Older ones are read from the history in the storage
-(`Feed.read`). The history does not have the records themselves, because most watches do not need them again.
-`Feed.event` looks them up.
+Changes from the last few entries are cached in memory (`Feed.recent_changes`), and older ones are read from the stored
+history (`Feed.read`). History entries generally omit the records, which `Feed.event` looks up on demand.
 
-One revision can have tens of thousands of changes. If it has more than a reader wants at once, `Feed.fresh` only names
-the keys. The reader then takes the changes from history, part by part. A `Place` says where the next part begins.
+A revision can contain tens of thousands of changes. If it exceeds the reader's limit, `Feed.recent_changes` returns
+only its keys, and the reader pages through the history using a `Cursor`.
 """
 
 from __future__ import annotations
@@ -27,28 +26,27 @@ from kvstore.state.storage.layout import HISTORY, check_format, family_end, pack
 from kvstore.state.storage.storage import Storage
 from kvstore.work import pace, paced
 
-# How many of the last entries keep their changes in memory. A node applies a few entries before the watches are served.
-# An entry also keeps the records that it replaced. Most of them are in the cache of hot records anyway, but the records
-# of a large deleted range are only here.
+# Limits for the cache of recent entries, which must cover the few entries that a node applies before serving watches.
+# Entries also reference the records that they replaced. Most of those are in the record cache anyway, but not the ones
+# from a large range delete.
 _FRESH_BATCHES = 8
 _FRESH_BYTES = 48 * 1024 * 1024
-# The memory of a change without its records. It only matters in a large batch.
+# Memory per change, excluding its records. Significant only in large batches.
 _FRESH_CHANGE_BYTES = 256
-# Decoding a batch with 50,000 changes takes 5 ms. So a batch with more changes than this stays decoded while somebody
-# reads it in parts. Together, these batches have at most this many stored bytes; then the oldest one is dropped. With
-# short keys, a decoded batch takes four times its stored size.
+# Decoding 50,000 changes takes 5 ms, so large batches stay cached while a reader pages through them. The cache is
+# limited by encoded size. With short keys, a decoded batch is four times as large.
 _LARGE_BATCH_CHANGES = 256
 _HALF_READ_BYTES = 16 * 1024 * 1024
 
-# The largest size of a change in a page of commits, without its key and its packed record.
+# Maximum encoding overhead per change in a page of commits.
 _CHANGE_OVERHEAD_BYTES = 48
-# The work to find the record of a change.
+# The cost of looking up a change's record.
 _LOOK_UP_US = 10
 
 _AT_BITS = 32
 Place = int
-"""A position between two changes: a revision, and how many of its changes come before the position. It is a single
-number. So places can be compared, and thousands of them cost the garbage collector nothing."""
+"""A position in the feed: a revision and an offset into its changes. It is packed into an int, which is comparable and
+adds no garbage collection overhead."""
 
 _NO_EARLIER: dict[int, int] = {}
 
@@ -62,10 +60,10 @@ def revision_of(place: Place) -> int:
 
 
 class Changed(Struct, gc=False):
-    """The change of one key by one transaction. It lies between `place` and `after`.
+    """A change to one key by one transaction. `cursor` points at this change, and `next_cursor` just past it.
 
-    - `content`: the packed record, False for a deletion, or None for a put whose record has to be looked up.
-    - `before`: the packed record before the change, if `before_known`.
+    - `content`: the packed record, False for a deletion, or None for a put whose record must be looked up.
+    - `before`: the previous packed record, valid only if `before_known`.
     """
 
     key: bytes
@@ -82,14 +80,14 @@ class Changed(Struct, gc=False):
 
 
 class LargeRevision(Struct):
-    """A revision with very many changes. It only names the keys; read the changes from history."""
+    """A placeholder for a revision with too many changes. It lists only the keys, so read the changes from history."""
 
     revision: int
     keys: list[bytes]
 
 
 class FreshBatch(Struct):
-    """The changes of one entry. The extension may cache its own encoding of them in `for_mirrors`."""
+    """The changes made by one entry. The extension may cache its own encoding of them in `mirror_payload`."""
 
     first_revision: int
     last_revision: int
@@ -100,7 +98,7 @@ class FreshBatch(Struct):
 
 
 class _LargeBatch:
-    """A stored batch that is read in parts. Making it goes through all its events once."""
+    """A decoded and indexed history batch that is read incrementally."""
 
     __slots__ = ("earlier", "events", "first_revision", "last_revision", "revisions", "size_bytes")
 
@@ -109,7 +107,7 @@ class _LargeBatch:
         self.size_bytes = size_bytes
         self.revisions: list[int] = events[1::3]  # type: ignore[assignment]
         self.first_revision, self.last_revision = self.revisions[0], self.revisions[-1]
-        # For each event whose key the batch had changed before: that earlier event. It has the record before.
+        # Maps an event to the previous event for the same key in this batch, which contains the old record.
         self.earlier: dict[int, int] = {}
         keys = events[::3]
         if len(set(keys)) < len(keys):
@@ -129,13 +127,13 @@ class Feed:
         self._records = records
         self._fresh: deque[FreshBatch] = deque()
         self._fresh_bytes = 0
-        # By first revision. A batch that is larger than the whole cache stays there alone.
+        # Keyed by first revision. A batch larger than the whole cache evicts all others.
         self._half_read: FIFOCache[int, _LargeBatch] = FIFOCache(
             _HALF_READ_BYTES, lambda batch: min(batch.size_bytes, _HALF_READ_BYTES)
         )
 
     def committed(self, overlay: Overlay, replaced_bytes: int) -> None:
-        """Take the changes of an entry that was applied. `replaced_bytes` is about the size of what it replaced."""
+        """Cache the changes of an applied entry. `replaced_bytes` is the approximate size of the replaced records."""
         events = overlay.events
         if events:
             first, last = events[1], events[-2]
@@ -149,16 +147,21 @@ class Feed:
                 self._fresh_bytes -= fresh.popleft().replaced_bytes
 
     def fresh(self, first: int, most: int, keys: Set[bytes] | None = None) -> list[Changed | LargeRevision] | None:
-        """Return every change from revision `first` on, or None if memory does not have them any more. A revision with
-        more than `most` changes comes as one `LargeRevision`. With `keys`, other single changes are left out."""
+        """Return all changes starting at revision `first`, or None if they are no longer cached.
+
+        A revision with more than `limit` changes is returned as a `LargeRevision`. If `keys` is given, individual
+        changes to other keys are omitted.
+        """
         if not self._fresh or self._fresh[0].first_revision > first:
             return None
-        batches = [batch for batch in self._fresh if batch.last_revision >= first]  # more may come during a pause
+        batches = [batch for batch in self._fresh if batch.last_revision >= first]  # the deque may grow during a pause
         return [part for batch in batches for part in _parts(batch, first, most, keys)]
 
     def fresh_keys(self, first: int, most: int) -> list[bytes] | None:
-        """Return the keys that have changed from revision `first` on, and perhaps some more. Returns None if there are
-        more than `most`, or if memory does not have them any more."""
+        """Return a superset of the keys changed at or after revision `first`.
+
+        Returns None if there are more than `limit`, or if they are no longer cached.
+        """
         if not self._fresh or self._fresh[0].first_revision > first:
             return None
         keys: list[bytes] = []
@@ -171,16 +174,21 @@ class Feed:
         return keys
 
     def fresh_batches(self, after: int, last: int) -> list[FreshBatch] | None:
-        """Return the entries that have made the revisions after one, up to `last`. Returns None if memory does not
-        have them any more, or if no entry ends with `last`."""
+        """Return the batches that cover the revisions in `(after, last]`.
+
+        Returns None if they are no longer cached, or if no batch ends at `last`.
+        """
         if after == last:
             return []
         found = [batch for batch in self._fresh if after < batch.last_revision <= last]
         return found if found and found[0].first_revision <= after + 1 and found[-1].last_revision == last else None
 
     def of_key(self, key: bytes, first: int) -> list[Changed] | None:
-        """Return the changes of one key from revision `first` on, without going through those of other keys. That needs
-        a record that is older, and was replaced at most once since. Otherwise return None. Raises `StorageFailed`."""
+        """Return the changes to `key` starting at revision `first`, without scanning the feed.
+
+        Returns None unless the record predates `first` and has been replaced at most once since. Raises
+        `StorageFailed`.
+        """
         records = self._records
         if (packed := records.get(key)) is None or first <= records.compacted_revision:
             return None
@@ -192,9 +200,9 @@ class Feed:
         return [Changed(key, revision, place_of(revision), place_of(revision + 1), packed, before, True)]
 
     def read(self, place: Place) -> Generator[Changed, None, None]:
-        """Yield every change from `place` on. Its revision must not be compacted. Each step may raise `StorageFailed`.
+        """Yield every change starting at `cursor`, whose revision must not be compacted.
 
-        Drop the iterator before the storage is closed.
+        Iteration may raise `StorageFailed`. Release the iterator before closing the storage.
         """
         first = revision_of(place)
         start = HISTORY + pack_u64(first)
@@ -204,7 +212,7 @@ class Feed:
             start = HISTORY + pack_u64(half_read.last_revision + 1)
         else:
             for batch_key, _ in self._storage.scan(HISTORY, HISTORY + pack_u64(first + 1), reverse=True):
-                start = batch_key  # the batch that has `first` may begin with an earlier revision
+                start = batch_key  # the batch containing `first` may start at an earlier revision
                 break
         for _, encoded in self._storage.scan(start, family_end(HISTORY)):
             batch = layout.decode_batch_record(encoded)
@@ -216,9 +224,9 @@ class Feed:
                 yield from _stored_changes(events, events[1::3], _NO_EARLIER, place)  # type: ignore[arg-type]
 
     def commits(self, place: Place, last: int) -> tuple[list[model.Commit], Place]:
-        """Return a page of the changes from `place` up to the revision `last`, and the place after it.
+        """Return a page of changes from `cursor` up to revision `last`, and the cursor for the next page.
 
-        The revision of `place` must not be compacted. May pause. Raises `StorageFailed`.
+        The cursor's revision must not be compacted. May pause. Raises `StorageFailed`.
         """
         found: dict[tuple[int, int], tuple[list[model.Record], list[bytes]]] = {}
         size_bytes = 0
@@ -242,7 +250,7 @@ class Feed:
         return [model.Commit(*at, tuple(records), tuple(deleted)) for at, (records, deleted) in found.items()], place
 
     def _stamped(self, place: Place, last: int) -> Generator[tuple[Changed, int], None, None]:
-        """Yield each change from `place` on, with its log time. `last` is the last revision of an entry."""
+        """Yield (change, log time) from `cursor` up to `last`, which must be the final revision of an entry."""
         first = revision_of(place)
         if first > last:
             return
@@ -255,7 +263,7 @@ class Feed:
                 yield changed, batch.log_time_ms
 
     def _read_large(self, batch: _LargeBatch, place: Place) -> Iterator[Changed]:
-        """Yield the changes of a large batch from `place` on. It stays decoded until it is read to its end."""
+        """Yield a large batch's changes starting at `cursor`, keeping the batch cached until it is fully read."""
         half_read, name = self._half_read, batch.first_revision
         if name not in half_read:
             half_read[name] = batch
@@ -269,7 +277,7 @@ class Feed:
         return None
 
     def event(self, changed: Changed, prev: bool) -> bytes:
-        """Return the encoded `model.Event`, with the record before if `prev`. Raises `StorageFailed`."""
+        """Return the encoded `model.Event`, including the previous record if `prev`. Raises `StorageFailed`."""
         key, revision, content = changed.key, changed.revision, changed.content
         record = before = None
         if content is not False:
@@ -285,7 +293,7 @@ class Feed:
 def _stored_changes(
     events: layout.Events, revisions: list[int], earlier: dict[int, int], place: Place
 ) -> Iterator[Changed]:
-    """Yield the changes of a batch from `place` on, or all if `place` is before it. Finds the first one in O(log n)."""
+    """Yield the batch's changes at or after `cursor`. Seeking takes O(log n)."""
     end, begin = len(events), revisions[0] << _AT_BITS
     slot = 0
     if place > begin:
@@ -306,7 +314,7 @@ def _stored_changes(
 
 
 def _parts(batch: FreshBatch, first: int, most: int, wanted: Set[bytes] | None) -> Sequence[Changed | LargeRevision]:
-    """Return the changes of a batch from revision `first` on, as `Feed.fresh` promises them."""
+    """Return one batch's contribution to `Feed.recent_changes`."""
     events = batch.events
     count = len(events) // 3
     before: dict[bytes, bytes | None] = {}
@@ -335,9 +343,9 @@ def _parts(batch: FreshBatch, first: int, most: int, wanted: Set[bytes] | None) 
 def _changes(
     batch: FreshBatch, first: int, wanted: Set[bytes] | None, before: dict[bytes, bytes | None], begin: int, end: int
 ) -> list[Changed]:
-    """Return the events from `begin` to `end` that have revision `first` or later, and one of the `wanted` keys.
+    """Return the changes for events `[start, end)` that match `key_filter` and are at revision `first` or later.
 
-    `before` has the records that earlier events of the batch have made. The records of these events are added to it.
+    `before` holds the records written by earlier events in the batch, and is updated in place.
     """
     changes: list[Changed] = []
     events = batch.events

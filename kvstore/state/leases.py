@@ -1,35 +1,36 @@
-"""Leases: records that are deleted when nobody renews their lease.
+"""Leases, which delete their attached records unless they are renewed.
 
-A lease has a time to live, in **log time**. It begins with the grant, and anew with each keep-alive. When a lease
-expires or is revoked, all its records are deleted in one revision.
+A lease's TTL is measured in **log time** from the grant or the last keep-alive. When a lease expires or is revoked, all
+its records are deleted in one revision.
 
-A lease expires only by an `ExpireLeases` in the log, and so at the same entry on every replica. A leader change
-neither shortens nor renews it. While a whole cluster is down, log time stands still, and no lease expires.
+Only an `ExpireLeases` request expires a lease, so this happens at the same entry on every replica. A leader change
+neither shortens nor renews leases. None expire while the whole cluster is down, because log time stops.
 
-- The id of a lease is (log index << 16) | a number for its request (`_low_id_bits` in `machine.py`). After a
-  recovery, the ids skip as the revisions do. So no id is used twice, unless a client chooses an id of its own.
-- A record is under one lease at most. `Put` sets it, `Add` keeps it.
-- A lease belongs to the access key that has granted it. To all other keys, except admin keys, it looks as if it did not
-  exist: they cannot describe, keep or revoke it, or put a record under it. A record that is under it already may stay
-  there when another key writes it.
-- The entry that is being applied collects its changes in `LeaseChanges`. They come into `Leases` when the storage has
-  taken them.
+- A lease id is (log index << 16) | a per-request number (`_low_id_bits` in `machine.py`). After a recovery, ids skip
+  ahead like revisions, so generated ids are never reused.
+- A record is attached to at most one lease. `Put` sets the lease, and `Add` preserves it.
+- A lease belongs to the access key that granted it, and is invisible to other non-admin keys: they cannot describe,
+  renew or revoke it, or attach records to it. A record that is already attached may stay attached when they overwrite
+  it.
+- An entry buffers its changes in `LeaseChanges`, which is merged into `Leases` after the storage write succeeds.
 
-Records with a time to live of their own (`put(key, value, ttl=60)`) are under **shared leases**. The store grants these
-itself, one for all records that expire at about the same time. So a million such records need only a few leases, and a
-record that is written again and again leaves none behind for each write.
+Records with their own TTL (`put(key, value, ttl=60)`) use **shared leases**, which the store grants for records that
+expire at about the same time. A million such records need only a few leases, and rewriting a record does not leave a
+lease behind each time.
 
-- The deadline of a record is rounded up to a step: a second, or at most a thousandth of its time to live. So there are
-  about 21,000 deadlines at most, whatever clients ask for.
-- The id of a shared lease is made of its deadline and a slot. If the lease in a slot is full, the next bit of the
-  revision chooses one of two further slots. So a write tries few slots, however many leases are full.
-- A shared lease belongs to no access key. Nobody can keep or revoke it, because that would affect records of others.
+- Deadlines are rounded up to a second or, for long TTLs, by at most 0.1%. This limits the number of distinct deadlines
+  to about 21,000.
+- A shared lease's id consists of its deadline and a slot. Slots form a binary tree: if one is full, the next bit of the
+  revision selects a child. A write therefore probes few slots, however many are full.
+- A shared lease has no owner and cannot be renewed or revoked, because that would affect other clients' records.
 
-There are at most `LEASES_MAX` leases. Each has at most `model.LEASE_KEYS_MAX` records and `model.LEASE_BYTES_MAX`
-bytes, because one entry has to delete them all. Each access key has a fair share of the leases (`kvstore/shares.py`).
+Each access key gets a fair share (`kvstore/shares.py`) of the `LEASES_MAX` leases. A lease is limited to
+`model.LEASE_KEYS_MAX` records and `model.LEASE_BYTES_MAX` bytes, because one entry has to delete them all.
 
-If a key is removed, each of its leases expires as soon as it has no records. The others keep their time, because the
-removal of a key must not delete data.
+When an access key is removed, its leases expire as soon as they are empty. Until then they keep their deadlines,
+because removing a key must not delete data.
+
+Error messages for writes are replicated state, so rewording them requires a new cluster version (`versions.py`).
 """
 
 from __future__ import annotations
@@ -61,34 +62,35 @@ from kvstore.state.storage.layout import (
 from kvstore.state.storage.storage import Batch, Storage
 from kvstore.work import Work, pace, paced, paced_sorted
 
-# They take at most 100 MB of memory, without their records.
+# This many leases use at most 100 MB of memory, excluding their records.
 LEASES_MAX = 500_000
-# One ExpireLeases stops after this many leases or deleted records, so that no entry takes long to apply. The leader
-# proposes the next one at once.
+# Limits per ExpireLeases, which keep each entry quick to apply. The leader proposes the next one immediately.
 EXPIRED_RECORDS_PER_ENTRY_MAX = 4096
 EXPIRED_PER_ENTRY_MAX = 4096
-# The ids of shared leases have 34 bits for their end in seconds, and 18 for the slot. The slots have room for two
-# thousand million records. No other id that the store chooses gets this high within ten thousand restores.
+# A shared lease id has 34 bits for the deadline in seconds and 18 for the slot, enough for two billion records per
+# deadline. Other generated ids stay below this range for 10,000 restores.
 _SLOT_BITS, _END_BITS = 18, 34
 SHARED_IDS = range(0x7F << 56, (0x7F << 56) + (1 << _END_BITS + _SLOT_BITS))
 _STEPS_IN_TTL = 1024
 
-# The largest size of a key in a result, without its own bytes.
+# Maximum encoding overhead per key in a result.
 _KEY_OVERHEAD_BYTES = 5
 
 _Keys = dict[bytes, None]
 
 
 class Lease(Struct, gc=False):
-    """`keys` are the keys of its records, in the order in which they came under the lease. `size_bytes` is the size of
-    these records with their keys. It is -1 until somebody needs it after a start."""
+    """A lease and its attached `keys`, in the order they were attached.
+
+    `size_bytes` is the total size of the keys and their records. After a restart, it is -1 until it is first needed.
+    """
 
     id: int
     ttl_ms: int
     deadline_ms: int
     keys: _Keys
     size_bytes: int = -1
-    owner: int = 0  # the number of an access key
+    owner: int = 0  # access key number
 
 
 def _renewed_ms(lease: Lease) -> int:
@@ -96,14 +98,14 @@ def _renewed_ms(lease: Lease) -> int:
 
 
 class Leases:
-    """All leases after the last applied entry. `by_id` is in the order of their last renewals."""
+    """All leases as of the last applied entry. `by_id` is ordered by renewal time."""
 
     __slots__ = ("_deadlines", "_empty", "by_id", "usage")
 
     def __init__(self) -> None:
         self.by_id: dict[int, Lease] = {}
         self.usage = Usage()  # by owner
-        self._empty: dict[int, set[int]] = {}  # by owner: its leases without records
+        self._empty: dict[int, set[int]] = {}  # owner -> ids of leases without records
         self._deadlines = Deadlines(self._deadline_of)
 
     @classmethod
@@ -115,7 +117,7 @@ class Leases:
             lease_id = int.from_bytes(key[1:], "big")
             leases.by_id[lease_id] = Lease(lease_id, record.ttl_ms, record.deadline_ms, {}, owner=record.owner)
         leases.by_id = {lease.id: lease for lease in sorted(leases.by_id.values(), key=_renewed_ms)}
-        # Even an empty scan reads the first block of each table, and damage there would prevent a start.
+        # Even an empty scan reads the first block of each table, and damage there would prevent startup.
         for key, _ in storage.scan(ATTACHED, family_end(ATTACHED)) if leases.by_id else ():
             leases.by_id[int.from_bytes(key[1:9], "big")].keys[key[9:]] = None
         for lease in leases.by_id.values():
@@ -125,16 +127,16 @@ class Leases:
         return leases
 
     def expiry_due(self, log_time_ms: int) -> bool:
-        """Return True if a lease's time has passed."""
+        """Return whether any lease has reached its deadline."""
         return self._deadlines.due(log_time_ms) is not None
 
     def abandoned(self, is_removed: Callable[[int], bool]) -> list[int]:
-        """Return leases without records whose access key was removed, in order, and at most `EXPIRED_PER_ENTRY_MAX`."""
+        """Return up to `EXPIRED_PER_ENTRY_MAX` sorted ids of empty leases whose access key was removed."""
         owner = min(filter(is_removed, self._empty), default=None)
         return [] if owner is None else nsmallest(EXPIRED_PER_ENTRY_MAX, self._empty[owner])
 
     def _count(self, lease: Lease, more: int) -> None:
-        """Note that a lease has come (1) or gone (-1)."""
+        """Update the per-owner accounting for an added (1) or removed (-1) lease."""
         self.usage.add(lease.owner, more)
         if lease.keys or not lease.owner:
             return
@@ -148,27 +150,27 @@ class Leases:
         return None if lease is None else lease.deadline_ms
 
     def expired(self, log_time_ms: int, changes: LeaseChanges) -> Iterator[Lease]:
-        """Yield the leases whose time has passed, earliest deadline first. `changes` are those of the current entry.
+        """Yield expired leases in deadline order, taking the current entry's `changes` into account.
 
-        Remove each lease before you ask for the next one.
+        The caller must remove each lease before advancing the iterator.
         """
         while self.expiry_due(log_time_ms):
             lease = changes.find(self._deadlines.take())
             if lease is not None and lease.deadline_ms > log_time_ms:
-                self._deadlines.add(lease.deadline_ms, lease.id)  # the same entry has renewed it
+                self._deadlines.add(lease.deadline_ms, lease.id)  # renewed earlier in this entry
             elif lease is not None:
                 yield lease
 
     def renewals(self, since_ms: int, after_id: int, limit: int) -> tuple[list[model.Renewal], bool]:
         """Return the first `limit` renewals after (`since_ms`, `after_id`), and whether more follow. May pause."""
-        # A follower of backups asks five times a second, so take little more than the leases that are new to it.
+        # A backup follower polls five times a second, so avoid copying many more leases than it needs.
         leases = list(islice(reversed(self.by_id.values()), 1))
         if not leases or _renewed_ms(leases[0]) < since_ms:
             return [], False
         while len(leases) < len(self.by_id) and _renewed_ms(leases[-1]) >= since_ms:
             leases = list(islice(reversed(self.by_id.values()), 16 * len(leases)))
         leases.reverse()
-        # Leases of the same millisecond are not in the order of their ids, so take all of them at both ends.
+        # Leases renewed in the same millisecond are not sorted by id, so include all ties at both ends.
         last = leases[min(bisect_right(leases, since_ms, key=_renewed_ms) + limit, len(leases) - 1)]
         begin, end = (
             bisect_left(leases, since_ms, key=_renewed_ms),
@@ -182,19 +184,19 @@ class Leases:
         return found[:limit], len(found) > limit
 
     def observable(self) -> list[tuple[int, int, int, list[bytes]]]:
-        """Return (id, ttl, deadline, keys) of each lease, in order."""
+        """Return (id, ttl, deadline, keys) for each lease, sorted by id."""
         ordered = [lease for _, lease in sorted(self.by_id.items())]
         return [(lease.id, lease.ttl_ms, lease.deadline_ms, sorted(lease.keys)) for lease in ordered]
 
     def owners(self) -> list[tuple[int, int]]:
-        """Return (id, owner) of each lease with an owner, in order."""
+        """Return (id, owner) for each lease that has an owner, sorted by id."""
         return [(lease.id, lease.owner) for _, lease in sorted(self.by_id.items()) if lease.owner]
 
     def why_hidden(self, request: model.DescribeLease, rights: Rights) -> Refused | None:
-        """Return the refusal if a client with these rights may not see this of the lease, otherwise None.
+        """Return an error if the client may not see the requested lease details, otherwise None.
 
-        A client that may read all records sees all leases, because a backup needs them. The keys of records are only
-        for clients that may read them. The refusal does not name these keys.
+        Clients that may read all records can see all leases, because backups need them. Listing the attached keys
+        requires read permission for each one, and the error does not reveal them.
         """
         lease = self.by_id.get(request.lease)
         if lease is None or rights.reads.hold(b"", b""):
@@ -202,18 +204,18 @@ class Leases:
         if not rights.owns(lease.owner):
             return not_found(request.lease)
         if request.keys and not all(rights.reads.hold(key, None) for key in lease.keys):
-            return Refused(f"{rights.name} may not read all records under lease {lease.id}", code="access_denied")
+            return Refused(f"{rights.name} may not read all records attached to lease {lease.id}", code="access_denied")
         return None
 
     def describe(self, request: model.DescribeLease, log_time_ms: int) -> model.LeaseStatus:
-        """Return the response to the request. Raises `Refused`: `lease_not_found`, `result_too_large`."""
+        """Return the status of a lease. Raises `Refused`: `lease_not_found`, `result_too_large`."""
         lease = self.by_id.get(request.lease)
         if lease is None:
             raise not_found(request.lease)
         if request.keys and sum(map(len, lease.keys)) + _KEY_OVERHEAD_BYTES * len(lease.keys) > model.RESULT_BYTES_MAX:
             raise Refused(
-                f"the keys under lease {lease.id} are over the limit of {model.RESULT_BYTES_MAX} bytes for a result; "
-                "ask without them",
+                f"the keys attached to lease {lease.id} exceed the result limit of {model.RESULT_BYTES_MAX} bytes; "
+                "request the lease without its keys",
                 code="result_too_large",
             )
         remaining_ms = max(0, lease.deadline_ms - log_time_ms)
@@ -221,31 +223,31 @@ class Leases:
         return model.LeaseStatus(lease.id, lease.ttl_ms, remaining_ms, len(lease.keys), keys, lease.owner)
 
     def committed(self, changes: LeaseChanges) -> None:
-        """Take over the changes of an entry, after the storage has taken what `prepare` put into its batch."""
+        """Merge an entry's changes once the batch filled by `prepare` has been written."""
         for lease_id, lease in changes.changed.items():
             if lease_id in self.by_id:
                 self._count(self.by_id[lease_id], -1)
             if lease is None:
-                self.by_id.pop(lease_id, None)  # if this entry also granted it, it is not there
+                self.by_id.pop(lease_id, None)  # missing if granted in the same entry
             else:
                 if lease_id in changes.granted:
                     self._deadlines.add(lease.deadline_ms, lease_id)
                 if lease_id in self.by_id and _renewed_ms(self.by_id[lease_id]) != _renewed_ms(lease):
-                    del self.by_id[lease_id]  # it moves to the end
+                    del self.by_id[lease_id]  # move it to the end
                 self.by_id[lease_id] = lease
                 for key, is_attached in changes.attached.get(lease_id, {}).items():
                     if is_attached:
                         lease.keys[key] = None
                     else:
-                        lease.keys.pop(key, None)  # if this entry also put the record there, it is not there
+                        lease.keys.pop(key, None)  # missing if attached in the same entry
                 self._count(lease, 1)
 
 
 class LeaseChanges:
-    """The changes that the current entry makes to leases, on top of `Leases`.
+    """The current entry's uncommitted changes to `Leases`.
 
-    A lease is copied before its first change. Its `keys` stay as they were before the entry: ask `keys_of`. So a change
-    costs the same however many records the lease has.
+    Leases are copied on write, but their `keys` are not, so the cost of a change is independent of the number of
+    records. `keys` reflects the state before the entry. Use `attached_keys` for the current state.
     """
 
     __slots__ = (
@@ -265,12 +267,12 @@ class LeaseChanges:
         self._base, self.version = base, version
         self.changed: dict[int, Lease | None] = {}  # None: expired or revoked
         self.granted: set[int] = set()  # by this entry
-        self.attached: dict[int, dict[bytes, bool]] = {}  # by lease: the keys that came (True) or left (False)
-        self._more_keys: dict[int, int] = {}  # by lease: how many more records it has than `keys`
+        self.attached: dict[int, dict[bytes, bool]] = {}  # lease -> keys attached (True) or detached (False)
+        self._more_keys: dict[int, int] = {}  # lease -> net change in its number of keys
         self.count = len(base.by_id)
-        self._usage = base.usage  # it is copied before its first change
+        self._usage = base.usage  # copied on write
         self.rights = EVERYTHING
-        """The rights of the client whose request is being executed."""
+        """The permissions of the client whose request is being executed."""
         self.now_ms = 0
         """The log time of the entry."""
 
@@ -294,16 +296,16 @@ class LeaseChanges:
         return lease
 
     def keys_of(self, lease_id: int) -> list[bytes]:
-        """Return the keys of a lease's records, in order. Raises `Refused(lease_not_found)`."""
+        """Return the sorted keys attached to a lease. Raises `Refused(lease_not_found)`."""
         known = dict.fromkeys(self.need(lease_id).keys, True) | self.attached.get(lease_id, {})
         return paced_sorted([key for key, is_attached in known.items() if is_attached])
 
     def count_of(self, lease_id: int) -> int:
-        """Return how many records a lease has. Raises `Refused(lease_not_found)`."""
+        """Return the number of keys attached to a lease. Raises `Refused(lease_not_found)`."""
         return len(self.need(lease_id).keys) + self._more_keys.get(lease_id, 0)
 
     def check_room(self, lease_id: int, more: int) -> None:
-        """Raise `Refused` if the lease cannot take `more` further records: `lease_not_found`, `lease_full`."""
+        """Check that `added` more records can be attached. Raises `Refused`: `lease_not_found`, `lease_full`."""
         if len(self.need_own(lease_id).keys) + self._more_keys.get(lease_id, 0) + more > model.LEASE_KEYS_MAX:
             raise Refused(
                 f"lease {lease_id} would have more than {model.LEASE_KEYS_MAX} records; use another one",
@@ -311,7 +313,7 @@ class LeaseChanges:
             )
 
     def check_bytes(self, lease_id: int, more_bytes: int, get: Callable[[bytes], bytes | None]) -> None:
-        """Raise `Refused(lease_full)` if the lease's records cannot grow by `more_bytes`. See `size_of`."""
+        """Raise `Refused(lease_full)` if the lease cannot grow by `added_bytes`. See `total_bytes` for `get`."""
         if more_bytes > 0 and self.size_of(lease_id, get) + more_bytes > model.LEASE_BYTES_MAX:
             raise Refused(
                 f"lease {lease_id} would have more than {model.LEASE_BYTES_MAX} bytes of records; use another one",
@@ -319,9 +321,9 @@ class LeaseChanges:
             )
 
     def size_of(self, lease_id: int, get: Callable[[bytes], bytes | None]) -> int:
-        """Return the bytes of a lease's records with their keys.
+        """Return the total size of a lease's keys and records.
 
-        `get` returns a packed record. The first call after a start reads all records of the lease.
+        The first call after a restart reads all of the lease's packed records through `get`.
         """
         lease = self.need(lease_id)
         if lease.size_bytes < 0:
@@ -330,8 +332,10 @@ class LeaseChanges:
         return lease.size_bytes
 
     def grant(self, lease_id: int, ttl_ms: int, now_ms: int, has_share: bool) -> None:
-        """Add a lease. With `has_share`, the client may use only its fair share. Raises `Refused`: `lease_exists`,
-        `too_many_leases`."""
+        """Grant a lease. With `enforce_share`, the client is limited to its fair share.
+
+        Raises `Refused`: `lease_exists`, `too_many_leases`.
+        """
         if self.find(lease_id) is not None:
             raise Refused(f"there is a lease {lease_id} already", code="lease_exists")
         self.check_count(1)
@@ -340,18 +344,18 @@ class LeaseChanges:
         self.add(Lease(lease_id, ttl_ms, now_ms + ttl_ms, {}, 0, self.rights.number))
 
     def check_count(self, more: int) -> None:
-        """Raise `Refused(too_many_leases)` if there is no room for `more` further leases."""
+        """Raise `Refused(too_many_leases)` if `added` more leases would exceed the limit."""
         if self.count + more > LEASES_MAX:
             raise Refused(f"there are {LEASES_MAX} leases; let some expire first", code="too_many_leases")
 
     def add(self, lease: Lease) -> None:
-        """Add a new lease, without any check."""
+        """Add a lease without checking any limits."""
         self.changed[lease.id] = lease
         self.granted.add(lease.id)
         self._count(lease.owner, 1)
 
     def check_not_shared(self, lease_id: int) -> None:
-        """Raise `Refused` if a client wants to grant, keep or revoke a shared lease."""
+        """Raise `Refused` if the id is reserved for shared leases, which clients cannot grant, renew or revoke."""
         lease = self.find(lease_id)
         if lease_id in SHARED_IDS and (lease is None or not lease.owner):
             raise Refused(
@@ -366,8 +370,7 @@ class LeaseChanges:
         self.count += more
 
     def check_append(self, before: bytes | None, lease_id: int) -> None:
-        """Check a put below a prefix where the client may only append. `before` is the record that it would replace,
-        and `lease_id` is that of the `Put`.
+        """Validate a put under an append-only prefix. `before` is the existing record, and `lease_id` is `Put.lease`.
 
         Raises `Refused`: `record_exists`, `lease_not_found`, or `access_denied` if the lease could expire too early.
         """
@@ -390,10 +393,10 @@ class LeaseChanges:
             )
 
     def check_writable(self, lease_id: int, work: Work) -> None:
-        """Raise `Refused(access_denied)` if the client may not write all records of its lease any more.
+        """Raise `Refused(access_denied)` unless the client may still write every record attached to its lease.
 
-        Otherwise it could keep a lock for ever after it has lost the right. Also raises `Refused(lease_not_found)` and
-        `TooMuchWork`.
+        Otherwise it could hold a lock indefinitely after losing the permission. Also raises `Refused(lease_not_found)`
+        and `TooMuchWork`.
         """
         known = dict.fromkeys(self.need_own(lease_id).keys, True) | self.attached.get(lease_id, {})
         for key in work.each(known, 1):
@@ -409,14 +412,14 @@ class LeaseChanges:
         return kept
 
     def end(self, lease_id: int) -> None:
-        """Remove a lease. Its records must be deleted before."""
+        """Remove a lease whose records have already been deleted."""
         left = len(self.need(lease_id).keys) + self._more_keys.pop(lease_id, 0)
         assert not left
         self._count(self.need(lease_id).owner, -1)
         self.changed[lease_id] = None
 
     def written(self, key: bytes, record: bytes | None, before: bytes | None) -> None:
-        """Note that a record was written or deleted. It may have changed its lease or its size."""
+        """Update lease attachments and sizes after a record is written or deleted."""
         old = NO_LEASE if before is None else before[RECORD_LEASE]
         new = NO_LEASE if record is None else record[RECORD_LEASE]
         if old == new:
@@ -433,7 +436,7 @@ class LeaseChanges:
             self._attach(int.from_bytes(new, "big"), key, len(key) + len(record))
 
     def _attach(self, lease_id: int, key: bytes, more_bytes: int) -> None:
-        """Put a record and its key, of `more_bytes`, under a lease. If this is below 0, take it away."""
+        """Attach a key if `delta_bytes` is positive, or detach it if negative."""
         lease = self._own(lease_id)
         self.attached.setdefault(lease_id, {})[key] = more_bytes > 0
         self._more_keys[lease_id] = self._more_keys.get(lease_id, 0) + (1 if more_bytes > 0 else -1)
@@ -441,7 +444,7 @@ class LeaseChanges:
             lease.size_bytes += more_bytes
 
     def _own(self, lease_id: int) -> Lease:
-        """Return a lease that may be changed. Its keys may not."""
+        """Return this entry's own copy of a lease. Its `keys` are still shared and must not be modified."""
         lease = self.changed.get(lease_id)
         if lease is None:
             lease = self.need(lease_id)
@@ -450,7 +453,7 @@ class LeaseChanges:
         return lease
 
     def prepare(self, batch: Batch) -> None:
-        """Put all changes into the write batch of the storage."""
+        """Add all changes to the write batch."""
         for lease_id, lease in self.changed.items():
             pace(2)
             if lease is None:
@@ -468,19 +471,18 @@ class LeaseChanges:
 
 
 class LeaseMoves:
-    """The records that one request moves between leases. It checks the limits before anything is changed."""
+    """Tracks the records that one request moves between leases, so that limits are checked before anything changes."""
 
     __slots__ = ("_changes", "_get", "_moved", "_new")
 
     def __init__(self, changes: LeaseChanges, get: Callable[[bytes], bytes | None]) -> None:
-        """`get` returns a packed record as it was before the request."""
         self._changes = changes
         self._get = get
-        self._moved: dict[int, tuple[int, int]] = {}  # lease -> how many records and bytes it gets
-        self._new: dict[int, Lease] = {}  # the shared leases that the request needs
+        self._moved: dict[int, tuple[int, int]] = {}  # lease -> net change in (records, bytes)
+        self._new: dict[int, Lease] = {}  # shared leases to grant in `finish`
 
     def write(self, key: bytes, before: bytes | None, lease: int, size_bytes: int) -> None:
-        """Note that the record `before` is replaced by one of `size_bytes` under `lease` (0: no lease, or deleted).
+        """Account for replacing `before` with a record of `size_bytes` attached to `lease` (0: no lease, or deleted).
 
         Raises `Refused`: `lease_not_found`, `lease_full`.
         """
@@ -492,11 +494,11 @@ class LeaseMoves:
             if lease != left:
                 self._changes.check_room(lease, records)
             elif not self._changes.rights.reads.hold(key, None):
-                self._changes.need_own(lease)  # otherwise the refusal would say whether the record is under the lease
+                self._changes.need_own(lease)  # do not reveal whether the record is attached to this lease
             self._changes.check_bytes(lease, more_bytes, self._get)
 
     def write_for(self, key: bytes, before: bytes | None, ttl_ms: int, size_bytes: int, revision: int) -> int:
-        """Do the same as `write` for a record with a time to live. Returns the id of its shared lease.
+        """Account for a write with a TTL, and return the id of its shared lease.
 
         Raises `Refused`: `too_many_leases`, `lease_full`.
         """
@@ -505,11 +507,10 @@ class LeaseMoves:
         return self._write_until(key, before, end_s, size_bytes, revision)
 
     def write_again(self, key: bytes, before: bytes, lease_id: int, size_bytes: int, revision: int) -> int:
-        """Do the same as `write` for a record that keeps its deadline under a shared lease. Returns the id of its
-        lease.
+        """Account for overwriting a record on a shared lease, and return the lease id to use.
 
-        That is another one if the record has outgrown its lease. Otherwise other clients could fill the lease, and so
-        block the write.
+        A record that no longer fits moves to another lease. Otherwise, other clients could block the write by filling
+        the lease.
         """
         changes = self._changes
         lease = changes.need(lease_id)
@@ -529,9 +530,9 @@ class LeaseMoves:
             lease_id = first_id + (1 << bits) + revision % (1 << bits)
             if lease_id not in self._new and changes.find(lease_id) is None:
                 changes.check_count(len(self._new) + 1)
-                # As for every lease, its deadline less its time to live is the time of its grant.
+                # Preserve the invariant that deadline minus TTL is the time of the grant.
                 self._new[lease_id] = Lease(lease_id, 1000 * end_s - changes.now_ms, 1000 * end_s, {}, 0)
-            # A new lease has room, because all records of one request fit into a lease.
+            # A new lease always has room, because a whole request fits in one lease.
             if lease_id in self._new or self._has_room(lease_id, 1000 * end_s, size_bytes):
                 self._move(lease_id, 1, size_bytes)
                 return lease_id
@@ -539,16 +540,16 @@ class LeaseMoves:
         raise Refused("too many records end at this time; try again, or use another ttl", code=code)
 
     def finish(self) -> None:
-        """Grant the new shared leases. Call it when the request cannot be refused any more, before its writes."""
+        """Grant the new shared leases. Call this once the request can no longer fail, and before applying its writes."""
         for lease in self._new.values():
             self._changes.add(lease)
 
     def _has_room(self, lease_id: int, deadline_ms: int, size_bytes: int) -> bool:
-        """Return whether this is a shared lease with this deadline that can take one more record."""
+        """Return whether this is a shared lease with the given deadline and room for one more record."""
         changes = self._changes
         lease = changes.need(lease_id)
         records, more_bytes = self._moved.get(lease_id, (0, 0))
-        # A lease from a backup may have the id and another deadline.
+        # A lease restored from a backup may have the same id but a different deadline.
         if lease.owner or lease.deadline_ms != deadline_ms:
             return False
         return (
@@ -563,7 +564,7 @@ class LeaseMoves:
 
 
 def listed(storage: Storage, request: model.ListLeases) -> model.LeaseList:
-    """Return a page of lease ids. Costs O(page), however many leases there are."""
+    """Return a page of lease ids, in time proportional to the page size."""
     limit = min(request.limit or model.LEASES_LISTED_MAX, model.LEASES_LISTED_MAX)
     ids: list[int] = []
     for key, _ in storage.scan(LEASE + pack_u64(request.after + 1), family_end(LEASE)):

@@ -1,27 +1,27 @@
-"""The state machine: it applies log entries and returns their results. Raft calls it through
-`kvstore/raft/model/fsm.py`.
+"""The state machine, which applies log entries and returns their results. It implements `kvstore/raft/model/fsm.py`.
 
-To follow a put, read `apply`, `_apply_batch` and `_commit`. An entry holds a batch of requests. Each request runs on an
-`Overlay`, which collects the entry's changes in memory (`txn.execute`). At the end, one write batch stores them all.
+To follow a put, read `apply`, `_apply_batch` and `_commit`. An entry contains a batch of requests. Each runs against an
+`Overlay`, which buffers the entry's changes in memory (`txn.execute`). A single write batch then persists them.
 
 Rules:
-- `apply` is deterministic: it uses no clock, no randomness and no setting of this node. Replicas that applied the same
-  entries have the same logical state (`digest`), even if they flushed or restarted at different times.
-- Its only time is *log time*: the highest timestamp that a leader has written into an entry so far.
-- An invalid request gets an `ErrorResult`. An exception from `apply` means a bug, a damaged or newer entry, or a
-  failing disk. Reads then see nothing of the entry, and the machine takes no further entry.
-- A write is authorized by the access keys at its own position in the log, and a read by those of the state that it
-  reads (`access/rights.py`). A request's `actor` is the number that identifies its access key.
-- The write batch of an entry also has the position: applied index, terms, revisions, log time. Data and position
-  therefore agree after a crash at any moment.
-- A result is encoded once. The same bytes go to the client, and are kept in its session for a retry.
-- `apply` and reads may pause, so that the event loop stays responsive (`kvstore/work.py`). While an entry is paused,
-  reads and checkpoints see nothing of it. A paused read stays at its revision.
-- *Commands* (`RunCommands`) are the requests of another protocol, which a gateway forwards. The machine only passes
-  them to its extension (`extension.py`). To follow a put, skip all that names commands, `clocks` or the extension.
+- `apply` is deterministic: it uses no clock, randomness or local settings. Replicas that applied the same entries have
+  the same logical state (`digest`), even if they flushed or restarted at different times.
+- Its only source of time is *log time*, the highest timestamp that a leader has written into an entry so far.
+- An invalid request gets an `ErrorResult`. An exception from `apply` indicates a bug, a damaged or unsupported entry,
+  or a disk failure. The entry then stays invisible to reads, and no further entries are accepted.
+- A write is authorised against the access keys at its position in the log, and a read against those in the state that
+  it reads (`access/rights.py`). A request's `actor` identifies its access key.
+- Each write batch includes the position (applied index, terms, revisions, log time), so data and position are
+  consistent after any crash.
+- A result is encoded once. The same bytes are sent to the client and stored in its session for retries, which makes
+  error messages part of the replicated state (`versions.py`).
+- `apply` and reads may pause to keep the event loop responsive (`kvstore/work.py`). A paused entry is invisible to
+  reads and checkpoints, and a paused read stays at its revision.
+- *Commands* (`RunCommands`) are requests in another protocol, forwarded by a gateway and delegated to the extension
+  (`extension.py`). On a first read, skip anything that mentions commands, `clocks` or the extension.
 
 Reads run on the same thread as `apply`. `flush`, `checkpoint` and `inspect` may run in another thread, concurrently
-with `apply` and `read`. The caller must not let them run during `restore` and `close`.
+with `apply` and `read`, but never with `restore` or `close`.
 """
 
 from __future__ import annotations
@@ -99,40 +99,40 @@ from kvstore.state.txn import RETRY_LATER
 from kvstore.system.shortage import lacked_by
 from kvstore.work import Slices, TooMuchWork, pace, paced
 
-# The kinds of log entries, as in `raft/model/fsm.py`. A test compares the two, because `state` does not import `raft`.
+# Log entry kinds, duplicated from `raft/model/fsm.py` because `state` does not import `raft`. A test keeps them equal.
 NOOP = 1
 DATA = 16
 MEMBERS = 17
 
-# The machine asks for a flush after at most this many requests or bytes, so that a restart has little to replay.
+# Request a flush after at most this many requests or bytes, to limit the replay after a restart.
 FLUSH_REQUESTS = 50_000
 FLUSH_BYTES = 64 * 1024 * 1024
-# It also asks after this many MVCC compactions. Each one deletes ranges that cover those before it, and until a
-# flush, RocksDB's time and memory for them grow with the square of their number.
+# Flush after this many MVCC compactions too. Their range deletes overlap, which costs RocksDB quadratic time and memory
+# until the next flush.
 _FLUSH_COMPACTIONS = 50
 # The fixed cost of replaying a `RunCommands`, measured in simple requests.
 _COMMANDS_REQUESTS = 8
 
-# While there are leases, an idle leader writes the log time this often. After a restart of all nodes or a change of
-# leader, a lease may expire this much late. One entry in five seconds costs an idle cluster almost nothing.
+# How often an idle leader records the log time while leases exist. After a full restart or a leader change, a lease may
+# expire late by this much. One entry every five seconds is a negligible load.
 LOG_TIME_INTERVAL_MS = 5_000
 
-# The responses to one entry are in memory together, and those in sessions are stored in one record. A full entry of
-# usual requests has about 100 KiB of responses. Only requests that ask for large records reach this limit.
+# All of an entry's responses are held in memory, and those in sessions are stored as one record. A typical full entry
+# produces about 100 KiB, so only requests for large records reach this limit.
 RESPONSES_BYTES_PER_ENTRY_MAX = 32 * 1024 * 1024
 
-# The lease renewals in a page of changes. With the largest record, they still fit into a frame.
+# Lease renewals per page of changes, chosen to fit in a frame alongside the largest record.
 RENEWALS_PER_PAGE = 20_000
 
-# The CPU time that is counted for a simple request, with its session and its response.
+# The work counted for a simple request, including its session and response.
 _REQUEST_US = 5
-# Its full CPU time, including what `work.py` does not count: decoding the request, and storing its record.
+# Its total CPU time, including the decoding and storage that `work.py` does not count.
 _WHOLE_REQUEST_US = 20
 
 _OVERLOADED = txn.refused(
     Refused("the responses to the requests in the same log entry are too large; retry", code="overloaded")
 )
-# When this many requests have exceeded their entry's budget (`budget.py`), the rest get `RETRY_LATER` at once.
+# Once this many requests have exceeded the entry's budget (`budget.py`), the rest get `RETRY_LATER` without running.
 RETRIES_PER_ENTRY_MAX = 256
 UNAUTHENTICATED = txn.refused(
     Refused("this request needs a valid access key; the key that it was sent with is revoked", code="unauthenticated")
@@ -150,7 +150,7 @@ class ScrubScan(msgspec.Struct, frozen=True):
 
 
 class Machine:
-    """The replicated state in one directory. After opening, it is as the last durable write batch left it."""
+    """The replicated state stored in one directory. It opens at the last durable write batch."""
 
     __slots__ = (
         "_access",
@@ -188,19 +188,19 @@ class Machine:
     def __init__(
         self, open_storage: OpenStorage, path: str, extension: Extension, retention: Retention, scrub_ms: int = 0
     ) -> None:
-        """Open the state. A scrub begins at each multiple of `scrub_ms` in log time; with 0, never.
+        """Open the state. A scrub starts at each multiple of `scrub_ms` in log time, and 0 disables scrubs.
 
         Raises `StartupError` (`data_dir_in_use`, `state_damaged`, `data_format_newer`, `data_format_older`) or
         `StorageFailed`.
         """
         self.scrub_ms = scrub_ms
-        self.is_stopping = False  # set it to cancel the verification of checkpoints, which may take minutes
+        self.is_stopping = False  # set to cancel checkpoint verification, which can take minutes
         self.scrub: ScrubScan | None = None
-        """The scrub that has begun. Its reader sets this to None at the end, and no other begins until then."""
+        """The scrub in progress. No other scrub starts until its consumer resets this to None."""
         self._exports: list[Export] = []
         self._readers: WeakSet[Generator[Changed, None, None]] = WeakSet()
         self.paused_read = Slices()
-        """Runs the read that may be paused now. `restore` and `close` cancel it."""
+        """Runs the current pausable read. `restore` and `close` cancel it."""
         self.proposed = ProposedEntries()
         self._open_storage = open_storage
         self._retention = retention
@@ -234,12 +234,12 @@ class Machine:
         self._sessions = sessions
         self._leases = leases
         self._access = access
-        self._backups = self._next_backups = backups  # the second has the notes of the entry that is being applied
+        self._backups = self._next_backups = backups  # `_next_backups` includes the entry being applied
         self._records = records
         storage.reclaim(self.size_bytes)
         self._feed = Feed(storage, self._records)
         self.is_applying = False
-        """True while an entry is paused. Its requests have changed the sessions in memory already."""
+        """True while an entry is being applied. The in-memory sessions may already reflect part of it."""
         self.charged_work: list[tuple[int, int]] = []
         """The CPU time of the last entry by access key (`Access.account`), as pairs of (key, start in microseconds).
         The last pair marks the end: in `[(7, 0), (9, 40), (0, 100)]`, key 7 has used 40 and key 9 has used 60.
@@ -249,7 +249,7 @@ class Machine:
         self._unflushed_requests = 0
         self._unflushed_bytes = 0
         self._stopped = ""
-        self._command_reads = 0  # counts read-only `RunCommands`. It is their random seed, and `log_time_due` tests it
+        self._command_reads = 0  # counts read-only `RunCommands`; used as their random seed and by `log_time_due`
 
     # --- position ---------------------------------------------------------------------------------------------------
 
@@ -276,8 +276,10 @@ class Machine:
         return self._position.revision, self._records.checksum
 
     def has_lost(self, fingerprint: model.Fingerprint) -> bool:
-        """Return whether the history has not reached this revision, or has reached it by other writes. Returns False if
-        the revision is compacted. May pause. Raises `StorageFailed`."""
+        """Return whether the history ends before `fingerprint` or has diverged from it.
+
+        Returns False if the revision is compacted. May pause. Raises `StorageFailed`.
+        """
         revision, checksum = fingerprint
         if revision < self.compacted_revision:
             return False
@@ -294,12 +296,12 @@ class Machine:
 
     @property
     def command_time(self) -> object:
-        """The time by which the keys of commands expire (`extension.py`)."""
+        """The time used to expire the extension's keys (`extension.py`)."""
         return self._position.command_time
 
     @property
     def stamped_index(self) -> int:
-        """The index of the last entry that had a log time. After opening, the applied index."""
+        """The index of the last entry that carried a log time. Initially the applied index."""
         return self._stamped_index
 
     @property
@@ -312,12 +314,11 @@ class Machine:
 
     @property
     def version(self) -> int:
-        """The cluster's version (`versions.py`)."""
+        """The cluster version (`versions.py`)."""
         return self._version
 
     @property
     def access(self) -> Access:
-        """All access keys."""
         return self._access
 
     @property
@@ -326,19 +327,19 @@ class Machine:
 
     @property
     def size_bytes(self) -> int:
-        """The size of all records, and of their old MVCC versions."""
+        """The total size of all records and their MVCC history."""
         return self._records.records_bytes + self._records.history_bytes
 
     # --- applying ---------------------------------------------------------------------------------------------------
 
     def apply(self, index: int, term: int, kind: int, payload: bytes | memoryview) -> list[bytes]:
-        """Apply the entry after `applied_index`. Returns the encoded result of each request of a DATA entry, in order.
+        """Apply the next entry, and return the encoded result of each request in it. Only DATA entries have results.
 
-        Returns nothing for other kinds. Raises `InternalError`, `StorageFailed`, or `StartupError`
-        (`data_format_newer`, `data_format_older`). After an exception, no further entry is taken.
+        Raises `InternalError`, `StorageFailed`, or `StartupError` (`data_format_newer`, `data_format_older`). Once an
+        entry has failed, no further entries are accepted.
         """
         if self._stopped:
-            raise InternalError(f"this node applies no more entries: {self._stopped}")
+            raise InternalError(f"this node has stopped applying entries: {self._stopped}")
         position = self._position
         if index != position.index + 1:
             raise InternalError(f"entry {index} cannot be applied after entry {position.index}")
@@ -347,7 +348,7 @@ class Machine:
             if kind == DATA:
                 return self._apply_batch(index, term, payload)
             if kind not in (NOOP, MEMBERS):
-                raise InternalError(f"entry {index} is of the unknown kind {kind}")
+                raise InternalError(f"entry {index} has unknown kind {kind}")
             self._apply_other(index, term, bytes(payload) if kind == MEMBERS else None)
             return []
         except BaseException as error:
@@ -357,7 +358,7 @@ class Machine:
             self.is_applying = False
 
     def _apply_batch(self, index: int, term: int, payload: bytes | memoryview) -> list[bytes]:
-        """Execute the requests of a DATA entry in order, and commit their changes. Returns their responses."""
+        """Execute a DATA entry's requests in order, commit their changes, and return their responses."""
         entry, authorized = self.proposed.decode(index, payload)
         log_time_ms = max(self._position.log_time_ms, entry.log_time_ms)
         if log_time_ms >= self._scrub_at_ms:
@@ -370,7 +371,7 @@ class Machine:
         admit, settle, execute = sessions.admit, sessions.settle, txn.execute
         view.prefetch(named_keys([item.request for item in entry.items], self.extension))
         rights: Rights | None = None
-        actor, access = -1, self._access  # of the request before
+        actor, access = -1, self._access  # as of the previous request
         results: list[bytes] = []
         respond = results.append
         size_bytes = retries = 0
@@ -379,25 +380,25 @@ class Machine:
             request = item.request
             kind = type(request)
             if size_bytes > RESPONSES_BYTES_PER_ENTRY_MAX:
-                respond(_OVERLOADED)  # not executed and not kept: the same request may succeed in a later entry
+                respond(_OVERLOADED)  # neither executed nor stored, so a retry can succeed
                 continue
             if retries >= RETRIES_PER_ENTRY_MAX or len(changes) > CHANGES_PER_ENTRY_MAX:
                 respond(RETRY_LATER)
                 continue
-            # Authenticate. Consecutive requests often have the same access key, so its rights are reused.
+            # Authenticate. Consecutive requests often share an access key, so reuse its permissions.
             if item.actor != actor or view.access is not access or kind is KeepLease:
                 actor, access = item.actor, view.access
                 rights = access.rights(actor)
                 if access.by_name:  # without access keys, nobody is charged
                     account = access.account(actor)
-                    if kind is KeepLease:  # it is charged separately; -1 makes the next request start a new charge
+                    if kind is KeepLease:  # charged separately; -1 makes the next request start a new charge
                         actor, account = -1, keep_alive_account(account)
                     self.charged_work.append((account, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
             if rights is None:
                 respond(UNAUTHENTICATED)
                 continue
             view.leases.rights = rights
-            # Deduplicate: a retry gets the response that its session has kept, and is not executed again.
+            # Deduplicate: a retry gets the response stored in its session and is not executed again.
             session: Session | None = None
             if item.session and kind not in _SESSION_REQUESTS:
                 admitted = admit(item, rights.number, not rights.is_admin)
@@ -406,7 +407,7 @@ class Machine:
                     respond(admitted)
                     continue
                 session = admitted
-            # Authorize, unless these rights have allowed the request before it entered the log. Then execute.
+            # Authorise, unless the same permissions were checked before the request entered the log. Then execute.
             is_allowed = rights.is_admin or rights is allowed_by
             if not is_allowed and (denied := _denied(rights, request) or self.extension.refusal(request, rights)):
                 response = denied
@@ -423,7 +424,7 @@ class Machine:
                 if session is not None:
                     sessions.note_not_executed(session, item)
             elif session is not None:
-                # A refusal is kept as well. Otherwise a delayed duplicate of the request could take effect.
+                # Store errors too, or a delayed duplicate of the request could still take effect.
                 settle(session, item, response)
             size_bytes += len(response)
             respond(response)
@@ -436,9 +437,9 @@ class Machine:
         return results
 
     def _begin_scrub(self, log_time_ms: int) -> None:
-        """Begin a scan of the state before this entry, which is the same entry on all replicas. May pause."""
+        """Start scanning the state before the current entry, which is the same on all replicas. May pause."""
         if self._position.log_time_ms and self.scrub is None and self.scrub_ms:
-            with suppress(StorageFailed):  # it has set `damage`, and the entry does not depend on this read
+            with suppress(StorageFailed):  # already recorded in `damage`, and the entry does not need this read
                 self.scrub = ScrubScan(self.applied_index, self.begin_export(), self._access.digest())
         self._scrub_at_ms = self._next_scrub_ms(log_time_ms)
 
@@ -460,7 +461,7 @@ class Machine:
         view: Overlay,
         members: bytes | None,
     ) -> None:
-        """Write all changes of an entry in one batch. Only then let reads see them."""
+        """Write all of an entry's changes in one batch, and only then make them visible to reads."""
         records, sessions = self._records, self._sessions
         batch = self._storage.batch()
         epochs, records_bytes = records.prepare(view, batch, log_time_ms)
@@ -476,7 +477,7 @@ class Machine:
             view.access.prepare(batch, self._access)
             access_change = note_change(batch, access_change, view.checksum)
             if view.access.may_end_rights_of(self._access):
-                # Flush soon. Otherwise a restarted node would grant these rights again until it hears from a leader.
+                # Flush soon, or a restarted node would honour revoked permissions until it hears from a leader.
                 self._unflushed_requests += FLUSH_REQUESTS
         if self._next_backups is not self._backups:
             batch.put(layout.M_BACKUPS, layout.encode(self._next_backups))
@@ -505,7 +506,7 @@ class Machine:
         self._leases.committed(view.leases)
         self._feed.committed(view, replaced_bytes)
         if position.compacted_revision > self._position.compacted_revision:
-            self._storage.reclaim(self.size_bytes)  # a deleted record takes its space until its versions are compacted
+            self._storage.reclaim(self.size_bytes)  # deleted records occupy space until their history is compacted
             self._unflushed_requests += FLUSH_REQUESTS // _FLUSH_COMPACTIONS
         self._position = position
         self._version = view.version
@@ -515,7 +516,7 @@ class Machine:
             self._members = members
 
     def _execute_other(self, view: Overlay, at: int, item: codec.BatchItem) -> bytes:
-        """Execute a request on sessions, leases, access keys or the cluster. `at` is the low bits of a new id."""
+        """Execute a session, lease, access or cluster request. `id_bits` supplies the low bits of any new id."""
         request = item.request
         sessions, owner = self._sessions, view.leases.rights.number
         if isinstance(request, KeepSession):
@@ -567,7 +568,7 @@ class Machine:
             view.leases.check_not_shared(request.lease)
         if isinstance(request, GrantLease):
             lease_id = request.lease or _index_for_ids(view, self._position.index + 1) << POSITION_BITS | at
-            # A client may have chosen this id, or a lease of a restored backup may have it.
+            # The id may be taken by a lease with a client-chosen id, or by one restored from a backup.
             while not request.lease and view.leases.find(lease_id) is not None:
                 lease_id += 1
             view.leases.grant(lease_id, request.ttl_ms, now_ms, not view.leases.rights.is_admin)
@@ -581,12 +582,12 @@ class Machine:
             lease, rights = view.leases.need_own(request.lease), view.leases.rights
             if not rights.is_admin:
                 view.budget.work.spend(2 * view.leases.count_of(lease.id))
-                for key in view.leases.keys_of(lease.id):  # in order, because the refusal names the first one
+                for key in view.leases.keys_of(lease.id):  # sorted, because the error names the first denied key
                     rights.check_write(key, None)
             deleted = txn.end_lease(view, request.lease)
             return DoneResult(view.revision, deleted)
         assert isinstance(request, ExpireLeases)
-        view.budget.begin()  # before the first lease is taken from those that are due: this may raise
+        view.budget.begin()  # may raise, so call it before popping any expired lease
         count = deleted = 0
         for due in self._leases.expired(now_ms, view.leases):
             deleted += txn.end_lease(view, due.id)
@@ -595,7 +596,7 @@ class Machine:
                 break
         if not count:
             for lease_id in self._leases.abandoned(view.access.is_removed):
-                if lease_id not in view.leases.changed:  # otherwise this entry has revoked it, or put a record under it
+                if lease_id not in view.leases.changed:  # skip leases that this entry revoked or attached a record to
                     view.leases.end(lease_id)
                     count += 1
         return DoneResult(view.revision, count)
@@ -606,33 +607,30 @@ class Machine:
         return ReadView(self._records, self._leases, self._access, self._version)
 
     def prefetch(self, requests: Iterable[model.Read]) -> None:
-        """Read the records of several requests together. This makes them cheaper and changes no response.
-
-        Raises `StorageFailed`.
-        """
+        """Warm the record cache for several requests with a batched read. Raises `StorageFailed`."""
         self._records.prefetch(named_keys(requests, self.extension))
 
     def check_readable(self, request: model.Mutation) -> None:
-        """Raise `StorageFailed` if a record that the request names cannot be read from the files."""
+        """Raise `StorageFailed` if a record named in the request cannot be read from storage."""
         for key in named_keys([request], self.extension):
             self._storage.get(layout.CURRENT + key)
 
     def refusal(self, request: model.Read, actor: int) -> bytes | None:
-        """Return the encoded refusal of a read if its client has no right to it now, otherwise None."""
+        """Return an encoded error if the client is not currently allowed to perform this read, otherwise None."""
         rights = self._access.rights(actor)
         if rights is None:
             return UNAUTHENTICATED
         if rights.is_admin:
             return None
         if type(request) is Range and request.end is None and request.start.startswith(rights.reads.prefixes):
-            return None  # `_denied` would say the same, but take three times as long for the most frequent read
+            return None  # fast path for the most common read, three times as fast as `_authorize`
         if type(request) is DescribeLease:
             refused = self._leases.why_hidden(request, rights)
             return None if refused is None else txn.refused(refused)
         return _denied(rights, request)
 
     def refusal_of_write(self, request: model.Mutation, actor: int) -> bytes | None:
-        """Return the encoded refusal of a write if its client surely has no right to it now, otherwise None."""
+        """Return an encoded error if the client is definitely not allowed to perform this write now, otherwise None."""
         rights = self._access.rights(actor)
         if rights is None:
             return UNAUTHENTICATED
@@ -641,20 +639,20 @@ class Machine:
         return _denied(rights, request) or self.extension.refusal(request, rights, is_screening=True)
 
     def kept_response(self, write: codec.Write, actor: int) -> bytes | None:
-        """Return the response that an earlier attempt of this write has got, or None."""
+        """Return the response to an earlier attempt at this write, or None."""
         session, rights = self._sessions.by_id.get(write.session), self._access.rights(actor)
         if session is None or rights is None or session.owner != rights.number:
             return None
         return session.responses.get(write.seq)
 
     def read(self, request: model.Read, log_time_ms: int = 0) -> bytes:
-        """Return the encoded result of a read on the applied state. Raises `StorageFailed`.
+        """Execute a read against the applied state, and return the encoded result. Raises `StorageFailed`.
 
-        This does not check rights: call `refusal` first. `log_time_ms` is what log time would be now. It only
-        serves to say how long a lease has left.
+        This does not check permissions, so call `authorize_read` first. `log_time_ms` is the estimated current log
+        time, used only to compute a lease's remaining TTL.
         """
         if type(request) is Range:
-            # A single key as it is now: this is by far the most frequent read.
+            # Fast path for by far the most common read: one key at the current revision.
             if request.end is None and not (
                 request.limit or request.revision or request.keys_only or request.count_only
             ):
@@ -673,8 +671,8 @@ class Machine:
         elif isinstance(request, model.Digest):
             return txn.read_digest(self._read_view(), request)
         elif not is_read_only(request):  # type: ignore[arg-type]
-            return txn.refused(Refused("a read may hold only ranges; send it as a write"))
-        return txn.execute(self._read_view(), request)  # type: ignore[arg-type]  # exports are read by `begin_export`
+            return txn.refused(Refused("a read may contain only ranges; send this transaction as a write"))
+        return txn.execute(self._read_view(), request)  # type: ignore[arg-type]  # exports use `start_export`
 
     def _read_leases(self, request: DescribeLease | ListLeases, log_time_ms: int) -> bytes:
         if isinstance(request, ListLeases):
@@ -687,8 +685,10 @@ class Machine:
     def run_commands(
         self, request: RunCommands, actor: int, now_ms: int | None, latest_ms: int | None = None, cluster_id: str = ""
     ) -> bytes:
-        """Return the encoded result of commands that change nothing. It may be a refusal. The last three arguments are
-        those of `ReadContext`. Raises `StorageFailed`."""
+        """Run read-only commands, and return the encoded result or error.
+
+        See `ReadContext` for the last three arguments. Raises `StorageFailed`.
+        """
         rights = self._access.rights(actor)
         if rights is None:
             return UNAUTHENTICATED
@@ -697,9 +697,9 @@ class Machine:
         return self.extension.read(self._read_view(), request, rights, self._position, context)
 
     def begin_export(self) -> Export:
-        """Return all records as they are now, to be read while others write. Raises `StorageFailed`.
+        """Start a point-in-time export of all records. Raises `StorageFailed`.
 
-        Close the export after use. `restore` and `close` of the machine close it as well.
+        Close the export after use. Restoring or closing the machine also closes it.
         """
         self._exports = [export for export in self._exports if export.is_open]
         pairs = self._records.scan(b"", b"")
@@ -708,8 +708,11 @@ class Machine:
         return export
 
     def changes_page(self, request: model.ReadChanges, clock_ms: int, log_time_ms: int) -> bytes:
-        """Return the next changes for a continuous backup, encoded. It may be a refusal. `clock_ms` is the time now,
-        and `log_time_ms` is what log time would be now. May pause. Raises `StorageFailed`."""
+        """Return the next encoded page of changes for a continuous backup, or an encoded error.
+
+        `clock_ms` is the wall-clock time, and `log_time_ms` is the estimated current log time. May pause. Raises
+        `StorageFailed`.
+        """
         if request.fingerprint is not None and self.has_lost(request.fingerprint):
             why = (
                 f"the cluster has lost revision {request.fingerprint[0]}: its disks were rolled back to an earlier copy"
@@ -717,7 +720,7 @@ class Machine:
             return txn.refused(Refused(why, code="history_diverged"))
         position, access, access_change = self._position, self._access, self._access_change
         if request.access_fingerprint and is_change_lost(self._storage, access_change, request.access_fingerprint):
-            why = "the cluster has lost a change of access keys: its disks were rolled back to an earlier copy"
+            why = "the cluster has lost an access key change: its disks were rolled back to an earlier copy"
             return txn.refused(Refused(why, code="history_diverged"))
         checksum = self._records.checksum
         first = request.revision or position.revision + 1
@@ -740,22 +743,24 @@ class Machine:
         return codec.encode_result(page)
 
     def changes_of(self, key: bytes, first: int) -> list[Changed] | None:
-        """Return the changes of one key from revision `first` on, if its record tells them (`Feed.of_key`)."""
+        """Return the changes to `key` starting at revision `first`, or None (see `Feed.changes_for_key`)."""
         return self._feed.of_key(key, first)
 
     def fresh_changes(
         self, first: int, most: int, keys: Set[bytes] | None = None
     ) -> list[Changed | LargeRevision] | None:
-        """Return the changes from revision `first` on, or None if they are no longer in memory (`Feed.fresh`)."""
+        """Return the cached changes starting at revision `first`, or None (see `Feed.recent_changes`)."""
         return self._feed.fresh(first, most, keys)
 
     def fresh_keys(self, first: int, most: int) -> list[bytes] | None:
-        """Return the keys changed from revision `first` on. None if they exceed `most`, or are no longer in memory."""
+        """Return the keys changed at or after revision `first`, or None (see `Feed.recent_keys`)."""
         return self._feed.fresh_keys(first, most)
 
     def read_changes(self, place: Place) -> Iterator[Changed]:
-        """Yield every change from `place` on, in order. Its revision must be above `compacted_revision`. Each step may
-        raise `StorageFailed`. The changes end early if the machine is restored or closed."""
+        """Yield every change starting at `cursor`, whose revision must be greater than `compacted_revision`.
+
+        Iteration may raise `StorageFailed`, and ends early if the machine is restored or closed.
+        """
         changes = self._feed.read(place)
         self._readers.add(changes)
         return changes
@@ -765,14 +770,14 @@ class Machine:
         return self._feed.event(changed, prev)
 
     def lease_expiry_due(self, log_time_ms: int) -> bool:
-        """Return True if an ExpireLeases would expire a lease at `log_time_ms`. Cheap enough to ask often."""
+        """Return whether an ExpireLeases at `log_time_ms` would expire any lease. Cheap enough to poll."""
         return self._leases.expiry_due(log_time_ms) or bool(self._leases.abandoned(self._access.is_removed))
 
     def log_time_due(self, log_time_ms: int) -> bool:
-        """Return True if an idle leader should propose an entry, of any kind, only to record the log time.
+        """Return whether an idle leader should propose an entry just to record the log time.
 
-        That is needed while there are leases, or commands are in use. Otherwise a restarted node would resume from an
-        old log time, and leases and the keys of commands would expire late. It is also needed to begin a scrub.
+        This is needed to start a scrub, and while leases or commands are in use. Otherwise a restarted node would
+        resume from a stale log time, and leases and the extension's keys would expire late.
         """
         if log_time_ms >= self._scrub_at_ms > 0:
             return True
@@ -780,7 +785,7 @@ class Machine:
         return is_due and bool(self._leases.by_id or self._command_reads)
 
     def expiry_due(self, log_time_ms: int) -> bool:
-        """Return True if an ExpireSessions would expire a session at `log_time_ms`. Cheap enough to ask often."""
+        """Return whether an ExpireSessions at `log_time_ms` would expire any session. Cheap enough to poll."""
         return self._sessions.expiry_due(log_time_ms) or bool(self._sessions.abandoned(self._access.is_removed))
 
     def compaction_due(self, log_time_ms: int) -> int | None:
@@ -788,7 +793,7 @@ class Machine:
         return self._records.compaction_due(max(log_time_ms, self._position.log_time_ms))
 
     def describe(self, digest: bool) -> dict[str, int | str]:
-        """Return position and sizes as plain data. With `digest`, also count and hash all records, which takes long."""
+        """Return the position and sizes as a dict. With `digest`, also count and hash all records, which is slow."""
         position = self._position
         described: dict[str, int | str] = {
             "applied_index": position.index,
@@ -811,7 +816,7 @@ class Machine:
 
         Reads every record, at about 1 us each. May pause. Call it only while `is_applying` is false.
         """
-        assert not self.is_applying, "the sessions have a part of an entry"
+        assert not self.is_applying, "cannot compute a digest while an entry is partially applied"
         state = hashlib.blake2b(digest_size=16)
         position = self._position
         summary = (position.revision, position.compacted_revision, position.log_time_ms, self._members)
@@ -834,13 +839,15 @@ class Machine:
     # --- durability -------------------------------------------------------------------------------------------------
 
     def flush_due(self, share: float = 1.0) -> bool:
-        # `share` is a fraction of the limits, so that nodes can flush at different times. Adding the two ratios keeps
-        # these times apart, even if the size of requests changes.
+        # `share` scales the limits so that nodes flush at different times. Summing the two ratios keeps the flushes
+        # staggered even when request sizes change.
         return self._unflushed_requests / FLUSH_REQUESTS + self._unflushed_bytes / FLUSH_BYTES >= share
 
     def flush(self) -> int:
-        """Make the state durable, and return an index up to which it surely is. Raises `StorageFailed`. May run in a
-        thread beside `apply`."""
+        """Flush the state, and return an index up to which it is guaranteed to be durable.
+
+        May run in a thread, concurrently with `apply`. Raises `StorageFailed`.
+        """
         index = self._position.index
         self._unflushed_requests = self._unflushed_bytes = 0
         self._storage.flush()
@@ -850,20 +857,20 @@ class Machine:
         return self._storage.is_compacting()
 
     def storage_statistics(self) -> dict[str, int]:
-        """Return what `Storage.statistics` returns. Raises `StorageFailed`."""
+        """Return the storage engine's metrics. Raises `StorageFailed`."""
         return self._storage.statistics()
 
     def checkpoint(self, path: str) -> Checkpoint:
         """Flush, then write a consistent, durable and verified copy into the new directory `path`.
 
-        Returns its position. Raises `StorageFailed` and `StartupError`. May run in a thread beside `apply`.
+        Returns its position. Raises `StorageFailed` and `StartupError`. May run concurrently with `apply`.
         """
         if self.damage:
             raise StorageFailed(self.damage)
         return self._verified_copy(path, lambda: self.is_stopping)
 
     def verify(self, scratch_path: str, is_cancelled: Callable[[], bool]) -> None:
-        """Read all files from the disk, and set or clear `damage`. Raises and runs like `checkpoint`."""
+        """Verify all files on disk, and set or clear `damage`. Errors and thread safety are as for `checkpoint`."""
         self._verified_copy(scratch_path, is_cancelled)
         self._storage.damage = ""
 
@@ -875,7 +882,7 @@ class Machine:
             if copy.index < flushed_index:
                 raise StorageFailed(f"the state is damaged: its files end at entry {copy.index}, not {flushed_index}")
         except (StartupError, StorageFailed) as error:
-            if not (lacked_by(error) or is_cancelled()):  # the copy links to this machine's own files
+            if not (lacked_by(error) or is_cancelled()):  # the copy is hard-linked to the live files
                 self._storage.damage = str(error)
             raise
         return copy
@@ -884,16 +891,16 @@ class Machine:
         return inspect_checkpoint(self._open_storage, path, lambda: self.is_stopping)
 
     def restore(self, path: str) -> None:
-        """Replace the whole state by the checkpoint in `path`, which becomes the machine's own directory.
+        """Replace the state with the checkpoint in `path`, which becomes the machine's directory.
 
-        If it cannot be opened, the machine stays closed, and the error says why.
+        If the checkpoint cannot be opened, the error propagates and the machine stays closed.
         """
         self._close_readers()
         self._storage.close()
         self._open(path)
 
     def _close_readers(self) -> None:
-        """Close all exports, and cancel the paused reads. The storage cannot be closed while a scan uses it."""
+        """Close all exports and cancel paused reads, because the storage cannot be closed while a scan is open."""
         self.paused_read.cancel()
         for reader in tuple(self._readers):
             reader.close()
@@ -902,20 +909,20 @@ class Machine:
         self._exports.clear()
 
     def close(self) -> None:
-        """Flush if that is possible, then release everything. If the flush fails, the log still has all entries."""
+        """Try to flush, then release all resources. A failed flush loses nothing, because the log has every entry."""
         self._stopped = self._stopped or "the machine is closed"
         self._close_readers()
         for step in (self._storage.flush, self._storage.close):
             try:
                 step()
             except StorageFailed as error:
-                self._stopped += f"; and at the end {error}"
+                self._stopped += f"; during shutdown, {error}"
 
 
 def inspect_checkpoint(open_storage: OpenStorage, path: str, is_cancelled: Callable[[], bool]) -> Checkpoint:
-    """Read a whole checkpoint, and return its position. May run in a thread.
+    """Verify a whole checkpoint and return its position. May run in a thread.
 
-    Raises `StartupError` if it is damaged or newer, and `StorageFailed`, also as soon as `is_cancelled()`.
+    Raises `StartupError` if it is damaged or too new, and `StorageFailed` on other failures or on cancellation.
     """
     with closing(open_storage(path, True)) as storage:
         try:
@@ -929,15 +936,17 @@ def inspect_checkpoint(open_storage: OpenStorage, path: str, is_cancelled: Calla
 
 
 def _replay_cost(request: RunCommands, changed: int) -> int:
-    """Return how many simple requests take about as long to replay as commands that have changed this number of
-    records. One request may have thousands of commands, and one command may change thousands of records."""
+    """Estimate the cost of replaying a `RunCommands`, in simple requests.
+
+    One request may contain thousands of commands, and one command may change thousands of records.
+    """
     return _COMMANDS_REQUESTS + max(
         changed, sum([len(block.commands) + len(block.watched) for block in request.blocks])
     )
 
 
 def _denied(rights: Rights, request: model.Mutation | model.Read) -> bytes | None:
-    """Return the encoded refusal if the client has no right to this request, otherwise None."""
+    """Return an encoded error if `rights` does not allow the request, otherwise None."""
     try:
         rights.check(request)
     except Refused as refusal:
@@ -946,19 +955,19 @@ def _denied(rights: Rights, request: model.Mutation | model.Read) -> bytes | Non
 
 
 def _low_id_bits(view: Overlay, position: int) -> int:
-    """Return the low bits of the id of a new session or lease: its request's index in the entry, plus the checksum.
+    """Return the low bits of a new session or lease id: the request's position in the entry plus the checksum.
 
-    If the disks are rolled back to an earlier copy, the log reuses indexes while clients still have ids made of them.
-    Without the checksum, a new client could get the same id, and two clients would share one session or one lease.
+    After a disk rollback, the log reuses indexes while clients still hold ids derived from them. Without the checksum,
+    two clients could end up sharing a session or a lease.
     """
     return (position + view.checksum) % (1 << POSITION_BITS)
 
 
 def _index_for_ids(view: Overlay, index: int) -> int:
-    """Return the high bits of the id of a new lease. Normally that is the log index.
+    """Return the high bits of a new lease id, which are normally the log index.
 
-    After a disaster recovery (`SkipRevisions`), the log reuses the indexes of lost entries, while clients may still
-    have leases from them. So the ids jump ahead as far as the revisions did.
+    After disaster recovery (`SkipRevisions`), the log reuses the indexes of lost entries, whose leases clients may
+    still hold. Ids therefore skip ahead as far as the revisions did.
     """
     skips = view.revision // model.RESTORED_AHEAD - index // model.RESTORED_AHEAD
     return index + skips * model.RESTORED_AHEAD if skips > 0 else index
@@ -976,7 +985,7 @@ def _compact(view: Overlay, revision: int) -> bytes:
 
 
 def _read_position(storage: Storage, path: str) -> tuple[Position, bytes, list[Epoch]]:
-    """Return position, members and epochs of a storage. Raises `StartupError`."""
+    """Read the stored position, members and epochs. Raises `StartupError`."""
     stored_format = storage.get(M_FORMAT)
     encoded = storage.get(M_POSITION)
     if stored_format is None or encoded is None:

@@ -1,17 +1,17 @@
-"""MVCC (multi-version concurrency control): records and their old versions, reads at any revision, and compaction.
+"""MVCC (multi-version concurrency control): versioned records, reads at any revision, and compaction.
 
-Example: a key is put at revision 5 and again at 9. A read at revision 7 gets the first version, until a compaction
-above 7 removes it. All old versions together are the *history*.
+For example, if a key is written at revisions 5 and 9, a read at revision 7 returns the first version, until the store
+is compacted past revision 7. The old versions make up the *history*.
 
-There are two classes. `Records` is the committed state in the storage, with a cache of hot records in front of it.
-`Overlay` lies on top of it while an entry is applied: requests read and write there, one after the other. At the end,
-`Records.prepare` turns its changes into storage operations. `storage/layout.py` explains how they are stored.
+`Records` is the committed state, with a cache of hot records in front of the storage. `Overlay` buffers changes on top
+of it while an entry is applied, and `Records.prepare` turns them into storage operations. See `storage/layout.py` for
+the on-disk format.
 
 Rules:
-- A packed record never changes; a write makes a new one. So the cache, the overlay and the storage share records.
-- `Records` changes only in `committed`, after the storage has taken the batch. If a write fails, reads are as before.
-- Revisions alone decide what is forgotten, and when. Epochs are the units in which a replica deletes history from its
-  disk. They never change a response.
+- Packed records are immutable, so the cache, the overlay and the storage can share them.
+- `Records` changes only in `committed`, after the batch has been written. A failed write does not affect reads.
+- Only revisions determine what is readable. Epochs are the units in which a replica deletes history from disk, and
+  never affect a response.
 """
 
 from __future__ import annotations
@@ -62,24 +62,23 @@ from kvstore.state.storage.layout import (
 from kvstore.state.storage.storage import Batch, Storage
 from kvstore.work import pace, paced, paced_sorted
 
-# The cache has two generations of this size. When the newer one is full, it becomes the older one.
+# The cache has two generations of this size. When the hot one fills up, it replaces the cold one.
 CACHE_GENERATION_BYTES = 32 * 1024 * 1024
-# The memory of a cached record without its key and value: two bytes objects and a slot in a dict.
+# Overhead per cached record: two bytes objects and a dict slot.
 _CACHE_ENTRY_BYTES = 160
-# To free this many cached records takes about 1 ms. A whole generation would stop all nodes for 15 ms, at one entry.
+# Evicting this many records takes about 1 ms. A whole generation would stall every node for 15 ms at the same entry.
 _FREED_AT_ONCE = 4096
-# Prefetching cannot pause, and each MiB takes 2 to 3 ms. So it reads this many keys at a time, whose records may have
-# 1 MiB each, and stops once it has exceeded this size. Only small records gain from it anyway.
+# Prefetching cannot pause and takes 2 to 3 ms per MiB. Records can be 1 MiB each, so it reads small batches and stops
+# once it exceeds the byte limit. Only small records benefit anyway.
 _PREFETCHED_TOGETHER, _PREFETCHED_BYTES_MAX = 16, 4 * 1024 * 1024
-# Decoded batches of history that stay in memory. A read at an old revision often needs the same batch again.
+# The number of decoded history batches to cache. Reads at an old revision often reuse the same batch.
 _BATCHES_CACHED = 4
 
 
 class Retention(Struct, frozen=True):
-    """How much history automatic compaction keeps.
+    """How much history automatic compaction retains. The leader's settings apply.
 
-    It keeps the last `age_ms` of log time, but at most `batches` log entries and `size_bytes`. The last two
-    bound the cost of a busy hour. The leader's values count.
+    History covers the last `age_ms` of log time. `batches` (log entries) and `size_bytes` cap it under heavy load.
     """
 
     age_ms: int = defaults.HISTORY_AGE_S * 1000
@@ -87,23 +86,23 @@ class Retention(Struct, frozen=True):
     size_bytes: int = defaults.HISTORY_BYTES
 
 
-# An epoch is a sixteenth of each of these limits. So a replica keeps at most a sixteenth too much, and a read at an old
-# revision looks into a few dozen epochs.
+# An epoch covers 1/16 of each limit, so a replica retains at most 1/16 too much, and a read at an old revision searches
+# a few dozen epochs.
 _EPOCHS_KEPT = 16
-# After this many entries of one key, a scan of history seeks the next key. A seek costs about as much as eight entries.
+# After this many versions of one key, a history scan seeks to the next key. A seek costs about eight steps.
 _STEPS_MAX = 8
 
-# The work to begin a scan, and to find an older version of a key.
+# The cost of starting a scan, and of looking up an old version of a key.
 _SEEK_US, _PAST_RECORD_US = 20, 100
 _REVERSE_SEEK_US = 2 * _SEEK_US  # the storage first reads the lowest keys of the range
-# The work to search through a batch of history, and to pass in a scan the changes that it names.
+# Throughput for searching a history batch, and for skipping its changes during a scan.
 _EVENT_SLOTS_PER_US, _HISTORY_BYTES_PER_US = 8, 2
-# If a request writes more records, it is cheaper to sort the changed keys anew than to insert each of them.
+# For larger writes, re-sorting the changed keys is cheaper than inserting each one.
 _INSERTED_MAX = 256
-# The storage writes an entry in one step, which cannot pause. With sorted keys, a large entry needs half the time.
+# Larger entries are sorted by key, which halves the time of the uninterruptible storage write.
 _UNSORTED_MAX = 2048
 _PACED_BYTES = 1024 * 1024
-# To bring the cache up to date cannot pause. After more changes, it is faster to empty it.
+# Updating the cache cannot pause. Beyond this many changes, clearing it is faster.
 _CACHED_CHANGES_MAX = 65_536
 
 _key_of, _size_of, _first_revision_of = itemgetter(0), attrgetter("size_bytes"), attrgetter("first_revision")
@@ -116,10 +115,10 @@ def _uncounted(_cost_us: int) -> None:
 
 
 class Change(Struct, gc=False):
-    """The change of one key by the current entry.
+    """The current entry's net change to one key.
 
-    `record` is the record now (None: deleted), and `before` that before the entry. The entry wrote the key first at
-    `first_revision` and last at `revision`. `slot` is the place of the last event's content in the entry's events.
+    `record` is the latest record (None if deleted), and `before` is the record before the entry. The entry first wrote
+    the key at `first_revision` and last at `revision`. `slot` indexes the last event's content in `Overlay.events`.
     """
 
     record: bytes | None
@@ -149,7 +148,7 @@ class Records:
     )
 
     def __init__(self, storage: Storage, position: Position, epochs: list[Epoch], retention: Retention) -> None:
-        """`epochs` are in order, the current one last."""
+        """Open the records at `position`. `epochs` must be ordered oldest first."""
         self._storage = storage
         self._get = storage.get
         self._get_many = storage.get_many
@@ -170,13 +169,13 @@ class Records:
 
     @property
     def history_bytes(self) -> int:
-        """The size of the history that is kept."""
+        """The size of the retained history."""
         return sum(map(_size_of, self.epochs))
 
-    # --- reading the present ----------------------------------------------------------------------------------------
+    # --- current reads ------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the packed record of `key`, or None. Takes a dict lookup if the record is hot, otherwise 2 to 5 us."""
+        """Return the packed record for `key`, or None. Costs a dict lookup on a cache hit, and 2 to 5 us on a miss."""
         packed = self._hot.get(key)
         if packed is not None:
             return packed
@@ -196,9 +195,9 @@ class Records:
         return packed
 
     def prefetch(self, keys: Iterable[bytes]) -> int:
-        """Read records that `get` will soon be asked for. Together they cost about half of what they cost one by one.
+        """Load records into the cache with batched reads, which cost about half as much as individual ones.
 
-        Returns how many bytes it has read. Changes no response. Raises `StorageFailed`.
+        Returns the number of bytes loaded. Raises `StorageFailed`.
         """
         hot, cold = self._hot, self._cold
         wanted = set(keys).difference(hot).difference(cold)
@@ -214,7 +213,7 @@ class Records:
             for key, packed in zip(together, self._get_many([CURRENT + key for key in together]), strict=True):
                 if packed is None:
                     self.absent.add(key)
-                elif packed[0] == FORMAT:  # `get` checks all others
+                elif packed[0] == FORMAT:  # other formats are left for `get` to check
                     hot[key] = packed
                     size_bytes += len(key) + len(packed) + _CACHE_ENTRY_BYTES
         self._hot_bytes += size_bytes
@@ -223,7 +222,7 @@ class Records:
         return size_bytes
 
     def hot(self, keys: Iterable[bytes]) -> Iterable[tuple[bytes, bytes]]:
-        """Return (key, packed record) for those of the keys that `get` would find at once."""
+        """Return (key, packed record) for each of `keys` that is in the hot generation."""
         found = list(filter(self._hot.__contains__, keys))
         return zip(found, map(self._hot.__getitem__, found), strict=True)
 
@@ -236,7 +235,7 @@ class Records:
             yield key[1:], packed
 
     def _next_generation(self) -> None:
-        """Begin a new generation. If the old one has many records, only free some, and let the new one grow a bit."""
+        """Start a new cache generation. If the cold one is large, evict only part of it and postpone the rotation."""
         cold = self._cold
         if len(cold) > _FREED_AT_ONCE and self._hot_bytes < CACHE_GENERATION_BYTES * 9 // 8:
             for _ in range(_FREED_AT_ONCE):
@@ -245,12 +244,12 @@ class Records:
         else:
             self._cold, self._hot, self._hot_bytes = self._hot, {}, 0
 
-    # --- reading the past -------------------------------------------------------------------------------------------
+    # --- historical reads ---------------------------------------------------------------------------------------------
 
     def get_at(self, key: bytes, revision: int, count: _Count = _uncounted) -> bytes | None:
-        """Return the packed record of `key` as it was at `revision`, which must be readable. None if there was none.
+        """Return the packed record for `key` at `revision`, or None if there was none. The revision must be readable.
 
-        If a batch of history has to be searched, `count` gets that work. All replicas have the same.
+        `charge` is called with the cost of searching a history batch, which is the same on all replicas.
         """
         packed = self.get(key)
         if packed is not None and mod_revision_of(packed) <= revision:
@@ -262,7 +261,7 @@ class Records:
         return None
 
     def is_changed_since(self, key: bytes, revision: int) -> bool:
-        """Return whether the key was written or deleted after `revision`, or whether that is forgotten."""
+        """Return whether the key was written or deleted after `revision`. Always true if `revision` is compacted."""
         packed = self.get(key)
         if revision < self.compacted_revision or (packed is not None and mod_revision_of(packed) > revision):
             return True
@@ -276,11 +275,11 @@ class Records:
         return False
 
     def scan_at(self, start: bytes, end: bytes, revision: int, reverse: bool = False) -> Pairs:
-        """Do the same as `scan`, at an older revision. Reads the range as it is now, and its changes since then."""
+        """Scan a range at an older revision, by merging its current records with the versions replaced since."""
         streams: list[Iterable[tuple[bytes, bytes]]] = [self._unchanged_since(start, end, revision, reverse)]
         for epoch in self._epochs_ending_after(revision):
             streams.append(self._replaced_scan(epoch, start, end, revision, reverse))
-        # Only one record of a key was there at that revision. It is in two streams if it was replaced during a pause.
+        # A record appears in two streams if it was replaced during a pause, so skip duplicate keys.
         last = None
         for pair in merge(*streams, key=_key_of, reverse=reverse):
             if pair[0] != last:
@@ -295,17 +294,17 @@ class Records:
                 pace(2 + len(pair[1]) // BYTES_PER_US)
 
     def changes_since(self, revision: int) -> Iterator[int]:
-        """Yield the stored size of each batch of history from that of `revision` on. All replicas have the same."""
+        """Yield the encoded size of each history batch from `revision` onwards. Sizes are the same on all replicas."""
         for _, encoded in islice(self._storage.scan(HISTORY, HISTORY + pack_u64(revision + 1), reverse=True), 1):
             yield len(encoded)
         for _, encoded in self._storage.scan(HISTORY + pack_u64(revision + 1), family_end(HISTORY)):
             yield len(encoded)
 
     def checksum_at(self, revision: int) -> int:
-        """Return the checksum of history up to a revision, which must be readable.
+        """Return the checksum of the history up to `revision`, which must be readable.
 
-        It covers all log entries with changes, up to the one that made the revision. If that entry was stored without a
-        checksum, it is its log time. From a restore or recovery to the next change, it is 0.
+        It covers every log entry that changed data, up to the one that produced the revision. For an entry stored
+        without a checksum, the log time is used instead. After a restore or recovery, it is 0 until the next change.
         """
         return self.checksum if revision == self.revision else self._stored_checksum(revision)
 
@@ -317,7 +316,7 @@ class Records:
         return 0
 
     def _epochs_ending_after(self, revision: int) -> list[Epoch]:
-        """Return the epochs that may have a version that was replaced after `revision`."""
+        """Return the epochs that may contain a version replaced after `revision`."""
         return self.epochs[max(0, bisect_right(self._first_revisions, revision + 1) - 1) :]
 
     def _replaced_in(self, epoch: Epoch, key: bytes, revision: int, count: _Count = _uncounted) -> bytes | None:
@@ -327,7 +326,7 @@ class Records:
         return None
 
     def _held(self, key: bytes, entry: bytes, revision: int, count: _Count = _uncounted) -> bytes | None:
-        """Return the record of an `i` entry if it was there at `revision`. It must not have begun later."""
+        """Return an `i` entry's record if it was still live at `revision`. The entry must not be newer than that."""
         entry_format, kind, ended = unpack_ended(entry)
         check_format(entry_format)
         if ended <= revision:
@@ -338,9 +337,8 @@ class Records:
         prefix = replaced_prefix(epoch.id)
         low = prefix + escape(start)
         high = prefix + escape(end) if end else replaced_prefix(epoch.id + 1)
-        # The epoch of `revision` also has versions that were replaced before it, such as all the done jobs of a queue.
-        # If there are more of them than revisions after it, it is cheaper to ask these revisions which keys they have
-        # changed.
+        # The epoch containing `revision` also holds versions replaced before it, such as a queue's completed jobs. Once
+        # those outnumber the later revisions, it is cheaper to look up only the keys that the later revisions changed.
         following = bisect_right(self._first_revisions, epoch.first_revision)
         last = self._first_revisions[following] - 1 if following < len(self.epochs) else self.revision
         older_max = last - revision + _STEPS_MAX
@@ -370,7 +368,7 @@ class Records:
                         older_max -= 1
             else:
                 return
-            # This key has many entries: seek the right one, then go on after the key.
+            # This key has many versions: seek to the right one, then continue with the next key.
             if not held:
                 key = unescape(name)
                 packed = self._replaced_in(epoch, key, revision)
@@ -384,7 +382,7 @@ class Records:
     def _replaced_between(
         self, epoch: Epoch, start: bytes, end: bytes, revision: int, last: int, reverse: bool
     ) -> Pairs:
-        """Do the same as `_replaced_scan`, but only look at the keys that changed after `revision`, up to `last`."""
+        """Scan like `_scan_epoch`, but visit only the keys changed in the revisions `(revision, last]`."""
         batches = chain(
             islice(self._storage.scan(HISTORY, HISTORY + pack_u64(revision + 1), reverse=True), 1),
             self._storage.scan(HISTORY + pack_u64(revision + 1), HISTORY + pack_u64(last + 1)),
@@ -402,7 +400,7 @@ class Records:
 
     def _within_batch(self, key: bytes, revision: int, count: _Count) -> bytes | None:
         events, slots = self._batch_at(revision)
-        count(len(events) // _EVENT_SLOTS_PER_US)  # even if the batch is cached, because another replica may lack it
+        count(len(events) // _EVENT_SLOTS_PER_US)  # charged even on a cache hit, to stay deterministic
         found: bytes | None = None
         for at in slots.get(key, ()):
             if events[at + 1] > revision:  # type: ignore[operator]
@@ -413,7 +411,7 @@ class Records:
         return found
 
     def _batch_at(self, revision: int) -> _IndexedBatch:
-        """Return the events of the log entry that made `revision`, and for each key the places of its events."""
+        """Return the events of the log entry that produced `revision`, and an index of their slots by key."""
         for batch in self._batches:
             if batch[0][1] <= revision <= batch[0][-2]:  # type: ignore[operator]
                 return batch
@@ -425,14 +423,14 @@ class Records:
                 batch[1].setdefault(record.events[at], []).append(at)
             self._batches.append(batch)
             return batch
-        raise AssertionError(f"no batch in history made revision {revision}")
+        raise AssertionError(f"no history batch contains revision {revision}")
 
     # --- writing ----------------------------------------------------------------------------------------------------
 
     def prepare(self, overlay: Overlay, batch: Batch, log_time_ms: int) -> tuple[list[Epoch], int]:
-        """Put the changes of an entry into the write batch of the storage. Changes nothing here.
+        """Add an entry's changes to the write batch, without modifying this object.
 
-        Returns the epochs and the `records_bytes` after the entry. Pass them to `committed` when the batch is written.
+        Returns the new epochs and `records_bytes`, to be passed to `committed` once the batch is written.
         """
         epochs, records_bytes = self.epochs, self.records_bytes
         first_revision = self.revision + 1
@@ -449,7 +447,7 @@ class Records:
         ):
             epochs = [*epochs, Epoch(epoch.id + 1, first_revision, log_time_ms)]
             epoch = epochs[-1]
-        # An epoch that a compaction has begun may have waited long for its first batch.
+        # An epoch opened by a compaction may have been empty for a long time, so date it from its first batch.
         started_ms = epoch.started_ms if epoch.batches else log_time_ms
 
         put = batch.put
@@ -489,16 +487,16 @@ class Records:
         return [*epochs[:-1], grown], records_bytes
 
     def _forget(self, overlay: Overlay, batch: Batch, log_time_ms: int) -> list[Epoch]:
-        """Delete the history that nobody may read any more, by range deletes. Returns the epochs that stay."""
+        """Add range deletes for the compacted history to the batch, and return the remaining epochs."""
         compacted, first_revision = overlay.compacted_revision, self.revision + 1
         epochs = list(self.epochs)
         if epochs[-1].batches:
             epochs.append(Epoch(epochs[-1].id + 1, first_revision, log_time_ms))
-        # A closed epoch has only versions that were replaced before the first revision of the next one.
+        # A closed epoch contains only versions replaced before the next epoch's first revision.
         while len(epochs) > 1 and epochs[1].first_revision - 1 <= compacted:
             del epochs[0]
         batch.delete_range(REPLACED, replaced_prefix(epochs[0].id))
-        # The batch of the compacted revision stays, because a read at that revision may need it.
+        # Keep the batch containing the compacted revision, because a read at that revision may need it.
         if compacted >= first_revision:
             batch.delete_range(HISTORY, HISTORY + pack_u64(first_revision))
         else:
@@ -509,7 +507,7 @@ class Records:
         return epochs
 
     def committed(self, overlay: Overlay, epochs: list[Epoch], records_bytes: int) -> None:
-        """Take over the changes of an entry, after the storage has taken what `prepare` put into its batch."""
+        """Merge an entry's changes once the batch filled by `prepare` has been written."""
         self.absent.clear()
         self.records_bytes = records_bytes
         if epochs is not self.epochs:
@@ -528,7 +526,7 @@ class Records:
         size_bytes = self._hot_bytes
         for key, change in overlay.changes.items():
             if change.before is None:
-                continue  # most new records are not read soon, and would only drive others out of the cache
+                continue  # most new records are not read soon, and would only evict others
             record = change.record
             held = hot.get(key)
             if record is not None:
@@ -551,7 +549,7 @@ class Records:
         batches = size_bytes = 0
         retention = self._retention
         current = self.epochs[-1]
-        # The current epoch took its last batch within a sixteenth of the age. Without new writes, it must end as well.
+        # The current epoch's last batch came within 1/16 of `age_ms` of its start. It must age out even without writes.
         if current.batches and current.started_ms + retention.age_ms // _EPOCHS_KEPT + retention.age_ms < log_time_ms:
             return self.revision if self.revision > self.compacted_revision else None
         keep = len(self.epochs) - 1
@@ -572,9 +570,9 @@ class Records:
 
 
 class _Known(dict[bytes, bytes | None]):
-    """The records that an entry has prefetched or written (None: no record). A lookup of any other key reads `base`.
+    """The records that an entry has prefetched or written, with None for missing keys. Misses fall through to `base`.
 
-    Most keys of a transaction are found here, without a call of a Python function.
+    Subclassing dict avoids a Python function call for most of a transaction's lookups.
     """
 
     __slots__ = ("base",)
@@ -618,10 +616,10 @@ class Overlay:
         self.version = version
         self.budget = Budget(is_entry=is_entry)
         self.compacted_revision = base.compacted_revision
-        self.checksum = 0  # of history with this entry
+        self.checksum = 0  # history checksum, including this entry
         self.changes: dict[bytes, Change] = {}
         self.events: layout.Events = []
-        self._sorted: list[bytes] | None = None  # the changed keys in order; made by the first scan
+        self._sorted: list[bytes] | None = None  # sorted changed keys, built by the first scan
         self._prefetched_bytes = 0
         self._known = _Known()
         self._known.base = base
@@ -629,9 +627,9 @@ class Overlay:
         """Returns the packed record of a key, or None."""
 
     def prefetch(self, keys: Collection[bytes]) -> None:
-        """Do the same as `Records` does. The entry must not have changed these keys.
+        """Prefetch keys that this entry has not changed (see `Records.prefetch`).
 
-        No budget can count this, because each replica has another cache. So all calls for one entry share one limit.
+        Caches differ between replicas, so this cannot be charged to the budget. A per-entry byte limit applies instead.
         """
         if self._prefetched_bytes <= _PREFETCHED_BYTES_MAX:
             self._prefetched_bytes += self._base.prefetch(keys)
@@ -639,9 +637,9 @@ class Overlay:
             self._known.update(self._base.hot(keys))
 
     def write(self, records: dict[bytes, bytes | None], replaced: dict[bytes, bytes | None]) -> None:
-        """Set packed records, and delete the keys with None. If this changes something, it takes the next revision.
+        """Write packed records, where None deletes the key. Increments the revision if anything changes.
 
-        `replaced` has the record that `get` returns now for each key.
+        `replaced` must map each key to its current record, as returned by `get`.
         """
         changes, events, revision, has_leases = self.changes, self.events, self.revision + 1, self.leases.count
         first_slot = slot = len(events) + 2
@@ -677,9 +675,9 @@ class Overlay:
     def scan(
         self, start: bytes, end: bytes, reverse: bool = False, pending: dict[bytes, bytes | None] | None = None
     ) -> Pairs:
-        """Yield (key, packed record) in `[start, end)`, with the `pending` writes of the current transaction.
+        """Yield (key, packed record) in `[start, end)`, including the current transaction's `pending` writes.
 
-        Raises `Refused(range_too_large)` if the scan passes too many deleted records.
+        Raises `Refused(range_too_large)` if the scan skips too many deleted records.
         """
         changed: dict[bytes, bytes | None] = {}
         self.budget.work.spend(_REVERSE_SEEK_US if reverse else _SEEK_US)
@@ -709,15 +707,15 @@ class Overlay:
         return changed[key] if key in changed else self._base.get(key)
 
     def is_changed_since(self, key: bytes, revision: int) -> bool:
-        """Do the same as `Records` does. No change of this entry is as old as `revision`."""
+        """Return whether the key changed after `revision`, which must predate this entry."""
         self.budget.work.spend(2 * _SEEK_US)
         return key in self.changes or self._base.is_changed_since(key, revision)
 
     def scan_at(self, start: bytes, end: bytes, revision: int, reverse: bool = False) -> Pairs:
         if revision <= self._base_revision:
             if self.budget.is_entry:
-                # The scan passes what has changed since then. Replicas differ in how much of it they pass, so all
-                # changes count. A read is simply cancelled when it takes too long (`server/reads/reads.py`).
+                # The scan skips over later changes. How many differs between replicas, so charge for all of them. Reads
+                # outside the log are simply cancelled if they take too long (`server/reads/reads.py`).
                 for size_bytes in self._base.changes_since(revision):
                     self.budget.work.spend(2 + size_bytes // _HISTORY_BYTES_PER_US)
             return self._base.scan_at(start, end, revision, reverse)
@@ -727,7 +725,7 @@ class Overlay:
         return _patched(self._base.scan(start, end, reverse), changed, reverse, self.budget)
 
     def _changed_by(self, revision: int) -> dict[bytes, bytes | None]:
-        """Return the records that this entry had written when it was at `revision` (None: deleted)."""
+        """Return the records written by this entry up to `revision`, with None for deleted keys."""
         changed: dict[bytes, bytes | None] = {}
         events = self.events
         for at in self.budget.work.each(range(0, len(events), 3), 1):
@@ -743,9 +741,9 @@ class Overlay:
 
 
 class ReadView(Overlay):
-    """The state for one read that may pause. It stays at its revision, even if entries are applied meanwhile.
+    """A snapshot for one pausable read, which stays at its revision while entries are applied.
 
-    It then reads from history. So the read must end if history is compacted.
+    Once the store has moved on, the view reads from history, so the read must be aborted if that is compacted.
     """
 
     __slots__ = ()
@@ -761,7 +759,7 @@ class ReadView(Overlay):
         return self._base.checksum_at(revision)
 
     def go_to(self, revision: int) -> None:
-        """Read at this revision from now on. It must be readable."""
+        """Move the view to `revision`, which must be readable."""
         base, self.revision = self._base, revision
 
         def get(key: bytes) -> bytes | None:
@@ -776,7 +774,7 @@ class ReadView(Overlay):
         self, start: bytes, end: bytes, reverse: bool = False, pending: dict[bytes, bytes | None] | None = None
     ) -> Pairs:
         self.budget.work.spend(_REVERSE_SEEK_US if reverse else _SEEK_US)
-        base = self._base  # there is no pause from here to the first step of the scan, which fixes what it sees
+        base = self._base  # nothing pauses between here and the scan's first step, which pins its snapshot
         if base.revision == self.revision:
             yield from base.scan(start, end, reverse)
         else:
@@ -784,9 +782,9 @@ class ReadView(Overlay):
 
 
 def _patched(base: Pairs, changed: dict[bytes, bytes | None], reverse: bool, budget: Budget) -> Pairs:
-    """Yield `base` with the changes on top, in the same order of keys.
+    """Yield `base` merged with `changed`, preserving key order.
 
-    Records of `base` that were deleted are counted as scanned here. The caller counts all that it takes.
+    Deleted records are counted as scanned here. The caller counts the records that it consumes.
     """
     keys = budget.work.sorted(changed, reverse=reverse)
     at, count = 0, len(keys)

@@ -1,10 +1,8 @@
-"""Guesses which keys some requests will read, so that the storage can read them together.
+"""Predicts which keys a batch of requests will read, so that `Records.prefetch` can load them together.
 
-For the storage, many keys at once cost about half of what they cost one by one (`Records.prefetch`). The guess need not
-be right. A missing key is read when it is needed, and a key too many was read for nothing. So this looks only at keys
-that are cheap to find: those in a request itself, in the compares of a transaction, and in its `success` branch. It
-leaves out ranges, which are scans of their own, and nested transactions and `failure` branches, which are rare. The key
-of an `Append` is not known yet: it depends on how many of the requests before it change something.
+A wrong prediction only costs time, so this considers just the keys that are cheap to find: those in standalone
+operations, and in a transaction's compares and `success` branch. It skips ranges, which need their own scans, and
+nested transactions and `failure` branches, which are rare. The key of an `Append` is not known until it runs.
 """
 
 from __future__ import annotations
@@ -14,14 +12,14 @@ from collections.abc import Iterable
 from kvstore.protocol.model import Add, Append, Delete, Mutation, Put, Range, Read, RunCommands, Txn
 from kvstore.state.extension import Extension
 
-# Reading this many keys takes about 15 ms, without a pause. Further keys are read when they are needed.
+# Reading this many keys blocks for about 15 ms. Any others are read on demand.
 _KEYS_MAX = 4096
 
 
 def named_keys(requests: Iterable[Mutation | Read], extension: Extension) -> list[bytes]:
-    """Return the keys that the requests will probably read, in any order. A key may be there twice. O(operations)."""
+    """Return the keys that the requests will probably read, in no particular order and possibly with duplicates."""
     keys: list[bytes] = []
-    parts = 0  # they take time even if they name no key
+    parts = 0  # limited too, because parts without keys still take time
     for request in requests:
         if len(keys) >= _KEYS_MAX or parts >= 4 * _KEYS_MAX:
             break

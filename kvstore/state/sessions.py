@@ -1,26 +1,26 @@
-"""Sessions make writes idempotent: the store keeps each response, so that a retried request takes effect only once.
+"""Sessions make writes idempotent: each response is stored, so that a retried request takes effect only once.
 
-Example: a client sends a put as request 7 of its session, and the leader dies before it responds. The client retries
-request 7 at the next leader. If the first attempt was applied, the retry gets the response that was kept for it.
+For example, a client sends a put as request 7 of its session, and the leader dies before responding. The client retries
+request 7 on the new leader. If the first attempt was applied, the retry gets the stored response.
 
-A mutation carries (session, seq, acked_below). It is not executed in these cases:
+A mutation carries (session, seq, acked_below). It is not executed if:
 
-- `seq` has a response already: it gets the same one again;
-- `seq` is below an `acked_below` that the client has sent: `stale_sequence`;
-- the session is unknown, has expired, or belongs to another access key: `session_expired`;
-- the session keeps too many responses that the client has not acknowledged: `session_full`.
+- `seq` already has a response, which is returned again;
+- `seq` is below an `acked_below` that the client has sent (`stale_sequence`);
+- the session is unknown, has expired, or belongs to another access key (`session_expired`);
+- the session has too many unacknowledged responses (`session_full`).
 
-Any other request is executed, in whatever order the `seq` arrive. Its response is kept until the client acknowledges
-it. A session may expire `TTL_MS` of log time after its last request. Only an `ExpireSessions` or a `CloseSession` in
-the log removes it, so that happens at the same entry on every replica. The id of a session is (log index << 16) | a
-number for its request in the entry, so no id is used twice.
+All other requests are executed in the order they arrive, and their responses are stored until acknowledged. A session
+may expire `TTL_MS` of log time after its last request. Only `ExpireSessions` and `CloseSession` remove sessions, so
+this happens at the same entry on every replica. A session id is (log index << 16) | a per-request number, so ids are
+never reused.
 
-Each access key has a fair share of the sessions, and of the memory for their responses (`kvstore/shares.py`). The
-sessions of a removed key expire with the next `ExpireSessions`.
+Each access key gets a fair share of the sessions and of the memory for responses (`kvstore/shares.py`). A removed key's
+sessions expire with the next `ExpireSessions`.
 
-**On the disk.** Sessions live in memory. Each log entry writes one `o` record, which says what its requests did to
-sessions. Each entry may also write a few whole sessions (`s`), beginning with those that changed longest ago. An `o`
-record is deleted when `s` records have all that it says. A start reads the `s` records, then replays the `o` records.
+**Persistence.** Sessions live in memory. Each log entry writes its session changes as one `o` record, and may also
+write a few session snapshots (`s`), starting with those that have been dirty the longest. An `o` record is deleted once
+snapshots cover it. On startup, the `s` records are loaded and the `o` records are replayed.
 """
 
 from __future__ import annotations
@@ -50,24 +50,23 @@ from kvstore.state.txn import refused
 
 TTL_MS = 60_000
 SESSIONS_MAX = 100_000
-# Checked before a request is executed. So its response, of at most about 1 MiB, may go beyond this.
+# Checked before a request runs, so a session can exceed it by one response of up to about 1 MiB.
 RESPONSES_BYTES_MAX = 4 * 1024 * 1024
-# The responses of all sessions, each with the memory that Python needs for it. A busy client has about 1 MiB. Admin
-# keys have no such limit: they would need the next response to make room.
+# The limit across all sessions, including Python's overhead. A busy client uses about 1 MiB. Admin keys are exempt, so
+# that they can still send the requests that free up space.
 ALL_RESPONSES_BYTES_MAX = 512 * 1024 * 1024
 _RESPONSE_OVERHEAD_BYTES = 100
 POSITION_BITS = 16
 
-# One ExpireSessions removes at most this many sessions, so that no entry takes long to apply.
+# The limit per ExpireSessions, which keeps each entry quick to apply.
 EXPIRED_PER_ENTRY_MAX = 4096
-# A changed session is written whole after this many entries. So the session of a busy client is written once for
-# thousands of its requests, and a restart replays little more than this.
+# A dirty session is snapshotted after this many entries. This amortises the write over thousands of requests from a
+# busy client, and bounds the replay after a restart.
 _UNWRITTEN_ENTRIES_MAX = 4096
-# At most this many sessions are written with one entry, which takes 0.1 ms. 100,000 sessions need 1,600 entries.
+# Writing this many snapshots takes 0.1 ms. At this rate, 100,000 sessions take 1,600 entries.
 _WRITTEN_PER_ENTRY_MAX = 64
-# When sessions of this size are written with an entry, the others wait for the next one.
 _WRITTEN_BYTES_PER_ENTRY_MAX = 1024 * 1024
-# `o` records that are no longer needed are deleted as a range, once in this many entries.
+# The number of entries between range deletes of obsolete `o` records.
 _TRIM_ENTRIES = 1024
 
 _EXPIRED = refused(Refused("the session is unknown or has expired; open a new one", code="session_expired"))
@@ -90,7 +89,7 @@ class Session:
     __slots__ = ("acked_below", "id", "last_ms", "owner", "responses", "size_bytes", "unwritten")
 
     def __init__(self, session_id: int, last_ms: int, owner: int) -> None:
-        """`owner` is the number of the access key that has opened the session."""
+        """Create a session that belongs to the access key numbered `owner`."""
         self.id = session_id
         self.last_ms = last_ms
         self.owner = owner
@@ -104,8 +103,7 @@ class Session:
         return self.size_bytes + _RESPONSE_OVERHEAD_BYTES * len(self.responses)
 
     def acknowledge(self, acked_below: int) -> int:
-        """Forget every response below `acked_below`, and return the bytes of memory that they took. O(these
-        responses)."""
+        """Discard the responses below `acked_below`, and return the number of bytes freed."""
         responses, freed_bytes = self.responses, 0
         below: Iterable[int] = range(self.acked_below, acked_below)
         if acked_below - self.acked_below > len(responses):
@@ -120,7 +118,7 @@ class Session:
 
 
 class Sessions:
-    """All open sessions. `begin` and `prepare` enclose the requests of one log entry."""
+    """All open sessions. Call `begin` before the requests of each log entry, and `prepare` after them."""
 
     __slots__ = (
         "_by_owner",
@@ -140,11 +138,11 @@ class Sessions:
 
     def __init__(self) -> None:
         self.by_id: dict[int, Session] = {}
-        self._by_owner: dict[int, dict[int, None]] = {}  # the ids of each owner, in order
+        self._by_owner: dict[int, dict[int, None]] = {}  # owner -> ordered set of session ids
         self._counts, self._response_bytes = Usage(), Usage()  # by owner
-        self.outcomes_from = 1  # after the last `prepare`: the first log index whose `o` a start needs
+        self.outcomes_from = 1  # index of the first `o` record needed on startup; updated by `prepare`
         self._deadlines = Deadlines(self._deadline_of)
-        self._unwritten: dict[int, int] = {}  # session -> log index of its first change that `s` lacks; oldest first
+        self._unwritten: dict[int, int] = {}  # session -> log index of its first change since `s`, oldest first
         self._index = 0
         self.now_ms = 0
         self._opened: list[int] = []
@@ -152,7 +150,7 @@ class Sessions:
         self._outcomes: layout.Outcomes = []
         self._ended: list[int] = []
 
-    # --- one log entry ----------------------------------------------------------------------------------------------
+    # --- applying an entry --------------------------------------------------------------------------------------------
 
     def begin(self, index: int, now_ms: int) -> None:
         self._index = index
@@ -163,8 +161,10 @@ class Sessions:
         self._ended = []
 
     def admit(self, item: BatchItem, owner: int, has_share: bool) -> Session | bytes:
-        """Return the session in which to execute a request, or the response if it must not be executed. `owner` is the
-        access key of the client. With `has_share`, it may use only its fair share."""
+        """Return the session to execute a request in, or the response to send instead of executing it.
+
+        `owner` is the client's access key. With `enforce_share`, it is limited to its fair share of response memory.
+        """
         session = self.by_id.get(item.session)
         if session is None or session.owner != owner:
             return _EXPIRED
@@ -186,7 +186,7 @@ class Sessions:
         return response
 
     def settle(self, session: Session, item: BatchItem, response: bytes) -> None:
-        """Keep the response of an admitted request that was executed."""
+        """Store the response to an admitted and executed request."""
         seq = item.seq
         session.responses[seq] = response
         session.size_bytes += len(response)
@@ -194,22 +194,22 @@ class Sessions:
         self._outcomes += (session.id, seq, item.acked_below, response)
 
     def note_not_executed(self, session: Session, item: BatchItem) -> None:
-        """Note that an admitted request was not executed. The client may retry it."""
+        """Record that an admitted request was not executed and may be retried."""
         self._outcomes += (session.id, item.seq, item.acked_below, None)
 
     def has_room(self, owner: int, has_share: bool) -> bool:
-        """Return whether this access key may open another session. With `has_share`, it may use only its fair share."""
+        """Return whether `owner` may open another session. With `enforce_share`, it is limited to its fair share."""
         return self._counts.allows(SESSIONS_MAX, owner if has_share else ADMINS)
 
     def open(self, position: int, owner: int) -> Session:
-        """Return a new session. Ask `has_room` first."""
+        """Open a session. The caller must check `has_room` first."""
         session_id = self._index << POSITION_BITS | position
         self._opened.append(session_id)
         self._owners.append(owner)
         return self._add(session_id, self.now_ms, owner)
 
     def keep(self, item: BatchItem, owner: int) -> Session | None:
-        """Renew a session and take its acknowledgement. Returns None if there is no such session. `seq` is ignored."""
+        """Renew a session and apply `acked_below`, ignoring `seq`. Returns None if the session does not exist."""
         session = self.by_id.get(item.session)
         if session is None or session.owner != owner:
             return None
@@ -228,12 +228,12 @@ class Sessions:
         return True
 
     def abandoned(self, is_removed: Callable[[int], bool]) -> list[int]:
-        """Return sessions whose access key was removed, in order, and at most `EXPIRED_PER_ENTRY_MAX`."""
+        """Return up to `EXPIRED_PER_ENTRY_MAX` ids of sessions whose access key was removed, in a deterministic order."""
         owners = sorted(filter(is_removed, self._by_owner))
         return list(islice((one for owner in owners for one in self._by_owner[owner]), EXPIRED_PER_ENTRY_MAX))
 
     def expire(self, abandoned: list[int]) -> int:
-        """Remove these sessions, and the expired ones, at most `EXPIRED_PER_ENTRY_MAX`. Returns how many."""
+        """Remove `abandoned` and expired sessions, up to `EXPIRED_PER_ENTRY_MAX` in total, and return the count."""
         for session_id in abandoned:
             self._end(session_id)
         self._ended += abandoned
@@ -246,7 +246,7 @@ class Sessions:
         return count
 
     def prepare(self, batch: Batch) -> None:
-        """Put the changes of this log entry into the write batch of the storage."""
+        """Add the current entry's changes to the write batch."""
         index = self._index
         for session_id in self._ended:
             batch.delete(SESSION + pack_u64(session_id))
@@ -273,7 +273,7 @@ class Sessions:
     # --- expiry -----------------------------------------------------------------------------------------------------
 
     def expiry_due(self, log_time_ms: int) -> bool:
-        """Return True if a session is due to expire."""
+        """Return whether any session has reached its deadline."""
         return self._deadlines.due(log_time_ms) is not None
 
     def _deadline_of(self, session_id: int) -> int | None:
@@ -281,21 +281,21 @@ class Sessions:
         return None if session is None else session.last_ms + TTL_MS
 
     def observable(self) -> list[tuple[int, int, int, list[tuple[int, bytes]]]]:
-        """Return all that a client could learn of the sessions: (id, last_ms, acked_below, responses), in order."""
+        """Return (id, last_ms, acked_below, responses) for each session, sorted by id."""
         return [
             (session.id, session.last_ms, session.acked_below, sorted(session.responses.items()))
             for _, session in sorted(self.by_id.items())
         ]
 
     def owners(self) -> list[tuple[int, int]]:
-        """Return (id, owner) of each session with an owner, in order."""
+        """Return (id, owner) for each session that has an owner, sorted by id."""
         return [(session.id, session.owner) for _, session in sorted(self.by_id.items()) if session.owner]
 
-    # --- opening ----------------------------------------------------------------------------------------------------
+    # --- loading ------------------------------------------------------------------------------------------------------
 
     @classmethod
     def load(cls, storage: Storage, outcomes_from: int) -> Sessions:
-        """Return the sessions as they were after the last stored entry."""
+        """Rebuild the sessions as of the last stored entry."""
         sessions = cls()
         covered: dict[int, int] = {}
         for key, encoded in storage.scan(SESSION, family_end(SESSION)):
@@ -329,8 +329,7 @@ class Sessions:
         for at in range(0, len(outcomes), 4):
             session_id, seq, acked_below, response = outcomes[at : at + 4]
             session = self.by_id.get(session_id)
-            # If the session is missing, it was removed later. If it is covered, its `s` record has this request
-            # already.
+            # Skip sessions that were removed later, or whose snapshot already includes this request.
             if session is None or covered.get(session_id, 0) >= index:
                 continue
             self._touch(session, now_ms)
@@ -343,7 +342,7 @@ class Sessions:
             if session_id in self.by_id:
                 self._end(session_id)
 
-    # --- shared -----------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _add(self, session_id: int, now_ms: int, owner: int) -> Session:
         session = Session(session_id, now_ms, owner)

@@ -1,4 +1,4 @@
-"""Counts one page of records by the next part of their keys. `client/sizes.py` puts the pages together."""
+"""Counts a page of records, grouped by the next part of their keys. `client/sizes.py` combines the pages."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from kvstore.state.mvcc import Overlay
 from kvstore.state.storage.layout import HEADER_BYTES
 from kvstore.work import pace
 
-# With at most this many groups, of at most this many bytes each, a page fits into a result.
+# These limits ensure that a page fits in one result.
 _GROUPS_MAX, _GROUP_BYTES_MAX = 2_000, 256
 
 
 def count_page(view: Overlay, request: model.CountSizes) -> model.SizesPage:
-    """Return the page that begins at `request.start`. It is at most as large as a page of a digest. May pause."""
+    """Count records from `request.start`, up to the size limits of a digest page. May pause."""
     at = request.prefix_bytes
     groups: dict[bytes, list[int]] = {}
     read_bytes = 0

@@ -1,19 +1,17 @@
-"""Executes one operation or transaction on the state, as etcd does.
+"""Execution of operations and transactions, following etcd's semantics.
 
 Rules:
-- A request changes the state as a whole or not at all. If it is wrong, its result is an `ErrorResult`.
-- All compares see the state before the transaction, also those of nested transactions.
-- Operations run in order. A Range sees what earlier operations of its transaction have written.
-- A transaction may write a key only once. This is checked before it runs, for every branch: it must not write a key
-  twice, or write a key and delete a range around it. Deleted ranges may overlap. `success` and `failure` may write the
-  same key, because only one of them runs.
-- The key of an Append is known only when it runs. It must be free then, and no later operation may write or delete it.
-- A transaction that changes something takes one revision. The `revision` in an operation's result is the store's after
-  this operation.
-- A result has at most `RESULT_BYTES_MAX` of records, or a single record of any size. A Range of its own leaves out the
-  rest and says so (`more`). Any other request is refused.
-- All parts of a request share one budget of records to scan and to replace (`budget.py`).
-- Sessions store responses, so the text of a refusal is a part of the state. To change it needs a new cluster version
+- Requests are atomic. An invalid request changes nothing and returns an `ErrorResult`.
+- All compares, including those in nested transactions, see the state before the transaction.
+- Operations run in order, and a Range sees the earlier writes of its transaction.
+- No branch may write a key twice, or both write a key and delete a range containing it. Every branch is checked up
+  front. Deleted ranges may overlap, and `success` and `failure` may write the same key, because only one runs.
+- The key of an Append is not known until it runs. It must not exist, and no later operation may write or delete it.
+- A transaction that changes data increments the revision once. Each result carries the revision after its operation.
+- A result contains at most `RESULT_BYTES_MAX` of records, or a single record of any size. Beyond that, a standalone
+  Range is truncated and sets `more`, and any other request is rejected.
+- All parts of a request share one budget of scanned and replaced records (`budget.py`).
+- Sessions store responses, so error messages are replicated state. Rewording one requires a new cluster version
   (`versions.py`).
 """
 
@@ -65,33 +63,33 @@ from kvstore.state.storage.layout import (
 )
 from kvstore.work import TooMuchWork, pace, paced, paced_sorted
 
-# The largest size of a record in a result, without its key and value: four numbers and the lengths.
+# Maximum encoding overhead per record in a result: four integers and the length prefixes.
 _RECORD_OVERHEAD_BYTES = 48
-# This many of the smallest records fill a result.
+# An upper bound on the number of records in a result.
 _RECORDS_MAX = model.RESULT_BYTES_MAX // _RECORD_OVERHEAD_BYTES + 1
-# A sorted range drops the records that cannot be in its result whenever it has collected this much.
+# Thresholds at which a sorted range prunes the candidates that cannot be in its result.
 _TOP_BYTES = 4 * model.RESULT_BYTES_MAX
 _TOP_RECORDS = 256
-# The work of an operation or a compare on one key, if its record has to be read from the storage.
+# The cost of a single-key operation or compare that misses the cache.
 _OPERATION_US = 5
-# Putting this many bytes of the smallest records into a page takes this time. Larger records take less.
+# The worst-case time to add this many bytes to a page, which is reached with the smallest records.
 _PACED_BYTES, _PACED_US = 16 * 1024, 500
 
-# Reading this many keys takes far less than a slice (`kvstore/work.py`).
+# Reading this many keys takes far less than one time slice (`kvstore/work.py`).
 _FEW_KEYS_MAX = 32
 
-# The place of each target in the header of a packed record.
+# The index of each target in an unpacked record header.
 _IN_HEADER = {Target.CREATE_REVISION: 1, Target.MOD_REVISION: 2, Target.VERSION: 3, Target.LEASE: 4}
-_VALUE, _EQUAL = Target.VALUE, Relation.EQUAL  # Python 3.11 is slow to find the member of an enum
+_VALUE, _EQUAL = Target.VALUE, Relation.EQUAL  # enum member lookup is slow in Python 3.11
 
 _encode = codec.encode_result
 Pending = dict[bytes, bytes | None]
 
 
 def execute(view: Overlay, request: Operation) -> bytes:
-    """Execute a request on the view, and return its encoded result. The changes are then in the view.
+    """Execute a request, apply its changes to `view`, and return the encoded result.
 
-    Returns the object `RETRY_LATER` if the request was not executed, because its entry has no budget left.
+    Returns the `RETRY_LATER` sentinel if the request was skipped because the entry's budget is exhausted.
     """
     kind = type(request)
     try:
@@ -102,7 +100,7 @@ def execute(view: Overlay, request: Operation) -> bytes:
             return _transaction(view, request)  # type: ignore[arg-type]
         if kind is Range:
             return _encode(read_range(view, request, None))  # type: ignore[arg-type]
-        # Any other operation of its own is executed as a transaction with one operation.
+        # Run any other standalone operation as a single-operation transaction.
         run = _Run(view)
         results: list[OperationResult] = []
         run.operations((request,), results)
@@ -117,13 +115,12 @@ def execute(view: Overlay, request: Operation) -> bytes:
 
 
 def _may_be_shared(lease: int) -> bool:
-    """Return True if the write has a `ttl`, which is sent as a negative `lease`, or names a *shared lease*: one that
-    the store grants itself, for records that expire at the same time (`leases.py`)."""
+    """Return whether `lease` is a TTL, encoded as a negative number, or in the shared id range (`leases.py`)."""
     return lease < 0 or lease in SHARED_IDS
 
 
 def too_much_work(view: Overlay) -> bytes:
-    """Return the response to a request that has raised `TooMuchWork`. It may be `RETRY_LATER`."""
+    """Return the response to a request that raised `TooMuchWork`, which may be `RETRY_LATER`."""
     error = view.budget.too_much_work()
     return refused(error) if isinstance(error, Refused) else RETRY_LATER
 
@@ -139,7 +136,7 @@ RETRY_LATER = refused(retry_later())
 
 
 def next_record(before: bytes | None, value: bytes, revision: int) -> bytes:
-    """Return the packed record that follows `before`, under the same lease."""
+    """Return the packed record that replaces `before`, keeping its lease."""
     if before is None:
         return pack_header(FORMAT, revision, revision, 1, 0) + value
     _, create_revision, _, version, lease = unpack_header(before)
@@ -173,13 +170,13 @@ def _put_alone(view: Overlay, put: Put) -> PutResult:
 
 
 def count_replaced(view: Overlay, key: bytes, before: bytes) -> None:
-    """Count a large record that is deleted or overwritten by its key."""
+    """Charge the budget for a large record that is deleted or overwritten by key."""
     view.budget.begin()
     view.budget.count_replaced(1, len(key) + len(before))
 
 
 def end_lease(view: Overlay, lease_id: int) -> int:
-    """Delete a lease and its records, in one revision. Returns how many records there were.
+    """Delete a lease and its records in one revision, and return the number of records.
 
     Raises `Refused(lease_not_found)`, or `Unavailable(overloaded)` if the entry has no budget left.
     """
@@ -189,7 +186,7 @@ def end_lease(view: Overlay, lease_id: int) -> int:
     size_bytes = 0
     for key in paced(keys, _OPERATION_US):
         before = replaced[key] = view.get(key)
-        assert before is not None, f"{key!r} is under lease {lease_id}, but there is no such record"
+        assert before is not None, f"{key!r} is attached to lease {lease_id}, but does not exist"
         size_bytes += len(key) + len(before)
     view.write(dict.fromkeys(keys), replaced)
     view.budget.end_lease(len(keys), size_bytes)
@@ -210,7 +207,7 @@ def _transaction(view: Overlay, txn: Txn) -> bytes:
 
 
 class _Run:
-    """One transaction while it runs. Its writes come into the view in `finish`."""
+    """Executes one transaction, buffering its writes until `finish` applies them to the view."""
 
     __slots__ = (
         "_appends",
@@ -231,7 +228,7 @@ class _Run:
         self._appends = 0
         self._records = 0
         self._record_bytes = 0
-        # Without leases, no record is under one.
+        # Skip lease accounting if no leases exist.
         self._lease_moves = LeaseMoves(view.leases, view.get) if view.leases.count else None
 
     def transaction(self, txn: Txn) -> TxnResult:
@@ -252,7 +249,7 @@ class _Run:
 
     def operations(self, operations: tuple[Operation, ...], results: list[OperationResult]) -> None:
         """Run operations in order, and add their results to `results`. Raises `Refused`."""
-        # Put and Add are written out here, because most operations of a busy store are of these kinds.
+        # Put and Add are inlined, because they are the most common operations under load.
         get, writes, replaced, revision = self._view.get, self._writes, self._before, self._revision
         was_put = PutResult(revision)
         appends = self._view.leases.rights.appends.prefixes
@@ -328,7 +325,7 @@ class _Run:
         return AppendResult(revision, key)
 
     def _expiring(self, key: bytes, before: bytes | None, write: Put | Append) -> bytes:
-        """Return the packed record of a write with a time to live. Raises `Refused`."""
+        """Return the packed record for a write with a TTL. Raises `Refused`."""
         view, revision = self._view, self._revision
         if key.startswith(view.leases.rights.appends.prefixes):
             view.leases.check_append(before, write.lease)
@@ -340,7 +337,7 @@ class _Run:
         return _put_record(Put(key, write.value, lease), before, revision)
 
     def _with_same_end(self, before: bytes, put: Put, size_bytes: int) -> bytes:
-        """Return the packed record of a put that names a shared lease. Raises `Refused`."""
+        """Return the packed record for a put that specifies a shared lease. Raises `Refused`."""
         lease = put.lease
         if self._lease_moves is not None and int.from_bytes(before[RECORD_LEASE], "big") == lease:
             lease = self._lease_moves.write_again(put.key, before, lease, size_bytes, self._revision)
@@ -376,7 +373,7 @@ class _Run:
         return DeleteResult(self._revision_so_far(), deleted, tuple(previous))
 
     def _move_to_lease(self, lease: int, key: bytes, before: bytes | None, size_bytes: int) -> None:
-        """Note that the record `before` is replaced by one of `size_bytes` under `lease` (0: no lease).
+        """Account for replacing `before` with a record of `size_bytes` attached to `lease` (0: no lease).
 
         Raises `Refused`: `lease_not_found`, `lease_full`.
         """
@@ -406,7 +403,7 @@ class _Run:
 
 
 def _appended_before(key: bytes) -> Refused:
-    """Return the refusal of a second write to a key. The first was an Append: `check_written_once` finds all others."""
+    """Return the error for writing a key that was just appended. `check_written_once` catches all other duplicates."""
     return Refused(f"{key!r} is appended, and then written or deleted in one transaction", code="duplicate_key")
 
 
@@ -418,8 +415,8 @@ def _result_too_large() -> Refused:
 
 
 def check_written_once(txn: Txn, count: Callable[[int], None] = pace) -> None:
-    """Raise `Refused(duplicate_key)` if a branch of the transaction may write a key twice. `count` gets the work."""
-    # Most transactions write or delete single keys on success, and none on failure. They need no closer look.
+    """Raise `Refused(duplicate_key)` if any branch may write a key twice. `charge` is called with the cost."""
+    # Fast path: most transactions write or delete individual keys on success, and nothing on failure.
     keys = []
     for operation in txn.success:
         kind = type(operation)
@@ -439,14 +436,14 @@ def check_written_once(txn: Txn, count: Callable[[int], None] = pace) -> None:
 
 
 class _Written(NamedTuple):
-    """The keys and ranges that an operation may write, with those of nested transactions."""
+    """The keys and ranges that an operation may write, including those in nested transactions."""
 
     keys: set[bytes]
     deleted: list[tuple[bytes, bytes]]
 
 
 def _written(txn: Txn, count: Callable[[int], None], depth: int = 1) -> _Written:
-    """Return what the transaction may write on either branch. Raises `Refused` if a branch writes a key twice."""
+    """Return the combined write set of both branches. Raises `Refused` if a branch writes a key twice."""
     if depth > model.TXN_DEPTH_MAX:
         raise Refused(f"transactions nested deeper than {model.TXN_DEPTH_MAX}", code="too_many_operations")
     success, failure = _branch_written(txn.success, count, depth), _branch_written(txn.failure, count, depth)
@@ -460,7 +457,7 @@ def _branch_written(branch: tuple[Operation, ...], count: Callable[[int], None],
         try:
             written = _written_by(operation, count, depth)
             twice = written.keys & writer_of.keys()
-            if twice:  # name the lowest key: the order of a set differs between processes, but these words must not
+            if twice:  # report the lowest key, because set order is not deterministic across processes
                 raise Refused(f"{min(twice)!r} is written twice in one transaction", code="duplicate_key")
             writer_of.update(dict.fromkeys(written.keys, position))
         except Refused as refusal:
@@ -498,10 +495,10 @@ def _written_by(operation: Operation, count: Callable[[int], None], depth: int) 
 
 
 def holds(view: Overlay, compare: Compare) -> bool:
-    """Return True if the condition holds. Raises `Refused(invalid_request)` if its operand is of the wrong type."""
+    """Return whether the condition holds. Raises `Refused(invalid_request)` if the operand has the wrong type."""
     target, operand = compare.target, compare.operand
     if target in _IN_HEADER and compare.relation is _EQUAL and compare.end is None and type(operand) is int:
-        # Almost all compares ask whether a key is absent or unchanged. They need no further call.
+        # Fast path: almost all compares test whether a key is absent or unchanged.
         packed = view.get(compare.key)
         if packed is None:
             return operand == 0
@@ -523,7 +520,7 @@ def holds(view: Overlay, compare: Compare) -> bool:
 
 
 def count_read(view: Overlay, key: bytes, packed: bytes | None) -> None:
-    """Count a record that is read by its key."""
+    """Charge the budget for a record read by key, if it is large."""
     if packed is not None and len(packed) >= LARGE_BYTES:
         view.budget.begin()
         view.budget.count_scanned(1, len(key) + len(packed))
@@ -564,7 +561,7 @@ def read_point(revision: int, key: bytes, packed: bytes | None) -> bytes:
 
 
 def is_few_keys(request: object) -> bool:
-    """Return whether a request is a transaction that only reads a few single keys as they are now."""
+    """Return whether a request is a transaction that only reads a few individual keys at the current revision."""
     if type(request) is not Txn or request.compare or request.failure or len(request.success) > _FEW_KEYS_MAX:
         return False
     for part in request.success:
@@ -576,8 +573,10 @@ def is_few_keys(request: object) -> bool:
 
 
 def read_few_keys(revision: int, txn: Txn, get: Callable[[bytes], bytes | None]) -> bytes | None:
-    """Return what `execute` returns for a request that `is_few_keys`, at a third of its cost. Returns None if the
-    records may be too large for one result."""
+    """Execute a request that satisfies `is_multi_get`, three times as fast as `execute`.
+
+    Returns None if the records may not fit in one result.
+    """
     results, size_bytes = [], 0
     for part in txn.success:
         key: bytes = part.start  # type: ignore[union-attr]
@@ -593,7 +592,7 @@ def read_few_keys(revision: int, txn: Txn, get: Callable[[bytes], bytes | None])
 
 
 def read_digest(view: Overlay, request: model.Digest) -> bytes:
-    """Return the encoded result of a Digest, which may be a refusal."""
+    """Execute a Digest request, and return the encoded result or error."""
     revision = view.revision
     try:
         _check_readable(view, request.revision, revision)
@@ -630,8 +629,8 @@ def _check_readable(view: Overlay, at: int, newest: int) -> None:
 def read_range(view: Overlay, request: Range, pending: Pending | None) -> RangeResult:
     """Read a range. Raises `Refused`.
 
-    In a transaction, `pending` is what it has written before, and a result that does not fit is refused. Otherwise it
-    is None, and the result is cut.
+    In a transaction, `pending` holds the earlier writes, and an oversized result is an error. For a standalone range,
+    `pending` is None, and an oversized result is truncated.
     """
     revision = view.revision + 1 if pending else view.revision
     at = request.revision
@@ -686,7 +685,7 @@ def _counted(revision: int, budget: Budget, pairs: Pairs, may_cut: bool) -> Rang
 
 
 def _page(revision: int, request: Range, budget: Budget, pairs: Pairs, may_cut: bool) -> RangeResult:
-    """Return the first page of `pairs`. Its records are counted as scanned all at once."""
+    """Return the first page of `pairs`, charging the budget for the whole page in one step."""
     page = fill_page(request, pairs, *budget.left)
     budget.count_scanned(len(page.records), page.scanned_bytes)
     if page.next is None:
@@ -702,8 +701,8 @@ def _page(revision: int, request: Range, budget: Budget, pairs: Pairs, may_cut: 
 class _Page(NamedTuple):
     """A page of a range.
 
-    `scanned_bytes` is the size of its records with their keys. `next` is the first pair after the page. `is_cut` is
-    true if the page ended before the limit of the request was reached.
+    `scanned_bytes` is the total size of its keys and records, and `next` is the first pair after it. `is_truncated` is
+    true if the page was cut short before the request's limit.
     """
 
     records: tuple[Record, ...]
@@ -713,7 +712,7 @@ class _Page(NamedTuple):
 
 
 def fill_page(request: Range, pairs: Pairs, records_max: int, bytes_max: int) -> _Page:
-    """Return the first `pairs`: as many as the limits of the request and of a result allow, and the other two."""
+    """Collect pairs up to the request's limit, the result size limit, `records_max` or `bytes_max`."""
     records: list[Record] = []
     limit, keys_only = request.limit or model.INT64_MAX, request.keys_only
     most = min(limit, records_max)
@@ -735,10 +734,10 @@ def fill_page(request: Range, pairs: Pairs, records_max: int, bytes_max: int) ->
 
 
 def _sorted_range(revision: int, request: Range, budget: Budget, pairs: Pairs, may_cut: bool) -> RangeResult:
-    """Sort a range by something other than its keys. Records that are equal in it are sorted by their keys.
+    """Read a range sorted by a field other than the key, breaking ties by key.
 
-    Scans the whole range, but keeps little more than fits into a result. Only if it sorts by values and returns none of
-    them, it may keep all that it scans.
+    Scans the whole range, but keeps little more than one result in memory. The exception is a keys-only read sorted by
+    value, which may keep everything it scans.
     """
     target = {
         SortBy.VERSION: Target.VERSION,
@@ -757,14 +756,14 @@ def _sorted_range(revision: int, request: Range, budget: Budget, pairs: Pairs, m
     return RangeResult(revision, page.records, count, len(page.records) < count)
 
 
-_SortKey = tuple[bytes | int | None, bytes]  # the part to sort by, then the key
+_SortKey = tuple[bytes | int | None, bytes]  # (sort field, key)
 
 
 class _TopRecords:
-    """Collects the first records of an order: as many as the limit and the size of a result allow.
+    """Collects the first records in sort order, up to the request's limit and the result size limit.
 
-    It keeps one more if the size is the reason to stop. Costs O(log n) for a record at worst, and very little for a
-    record that comes too late in the order.
+    One extra record is kept if the size limit is reached. Adding a record costs O(log n) at worst, and almost nothing
+    if it sorts after the cutoff.
     """
 
     __slots__ = ("_first", "_keys_only", "_last", "_limit", "_reverse", "_size_bytes")
@@ -773,9 +772,9 @@ class _TopRecords:
         self._limit = min(request.limit or _RECORDS_MAX, _RECORDS_MAX)
         self._keys_only = request.keys_only
         self._reverse = request.reverse
-        self._first: list[tuple[_SortKey, bytes]] = []  # with the packed record, or only its header
+        self._first: list[tuple[_SortKey, bytes]] = []  # (sort key, packed record or just its header)
         self._size_bytes = 0
-        self._last: _SortKey | None = None  # a record after this one is not among the first
+        self._last: _SortKey | None = None  # records that sort after this cannot be in the result
 
     def add(self, place: _SortKey, packed: bytes) -> None:
         last = self._last

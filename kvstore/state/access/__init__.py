@@ -1,1 +1,1 @@
-"""Access keys as part of the replicated state (`keys.py`), and what each of them may do (`rights.py`)."""
+"""Replicated access keys (`keys.py`) and permission checks (`rights.py`)."""

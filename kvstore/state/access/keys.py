@@ -1,22 +1,24 @@
-"""Access keys: who a client is, and what it may do.
+"""Access keys, which identify clients and carry their permissions.
 
-Without any access key, the cluster is **open**: every client may do everything. The first key must be an admin key.
-From that entry on, a request needs a key, and there is always an admin key. So a cluster never becomes open again.
+A cluster without access keys is **open**: every client has full access. The first key must be an admin key, and the
+last admin key cannot be removed, so a cluster never becomes open again.
 
-Each request of a log entry carries a number, its **actor**:
+Each request in a log entry identifies its sender by an **actor** number:
 
-| actor | is |
+| actor | meaning |
 |---|---|
-| 0 | a client that has shown no key. It has the rights of the key `model.ANYBODY`, if there is one |
-| 1 | the node itself (`NODE`): the expiry of leases and sessions, new versions, and the program of an embedded store |
-| 2 and above | a secret, or a key that was proved by other means |
+| 0 | an anonymous client, with the permissions of the `model.ANYBODY` key if it exists |
+| 1 | the node itself (`NODE`): lease and session expiry, version upgrades, and the application that embeds a store |
+| 2 and above | a secret, or a key that was authenticated by other means |
 
-Numbers are never used again. So a request that was sent with a secret is refused as soon as an earlier entry has
-revoked this secret, even if the leader that accepted it did not know that yet.
+Numbers are never reused. A request is therefore rejected if an earlier entry revoked its secret, even if the leader had
+not yet applied that entry when it accepted the request.
 
-`Access` also has the revoked certificates. The ports of a node refuse them (`system/tls/trust.py`).
+`Access` also tracks revoked certificates, which the node's listeners reject (`system/tls/trust.py`).
 
-`Access` never changes. A request on access keys makes a new one, which counts for the next request of the same entry.
+`Access` is immutable. Each change creates a new instance, which applies from the next request, even within an entry.
+
+Error messages in this module are replicated state, so rewording them requires a new cluster version (`versions.py`).
 """
 
 from __future__ import annotations
@@ -56,18 +58,19 @@ from kvstore.state.storage.layout import (
 from kvstore.state.storage.storage import Batch, Storage
 
 NOBODY, NODE = 0, 1
-# Enough to replace every key ten times while a follower of backups is unavailable.
+# Enough to replace every key ten times while a backup follower is offline.
 _CHANGES_KEPT = 10 * model.ACCESS_KEYS_MAX
 
 AccessRequest = SetAccess | RemoveAccess | AddSecret | EndSecret | model.RevokeCertificates
 
 
 class Access:
-    """All access keys after some request. `last_number` is the highest number that was ever given. `revoked` has
-    for some names the time before which their certificates are revoked, in seconds since 1970.
+    """A snapshot of all access keys and certificate revocations.
 
-    `changed_at` has for each key the store's revision and log time at its last change. From this, a restore learns
-    whether a key is older than its moment. It lacks the keys that are from a backup, or from release 1.0.0.
+    - `last_number`: the highest actor number assigned so far.
+    - `revoked`: maps a name to a Unix time in seconds. Its certificates issued before then are revoked.
+    - `changed_at`: the revision and log time of each key's last change, used to tell whether the key predates a restore
+      point. Keys that came from a backup or from release 1.0.0 have no entry.
     """
 
     __slots__ = ("_digest", "_hashes", "_rights", "_without", "by_name", "changed_at", "last_number", "revoked")
@@ -100,34 +103,36 @@ class Access:
         access.changed_at = {record.key.name: record.changed_at for record in records if record.changed_at}
         return access
 
-    # --- who may ----------------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     @property
     def is_open(self) -> bool:
-        """True if there is no access key."""
         return not self.by_name
 
     def rights(self, actor: int) -> Rights | None:
-        """Return the rights of an actor, or None if it is unknown: its secret has expired, or its key was removed."""
+        """Return an actor's permissions, or None if it is unknown because its secret expired or its key was removed."""
         return self._rights.get(actor, self._without)
 
     def caller(self, actor: int) -> int:
-        """Return whose fair share of a pool an actor uses (`kvstore/shares.py`). All secrets of a key use the same."""
+        """Return the fair-share identity of an actor (`kvstore/shares.py`), which is the same for all secrets of a key."""
         rights = self._rights.get(actor, self._without)
         return NOBODY if rights is None else ADMINS if rights.is_admin else rights.number
 
     def account(self, actor: int) -> int:
-        """Return who is charged for the time of an actor (`TimeShares`): its key, even an admin key. The node itself
-        and the clients of an open cluster are `ADMINS`."""
+        """Return the account charged for an actor's CPU time (`TimeShares`).
+
+        Every key has its own account, including admin keys. The node itself and clients of an open cluster use
+        `ADMINS`.
+        """
         rights = self._rights.get(actor, self._without)
         return NOBODY if rights is None else ADMINS if rights is EVERYTHING else rights.number
 
     def is_removed(self, number: int) -> bool:
-        """Return whether the key with this number is gone. Number 0 never is: the key `anybody` may come again."""
+        """Return whether a key was permanently removed. Never true for 0, because `anybody` can be recreated."""
         return number != NOBODY and self.rights(number) is None
 
     def prove(self, name: str, secret: str) -> int | None:
-        """Return the number of this secret, or None if it does not prove the access key `name`."""
+        """Return the actor number for these credentials, or None if they are invalid."""
         key = self.by_name.get(name)
         shown = hash_secret(secret)
         for valid in () if key is None else key.secrets:
@@ -136,11 +141,11 @@ class Access:
         return None
 
     def hash_of(self, actor: int) -> bytes:
-        """Return the hash of the secret with this number. Empty if there is none."""
+        """Return the hash of an actor's secret, or `b""` if it has none."""
         return self._hashes.get(actor, b"")
 
     def listed(self, after: str) -> AccessList:
-        """Return the keys above `after`, in the order of their names, as many as a result holds."""
+        """Return a page of keys in name order, starting after the name `after`."""
         keys: list[AccessKey] = []
         size_bytes = 0
         for _, key in sorted(self.by_name.items()):
@@ -153,7 +158,7 @@ class Access:
         return AccessList(tuple(keys))
 
     def digest(self) -> bytes:
-        """Return a hash of all keys and revoked certificates. It is computed once."""
+        """Return a cached hash of all keys and certificate revocations."""
         self._digest = self._digest or access_digest(self.by_name.values(), self.revoked)
         return self._digest
 
@@ -165,11 +170,10 @@ class Access:
                     return EndSecret(key.name, secret.number)
         return None
 
-    # --- changing ---------------------------------------------------------------------------------------------------
+    # --- updates ------------------------------------------------------------------------------------------------------
 
     def after(self, request: AccessRequest, log_time_ms: int, revision: int) -> Access:
-        """Return the access keys as the request leaves them. The store's `revision` is noted in `changed_at`.
-        Raises `Refused`."""
+        """Return a copy with the request applied, recording `revision` in `changed_at`. Raises `Refused`."""
         if isinstance(request, model.RevokeCertificates):
             return self._after_revoking(request)
         by_name, last = dict(self.by_name), self.last_number
@@ -237,18 +241,19 @@ class Access:
         return after
 
     def changed_since(self, before: Access) -> list[str]:
-        """Return the names of the keys that were created, changed or removed since `before`, in order."""
+        """Return the sorted names of the keys created, changed or removed since `before`."""
         names = self.by_name.keys() | before.by_name.keys()
         return sorted(name for name in names if self.by_name.get(name) != before.by_name.get(name))
 
     def may_end_rights_of(self, before: Access) -> bool:
-        """Return whether anything has changed since `before`, except that further keys were added."""
+        """Return whether the changes since `before` go beyond adding keys to an already secured cluster."""
         is_changed = any(self.by_name.get(name) != key for name, key in before.by_name.items())
         return is_changed or self.is_open != before.is_open or self.revoked != before.revoked
 
     def prepare(self, batch: Batch, before: Access) -> None:
-        """Put all changes since `before` into the write batch of the storage."""
-        undone = {name for name, _ in self.changed_at.items() - before.changed_at.items()}  # within one entry
+        """Add all changes since `before` to the write batch."""
+        # Includes changes reverted within the entry.
+        undone = {name for name, _ in self.changed_at.items() - before.changed_at.items()}
         for name in sorted(undone.union(self.changed_since(before))):
             key = self.by_name.get(name)
             if key is None:
@@ -264,19 +269,19 @@ class Access:
         batch.put(M_ACCESS, b"%d" % self.last_number)
 
     def observable(self) -> list[AccessKey]:
-        """Return all keys, in order."""
+        """Return all keys, sorted by name."""
         return [key for _, key in sorted(self.by_name.items())]
 
 
 def last_change(storage: Storage) -> model.Fingerprint:
-    """Return the number and the checksum of the last change of access keys or revocations. These take no revision."""
+    """Return the sequence number and checksum of the last access change. Access changes do not use revisions."""
     for key, checksum in storage.scan(ACCESS_CHANGE, family_end(ACCESS_CHANGE), reverse=True):
         return int.from_bytes(key[1:], "big"), int(checksum)
     return 0, 0
 
 
 def note_change(batch: Batch, last: model.Fingerprint, checksum: int) -> model.Fingerprint:
-    """Put the change after `last` into the write batch of the storage, and return it."""
+    """Add the fingerprint that follows `last` to the write batch, and return it."""
     number = last[0] + 1
     batch.put(ACCESS_CHANGE + layout.pack_u64(number), b"%d" % checksum)
     batch.delete(ACCESS_CHANGE + layout.pack_u64(max(0, number - _CHANGES_KEPT)))
@@ -284,20 +289,22 @@ def note_change(batch: Batch, last: model.Fingerprint, checksum: int) -> model.F
 
 
 def check_not_reserved(request: AccessRequest, prefix: bytes) -> None:
-    """Raise `Refused` if the request would make keys below the extension's prefix append-only. A command also changes
-    records that it does not name, such as those that have expired."""
+    """Raise `Refused` if the request would make keys under the extension's prefix append-only.
+
+    This could not be enforced, because commands also modify records that they do not name, such as expired ones.
+    """
     if Prefixes(getattr(request, "append", None) or ()).overlap(prefix, model.prefix_end(prefix)):
         raise Refused(f"the keys below {prefix.decode()} cannot be append-only: choose a prefix that has none of them")
 
 
 def is_change_lost(storage: Storage, last: model.Fingerprint, seen: model.Fingerprint) -> bool:
-    """Return whether a rollback of the disks has undone the change `seen`. False if it is too old to tell."""
+    """Return whether a disk rollback undid the change `seen`, or False if the change is too old to tell."""
     stored = None if seen == last else storage.get(ACCESS_CHANGE + layout.pack_u64(seen[0]))
     return seen[0] > last[0] or (stored is not None and int(stored) != seen[1])
 
 
 def _with_append(key: AccessKey, request: SetAccess) -> AccessKey:
-    """Return the key with the right to append that the request gives it. Raises `Refused` if that could not be kept."""
+    """Return `key` with the request's append-only settings. Raises `Refused` for an append-only admin key."""
     key = replace(
         key,
         append=key.append if request.append is None else request.append,

@@ -1,27 +1,26 @@
-"""Decides what an access key may do, from the request alone. So a refusal says nothing about the records.
+"""Permission checks. They depend only on the request, so a denial reveals nothing about the stored data.
 
-| a request that | needs the right |
+| request | required permission |
 |---|---|
-| reads, counts, compares, hashes or watches records | to read all keys of its range |
-| puts a record | to write the key, or to append there |
-| is an `Append` | the same, for all keys with its prefix |
-| adds to a number, deletes, or returns the previous record | to write and to read: the response says what was there |
-| is a transaction | for everything in it: the conditions, and both branches, whichever runs |
-| grants a lease | to write or append anywhere |
-| lists leases, access keys or revoked certificates, or makes or notes a backup | to read all keys |
-| runs commands | for each block: to read the keys of its commands, and to write those of commands that write |
-| changes members, access keys or versions, revokes certificates, compacts, or transfers leadership | admin |
+| read, count, compare, hash or watch records | read, for the whole range |
+| `Put` | write or append, for the key |
+| `Append` | write or append, for the whole prefix |
+| `Add`, `Delete`, or returning the previous record | write and read, because the response reveals the old state |
+| transaction | everything that its conditions and both branches require, whichever branch runs |
+| grant a lease | write or append, for any prefix |
+| list leases, access keys or revoked certificates; create or report a backup | read, for all keys |
+| run commands | per block: read for the keys of all commands, and write for the keys of write commands |
+| change members, access keys or versions; revoke certificates; compact; transfer leadership | admin |
 
-Below a prefix where a key may **append**, it has no right to write, even if a wider prefix gives it one. Two things
-about its puts there depend on the state, and `LeaseChanges.check_append` decides them: the record must be new, and a
-lease must last for the key's retention. A lease never gets shorter, and to revoke it needs the right to write.
-It cannot put a key of the form that an `Append` creates there: that would block later appends, or forge earlier ones.
+An **append** prefix overrides write permission, even if that is granted on a wider prefix. Puts under it must create a
+new record, and any lease must last for the key's retention. Both depend on the state, so `LeaseChanges.check_append`
+enforces them. A lease cannot be shortened, and revoking it requires write permission. Puts must also not imitate the
+keys that `Append` generates, which would block later appends or forge earlier ones.
 
-The extension may refuse further writes below its prefix (`state/extension.py`).
+The extension may deny additional writes under its prefix (`state/extension.py`), and `leases.py` controls access to
+leases. Admin keys bypass the checks here, because they could grant themselves any permission.
 
-An admin key may do everything, because it could give itself any right. `leases.py` decides who may use a lease.
-
-These rules, and the words of the refusals, are a part of the replicated state (`versions.py`).
+Changing these rules or their error messages requires a new cluster version (`versions.py`).
 """
 
 from __future__ import annotations
@@ -60,24 +59,24 @@ from kvstore.protocol.model import (
 )
 from kvstore.work import pace
 
-# Requests that every access key may send. Sessions and leases belong to the key that has opened or granted them.
-# The extension checks each block of commands by itself. A report has only what its client may see.
+# Any access key may send these, because they are checked elsewhere: sessions and leases by ownership, commands by the
+# extension, and reports by filtering their contents.
 _FREE = frozenset({OpenSession, CloseSession, KeepSession, KeepLease, RevokeLease, DescribeLease, RunCommands, Report})
 _READS_ALL = frozenset({ListLeases, ListAccess, ListRevoked, Export, ReadChanges, NoteBackup})
 _DENIED = "access_denied"
-# A longer key is cut in a refusal.
+# Keys in error messages are truncated to this length.
 _SHOWN_BYTES_MAX = 64
 
 
 class Prefixes:
-    """A set of keys, given by prefixes. Prefixes without a gap between them form one interval."""
+    """A set of keys defined by prefixes. Adjacent and overlapping prefixes are merged into intervals."""
 
     __slots__ = ("_ends", "_starts", "prefixes")
 
     def __init__(self, prefixes: tuple[bytes, ...]) -> None:
         self.prefixes = prefixes
         self._starts: list[bytes] = []
-        self._ends: list[bytes] = []  # b"" means: no upper bound
+        self._ends: list[bytes] = []  # b"" means unbounded
         for prefix in sorted(prefixes):
             end = prefix_end(prefix)
             if self._starts and (not self._ends[-1] or prefix <= self._ends[-1]):
@@ -88,7 +87,7 @@ class Prefixes:
                 self._ends.append(end)
 
     def hold(self, start: bytes, end: bytes | None) -> bool:
-        """Return True if the key `start`, or the whole range, is in the set. An empty range always is."""
+        """Return whether the set contains the key `start`, or the whole range. True for an empty range."""
         if end is None:
             return start.startswith(self.prefixes)
         if end and end <= start:
@@ -100,17 +99,17 @@ class Prefixes:
         return not bound or bool(end and end <= bound)
 
     def overlap(self, start: bytes, end: bytes | None) -> bool:
-        """Return True if the key `start`, or any key of the range, is in the set."""
+        """Return whether the set contains the key `start`, or any key in the range."""
         if end is None:
             return start.startswith(self.prefixes)
         if end and end <= start:
             return False
-        at = (bisect_left(self._starts, end) if end else len(self._starts)) - 1  # the last one that begins before `end`
+        at = (bisect_left(self._starts, end) if end else len(self._starts)) - 1  # last interval starting before `end`
         return at >= 0 and (not self._ends[at] or start < self._ends[at])
 
 
 class Rights:
-    """The rights of one access key. `number` is that of the key, and `name` is how refusals call it."""
+    """The permissions of one access key. `name` describes the key in error messages."""
 
     __slots__ = (
         "_owned",
@@ -132,13 +131,13 @@ class Rights:
         self.writes = Prefixes((b"",) if key.admin else key.write)
         self.appends = Prefixes(key.append)
         self._owned = tuple(prefix for prefix in self.writes.prefixes if prefix.startswith(self.reads.prefixes))
-        """Some prefixes below which the key may both read and write."""
+        """A subset of the prefixes that are both readable and writable, for the fast path."""
         self.retention_ms = key.retention_ms
         self.puts = self.writes.prefixes + key.append
-        """The prefixes below which the key may put at least new records."""
+        """The prefixes under which the key may create records."""
 
     def owns(self, owner: int) -> bool:
-        """Return True if the key may use the leases of the key with the number `owner`."""
+        """Return whether this key may use leases that belong to the key numbered `owner`."""
         return self.is_admin or owner == self.number
 
     def check(self, request: object) -> None:
@@ -191,7 +190,6 @@ class Rights:
         return key.startswith(self.writes.prefixes) and not key.startswith(self.appends.prefixes)
 
     def needs_admin(self) -> Refused:
-        """Return the refusal of a request that only an admin key may send."""
         return Refused(f"{self.name} may not do this: it needs an admin key", code=_DENIED)
 
     def _check_not_reserved(self, key: bytes) -> None:
@@ -200,7 +198,7 @@ class Rights:
 
     def _check_txn(self, txn: Txn) -> None:
         pace(len(txn.compare) + len(txn.success) + len(txn.failure))
-        # Every node checks every part. So the usual parts are allowed here, without a call. `check` decides all others.
+        # Hot path on every node: allow common cases inline, and call `check` only for the rest.
         reads, owned, appends = self.reads.prefixes, self._owned, self.appends.prefixes
         for compare in txn.compare:
             if compare.end is not None or not compare.key.startswith(reads):
@@ -230,7 +228,7 @@ class Rights:
 
 
 EVERYTHING = Rights(AccessKey("", 0, (), (), True))
-"""The rights of every client while there is no access key, and of the node itself."""
+"""The permissions of the node itself, and of every client in a cluster without access keys."""
 
 
 def _shown(key: bytes) -> str:

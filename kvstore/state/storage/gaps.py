@@ -1,6 +1,6 @@
-"""Ranges of keys that are known to be empty. A scan jumps over them, and so over the tombstones in them.
+"""A cache of key ranges known to be empty, which lets scans skip the tombstones in them.
 
-This is a cache. It may forget any gap, but it must be told of every key that is put. Then it never changes a response.
+Any gap can safely be evicted, but every put must be reported to the cache, or scans would miss keys.
 """
 
 from __future__ import annotations
@@ -11,26 +11,26 @@ from collections.abc import Collection, Sequence
 from itertools import compress, repeat
 from operator import and_
 
-# Enough for 25,000 gaps between keys of 50 bytes. Above this size, the gap that was used longest ago is forgotten.
+# Enough for 25,000 gaps between 50-byte keys. Beyond this, the least recently used gap is evicted.
 BYTES_MAX = 8 * 1024 * 1024
-# The memory of a gap without its two keys.
+# Memory per gap, excluding its two keys.
 _GAP_BYTES = 220
-# To split or join gaps costs some microseconds for a key, and a write cannot pause. Larger writes note less.
+# Splitting or merging gaps takes a few microseconds per key and cannot pause, so larger writes are tracked coarsely.
 KEYS_NOTED_MAX = 4096
 
 
 class Gaps:
-    """A set of ranges `[low, high)` that neither overlap nor touch. Each method costs one binary search for a key."""
+    """A set of disjoint, non-adjacent ranges `[low, high)`. Each method costs one binary search per key."""
 
     __slots__ = ("_bounds", "_bytes", "_sizes")
 
     def __init__(self) -> None:
-        self._bounds: list[bytes] = []  # low, high, low, high … in order. So a key at an odd place is in a gap
-        self._sizes: OrderedDict[bytes, int] = OrderedDict()  # bytes of memory by `low`; the last was used last
+        self._bounds: list[bytes] = []  # sorted low, high, low, high …; an odd insertion point is inside a gap
+        self._sizes: OrderedDict[bytes, int] = OrderedDict()  # low -> memory used, least recently used first
         self._bytes = 0
 
     def above(self, key: bytes) -> tuple[bytes, bytes | None]:
-        """Return the first range from `key` on that may have keys. Its end is None if no gap follows."""
+        """Return the first range at or after `key` that may contain keys. Its end is None if no gap follows."""
         bounds = self._bounds
         at = bisect_right(bounds, key)
         if at & 1:
@@ -40,9 +40,9 @@ class Gaps:
         return key, bounds[at] if at < len(bounds) else None
 
     def single_keys(self, key: bytes, end: bytes, count_max: int) -> tuple[list[bytes], bytes]:
-        """Return the keys from `key` on that stand alone between gaps, and the position after them.
+        """Return a run of keys that are separated by gaps, starting at `key`, and the position after the run.
 
-        `key` must not be in a gap. The list ends before `end`, or before the first range that may have several keys.
+        `key` must not be in a gap. The run stops at `end`, or at the first range that may contain several keys.
         """
         bounds, use, keys = self._bounds, self._sizes.move_to_end, []
         first = bisect_right(bounds, key)
@@ -55,7 +55,7 @@ class Gaps:
         return keys, key
 
     def below(self, key: bytes) -> tuple[bytes, bytes]:
-        """Return the last range below `key` that may have keys."""
+        """Return the last range below `key` that may contain keys."""
         bounds = self._bounds
         at = bisect_left(bounds, key)
         if at & 1:
@@ -65,7 +65,7 @@ class Gaps:
         return bounds[at - 1] if at else b"", key
 
     def add(self, low: bytes, high: bytes) -> None:
-        """Note that there is no key in `[low, high)`."""
+        """Record that `[low, high)` is empty."""
         if low >= high:
             return
         bounds = self._bounds
@@ -79,13 +79,13 @@ class Gaps:
         self._replace(first, last, [low, high])
 
     def forget(self, key: bytes) -> None:
-        """Forget the gap that `key` is in, if there is one."""
+        """Remove the gap containing `key`, if any."""
         at = bisect_right(self._bounds, key)
         if at & 1:
             self._replace(at - 1, at + 1, [])
 
     def deleted(self, keys: Sequence[bytes]) -> None:
-        """Let the gaps beside deleted keys grow. Other deleted keys are not noted: most have no tombstones beside."""
+        """Extend the gaps adjacent to deleted keys. Other deletions are ignored, as most leave isolated tombstones."""
         bounds = self._bounds
         for key in keys[:KEYS_NOTED_MAX]:
             at = bisect_right(bounds, key)
@@ -93,18 +93,18 @@ class Gaps:
                 self.add(key, key + b"\0")
 
     def put(self, keys: Collection[bytes]) -> list[bytes]:
-        """Split the gaps that keys were put into. Returns these keys."""
+        """Split gaps around newly written keys, and return the keys that fell inside a gap."""
         bounds = self._bounds
         inside: list[bytes] = []
         if not bounds:
             return inside
-        # Few keys are in a gap. This finds them without a line of Python for each key, one after the other.
+        # Few keys fall inside a gap. This filters them lazily, without running Python code for each key.
         is_in_gap = map(and_, map(bisect_right, repeat(bounds), keys), repeat(1))
         last = b""
         for key in compress(keys, is_in_gap):
             at = bisect_right(bounds, key)
             low, after, high = bounds[at - 1], key + b"\0", bounds[at]
-            if len(inside) >= KEYS_NOTED_MAX:  # forget the part in which more keys may follow
+            if len(inside) >= KEYS_NOTED_MAX:  # drop the part of the gap that the remaining keys could fall into
                 last = last or max(keys)
                 after = max(after, last + b"\0")
             halves = ([low, key] if low < key else []) + ([after, high] if after < high else [])

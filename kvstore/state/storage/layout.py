@@ -1,32 +1,32 @@
-"""The keys and values in which the storage holds the state. It only knows their form, not what they are used for.
+"""The on-disk format of the state.
 
-| key | holds |
+| key | value |
 |---|---|
-| `k` + user key | the current record in packed form (`kvstore/protocol/packing.py`) |
+| `k` + user key | the current packed record (`kvstore/protocol/packing.py`) |
 | `i` + epoch + escaped user key + mod revision | an old MVCC version, and the revision that replaced it |
-| `h` + first revision | the changes of one log entry: log time, the events in order, and the checksum of history |
-| `o` + log index | what this entry did to sessions: requests with their responses, opened and closed sessions |
-| `s` + session | a session as it was after some log index |
-| `l` + lease | its time to live and its deadline, in log time |
-| `a` + lease + user key | nothing: the key says that this record is under this lease |
-| `r` + name | an access key: its rights, and the hashes of its secrets |
-| `v` + name | the time before which the certificates with this name are revoked |
-| `w` + number | the checksum of the log entry that made this change of access keys or revocations |
-| `m` + name | the format, the position (applied index, revisions, log time …), the members, the epochs of `i` |
+| `h` + first revision | one log entry's changes: log time, ordered events, and the history checksum |
+| `o` + log index | one log entry's session changes: requests with their responses, opened and closed sessions |
+| `s` + session | a snapshot of the session at some log index |
+| `l` + lease | the TTL and the deadline, in log time |
+| `a` + lease + user key | empty; marks the record as attached to the lease |
+| `r` + name | an access key, with its permissions and secret hashes |
+| `v` + name | the revocation cutoff time for certificates with this name |
+| `w` + number | the checksum of the log entry that made this change to access keys or revocations |
+| `m` + name | metadata: format, position (applied index, revisions, log time …), members, epochs |
 
-**MVCC versions.** A record that is replaced or deleted moves to `i`, together with the revision that replaced it. To
-read a key at revision R, take the current record if it is not newer than R. Otherwise take the newest `i` entry that is
-not newer than R, if it was replaced after R. A key that is created and never changed again costs nothing in history.
+**MVCC versions.** A replaced or deleted record moves to `i`, along with the revision that replaced it. A read at
+revision R uses the current record if that is no newer than R. Otherwise it uses the latest `i` entry no newer than R,
+provided that it was replaced after R. A key that is written only once needs no `i` entry.
 
-**A key that one log entry writes several times**, such as a hot counter, gets a single `i` entry for all its records
-within the log entry, except for the last. This `i` entry is of the kind `WITHIN_BATCH`: it says that the records are in
-`h`. Only for such keys does `h` have records.
+**Repeated writes.** If one log entry writes a key several times, as with a hot counter, all the intermediate versions
+share a single `i` entry of kind `WITHIN_BATCH`. The versions themselves are stored in `h`, which otherwise contains no
+records.
 
-**Epochs** group the `i` entries by the time when they were replaced. So all versions that were replaced before some
-revision lie together, and compaction can delete them as a range.
+**Epochs** group `i` entries by when they were replaced. Versions replaced before a given revision are thus contiguous,
+and compaction can remove them with a range delete.
 
-**Escaping** keeps the order of keys and ends each key with a terminator that sorts before any other continuation. So
-the entries of one key never mix with those of a longer key.
+**Escaping** preserves key order, and the terminator sorts before any continuation of the key, so the versions of one
+key never interleave with those of a longer key.
 """
 
 from __future__ import annotations
@@ -59,15 +59,15 @@ M_POSITION = META + b"position"
 M_MEMBERS = META + b"members"
 M_EPOCHS = META + b"epochs"
 M_BACKUPS = META + b"backups"  # `backup_notes.py`
-M_ACCESS = META + b"access"  # the highest number that an access key or secret ever had
+M_ACCESS = META + b"access"  # the highest number ever assigned to an access key or secret
 
 HEADER_BYTES, pack_header, unpack_header = packing.HEADER_BYTES, packing.pack_header, packing.unpack_header
-# Where these fields stand in the header of a packed record.
+# Field offsets in the header of a packed record.
 MOD_REVISION = slice(9, 17)
 RECORD_LEASE = slice(25, 33)
 NO_LEASE = bytes(8)
 
-# The beginning of an `i` entry: the format, the kind, and the revision that replaced the record.
+# The header of an `i` entry: format, kind, and the revision that replaced the record.
 _ENDED = struct.Struct(">BBQ")
 ENDED_BYTES = _ENDED.size
 pack_ended = _ENDED.pack
@@ -86,7 +86,7 @@ AFTER_TERMINATOR = b"\x00\x02"
 def check_format(found: int) -> None:
     if found > FORMAT:
         raise StartupError(
-            f"the state is of format {found}; this version knows up to {FORMAT}: run a newer one",
+            f"the state has format {found}, but this release supports formats up to {FORMAT}: upgrade kvstore",
             code="data_format_newer",
         )
 
@@ -113,7 +113,7 @@ def replaced_prefix(epoch: int) -> bytes:
 
 
 def family_end(family: bytes) -> bytes:
-    """Return the bound above all keys of a family, such as `k` or `i`."""
+    """Return the exclusive upper bound of a key family, such as `k` or `i`."""
     return bytes((family[0] + 1,))
 
 
@@ -121,12 +121,11 @@ REPLACED_PREFIX_BYTES = 5
 REPLACED_SUFFIX_BYTES = len(TERMINATOR) + 8
 
 
-# --- values that are stored as msgpack ------------------------------------------------------------------------------
+# --- msgpack values ---------------------------------------------------------------------------------------------------
 
 
 class Epoch(msgspec.Struct, array_like=True, gc=False):
-    """A part of history, from `first_revision` to the beginning of the next epoch. `size_bytes` is the size of its
-    entries in `h` and `i`."""
+    """The history from `first_revision` up to the next epoch. `size_bytes` is the size of its `h` and `i` entries."""
 
     id: int
     first_revision: int
@@ -136,11 +135,11 @@ class Epoch(msgspec.Struct, array_like=True, gc=False):
 
 
 class Position(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The position of the state in the log. It is written with every entry.
+    """The state's position in the log, written with every entry.
 
-    `outcomes_from` is the first log index whose `o` is needed to rebuild the sessions. `records_bytes` is the size of
-    all current records with their keys. It is -1 in a new or restored state, until they are counted.
-    The last two fields belong to the extension (`state/extension.py`). They are None until it has set them.
+    `outcomes_from` is the index of the first `o` record needed to rebuild the sessions. `records_bytes` is the total
+    size of the current keys and records, or -1 in a new or restored state that has not been counted yet. The last two
+    fields belong to the extension (`state/extension.py`), and are None until it sets them.
     """
 
     format: int
@@ -157,9 +156,8 @@ class Position(msgspec.Struct, array_like=True, frozen=True, gc=False):
     command_time: Any = None
 
 
-# The events of one log entry, in order: key, revision, content, and so on. The list is flat because that is encoded
-# faster. `content` is False for a deletion, and None for a put whose record is in `k` or `i`. Otherwise it is the
-# packed record (see WITHIN_BATCH).
+# One log entry's events as (key, revision, content) triples, flattened for faster encoding. `content` is False for a
+# deletion, None for a put whose record is in `k` or `i`, and otherwise the packed record (see WITHIN_BATCH).
 Events = list[bytes | int | bool | None]
 
 
@@ -170,7 +168,7 @@ class BatchRecord(msgspec.Struct, array_like=True, frozen=True):
 
 
 class BatchChecksum(msgspec.Struct, array_like=True, frozen=True):
-    """A `BatchRecord` whose events are not decoded. Its checksum is that of `model.Fingerprint`."""
+    """A `BatchRecord` with its events left encoded, for reading the `model.Fingerprint` checksum."""
 
     format: int
     log_time_ms: int
@@ -178,8 +176,8 @@ class BatchChecksum(msgspec.Struct, array_like=True, frozen=True):
     checksum: int = 0
 
 
-# The requests of one log entry, in order: session, seq, acked_below, response, and so on. `response` is None if there
-# is no new response to keep.
+# One log entry's requests as flattened (session, seq, acked_below, response) tuples. `response` is None if there is no
+# new response to store.
 Outcomes = list[int | bytes | None]
 
 
@@ -189,11 +187,11 @@ class OutcomeRecord(msgspec.Struct, array_like=True, frozen=True):
     opened: list[int]
     outcomes: Outcomes
     ended: list[int]
-    owners: list[int] = []  # of the opened sessions
+    owners: list[int] = []  # parallel to `opened`
 
 
 class SessionRecord(msgspec.Struct, array_like=True, frozen=True):
-    """The session as it was after the log entry `index`."""
+    """A snapshot of a session after the log entry `index`."""
 
     format: int
     index: int

@@ -1,16 +1,16 @@
-"""The interface to the disk: an ordered map of bytes, with atomic batches, flushes and checkpoints.
+"""The storage engine: an ordered map of bytes with atomic batches, flushes and checkpoints.
 
-Every storage keeps these rules, and a property test checks them:
+Every implementation provides these guarantees, which a property test checks:
 
-- A batch is applied whole or not at all, in the order in which it was filled.
-- Nothing is durable before `flush` returns. After a crash, the storage has some number of whole batches: all up to the
-  last flush, and perhaps later ones. (It has no write-ahead log, because the Raft log is one.)
-- A scan sees the storage as it was when the scan began.
-- A scan costs what is there, and not what was deleted. If it has to pass many deleted keys once, it may pause.
-- When the disk fails, `StorageFailed` is raised, whatever the library reports. If the files are damaged, `damage` is
-  set as well, so the node learns of it whoever handles the exception.
+- A batch is applied atomically, with its operations in order.
+- Durability is guaranteed only once `flush` returns. After a crash, the storage contains every batch up to the last
+  flush, and possibly some later ones. It has no write-ahead log, because the Raft log serves as one.
+- A scan sees a snapshot taken when it starts.
+- The cost of a scan depends on the live keys, not the deleted ones. The first scan over many deleted keys may pause.
+- Every disk failure is raised as `StorageFailed`. Damaged files also set `damage`, so that the node finds out
+  regardless of who catches the exception.
 
-`RocksStorage` is the real one. Tests have others, which can lose power. None of them knows what the bytes mean.
+`RocksStorage` is the production implementation. Tests use others that simulate power loss.
 """
 
 from __future__ import annotations
@@ -52,75 +52,75 @@ from kvstore.work import pace, paced_sorted
 
 
 class StorageFailed(OSError):
-    """The disk is full, broken or gone. Records in memory can still be read."""
+    """The disk is full, failing or missing. Records in memory can still be read."""
 
 
 class Batch(Protocol):
-    """Changes that take effect together. One owner fills it, and uses it once."""
+    """A set of changes that is applied atomically. A batch must not be shared or reused."""
 
     def put(self, key: bytes, value: bytes, /) -> None: ...
 
     def delete(self, key: bytes, /) -> None: ...
 
     def delete_range(self, begin: bytes, end: bytes, /) -> None:
-        """Delete every key in `[begin, end)`, also those that this batch has put before."""
+        """Delete every key in `[begin, end)`, including keys put earlier in this batch."""
 
 
 class Storage(Protocol):
-    """Used from one thread. Only `flush` and `checkpoint` may run in another one, beside all but `close`."""
+    """An ordered map of bytes. Only `flush` and `checkpoint` may run in another thread, and never during `close`."""
 
     damage: str
-    """Describes suspected damage in the files, or is empty. A failed read sets it, and the owner clears it once the
-    files verify. `flush` saves it."""
+    """A description of suspected file damage, or empty. Set by a failed read, cleared by the owner once the files have
+    been verified, and persisted by `flush`."""
 
     def get(self, key: bytes, /) -> bytes | None: ...
 
     def get_many(self, keys: list[bytes], /) -> list[bytes | None]:
-        """Return what `get` returns for each key, in the order of `keys` and all at one moment."""
+        """Return the values of `keys` in order, read from a single snapshot."""
 
     def scan(self, begin: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Yield every pair in `[begin, end)`, in the order of keys or in reverse. Drop the iterator before `close`."""
+        """Yield every pair in `[begin, end)` in key order, or in reverse. Release the iterator before `close`."""
 
     def batch(self) -> Batch: ...
 
     def stage_large_batch(self, batch: Any) -> None:
-        """Do most of the work for a large batch now, in steps that may pause. Raises `StorageFailed`.
+        """Write most of a large batch ahead of time, in steps that may pause. Raises `StorageFailed`.
 
-        Nothing of it can be read, or survives a crash, before `write` gets the same batch. Write no other batch in
-        between. If this does not return, the storage can only be read and closed.
+        Staged changes are invisible, and are rolled back after a crash, until the batch is passed to `write`. No other
+        batch may be written in between. If staging is interrupted, the storage can only be read and closed.
         """
 
     def write(self, batch: Any) -> None:
-        """Apply a batch that this storage has made. May pause before it changes anything. Raises `StorageFailed`."""
+        """Apply a batch created by this storage. May pause before making any change. Raises `StorageFailed`."""
 
     def reclaim(self, needed_bytes: int, /) -> None:
-        """Give disk space back soon, if the storage takes much more than its content of about `needed_bytes`."""
+        """Reclaim disk space in the background if usage is well above `needed_bytes`, the size of the live data."""
 
     def is_compacting(self) -> bool:
-        """Return whether files are being rewritten in the background. Cheap enough to ask for every write."""
+        """Return whether a background compaction is running. Cheap enough to call on every write."""
 
     def statistics(self) -> dict[str, int]:
-        """Return numbers for operators, by name. Reads no file. Raises `StorageFailed`."""
+        """Return operational metrics, without reading any files. Raises `StorageFailed`."""
 
     def flush(self) -> None:
         """Make all batches so far durable. Raises `StorageFailed`."""
 
     def checkpoint(self, path: str) -> None:
-        """Write a durable copy into the new directory `path`. It is of some moment during the call."""
+        """Write a durable snapshot, taken at some point during the call, to the new directory `path`."""
 
     def verify(self, is_cancelled: Callable[[], bool] = ...) -> None:
-        """Read all flushed data, also what is deleted, and check its checksums.
+        """Verify the checksums of all flushed data, including deleted data.
 
-        Raises `StorageFailed`, also as soon as `is_cancelled()`.
+        Raises `StorageFailed` on failure or cancellation.
         """
 
     def close(self) -> None:
-        """Release files and locks, also if it raises `StorageFailed`. May be called twice. It need not flush."""
+        """Release files and locks, even if `StorageFailed` is raised. Idempotent, and not guaranteed to flush."""
 
 
 class OpenStorage(Protocol):
     def __call__(self, path: str, read_only: bool = False, /) -> Storage:
-        """Open the storage at `path`. If there is none, make it, unless `read_only`.
+        """Open the storage at `path`, creating it if necessary unless `read_only` is set.
 
         Raises `StartupError` (`data_dir_in_use`, `state_damaged`) or `StorageFailed`.
         """
@@ -128,61 +128,61 @@ class OpenStorage(Protocol):
 
 # --- RocksDB --------------------------------------------------------------------------------------------------------
 
-# Above the 64 MiB at which the machine flushes. So RocksDB seldom has to flush by itself.
+# Larger than the state machine's 64 MiB flush threshold, so RocksDB rarely flushes on its own.
 _WRITE_BUFFER_BYTES = 96 * 1024 * 1024
 _WRITE_BUFFERS = 4
-# The filter of a memtable has 1 MiB: 10 bits for each of 800,000 keys. Each flush makes a new one, and writes wait for
-# that. With 10 MiB they waited 7 ms, now they wait less than 1 ms.
+# Gives a 1 MiB memtable filter: 10 bits each for 800,000 keys. Writes wait while each flush allocates a new filter,
+# which takes under 1 ms at this size and 7 ms at 10 MiB.
 _MEMTABLE_BLOOM_RATIO = 0.01
 _BLOCK_BYTES = 2048
 _INDEX_RESTART_INTERVAL = 16
 _BLOCK_CACHE_BYTES = 64 * 1024 * 1024
 _BLOOM_BITS_PER_KEY = 10
 _OPEN_FILES_MAX = 512
-# When there are this many flushed files, of about 30 MiB each, they are merged into the next level. A merge rewrites
-# that whole level, which has up to 256 MiB. With twice RocksDB's default, there are half as many merges. A read then
-# asks the filters of more files; a measurement showed no difference. Writes are slowed down from 20 files on.
+# The number of level 0 files (about 30 MiB each) that triggers a compaction. Each compaction rewrites the whole next
+# level (up to 256 MiB), so doubling RocksDB's default halves that work. Reads check more filters, at no measurable
+# cost. RocksDB throttles writes at 20 files.
 _FLUSHED_FILES_MERGED = 8
-# Flushes and merges write to the disk a little at a time, because the log is on the same disk and every response waits
-# for it. Their throughput has no limit. With a limit of 128 MiB a second, and 40 MiB a second of values of 16 KiB, all
-# replicas waited for over a second at the same entry. RocksDB's limit that tunes itself also stops writes.
+# Flushes and compactions sync in small increments, because every response waits for the Raft log on the same disk. They
+# are deliberately not rate-limited: with a limit of 128 MiB/s, writing 16 KiB values at 40 MiB/s stalled all replicas
+# for over a second at the same entry. RocksDB's auto-tuned rate limiter also stalls writes.
 _BYTES_PER_SYNC = 1024 * 1024
-# The manifest grows with each flush. To open a checkpoint reads all of it, and holds the interpreter meanwhile.
+# The manifest grows with each flush, and opening a checkpoint reads all of it while holding the GIL.
 _MANIFEST_BYTES_MAX = 1024 * 1024
-# One step of a compaction needs this much free space at most, and other compactions wait for it.
+# Bounds the free space that one compaction step needs, and how long it blocks other compactions.
 _COMPACTION_BYTES_MAX = 512 * 1024 * 1024
 
-# A step of a scan passes at most this many tombstones and old values. Then it asks for the known gaps. One key that is
-# written often must stay below this: RocksDB passes up to twice 8 of its values, and seeks past the others.
+# How many tombstones and old values a scan step skips before consulting the gap cache. A single hot key must not
+# trigger this: RocksDB skips up to 2 * 8 of its values and seeks past the rest.
 _SKIPPED_MAX = 24
-# After this many deleted keys, or keys that were put into gaps, the gaps around one of them are checked. A check takes
-# some 30 us. So gaps are known before the first scan, also on a follower, and gaps without tombstones are forgotten.
+# Probe the gaps around one in this many keys that are deleted or put into a gap, at about 30 us each. This finds gaps
+# before the first scan, even on followers, and evicts gaps without tombstones.
 _CHECK_EVERY = 256
-# A write waits for its checks. So it makes at most 16, and each gives up after 2,048 tombstones in a row.
+# Probes delay the write, so limit their number and the consecutive tombstones that each one may skip.
 _CHECKS_MAX, _CHECKED_MAX = 16, 2048
-# A step from one mark to the next (`tombstones.py`). A step over several marks gives up after this many tombstones.
+# The cost of stepping from one mark to the next (`tombstones.py`), and the skip limit for a step over several marks.
 _MARK_TO_MARK_US, _SKIPPED_PAST_MARKS_MAX = 2500, 256
-# Single keys between gaps are read together, which costs less. With the largest values, they take 32 MiB.
+# Isolated keys between gaps are cheaper to read in batches. A batch of the largest values takes 32 MiB.
 _READ_AT_ONCE_MAX = 32
-# Keys that are remembered as the last ones before a gap. With the longest keys, they take 16 MiB.
+# How many edges (keys just before a gap) to cache. With the longest keys, they take 16 MiB.
 _EDGES_MAX = 4096
-# Lost work, in bytes that a compaction rewrites in the same time (`Compactor`): about 128 in a microsecond.
+# Wasted time, expressed as the bytes that a compaction could rewrite instead (`Compactor`): about 128 per microsecond.
 _TOMBSTONE_WORK, _JUMP_WORK, _SEARCH_WORK = 128, 512, 4096
-# Files that hold no waste are up to a fifth larger than their content, because of indexes and filters.
+# Even fully compacted files are up to 20% larger than their contents, because of indexes and filters.
 _DISK_PER_NEEDED_BYTE_MAX = 4 / 3
-# Smaller waste is not worth a compaction. An empty memtable already counts with some MiB.
+# Less waste is not worth a compaction. Even an empty memtable accounts for a few MiB.
 _WASTE_BYTES_MIN = 16 * 1024 * 1024
 # Copying a batch of this size takes about 1 ms.
 _PACKED_AT_ONCE, _PACKED_BYTES_AT_ONCE = 2048, 1024 * 1024
-# The marks are stored under this prefix. No caller uses such keys.
+# The reserved prefix for tombstone marks. Callers never use keys this high.
 _AFTER_ALL_KEYS = b"\xff" * 8
-# After the marks come the old values of a batch that is written in steps (`undo.py`).
+# The prefix for the undo log of a staged batch (`undo.py`), which sorts after the marks.
 _UNDO = _AFTER_ALL_KEYS + b"\xff"
-# RocksDB holds the interpreter while it writes, for up to 2 us a key. So a batch with more keys is written in steps.
+# RocksDB holds the GIL for up to 2 us per key written, so larger batches are staged in steps.
 WRITTEN_AT_ONCE_MAX = 16_384
 _STEP_KEYS, _STEP_US_PER_KEY = 1024, 5
 
-# The names of our statistics, and those of RocksDB's properties.
+# Maps our metric names to RocksDB properties.
 _PROPERTIES = {
     "rocksdb_files_bytes": "total-sst-files-size",
     "rocksdb_level0_files": "num-files-at-level0",
@@ -200,21 +200,20 @@ def _options(open_files_max: int) -> Options:
     options.create_if_missing(True)
     options.set_write_buffer_size(_WRITE_BUFFER_BYTES)
     options.set_max_write_buffer_number(_WRITE_BUFFERS)
-    options.set_allow_concurrent_memtable_write(False)  # there is one writer, so it need not pay for locks
-    # A key that is read before it is written is seldom in the memtable, and a search there costs as much as a read from
-    # a file. With a filter (measured at 10 MiB), a million reads took two thirds of the time.
+    options.set_allow_concurrent_memtable_write(False)  # there is only one writer, so avoid the locking overhead
+    # Keys read before a write are rarely in the memtable, and searching it costs as much as a file read. A filter cut
+    # the time for a million reads by a third (measured at 10 MiB).
     options.set_memtable_prefix_bloom_ratio(_MEMTABLE_BLOOM_RATIO)
     options.set_memtable_whole_key_filtering(True)
-    # Most transactions create a key. The filter tells without the disk that a key is not there.
+    # Most transactions create a key, and a Bloom filter shows that it is absent without a disk read.
     table = BlockBasedOptions()
     table.set_bloom_filter(_BLOOM_BITS_PER_KEY, False)
-    # The default cache has 64 shards, and none keeps a block with a value of 1 MiB. Each scan that began or ended
-    # beside such a value would read it again, which takes 25 times as long.
+    # The default cache has 64 shards, each too small for a block with a 1 MiB value. Every scan that starts or ends
+    # next to such a value would reread it and take 25 times as long.
     table.set_block_cache(Cache.new_hyper_clock_cache(_BLOCK_CACHE_BYTES, _BLOCK_BYTES))
-    # In a large store, most reads miss our caches. They search the index of a file, then copy a block from the system's
-    # cache. So blocks are small, not compressed, and searched by hash. The index only stores the difference between
-    # neighbouring keys, so more of it fits into the CPU cache. With 5,000,000 records, a read takes two thirds
-    # of the time that it took before.
+    # In a large store, most reads miss our caches, search a file's index, and copy a block from the OS page cache.
+    # Blocks are therefore small, uncompressed and hash-indexed, and the index is delta-encoded so that more of it fits
+    # in the CPU cache. With 5,000,000 records, this cuts read time by a third.
     table.set_block_size(_BLOCK_BYTES)
     table.set_data_block_index_type(DataBlockIndexType.binary_and_hash())
     table.set_index_block_restart_interval(_INDEX_RESTART_INTERVAL)
@@ -224,10 +223,10 @@ def _options(open_files_max: int) -> Options:
     options.set_max_background_jobs(2)
     options.set_max_compaction_bytes(_COMPACTION_BYTES_MAX)
     options.set_bytes_per_sync(_BYTES_PER_SYNC)
-    # Otherwise the last scan that has used old files and memtables removes them, on the loop.
+    # Otherwise, the last scan to release obsolete files and memtables deletes them on the event loop.
     options.set_avoid_unnecessary_blocking_io(True)
-    # Merging uses only idle CPU time. Before, all nodes merged at the same log entry. With more nodes than cores,
-    # every write waited for a second or more. (This applies to all RocksDB databases of the process.)
+    # Compact only in idle CPU time. All nodes compact at the same log entry, which otherwise stalls writes for a second
+    # or more when there are more nodes than cores. This affects every RocksDB database in the process.
     Env().lower_thread_pool_cpu_priority()
     options.set_max_open_files(open_files_max)
     options.set_max_manifest_file_size(_MANIFEST_BYTES_MAX)
@@ -238,7 +237,7 @@ def _options(open_files_max: int) -> Options:
 
 
 def _open_to_read(path: str, open_files_max: int) -> Any:
-    """Open a database to read. That holds the interpreter, so tables are opened only when they are needed."""
+    """Open a database read-only. Opening holds the GIL, so tables are loaded lazily."""
     check_exists(path)
     check_manifest(path)
     options = Options(raw_mode=True)
@@ -258,7 +257,7 @@ def _read_all(path: str, is_cancelled: Callable[[], bool]) -> None:
             cursor.next()
         cursor.status()
     finally:
-        cursor = None  # it keeps the table open
+        cursor = None  # the iterator would keep the table open
         db.close()
 
 
@@ -278,19 +277,19 @@ def _tables_of(path: str) -> set[str]:
 def _compact_options() -> CompactOptions:
     options = CompactOptions()
     options.set_exclusive_manual_compaction(False)
-    # Otherwise RocksDB may only move a file to the last level, with all its tombstones.
+    # Otherwise RocksDB may simply move a file to the last level without dropping its tombstones.
     options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
     return options
 
 
 def _is_damage(error: Exception, *, is_read: bool) -> bool:
-    """Return whether RocksDB reports a wrong checksum, or cannot read its files for another reason than a shortage."""
+    """Return whether an error reports corruption, or a read failure that is not due to resource exhaustion."""
     text = str(error)
     return "Corruption" in text or (is_read and type(error) is Exception and errno_in(text) == errno.EIO)
 
 
 def _gave_up(cursor: Any) -> bool:
-    """Return why an iterator has no key: True if it passed too many tombstones, False at its end. Raises its error."""
+    """Return whether an iterator stopped because it skipped too many tombstones. Re-raises any other error."""
     try:
         cursor.status()
     except Exception as error:
@@ -307,7 +306,7 @@ def _seek_below(cursor: Any, key: bytes) -> None:
 
 
 class _RocksBatch:
-    """A write batch that remembers its keys. Puts wait in a dict until `packed`, so they call no Python code."""
+    """A write batch that tracks its keys. Puts are buffered in a dict until `to_native`, to avoid Python calls."""
 
     __slots__ = ("_native", "deleted", "put", "ranges", "written")
 
@@ -330,9 +329,9 @@ class _RocksBatch:
         self.ranges.append((begin, end))
 
     def take_steps(self) -> Iterator[dict[bytes, bytes | None]]:
-        """Take the changes of single keys out of this batch, and yield them in parts, in order. None: a deletion.
+        """Remove the single-key changes from this batch, and yield them in sorted chunks, with None for deletions.
 
-        Keys in deleted ranges stay, because they have to be put after these. May pause.
+        Keys inside deleted ranges stay in the batch, because they must be written after the range deletes. May pause.
         """
         written, ranges = self.written, self.ranges
         keys = (key for key, _ in groupby(paced_sorted(chain(written, self.deleted))))
@@ -345,16 +344,16 @@ class _RocksBatch:
             yield step
 
     def packed(self) -> WriteBatch:
-        """Return the batch for RocksDB. May pause if it is large."""
+        """Build the RocksDB `WriteBatch`. May pause if the batch is large."""
         put, written = self._native.put, self.written
         if len(written) <= _PACKED_AT_ONCE and sum(map(len, written.values())) <= _PACKED_BYTES_AT_ONCE:
-            keys = sorted(written)  # RocksDB searches for the place of a key from that of the key before
+            keys = sorted(written)  # RocksDB starts each insert from the position of the previous key
             list(map(put, keys, map(written.__getitem__, keys)))
         else:
             for key, value in written.items():
                 put(key, value)
                 pace(1 + len(value) // 1024)
-            pace(4 * len(written))  # the write is one step, so let it begin a slice if it is long
+            pace(4 * len(written))  # the write cannot pause, so start a long one in a new time slice
         return self._native
 
 
@@ -373,9 +372,10 @@ def _undo_key(step: int) -> bytes:
 
 
 class _Moment:
-    """The time between two writes. If scans outlast it, the write gives them two cursors on the storage as it was.
+    """A lazy snapshot of the storage. Its cursors are opened only if a write occurs while scans are using it.
 
-    `near` gives up after `_CHECKED_MAX` tombstones, and `far` never. `deletions` is `RecentDeletions.writes` as it was.
+    The `limited` cursor skips at most `_PROBE_SKIPPED_MAX` tombstones, and `unlimited` skips any number. `deletions` is
+    the value of `RecentDeletions.writes` when they were opened.
     """
 
     __slots__ = ("deletions", "far", "near", "scans")
@@ -387,14 +387,15 @@ class _Moment:
 
 
 class RocksStorage:
-    """RocksDB with one column family and without its own log. rocksdict reports all its errors as `Exception`.
+    """RocksDB with a single column family and no WAL. rocksdict raises plain `Exception` for all its errors.
 
-    RocksDB deletes a key by writing a tombstone, and its iterators walk over each tombstone until a compaction removes
-    it. On a busy machine that may be late. So scans here pass only a few tombstones in one step. Where there are more,
-    the range up to the next key is noted as a gap (`gaps.py`), and later scans jump over it. The gaps describe the
-    present, so a scan that has outlasted a write uses them only together with what was deleted since. A single key
-    between two gaps is read by its key, which costs less than a seek in every file. After a restart no gap is known,
-    and the first scan finds it in short steps (`tombstones.py`).
+    RocksDB iterators step over every tombstone until a compaction removes it, which can take a long time under load.
+    Scans therefore skip only a few tombstones per step. A longer run is recorded as a gap (`gaps.py`), which later
+    scans jump over. An isolated key between two gaps is read with a point lookup, which is cheaper than seeking in
+    every file.
+
+    Gaps describe the current state, so a scan that outlives a write must also consider the keys deleted since it
+    started. Gaps are not persisted: after a restart, the first scan rediscovers them in short steps (`tombstones.py`).
     """
 
     __slots__ = (
@@ -417,7 +418,7 @@ class RocksStorage:
         "damage",
     )
 
-    _db: Any  # the stub does not know raw mode, in which every key and value is bytes
+    _db: Any  # the type stub does not cover raw mode, in which keys and values are always bytes
 
     def __init__(self, path: str, read_only: bool = False, *, open_files_max: int = _OPEN_FILES_MAX) -> None:
         self._path, self.damage, known_damage = path, "", ""
@@ -429,8 +430,8 @@ class RocksStorage:
                 check_manifest(path)
                 options, known_damage = _options(open_files_max), read_damage_note(path)
                 options.set_disable_auto_compactions(bool(known_damage))
-                # Without the family's name, rocksdict would open an existing database with the options that RocksDB has
-                # written beside it, and with a block cache of 8 MiB.
+                # Unless the column family is named, rocksdict opens an existing database with its saved options and an
+                # 8 MiB block cache.
                 self._db = Rdict(path, options, {"default": options})
         except Exception as error:
             text = str(error)
@@ -442,18 +443,18 @@ class RocksStorage:
             if (is_unreadable or is_invalid) and errno_in(text) == errno.EIO:
                 raise StartupError(f"the state in {path} is damaged: {text}", code="state_damaged") from error
             raise self._failed(f"opening {path}", error) from error
-        # `mvcc.Records` caches records that are read by key. So the block cache is only for scans. To put a block there
-        # would take a quarter of the time of a read.
+        # Reserve the block cache for scans. `mvcc.Records` already caches point reads, and filling the block cache
+        # would take a quarter of their time.
         reading = ReadOptions()
-        reading.fill_cache(False)  # type: ignore[call-arg]  # its stub lacks the argument
+        reading.fill_cache(False)  # type: ignore[call-arg]  # missing from the type stub
         self._db.set_read_options(reading)
         self._caching = ReadOptions()
         self._get = self._db.get
         self._writer = self._db.write
         self._write_options = WriteOptions()
-        self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]  # a property in truth
+        self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]  # actually a property
         self._gaps = Gaps()
-        self._edges: set[bytes] = set()  # a step from these keys gave up. The next time, a scan jumps without trying
+        self._edges: set[bytes] = set()  # keys after which a step hit the skip limit; later scans jump instead
         self._moment, self._recent = _Moment(), RecentDeletions()
         self._deleted = self._splits = 0
         stored = () if read_only else self._db.items(from_key=_AFTER_ALL_KEYS)
@@ -478,7 +479,7 @@ class RocksStorage:
         return StorageFailed(errno_in(str(error)), f"{what} failed: {error}")
 
     def _undo_steps(self, read_only: bool) -> None:
-        """Undo the steps of a batch that was not written to its end. If nothing may be written, only hide them."""
+        """Roll back a staged batch that was never committed. In read-only mode, only hide its changes."""
         number = 0
         while (encoded := self._db.get(_undo_key(number))) is not None:
             self._hide().load(encoded)
@@ -487,7 +488,7 @@ class RocksStorage:
             self.write(_batch_of(self._undo.values))
 
     def _hide(self) -> Undo:
-        """Let reads see the old values of what the next steps change. Returns these."""
+        """Return the undo log, creating it if necessary and routing reads through it to hide staged changes."""
         if self._undo is None:
             self._undo = Undo()
             old, present = self._undo.values, self._db.get
@@ -518,7 +519,7 @@ class RocksStorage:
         return self._scan_down(begin, end) if reverse else self._scan_up(begin, end)
 
     def _cursor(self, end: bytes | None, skipped_max: int = 0) -> Any:
-        """Return an iterator over the keys below `end`. With `skipped_max` 0, it never gives up."""
+        """Return an iterator over the keys below `end`. A `skipped_max` of 0 means no skip limit."""
         options = ReadOptions()
         if end is not None:
             options.set_iterate_upper_bound(end)
@@ -538,7 +539,7 @@ class RocksStorage:
                 if moment is self._moment:
                     position, high = self._gaps.above(position)
                     if high == position + b"\0" and position < end:
-                        # The caller may want only one pair. So read more at once only as the scan goes on.
+                        # The caller may need only one pair, so increase the batch size gradually.
                         keys, position = self._gaps.single_keys(position, end, min(1 + 3 * jumps, _READ_AT_ONCE_MAX))
                         jumps += len(keys)
                         for key, value in zip(keys, self._get(keys, None, self._caching), strict=True):
@@ -579,12 +580,12 @@ class RocksStorage:
         if self._undo is not None and not with_steps:
             yield from self._undo.scan(self._scan_down(begin, end, True), begin, end, True)
             return
-        # rocksdict 0.3 ignores a lower bound, and an iterator that goes down looks one key ahead. So it would walk over
-        # what was deleted below the range. To prevent that, read the two lowest pairs upwards, and stop above them.
+        # rocksdict 0.3 ignores lower bounds, and a reverse iterator looks one key ahead, so it would run into
+        # tombstones below the range. To avoid this, read the two lowest pairs with a forward scan and stop above them.
         moment = self._moment
         moment.scans += 1
         try:
-            cursor = self._cursor(end, _SKIPPED_MAX)  # before the first pause
+            cursor = self._cursor(end, _SKIPPED_MAX)  # must be opened before the first pause
             try:
                 lowest = list(islice(self._scan_up(begin, end, True), 2))
             except StorageFailed:  # the caller may stop long before it reaches the damage
@@ -610,7 +611,7 @@ class RocksStorage:
             raise self._failed("scanning", error) from error
 
     def _scan_down_to(self, moment: _Moment, cursor: Any, floor: bytes, end: bytes) -> Iterator[Pair]:
-        """Yield the pairs below `end` and above `floor`, which is a key that exists."""
+        """Yield the pairs strictly between `floor` and `end`, in reverse. `floor` must be an existing key."""
         edges, position, jumps = self._edges, end, 0
         try:
             key_of, value_of, step = cursor.key, cursor.value, cursor.prev
@@ -634,7 +635,7 @@ class RocksStorage:
                         break
                     step()
                 else:
-                    _gave_up(cursor)  # it cannot be at its end, but it may have failed
+                    _gave_up(cursor)  # the cursor cannot be exhausted here, so this only checks for errors
                     if last is not None:
                         self._note_edge(last)
                     position, value = self._search_down(moment, floor, position)
@@ -653,7 +654,7 @@ class RocksStorage:
         self._edges.add(key)
 
     def _search_up(self, moment: _Moment, begin: bytes, end: bytes) -> Pair | None:
-        """Return the first pair in `[begin, end)`, however many tombstones are before it. May pause."""
+        """Return the first pair in `[begin, end)`, however many tombstones precede it. May pause."""
         cursor = moment.near
         if cursor is not None:
             cursor.seek(begin)
@@ -663,7 +664,7 @@ class RocksStorage:
             self._compactor.owe("scans", begin, reached, _SEARCH_WORK)
             if moment is self._moment:
                 return pair
-            # Below `reached`, that moment had only the keys that were deleted since.
+            # Below `reached`, the snapshot can only contain keys that have since been deleted.
             reached = min((low for low, _ in self._recent.within(moment.deletions, begin, reached)), default=reached)
             if reached >= end:
                 return None
@@ -673,9 +674,9 @@ class RocksStorage:
         return (cursor.key(), cursor.value()) if cursor.valid() and cursor.key() < end else None
 
     def _walk_up(self, position: bytes, end: bytes) -> Pair | None:
-        """Find a pair in `[position, end)` as `_note_gap` does, but from mark to mark. May pause between two steps.
+        """Find a pair in `[position, end)` like `_probe_gap`, but step from mark to mark. May pause between steps.
 
-        If the tombstones between marks were compacted, each step passes twice as many marks as the one before.
+        The stride doubles for as long as the tombstones between the marks turn out to have been compacted.
         """
         marks = 1
         while (position := self._gaps.above(position)[0]) < end:
@@ -691,7 +692,7 @@ class RocksStorage:
         return None
 
     def _walk_down(self, floor: bytes, position: bytes) -> bytes:
-        """Do the same as `_walk_up`, downwards. Returns the lowest position from which on no key was found."""
+        """Walk like `_walk_up`, but in reverse, and return the lower bound of the range that was found to be empty."""
         marks = 1
         while True:
             position = max(floor, self._gaps.below(position)[1])
@@ -708,8 +709,10 @@ class RocksStorage:
                 pace(_MARK_TO_MARK_US)
 
     def _search_down(self, moment: _Moment, floor: bytes, end: bytes) -> Pair:
-        """Return the last pair below `end`, however many tombstones are after it. `floor` is a key below `end`. May
-        pause."""
+        """Return the last pair below `end`, however many tombstones follow it.
+
+        `floor` must be an existing key below `end`. May pause.
+        """
         if moment.near is not None:
             _seek_below(moment.near, end)
             if moment.near.valid() or not _gave_up(moment.near):
@@ -720,7 +723,7 @@ class RocksStorage:
             _seek_below(cursor, max((high for _, high in deleted), default=reached))
             cursor.status()
             return cursor.key(), cursor.value()
-        # The iterator must not run into a known gap. So first find a key above that gap, or let the gap grow.
+        # The iterator must not run into a known gap, so first either find a key above that gap or extend the gap.
         low, high = self._gaps.below(end)
         while low > floor and self._note_gap(low, high) is None:
             low, high = self._gaps.below(low)
@@ -733,9 +736,9 @@ class RocksStorage:
         return key, cursor.value()
 
     def _note_gap(self, begin: bytes, end: bytes, skipped_max: int = 0) -> Pair | None:
-        """Find the first pair in `[begin, end)`, note the gap before it, and return it. Walks only outside known gaps.
+        """Return the first pair in `[begin, end)`, jumping over known gaps, and record the gap before it.
 
-        Returns None if there is no pair, or if more than `skipped_max` tombstones in a row are before it.
+        Returns None if the range is empty, or if more than `skipped_max` consecutive tombstones precede the pair.
         """
         position = begin
         while True:
@@ -790,7 +793,7 @@ class RocksStorage:
                 for slot, mark in self._marks.choose(batch.deleted):
                     packed.put(_AFTER_ALL_KEYS + slot, mark)
             self._writer(packed, self._write_options)
-            # The puts come last. If the batch has deleted and then put a key, that key is not in a gap.
+            # Handle puts last, so that a key that was deleted and then rewritten does not end up in a gap.
             for begin, end in batch.ranges:
                 gaps.add(begin, end)
             if batch.deleted:
@@ -809,18 +812,18 @@ class RocksStorage:
                 raise failure from error
 
     def _check_deleted(self, keys: list[bytes]) -> None:
-        """Note the gaps at some of the deleted keys, and let the gaps below them grow."""
+        """Look for gaps around a sample of the deleted keys."""
         self._compactor.owe("deletions", min(keys), max(keys), len(keys) * _TOMBSTONE_WORK)
         chosen = keys[-self._deleted % _CHECK_EVERY :: max(_CHECK_EVERY, len(keys) // _CHECKS_MAX)]
         self._deleted += len(keys)
-        for key in sorted(chosen, reverse=True):  # so that each walk ends at the gap that was noted before it
+        for key in sorted(chosen, reverse=True):  # so that each probe stops at the gap found by the previous one
             self._note_gap(key, _AFTER_ALL_KEYS, _CHECKED_MAX)
             low, high = self._gaps.below(key)
             if low:
                 self._note_gap(low, high, _CHECKED_MAX)
 
     def _check_split(self, keys: list[bytes]) -> None:
-        """Forget the gaps beside some of the keys that were put into gaps, if these gaps have few tombstones."""
+        """For a sample of the keys that split a gap, evict the adjacent gaps if they contain few tombstones."""
         chosen = keys[-self._splits % _CHECK_EVERY :: _CHECK_EVERY]
         self._splits += len(keys)
         for key in chosen:
@@ -886,6 +889,6 @@ class RocksStorage:
         except DbClosedError:
             return
         except Exception as error:
-            # rocksdict flushes first. After a compaction was broken off, that fails, but it still closes.
+            # rocksdict flushes on close. That fails after a cancelled compaction, but the database is still closed.
             if "Shutdown in progress" not in str(error):
                 raise self._failed("closing", error) from error

@@ -1,8 +1,8 @@
-"""Remembers some deleted keys, so that a scan can pass very many tombstones in short steps.
+"""Tracking of deleted keys, which lets a scan cross long runs of tombstones in short steps.
 
-RocksDB cannot pause on its way over tombstones, and does not tell how far it has come if it gives up. So a scan needs
-keys at which it can end a step: `Marks`. Between two steps, others may write. A scan that began earlier must still see
-the keys that they delete: `RecentDeletions`.
+RocksDB cannot pause while skipping tombstones, and does not report how far it got when it hits the skip limit. `Marks`
+provides keys at which a scan can end a step. Writes may occur between steps, so `RecentDeletions` tracks the deleted
+keys that an older scan must still see.
 """
 
 from __future__ import annotations
@@ -12,29 +12,29 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
-# One in this many deleted keys becomes a mark. To pass as many tombstones takes about 3 ms.
+# One in this many deleted keys becomes a mark. Skipping this many tombstones takes about 3 ms.
 MARK_EVERY = 4096
 # Enough for 16 million tombstones. With the longest keys, the marks take 16 MiB.
 _SLOTS = 4096
-# Some seconds of a busy queue. With the longest keys, they take 32 MiB.
+# Covers a few seconds of a busy queue. With the longest keys, this takes 32 MiB.
 RECENT_MAX = 8192
 
 
 class Marks:
-    """A sample of the deleted keys. Each has a slot, in which it replaces an older one. A mark changes no response.
+    """A fixed-size sample of deleted keys, in which a new mark replaces the one in its slot. Affects only performance.
 
-    Keys are chosen by Python's hash, which differs in each process. So no pattern of keys can avoid the marks.
+    Keys are sampled by Python's hash, which is randomised per process, so no key pattern can evade it.
     """
 
     __slots__ = ("_by_slot", "_sorted")
 
     def __init__(self, stored: Iterable[tuple[bytes, bytes]]) -> None:
-        """`stored` are pairs that `choose` has returned, also in an earlier process."""
+        """Load the (slot, key) pairs returned by `sample`, possibly in an earlier process."""
         self._by_slot = dict(stored)
         self._sorted = sorted(self._by_slot.values())
 
     def choose(self, deleted: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
-        """Make marks of some of these keys. Returns the slot and the key of each, to be stored with the tombstones."""
+        """Turn some of the deleted keys into marks, and return their (slot, key) pairs to store with the tombstones."""
         chosen = []
         for key in deleted:
             if not hash(key) % MARK_EVERY:
@@ -47,18 +47,18 @@ class Marks:
         return chosen
 
     def above(self, key: bytes, count: int, end: bytes) -> bytes:
-        """Return the mark that is `count` marks above `key`, but at most `end`."""
+        """Return the `count`-th mark above `key`, clamped to `end`."""
         at = bisect_right(self._sorted, key) + count - 1
         return min(self._sorted[at], end) if at < len(self._sorted) else end
 
     def below(self, key: bytes, count: int, begin: bytes) -> bytes:
-        """Return the mark that is `count` marks below `key`, but at least `begin`."""
+        """Return the `count`-th mark below `key`, clamped to `begin`."""
         at = bisect_left(self._sorted, key) - count
         return max(self._sorted[at], begin) if at >= 0 else begin
 
 
 class RecentDeletions:
-    """The last `RECENT_MAX` keys and ranges that were deleted. `writes` counts all writes that have deleted any."""
+    """The last `RECENT_MAX` deleted keys and ranges. `writes` counts the writes that deleted anything."""
 
     __slots__ = ("_count", "_recent", "writes")
 
@@ -74,7 +74,7 @@ class RecentDeletions:
             self._count -= sum(map(len, self._recent.popleft()))
 
     def within(self, writes: int, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the parts of `[begin, end)` that may have been deleted since `self.writes` had this value."""
+        """Yield the parts of `[begin, end)` that may have been deleted after the write counter reached `since`."""
         if self.writes - writes > len(self._recent):
             yield begin, end
             return
