@@ -88,7 +88,7 @@ class StateBuilder:
         hasher = PagedHash()
         leases: dict[int, Renewal | None] = {}
         for key, packed in self._storage.scan(CURRENT, layout.family_end(CURRENT)):
-            record = layout.record_of(key[1:], packed)
+            record = layout.unpack_record(key[1:], packed)
             hasher.add(record)
             if record.lease:
                 self._put(ATTACHED + pack_u64(record.lease) + record.key, b"")

@@ -534,7 +534,7 @@ class ServerNode:
                 self.machine.check_readable(mutation)
         except Refused as error:
             # An earlier attempt may have succeeded, say before the quota was exceeded. If so, replay its response.
-            cached = self.machine.kept_response(frame, actor)
+            cached = self.machine.stored_response(frame, actor)
             reply(error_response(frame.id, error) if cached is None else codec.Answer(frame.id, msgspec.Raw(cached)))
             return
         except (Unavailable, OSError) as error:
@@ -672,7 +672,9 @@ class ServerNode:
             why = "the leader must first apply entries that may change the cluster's version or access keys; try again"
             done(Unavailable(why, code="membership_busy"))
         elif permissions is None or not permissions.is_admin:
-            reply(error_response(frame.id, key_revoked() if permissions is None else permissions.needs_admin()))
+            reply(
+                error_response(frame.id, key_revoked() if permissions is None else permissions.admin_required_error())
+            )
         elif isinstance(frame, codec.MemberAdd):
             if frame.cluster_id != self.options.cluster_id:
                 message = f"this is cluster {self.options.cluster_id}, but the new node belongs to {frame.cluster_id}"

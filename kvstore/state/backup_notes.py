@@ -20,11 +20,11 @@ BACKUP_FAILED, BACKUP_LATE = "backup_failed", "backup_late"
 """Alarm names."""
 
 # A backup follower that misses history recovers with a new base backup, so keep the alarm on long enough to be seen.
-_FAILED_MS_MIN = 3600 * 1000
+_FAILURE_ALARM_MS_MIN = 3600 * 1000
 # A follower reports every 10 s. Two minutes allows for a reboot of its host.
 _LATE_MS = 120 * 1000
 # A follower that has been silent for a week is assumed to have been stopped deliberately.
-_FORGOTTEN_MS = 7 * 24 * 3600 * 1000
+_RETIRED_MS = 7 * 24 * 3600 * 1000
 
 
 class BackupNotes(Struct, array_like=True, frozen=True):
@@ -60,19 +60,21 @@ class BackupNotes(Struct, array_like=True, frozen=True):
 
     def alarms(self, now_ms: int) -> tuple[str, ...]:
         """Return the alarms that are active at the Unix time `now_ms`."""
-        has_failed = self.failed_ms and (self.saved_ms < self.failed_ms or now_ms - self.failed_ms < _FAILED_MS_MIN)
-        is_late = _LATE_MS < now_ms - self.followed_ms < _FORGOTTEN_MS and self.followed_ms
+        has_failed = self.failed_ms and (
+            self.saved_ms < self.failed_ms or now_ms - self.failed_ms < _FAILURE_ALARM_MS_MIN
+        )
+        is_late = _LATE_MS < now_ms - self.followed_ms < _RETIRED_MS and self.followed_ms
         return (BACKUP_FAILED,) * bool(has_failed) + (BACKUP_LATE,) * bool(is_late)
 
-    def is_followed(self, now_ms: int) -> bool:
+    def has_active_follower(self, now_ms: int) -> bool:
         """Return whether a backup follower has reported recently."""
         return bool(self.followed_ms) and now_ms - self.followed_ms <= _LATE_MS
 
     def statistics(self, now_ms: int) -> dict[str, float]:
         """Return the backup ages and revision as metrics, omitting those for which no backup exists."""
-        found: dict[str, float] = {}
+        metrics: dict[str, float] = {}
         if self.saved_ms:
-            found.update(backup_age_seconds=max(0, now_ms - self.saved_ms) / 1000, backup_revision=self.revision)
+            metrics.update(backup_age_seconds=max(0, now_ms - self.saved_ms) / 1000, backup_revision=self.revision)
         if self.followed_ms:
-            found.update(backup_follower_age_seconds=max(0, now_ms - self.followed_ms) / 1000)
-        return found
+            metrics.update(backup_follower_age_seconds=max(0, now_ms - self.followed_ms) / 1000)
+        return metrics

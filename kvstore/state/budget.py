@@ -55,24 +55,24 @@ CHANGES_PER_ENTRY_MAX = 16_384
 _ENTRY_REPLACED, _ENTRY_REPLACED_BYTES = model.REPLACED_MAX * 5 // 4, model.REPLACED_BYTES_MAX * 5 // 4
 
 
-class _Count:
+class _Counter:
     """Running totals of records and bytes for an entry, and the values that the current request must not exceed."""
 
     __slots__ = ("bytes_end", "records", "records_end", "size_bytes")
 
     def __init__(self) -> None:
-        self.records = self.records_end = 0
-        self.size_bytes = self.bytes_end = 0
+        self.records = self.records_limit = 0
+        self.size_bytes = self.bytes_limit = 0
 
     def begin(self, records_max: int, bytes_max: int) -> None:
-        self.records_end = self.records + records_max
-        self.bytes_end = self.size_bytes + bytes_max
+        self.records_limit = self.records + records_max
+        self.bytes_limit = self.size_bytes + bytes_max
 
     def add(self, records: int, size_bytes: int) -> bool:
         """Add to the totals, and return whether the request is now over budget."""
         self.records += records
         self.size_bytes += size_bytes
-        return self.records > self.records_end or self.size_bytes > self.bytes_end
+        return self.records > self.records_limit or self.size_bytes > self.bytes_limit
 
 
 class Budget:
@@ -100,11 +100,11 @@ class Budget:
         self.work = Work()
         self.written_bytes = 0
         """Bytes written by the entry's commands. Even a short command can write a large record."""
-        self._has_begun, self._limits_counts = False, True
-        self._scanned, self._ahead, self._replaced = _Count(), _Count(), _Count()
+        self._is_started, self._limit_records = False, True
+        self._scanned, self._ahead, self._replaced = _Counter(), _Counter(), _Counter()
 
     def next_request(self) -> None:
-        self._has_begun, self._limits_counts = False, True
+        self._is_started, self._limit_records = False, True
         done_us = self.work.done_us
         self._only_cheap = self.is_entry and done_us > work.WORK_US_MAX // 3
         if not self._only_cheap:
@@ -122,19 +122,19 @@ class Budget:
         Raises `Unavailable(overloaded)` if the entry's budget is exhausted. The request must then have no effect, so
         that the client can retry it.
         """
-        if self._has_begun:
+        if self._is_started:
             return
-        self._has_begun = True
-        if self.is_entry and self.spent:
+        self._is_started = True
+        if self.is_entry and self.is_exhausted:
             raise retry_later()
         self._scanned.begin(model.SCANNED_MAX, model.SCANNED_BYTES_MAX)
         self._ahead.begin(model.COUNT_AHEAD_MAX, model.COUNT_AHEAD_BYTES_MAX)
         self._replaced.begin(model.REPLACED_MAX, model.REPLACED_BYTES_MAX)
-        if not self._limits_counts:
-            self._scanned.records_end = self._replaced.records_end = model.INT64_MAX
+        if not self._limit_records:
+            self._scanned.records_limit = self._replaced.records_limit = model.INT64_MAX
 
     @property
-    def spent(self) -> bool:
+    def is_exhausted(self) -> bool:
         """Whether the entry's requests have together used up a full request budget."""
         scanned, replaced = self._scanned, self._replaced
         return (
@@ -145,33 +145,33 @@ class Budget:
         )
 
     @property
-    def left(self) -> tuple[int, int]:
+    def remaining(self) -> tuple[int, int]:
         """The number of records and bytes that the request may still scan."""
         scanned = self._scanned
-        return max(0, scanned.records_end - scanned.records), max(0, scanned.bytes_end - scanned.size_bytes)
+        return max(0, scanned.records_limit - scanned.records), max(0, scanned.bytes_limit - scanned.size_bytes)
 
-    def scanning(self, pairs: Pairs) -> Pairs:
+    def track_scanned(self, pairs: Pairs) -> Pairs:
         """Yield the pairs, and count each as scanned."""
         scanned, spend = self._scanned, self.work.spend
         for pair in pairs:
             size_bytes = len(pair[0]) + len(pair[1])
             scanned.records += 1
             scanned.size_bytes += size_bytes
-            if scanned.records > scanned.records_end or scanned.size_bytes > scanned.bytes_end:
-                raise _scanned_too_far() if self._limits_counts else _too_many_bytes("read", model.SCANNED_BYTES_MAX)
+            if scanned.records > scanned.records_limit or scanned.size_bytes > scanned.bytes_limit:
+                raise _scan_limit_error() if self._limit_records else _byte_limit_error("read", model.SCANNED_BYTES_MAX)
             spend(_SCANNED_US + size_bytes // BYTES_PER_US)
             yield pair
 
     def count_scanned(self, records: int, size_bytes: int, each_us: int = _SCANNED_US) -> None:
         """Count records as scanned, at a cost of `each_us` per record."""
         if self._scanned.add(records, size_bytes):
-            raise _scanned_too_far() if self._limits_counts else _too_many_bytes("read", model.SCANNED_BYTES_MAX)
+            raise _scan_limit_error() if self._limit_records else _byte_limit_error("read", model.SCANNED_BYTES_MAX)
         self.work.spend(records * each_us + size_bytes // BYTES_PER_US)
 
-    def scanned_too_far(self, records: int, size_bytes: int) -> Refused:
+    def scan_limit_error(self, records: int, size_bytes: int) -> Refused:
         """Count the records, and return the error for exceeding the scan limit."""
         self._scanned.add(records, size_bytes)
-        return _scanned_too_far()
+        return _scan_limit_error()
 
     def count_written(self, count: int) -> None:
         """Charge a range for checking `count` keys written by this entry."""
@@ -185,7 +185,7 @@ class Budget:
         """Count `pairs` up to the look-ahead limit. The first pair is counted even if the limit has been reached."""
         ahead = self._ahead
         count = size_bytes = 0
-        count_max, bytes_max = max(1, ahead.records_end - ahead.records), ahead.bytes_end - ahead.size_bytes
+        count_max, bytes_max = max(1, ahead.records_limit - ahead.records), ahead.bytes_limit - ahead.size_bytes
         for pair in islice(pairs, count_max):
             count += 1
             size_bytes += len(pair[1])
@@ -195,35 +195,35 @@ class Budget:
         self._scanned.add(count, size_bytes)
         return count
 
-    def lift_counts(self) -> None:
+    def disable_record_limits(self) -> None:
         """Limit the current request only by bytes and work. Must be called before `begin`."""
-        self._limits_counts = False
+        self._limit_records = False
 
-    def widen(self, size_bytes: int) -> None:
+    def extend_scan_limit(self, size_bytes: int) -> None:
         """Allow the request to scan another `size_bytes`. Raises the same errors as `begin`."""
         self.begin()
-        self._scanned.bytes_end += size_bytes
+        self._scanned.bytes_limit += size_bytes
 
     def count_replaced(self, records: int, size_bytes: int) -> None:
         """Count records that the request is about to replace."""
         if self._replaced.add(records, size_bytes):
-            if not self._limits_counts:
-                raise _too_many_bytes("delete or replace", model.REPLACED_BYTES_MAX)
+            if not self._limit_records:
+                raise _byte_limit_error("delete or replace", model.REPLACED_BYTES_MAX)
             raise Refused(
                 f"one request may delete or replace {model.REPLACED_MAX} records, or "
-                f"{_mib(model.REPLACED_BYTES_MAX)} of them, and this one would do more; delete smaller ranges, one "
+                f"{_format_mib(model.REPLACED_BYTES_MAX)} of them, and this one would do more; delete smaller ranges, one "
                 "after the other",
                 code="range_too_large",
             )
         replaced = self._replaced
-        is_too_many = self._limits_counts and replaced.records > _ENTRY_REPLACED
+        is_too_many = self._limit_records and replaced.records > _ENTRY_REPLACED
         if is_too_many or replaced.size_bytes > _ENTRY_REPLACED_BYTES:
             raise retry_later()
         self.work.spend(records * _SCANNED_US + size_bytes // BYTES_PER_US)
 
-    def replacing(self, pairs: Pairs) -> Pairs:
+    def track_replaced(self, pairs: Pairs) -> Pairs:
         """Yield the pairs, which are about to be deleted, and count each as scanned and replaced."""
-        for pair in self.scanning(pairs):
+        for pair in self.track_scanned(pairs):
             self.count_replaced(1, len(pair[0]) + len(pair[1]))
             yield pair
 
@@ -236,19 +236,19 @@ def retry_later() -> Unavailable:
     return Unavailable("the requests in the same log entry had too much to do; retry", code="overloaded")
 
 
-def _scanned_too_far() -> Refused:
+def _scan_limit_error() -> Refused:
     return Refused(
-        f"one request may walk over {model.SCANNED_MAX} records, or {_mib(model.SCANNED_BYTES_MAX)} of them, in all "
+        f"one request may walk over {model.SCANNED_MAX} records, or {_format_mib(model.SCANNED_BYTES_MAX)} of them, in all "
         "that it reads, counts, compares, sorts and deletes, and this one has more to do; take smaller ranges, or "
         "fewer at a time",
         code="range_too_large",
     )
 
 
-def _too_many_bytes(verb: str, most_bytes: int) -> Refused:
-    message = f"one request that writes may {verb} {_mib(most_bytes)}, and nothing was changed; ask for less at a time"
+def _byte_limit_error(verb: str, limit_bytes: int) -> Refused:
+    message = f"one request that writes may {verb} {_format_mib(limit_bytes)}, and nothing was changed; ask for less at a time"
     return Refused(message, code="range_too_large")
 
 
-def _mib(size_bytes: int) -> str:
+def _format_mib(size_bytes: int) -> str:
     return f"{size_bytes / (1024 * 1024):g} MiB"

@@ -11,40 +11,40 @@ from heapq import heapify, heappop, heappush, heapreplace
 
 # Removed ids would stay in the heap until their deadline, which may be a year away. They are purged when the heap
 # reaches twice its size after the last purge, plus this margin.
-_GONE_MAX = 1024
+_PURGE_MARGIN = 1024
 
 
 class Deadlines:
     __slots__ = ("_deadline_of", "_heap", "_size_max")
 
-    def __init__(self, deadline_of: Callable[[int], int | None], known: Iterable[tuple[int, int]] = ()) -> None:
+    def __init__(self, get_deadline: Callable[[int], int | None], initial: Iterable[tuple[int, int]] = ()) -> None:
         """Build a heap from `initial`. `get_deadline` returns an id's current deadline, or None if it was removed."""
-        self._deadline_of = deadline_of
-        self._heap = list(known)
+        self._get_deadline = get_deadline
+        self._heap = list(initial)
         heapify(self._heap)
-        self._size_max = 2 * len(self._heap) + _GONE_MAX
+        self._size_max = 2 * len(self._heap) + _PURGE_MARGIN
 
-    def add(self, deadline: int, which: int) -> None:
+    def add(self, deadline: int, item_id: int) -> None:
         if len(self._heap) >= self._size_max:
-            self._heap[:] = [pair for pair in self._heap if self._deadline_of(pair[1]) is not None]
+            self._heap[:] = [pair for pair in self._heap if self._get_deadline(pair[1]) is not None]
             heapify(self._heap)
-            self._size_max = 2 * len(self._heap) + _GONE_MAX
-        heappush(self._heap, (deadline, which))
+            self._size_max = 2 * len(self._heap) + _PURGE_MARGIN
+        heappush(self._heap, (deadline, item_id))
 
     def due(self, now: int) -> int | None:
         """Return the expired id with the earliest deadline, or None. Ties go to the lower id."""
         heap = self._heap
         while heap and heap[0][0] <= now:
-            deadline, which = heap[0]
-            true = self._deadline_of(which)
-            if true is None:
+            deadline, item_id = heap[0]
+            current = self._get_deadline(item_id)
+            if current is None:
                 heappop(heap)
-            elif true > deadline:
-                heapreplace(heap, (true, which))
+            elif current > deadline:
+                heapreplace(heap, (current, item_id))
             else:
-                return which
+                return item_id
         return None
 
-    def take(self) -> int:
+    def pop(self) -> int:
         """Remove and return the id that `due` just returned."""
         return heappop(self._heap)[1]

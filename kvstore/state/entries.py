@@ -24,7 +24,7 @@ from kvstore.work import pace
 
 # Worst-case decoding speed. Large entries are decoded one request at a time, so that decoding can pause.
 _DECODED_BYTES_PER_US = 8
-_AT_ONCE_BYTES_MAX = 128 * 1024
+_SINGLE_PASS_BYTES_MAX = 128 * 1024
 
 DecodedEntry = tuple[codec.Batch, Iterable[Rights | None]]
 """An entry's requests, and for each one the `Rights` that already authorised it, or None."""
@@ -47,9 +47,11 @@ def decode_entry(index: int, payload: bytes | memoryview) -> codec.Batch:
     Raises `InternalError` if it is damaged, and `StartupError` if its version is unsupported.
     """
     try:
-        entry = codec.decode_batch(payload) if len(payload) <= _AT_ONCE_BYTES_MAX else _decode_in_parts(payload)
+        entry = (
+            codec.decode_batch(payload) if len(payload) <= _SINGLE_PASS_BYTES_MAX else _decode_incrementally(payload)
+        )
     except Refused as error:
-        if (version := _version_of(payload)) is not None:
+        if (version := _peek_version(payload)) is not None:
             versions.check_supported(f"entry {index}", version)
         raise InternalError(f"entry {index} is damaged: {error.message}") from error
     versions.check_supported(f"entry {index}", entry.version)
@@ -69,7 +71,7 @@ _decode_raw_batch = msgspec.msgpack.Decoder(_RawBatch).decode
 _decode_item = msgspec.msgpack.Decoder(codec.BatchItem).decode
 
 
-def _decode_in_parts(payload: bytes | memoryview) -> codec.Batch:
+def _decode_incrementally(payload: bytes | memoryview) -> codec.Batch:
     """Decode a batch like `codec.decode_batch`, but allow pauses between requests."""
     items = []
     try:
@@ -82,12 +84,12 @@ def _decode_in_parts(payload: bytes | memoryview) -> codec.Batch:
     return codec.Batch(batch.version, batch.log_time_ms, tuple(items), batch.clocks)
 
 
-def _version_of(payload: bytes | memoryview) -> int | None:
+def _peek_version(payload: bytes | memoryview) -> int | None:
     try:
-        return msgspec.msgpack.decode(payload, type=_AnyVersion).version
+        return msgspec.msgpack.decode(payload, type=_VersionHeader).version
     except msgspec.DecodeError:
         return None
 
 
-class _AnyVersion(msgspec.Struct, array_like=True):
+class _VersionHeader(msgspec.Struct, array_like=True):
     version: int

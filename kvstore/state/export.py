@@ -19,11 +19,11 @@ class Export:
     __slots__ = ("_next", "_pairs", "checksum", "revision", "size_bytes")
 
     def __init__(
-        self, pairs: Generator[tuple[bytes, bytes], None, None], at: model.Fingerprint, size_bytes: int
+        self, pairs: Generator[tuple[bytes, bytes], None, None], fingerprint: model.Fingerprint, size_bytes: int
     ) -> None:
         """Start an export from `pairs`, an unstarted scan of all records, whose total size is `size_bytes`."""
         self._pairs: Generator[tuple[bytes, bytes], None, None] | None = pairs
-        self.revision, self.checksum = at
+        self.revision, self.checksum = fingerprint
         self.size_bytes = size_bytes
         self._next = next(pairs, None)  # starting the scan pins its snapshot
 

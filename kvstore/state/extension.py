@@ -83,7 +83,7 @@ class Extension(Protocol):
         With `is_screening`, also reject a request whose commands are all denied, to keep it out of the log.
         """
 
-    def named_keys(self, root: bytes, block: Block, most: int) -> Iterable[bytes]:
+    def named_keys(self, root: bytes, block: Block, limit: int) -> Iterable[bytes]:
         """Return a cheap guess at the keys that the first `limit` commands read."""
 
     def written_keys(self, root: bytes, block: Block) -> Iterable[bytes]:

@@ -22,44 +22,44 @@ from kvstore.protocol import codec, model
 from kvstore.state.budget import BYTES_PER_US
 from kvstore.state.mvcc import Change, Overlay, Records
 from kvstore.state.storage import layout
-from kvstore.state.storage.layout import HISTORY, check_format, family_end, pack_u64, record_of
+from kvstore.state.storage.layout import HISTORY, check_format, family_end, pack_u64, unpack_record
 from kvstore.state.storage.storage import Storage
 from kvstore.work import pace, paced
 
 # Limits for the cache of recent entries, which must cover the few entries that a node applies before serving watches.
 # Entries also reference the records that they replaced. Most of those are in the record cache anyway, but not the ones
 # from a large range delete.
-_FRESH_BATCHES = 8
-_FRESH_BYTES = 48 * 1024 * 1024
+_RECENT_BATCHES_MAX = 8
+_RECENT_BYTES_MAX = 48 * 1024 * 1024
 # Memory per change, excluding its records. Significant only in large batches.
-_FRESH_CHANGE_BYTES = 256
+_CHANGE_MEMORY_BYTES = 256
 # Decoding 50,000 changes takes 5 ms, so large batches stay cached while a reader pages through them. The cache is
 # limited by encoded size. With short keys, a decoded batch is four times as large.
 _LARGE_BATCH_CHANGES = 256
-_HALF_READ_BYTES = 16 * 1024 * 1024
+_BATCH_CACHE_BYTES = 16 * 1024 * 1024
 
 # Maximum encoding overhead per change in a page of commits.
 _CHANGE_OVERHEAD_BYTES = 48
 # The cost of looking up a change's record.
-_LOOK_UP_US = 10
+_LOOKUP_US = 10
 
-_AT_BITS = 32
-Place = int
+_OFFSET_BITS = 32
+Cursor = int
 """A position in the feed: a revision and an offset into its changes. It is packed into an int, which is comparable and
 adds no garbage collection overhead."""
 
-_NO_EARLIER: dict[int, int] = {}
+_NO_PREVIOUS_SLOTS: dict[int, int] = {}
 
 
-def place_of(revision: int, at: int = 0) -> Place:
-    return revision << _AT_BITS | at
+def make_cursor(revision: int, offset: int = 0) -> Cursor:
+    return revision << _OFFSET_BITS | offset
 
 
-def revision_of(place: Place) -> int:
-    return place >> _AT_BITS
+def cursor_revision(cursor: Cursor) -> int:
+    return cursor >> _OFFSET_BITS
 
 
-class Changed(Struct, gc=False):
+class KeyChange(Struct, gc=False):
     """A change to one key by one transaction. `cursor` points at this change, and `next_cursor` just past it.
 
     - `content`: the packed record, False for a deletion, or None for a put whose record must be looked up.
@@ -68,8 +68,8 @@ class Changed(Struct, gc=False):
 
     key: bytes
     revision: int
-    place: Place
-    after: Place
+    place: Cursor
+    after: Cursor
     content: bytes | bool | None
     before: bytes | None = None
     before_known: bool = False
@@ -86,7 +86,7 @@ class LargeRevision(Struct):
     keys: list[bytes]
 
 
-class FreshBatch(Struct):
+class RecentBatch(Struct):
     """The changes made by one entry. The extension may cache its own encoding of them in `mirror_payload`."""
 
     first_revision: int
@@ -108,15 +108,15 @@ class _LargeBatch:
         self.revisions: list[int] = events[1::3]  # type: ignore[assignment]
         self.first_revision, self.last_revision = self.revisions[0], self.revisions[-1]
         # Maps an event to the previous event for the same key in this batch, which contains the old record.
-        self.earlier: dict[int, int] = {}
+        self.previous_slots: dict[int, int] = {}
         keys = events[::3]
         if len(set(keys)) < len(keys):
-            newest: dict[object, int] = {}
+            last_slots: dict[object, int] = {}
             for slot in range(0, len(events), 3):
                 key = events[slot]
-                if key in newest:
-                    self.earlier[slot] = newest[key]
-                newest[key] = slot
+                if key in last_slots:
+                    self.previous_slots[slot] = last_slots[key]
+                last_slots[key] = slot
 
 
 class Feed:
@@ -125,11 +125,11 @@ class Feed:
     def __init__(self, storage: Storage, records: Records) -> None:
         self._storage = storage
         self._records = records
-        self._fresh: deque[FreshBatch] = deque()
-        self._fresh_bytes = 0
+        self._recent: deque[RecentBatch] = deque()
+        self._recent_bytes = 0
         # Keyed by first revision. A batch larger than the whole cache evicts all others.
-        self._half_read: FIFOCache[int, _LargeBatch] = FIFOCache(
-            _HALF_READ_BYTES, lambda batch: min(batch.size_bytes, _HALF_READ_BYTES)
+        self._batch_cache: FIFOCache[int, _LargeBatch] = FIFOCache(
+            _BATCH_CACHE_BYTES, lambda batch: min(batch.size_bytes, _BATCH_CACHE_BYTES)
         )
 
     def committed(self, overlay: Overlay, replaced_bytes: int) -> None:
@@ -139,51 +139,57 @@ class Feed:
             first, last = events[1], events[-2]
             assert isinstance(first, int)
             assert isinstance(last, int)
-            fresh = self._fresh
-            replaced_bytes += _FRESH_CHANGE_BYTES * max(0, len(overlay.changes) - _LARGE_BATCH_CHANGES)
-            fresh.append(FreshBatch(first, last, events, overlay.changes, replaced_bytes))
-            self._fresh_bytes += replaced_bytes
-            while len(fresh) > _FRESH_BATCHES or (self._fresh_bytes > _FRESH_BYTES and len(fresh) > 1):
-                self._fresh_bytes -= fresh.popleft().replaced_bytes
+            recent = self._recent
+            replaced_bytes += _CHANGE_MEMORY_BYTES * max(0, len(overlay.changes) - _LARGE_BATCH_CHANGES)
+            recent.append(RecentBatch(first, last, events, overlay.changes, replaced_bytes))
+            self._recent_bytes += replaced_bytes
+            while len(recent) > _RECENT_BATCHES_MAX or (self._recent_bytes > _RECENT_BYTES_MAX and len(recent) > 1):
+                self._recent_bytes -= recent.popleft().replaced_bytes
 
-    def fresh(self, first: int, most: int, keys: Set[bytes] | None = None) -> list[Changed | LargeRevision] | None:
+    def recent_changes(
+        self, first: int, limit: int, keys: Set[bytes] | None = None
+    ) -> list[KeyChange | LargeRevision] | None:
         """Return all changes starting at revision `first`, or None if they are no longer cached.
 
         A revision with more than `limit` changes is returned as a `LargeRevision`. If `keys` is given, individual
         changes to other keys are omitted.
         """
-        if not self._fresh or self._fresh[0].first_revision > first:
+        if not self._recent or self._recent[0].first_revision > first:
             return None
-        batches = [batch for batch in self._fresh if batch.last_revision >= first]  # the deque may grow during a pause
-        return [part for batch in batches for part in _parts(batch, first, most, keys)]
+        batches = [batch for batch in self._recent if batch.last_revision >= first]  # the deque may grow during a pause
+        return [part for batch in batches for part in _batch_changes(batch, first, limit, keys)]
 
-    def fresh_keys(self, first: int, most: int) -> list[bytes] | None:
+    def recent_keys(self, first: int, limit: int) -> list[bytes] | None:
         """Return a superset of the keys changed at or after revision `first`.
 
         Returns None if there are more than `limit`, or if they are no longer cached.
         """
-        if not self._fresh or self._fresh[0].first_revision > first:
+        if not self._recent or self._recent[0].first_revision > first:
             return None
         keys: list[bytes] = []
-        for batch in reversed(self._fresh):
+        for batch in reversed(self._recent):
             if batch.last_revision < first:
                 break
-            if len(keys) + len(batch.changes) > most:
+            if len(keys) + len(batch.changes) > limit:
                 return None
             keys += batch.changes
         return keys
 
-    def fresh_batches(self, after: int, last: int) -> list[FreshBatch] | None:
+    def recent_batches(self, after: int, last: int) -> list[RecentBatch] | None:
         """Return the batches that cover the revisions in `(after, last]`.
 
         Returns None if they are no longer cached, or if no batch ends at `last`.
         """
         if after == last:
             return []
-        found = [batch for batch in self._fresh if after < batch.last_revision <= last]
-        return found if found and found[0].first_revision <= after + 1 and found[-1].last_revision == last else None
+        batches = [batch for batch in self._recent if after < batch.last_revision <= last]
+        return (
+            batches
+            if batches and batches[0].first_revision <= after + 1 and batches[-1].last_revision == last
+            else None
+        )
 
-    def of_key(self, key: bytes, first: int) -> list[Changed] | None:
+    def changes_for_key(self, key: bytes, first: int) -> list[KeyChange] | None:
         """Return the changes to `key` starting at revision `first`, without scanning the feed.
 
         Returns None unless the record predates `first` and has been replaced at most once since. Raises
@@ -192,24 +198,24 @@ class Feed:
         records = self._records
         if (packed := records.get(key)) is None or first <= records.compacted_revision:
             return None
-        if (revision := layout.mod_revision_of(packed)) < first:
+        if (revision := layout.unpack_mod_revision(packed)) < first:
             return []
         before = records.get_at(key, revision - 1)
-        if before is None or layout.mod_revision_of(before) >= first:
+        if before is None or layout.unpack_mod_revision(before) >= first:
             return None
-        return [Changed(key, revision, place_of(revision), place_of(revision + 1), packed, before, True)]
+        return [KeyChange(key, revision, make_cursor(revision), make_cursor(revision + 1), packed, before, True)]
 
-    def read(self, place: Place) -> Generator[Changed, None, None]:
+    def read(self, cursor: Cursor) -> Generator[KeyChange, None, None]:
         """Yield every change starting at `cursor`, whose revision must not be compacted.
 
         Iteration may raise `StorageFailed`. Release the iterator before closing the storage.
         """
-        first = revision_of(place)
+        first = cursor_revision(cursor)
         start = HISTORY + pack_u64(first)
-        half_read = self._half_read_with(first)
-        if half_read is not None:
-            yield from self._read_large(half_read, place)
-            start = HISTORY + pack_u64(half_read.last_revision + 1)
+        cached = self._find_cached_batch(first)
+        if cached is not None:
+            yield from self._read_large(cached, cursor)
+            start = HISTORY + pack_u64(cached.last_revision + 1)
         else:
             for batch_key, _ in self._storage.scan(HISTORY, HISTORY + pack_u64(first + 1), reverse=True):
                 start = batch_key  # the batch containing `first` may start at an earlier revision
@@ -219,39 +225,41 @@ class Feed:
             check_format(batch.format)
             events = batch.events
             if len(events) > 3 * _LARGE_BATCH_CHANGES:
-                yield from self._read_large(_LargeBatch(events, len(encoded)), place)
+                yield from self._read_large(_LargeBatch(events, len(encoded)), cursor)
             else:
-                yield from _stored_changes(events, events[1::3], _NO_EARLIER, place)  # type: ignore[arg-type]
+                yield from _stored_changes(events, events[1::3], _NO_PREVIOUS_SLOTS, cursor)  # type: ignore[arg-type]
 
-    def commits(self, place: Place, last: int) -> tuple[list[model.Commit], Place]:
+    def commits(self, cursor: Cursor, last: int) -> tuple[list[model.Commit], Cursor]:
         """Return a page of changes from `cursor` up to revision `last`, and the cursor for the next page.
 
         The cursor's revision must not be compacted. May pause. Raises `StorageFailed`.
         """
-        found: dict[tuple[int, int], tuple[list[model.Record], list[bytes]]] = {}
+        by_commit: dict[tuple[int, int], tuple[list[model.Record], list[bytes]]] = {}
         size_bytes = 0
-        with closing(self._stamped(place, last)) as changes:
-            for changed, log_time_ms in islice(changes, model.EXPORT_RECORDS_MAX):
-                key, revision, content = changed.key, changed.revision, changed.content
+        with closing(self._read_with_log_time(cursor, last)) as changes:
+            for change, log_time_ms in islice(changes, model.EXPORT_RECORDS_MAX):
+                key, revision, content = change.key, change.revision, change.content
                 packed = self._records.get_at(key, revision) if content is None else content
                 assert packed is not None, f"history has no record of {key!r} at revision {revision}"
                 if not isinstance(packed, bytes):
                     packed = b""
                 size_bytes += len(key) + len(packed) + _CHANGE_OVERHEAD_BYTES
-                if found and size_bytes > model.RESULT_BYTES_MAX:
+                if by_commit and size_bytes > model.RESULT_BYTES_MAX:
                     break
-                records, deleted = found.setdefault((revision, log_time_ms), ([], []))
+                records, deleted = by_commit.setdefault((revision, log_time_ms), ([], []))
                 if packed:
-                    records.append(record_of(key, packed))
+                    records.append(unpack_record(key, packed))
                 else:
                     deleted.append(key)
-                place = changed.after
-                pace(_LOOK_UP_US + len(packed) // BYTES_PER_US)
-        return [model.Commit(*at, tuple(records), tuple(deleted)) for at, (records, deleted) in found.items()], place
+                cursor = change.after
+                pace(_LOOKUP_US + len(packed) // BYTES_PER_US)
+        return [
+            model.Commit(*header, tuple(records), tuple(deleted)) for header, (records, deleted) in by_commit.items()
+        ], cursor
 
-    def _stamped(self, place: Place, last: int) -> Generator[tuple[Changed, int], None, None]:
+    def _read_with_log_time(self, cursor: Cursor, last: int) -> Generator[tuple[KeyChange, int], None, None]:
         """Yield (change, log time) from `cursor` up to `last`, which must be the final revision of an entry."""
-        first = revision_of(place)
+        first = cursor_revision(cursor)
         if first > last:
             return
         start, _ = next(self._storage.scan(HISTORY, HISTORY + pack_u64(first + 1), reverse=True))
@@ -259,100 +267,107 @@ class Feed:
             batch = layout.decode_batch_record(encoded)
             check_format(batch.format)
             pace(len(batch.events) // 8)
-            for changed in _stored_changes(batch.events, batch.events[1::3], _NO_EARLIER, place):  # type: ignore[arg-type]
-                yield changed, batch.log_time_ms
+            for change in _stored_changes(batch.events, batch.events[1::3], _NO_PREVIOUS_SLOTS, cursor):  # type: ignore[arg-type]
+                yield change, batch.log_time_ms
 
-    def _read_large(self, batch: _LargeBatch, place: Place) -> Iterator[Changed]:
+    def _read_large(self, batch: _LargeBatch, cursor: Cursor) -> Iterator[KeyChange]:
         """Yield a large batch's changes starting at `cursor`, keeping the batch cached until it is fully read."""
-        half_read, name = self._half_read, batch.first_revision
-        if name not in half_read:
-            half_read[name] = batch
-        yield from _stored_changes(batch.events, batch.revisions, batch.earlier, place)
-        half_read.pop(name, None)
+        cache, cache_key = self._batch_cache, batch.first_revision
+        if cache_key not in cache:
+            cache[cache_key] = batch
+        yield from _stored_changes(batch.events, batch.revisions, batch.previous_slots, cursor)
+        cache.pop(cache_key, None)
 
-    def _half_read_with(self, revision: int) -> _LargeBatch | None:
-        for batch in self._half_read.values():
+    def _find_cached_batch(self, revision: int) -> _LargeBatch | None:
+        for batch in self._batch_cache.values():
             if batch.first_revision <= revision <= batch.last_revision:
                 return batch
         return None
 
-    def event(self, changed: Changed, prev: bool) -> bytes:
+    def event(self, change: KeyChange, prev: bool) -> bytes:
         """Return the encoded `model.Event`, including the previous record if `prev`. Raises `StorageFailed`."""
-        key, revision, content = changed.key, changed.revision, changed.content
+        key, revision, content = change.key, change.revision, change.content
         record = before = None
         if content is not False:
             packed = self._records.get_at(key, revision) if content is None else content
             assert isinstance(packed, bytes), f"history has no record of {key!r} at revision {revision}"
-            record = record_of(key, packed)
+            record = unpack_record(key, packed)
         if prev:
-            packed_before = changed.before if changed.before_known else self._records.get_at(key, revision - 1)
-            before = None if packed_before is None else record_of(key, packed_before)
+            packed_before = change.before if change.before_known else self._records.get_at(key, revision - 1)
+            before = None if packed_before is None else unpack_record(key, packed_before)
         return codec.encode_event(model.Event(key, revision, record, before))
 
 
 def _stored_changes(
-    events: layout.Events, revisions: list[int], earlier: dict[int, int], place: Place
-) -> Iterator[Changed]:
+    events: layout.Events, revisions: list[int], previous_slots: dict[int, int], cursor: Cursor
+) -> Iterator[KeyChange]:
     """Yield the batch's changes at or after `cursor`. Seeking takes O(log n)."""
-    end, begin = len(events), revisions[0] << _AT_BITS
-    slot = 0
-    if place > begin:
-        first = revision_of(place)
-        slot = 3 * (bisect_left(revisions, first) + place - place_of(first))
+    end, batch_start = len(events), revisions[0] << _OFFSET_BITS
+    first_slot = 0
+    if cursor > batch_start:
+        first = cursor_revision(cursor)
+        first_slot = 3 * (bisect_left(revisions, first) + cursor - make_cursor(first))
     else:
-        place = begin
-    for at in range(slot, end, 3):
-        key, revision, content = events[at : at + 3]
-        is_last = at + 3 == end or events[at + 4] != revision
-        after = (revision + 1) << _AT_BITS if is_last else place + 1  # type: ignore[operator]
-        if at in earlier:
-            replaced = events[earlier[at] + 2] or None
-            yield Changed(key, revision, place, after, content, replaced, True)  # type: ignore[arg-type]
+        cursor = batch_start
+    for slot in range(first_slot, end, 3):
+        key, revision, content = events[slot : slot + 3]
+        is_last = slot + 3 == end or events[slot + 4] != revision
+        next_cursor = (revision + 1) << _OFFSET_BITS if is_last else cursor + 1  # type: ignore[operator]
+        if slot in previous_slots:
+            replaced = events[previous_slots[slot] + 2] or None
+            yield KeyChange(key, revision, cursor, next_cursor, content, replaced, True)  # type: ignore[arg-type]
         else:
-            yield Changed(key, revision, place, after, content)  # type: ignore[arg-type]
-        place = after
+            yield KeyChange(key, revision, cursor, next_cursor, content)  # type: ignore[arg-type]
+        cursor = next_cursor
 
 
-def _parts(batch: FreshBatch, first: int, most: int, wanted: Set[bytes] | None) -> Sequence[Changed | LargeRevision]:
+def _batch_changes(
+    batch: RecentBatch, first: int, limit: int, key_filter: Set[bytes] | None
+) -> Sequence[KeyChange | LargeRevision]:
     """Return one batch's contribution to `Feed.recent_changes`."""
     events = batch.events
     count = len(events) // 3
     before: dict[bytes, bytes | None] = {}
-    if count - (batch.last_revision - batch.first_revision) <= most:
-        return _changes(batch, first, wanted, before, 0, count)
+    if count - (batch.last_revision - batch.first_revision) <= limit:
+        return _build_changes(batch, first, key_filter, before, 0, count)
     revisions: list[int] = events[1::3]  # type: ignore[assignment]
-    parts: list[Changed | LargeRevision] = []
-    done = begin = 0
-    while begin < count:
-        revision = revisions[begin]
-        end = bisect_right(revisions, revision, begin)
-        if end - begin > most:
-            parts += _changes(batch, first, wanted, before, done, begin)
-            keys: list[bytes] = events[3 * begin : 3 * end : 3]  # type: ignore[assignment]
+    parts: list[KeyChange | LargeRevision] = []
+    consumed = start = 0
+    while start < count:
+        revision = revisions[start]
+        end = bisect_right(revisions, revision, start)
+        if end - start > limit:
+            parts += _build_changes(batch, first, key_filter, before, consumed, start)
+            keys: list[bytes] = events[3 * start : 3 * end : 3]  # type: ignore[assignment]
             if revision >= first:
                 parts.append(LargeRevision(revision, keys))
             if end < count:
-                contents = events[3 * begin + 2 : 3 * end : 3]
+                contents = events[3 * start + 2 : 3 * end : 3]
                 before.update({key: content or None for key, content in zip(keys, contents, strict=True)})  # type: ignore[misc]
-            done = end
-        begin = end
-    parts += _changes(batch, first, wanted, before, done, count)
+            consumed = end
+        start = end
+    parts += _build_changes(batch, first, key_filter, before, consumed, count)
     return parts
 
 
-def _changes(
-    batch: FreshBatch, first: int, wanted: Set[bytes] | None, before: dict[bytes, bytes | None], begin: int, end: int
-) -> list[Changed]:
+def _build_changes(
+    batch: RecentBatch,
+    first: int,
+    key_filter: Set[bytes] | None,
+    before: dict[bytes, bytes | None],
+    start: int,
+    end: int,
+) -> list[KeyChange]:
     """Return the changes for events `[start, end)` that match `key_filter` and are at revision `first` or later.
 
     `before` holds the records written by earlier events in the batch, and is updated in place.
     """
-    changes: list[Changed] = []
+    changes: list[KeyChange] = []
     events = batch.events
-    revisions: list[int] = events[3 * begin + 1 : 3 * end : 3]  # type: ignore[assignment]
-    slots: Sequence[int] = range(3 * begin, 3 * end, 3)
-    if wanted is not None:
-        slots = [slot for slot in slots if events[slot] in wanted]
+    revisions: list[int] = events[3 * start + 1 : 3 * end : 3]  # type: ignore[assignment]
+    slots: Sequence[int] = range(3 * start, 3 * end, 3)
+    if key_filter is not None:
+        slots = [slot for slot in slots if events[slot] in key_filter]
     for slot in paced(slots, 2):
         key, revision, content = events[slot : slot + 3]
         assert isinstance(key, bytes)
@@ -360,9 +375,9 @@ def _changes(
         change = batch.changes[key]
         packed = change.record if content is None else content
         if revision >= first:
-            place = revision << _AT_BITS | slot // 3 - begin - bisect_left(revisions, revision)
+            cursor = revision << _OFFSET_BITS | slot // 3 - start - bisect_left(revisions, revision)
             is_last = slot + 3 == 3 * end or events[slot + 4] != revision
-            after = (revision + 1) << _AT_BITS if is_last else place + 1
-            changes.append(Changed(key, revision, place, after, packed, before.get(key, change.before), True))  # type: ignore[arg-type]
+            next_cursor = (revision + 1) << _OFFSET_BITS if is_last else cursor + 1
+            changes.append(KeyChange(key, revision, cursor, next_cursor, packed, before.get(key, change.before), True))  # type: ignore[arg-type]
         before[key] = packed if isinstance(packed, bytes) else None
     return changes

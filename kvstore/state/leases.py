@@ -45,7 +45,7 @@ from msgspec import Struct
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
 from kvstore.shares import Usage
-from kvstore.state.access.rights import EVERYTHING, Rights
+from kvstore.state.access.rights import FULL_ACCESS, Rights
 from kvstore.state.deadlines import Deadlines
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import (
@@ -69,9 +69,9 @@ EXPIRED_RECORDS_PER_ENTRY_MAX = 4096
 EXPIRED_PER_ENTRY_MAX = 4096
 # A shared lease id has 34 bits for the deadline in seconds and 18 for the slot, enough for two billion records per
 # deadline. Other generated ids stay below this range for 10,000 restores.
-_SLOT_BITS, _END_BITS = 18, 34
-SHARED_IDS = range(0x7F << 56, (0x7F << 56) + (1 << _END_BITS + _SLOT_BITS))
-_STEPS_IN_TTL = 1024
+_SLOT_BITS, _DEADLINE_BITS = 18, 34
+SHARED_IDS = range(0x7F << 56, (0x7F << 56) + (1 << _DEADLINE_BITS + _SLOT_BITS))
+_STEPS_PER_TTL = 1024
 
 # Maximum encoding overhead per key in a result.
 _KEY_OVERHEAD_BYTES = 5
@@ -106,7 +106,7 @@ class Leases:
         self.by_id: dict[int, Lease] = {}
         self.usage = Usage()  # by owner
         self._empty: dict[int, set[int]] = {}  # owner -> ids of leases without records
-        self._deadlines = Deadlines(self._deadline_of)
+        self._deadlines = Deadlines(self._get_deadline)
 
     @classmethod
     def load(cls, storage: Storage) -> Leases:
@@ -121,9 +121,9 @@ class Leases:
         for key, _ in storage.scan(ATTACHED, family_end(ATTACHED)) if leases.by_id else ():
             leases.by_id[int.from_bytes(key[1:9], "big")].keys[key[9:]] = None
         for lease in leases.by_id.values():
-            leases._count(lease, 1)
-        known = [(lease.deadline_ms, lease.id) for lease in leases.by_id.values()]
-        leases._deadlines = Deadlines(leases._deadline_of, known)
+            leases._update_usage(lease, 1)
+        deadlines = [(lease.deadline_ms, lease.id) for lease in leases.by_id.values()]
+        leases._deadlines = Deadlines(leases._get_deadline, deadlines)
         return leases
 
     def expiry_due(self, log_time_ms: int) -> bool:
@@ -135,17 +135,17 @@ class Leases:
         owner = min(filter(is_removed, self._empty), default=None)
         return [] if owner is None else nsmallest(EXPIRED_PER_ENTRY_MAX, self._empty[owner])
 
-    def _count(self, lease: Lease, more: int) -> None:
+    def _update_usage(self, lease: Lease, delta: int) -> None:
         """Update the per-owner accounting for an added (1) or removed (-1) lease."""
-        self.usage.add(lease.owner, more)
+        self.usage.add(lease.owner, delta)
         if lease.keys or not lease.owner:
             return
         empty = self._empty.setdefault(lease.owner, set())
-        (empty.add if more > 0 else empty.remove)(lease.id)
+        (empty.add if delta > 0 else empty.remove)(lease.id)
         if not empty:
             del self._empty[lease.owner]
 
-    def _deadline_of(self, lease_id: int) -> int | None:
+    def _get_deadline(self, lease_id: int) -> int | None:
         lease = self.by_id.get(lease_id)
         return None if lease is None else lease.deadline_ms
 
@@ -155,7 +155,7 @@ class Leases:
         The caller must remove each lease before advancing the iterator.
         """
         while self.expiry_due(log_time_ms):
-            lease = changes.find(self._deadlines.take())
+            lease = changes.find(self._deadlines.pop())
             if lease is not None and lease.deadline_ms > log_time_ms:
                 self._deadlines.add(lease.deadline_ms, lease.id)  # renewed earlier in this entry
             elif lease is not None:
@@ -172,18 +172,18 @@ class Leases:
         leases.reverse()
         # Leases renewed in the same millisecond are not sorted by id, so include all ties at both ends.
         last = leases[min(bisect_right(leases, since_ms, key=_renewed_ms) + limit, len(leases) - 1)]
-        begin, end = (
+        start, end = (
             bisect_left(leases, since_ms, key=_renewed_ms),
             bisect_right(leases, _renewed_ms(last), key=_renewed_ms),
         )
-        found = paced_sorted(
+        renewals = paced_sorted(
             model.Renewal(_renewed_ms(lease), lease.id, lease.ttl_ms, lease.owner)
-            for lease in paced(leases[begin:end], 2)
+            for lease in paced(leases[start:end], 2)
             if _renewed_ms(lease) > since_ms or lease.id > after_id
         )
-        return found[:limit], len(found) > limit
+        return renewals[:limit], len(renewals) > limit
 
-    def observable(self) -> list[tuple[int, int, int, list[bytes]]]:
+    def logical_state(self) -> list[tuple[int, int, int, list[bytes]]]:
         """Return (id, ttl, deadline, keys) for each lease, sorted by id."""
         ordered = [lease for _, lease in sorted(self.by_id.items())]
         return [(lease.id, lease.ttl_ms, lease.deadline_ms, sorted(lease.keys)) for lease in ordered]
@@ -192,7 +192,7 @@ class Leases:
         """Return (id, owner) for each lease that has an owner, sorted by id."""
         return [(lease.id, lease.owner) for _, lease in sorted(self.by_id.items()) if lease.owner]
 
-    def why_hidden(self, request: model.DescribeLease, rights: Rights) -> Refused | None:
+    def authorize_describe(self, request: model.DescribeLease, rights: Rights) -> Refused | None:
         """Return an error if the client may not see the requested lease details, otherwise None.
 
         Clients that may read all records can see all leases, because backups need them. Listing the attached keys
@@ -202,7 +202,7 @@ class Leases:
         if lease is None or rights.reads.hold(b"", b""):
             return None
         if not rights.owns(lease.owner):
-            return not_found(request.lease)
+            return lease_not_found(request.lease)
         if request.keys and not all(rights.reads.hold(key, None) for key in lease.keys):
             return Refused(f"{rights.name} may not read all records attached to lease {lease.id}", code="access_denied")
         return None
@@ -211,7 +211,7 @@ class Leases:
         """Return the status of a lease. Raises `Refused`: `lease_not_found`, `result_too_large`."""
         lease = self.by_id.get(request.lease)
         if lease is None:
-            raise not_found(request.lease)
+            raise lease_not_found(request.lease)
         if request.keys and sum(map(len, lease.keys)) + _KEY_OVERHEAD_BYTES * len(lease.keys) > model.RESULT_BYTES_MAX:
             raise Refused(
                 f"the keys attached to lease {lease.id} exceed the result limit of {model.RESULT_BYTES_MAX} bytes; "
@@ -226,7 +226,7 @@ class Leases:
         """Merge an entry's changes once the batch filled by `prepare` has been written."""
         for lease_id, lease in changes.changed.items():
             if lease_id in self.by_id:
-                self._count(self.by_id[lease_id], -1)
+                self._update_usage(self.by_id[lease_id], -1)
             if lease is None:
                 self.by_id.pop(lease_id, None)  # missing if granted in the same entry
             else:
@@ -240,7 +240,7 @@ class Leases:
                         lease.keys[key] = None
                     else:
                         lease.keys.pop(key, None)  # missing if attached in the same entry
-                self._count(lease, 1)
+                self._update_usage(lease, 1)
 
 
 class LeaseChanges:
@@ -268,10 +268,10 @@ class LeaseChanges:
         self.changed: dict[int, Lease | None] = {}  # None: expired or revoked
         self.granted: set[int] = set()  # by this entry
         self.attached: dict[int, dict[bytes, bool]] = {}  # lease -> keys attached (True) or detached (False)
-        self._more_keys: dict[int, int] = {}  # lease -> net change in its number of keys
+        self._key_deltas: dict[int, int] = {}  # lease -> net change in its number of keys
         self.count = len(base.by_id)
         self._usage = base.usage  # copied on write
-        self.rights = EVERYTHING
+        self.rights = FULL_ACCESS
         """The permissions of the client whose request is being executed."""
         self.now_ms = 0
         """The log time of the entry."""
@@ -281,57 +281,57 @@ class LeaseChanges:
             return self.changed[lease_id]
         return self._base.by_id.get(lease_id)
 
-    def need(self, lease_id: int) -> Lease:
+    def require(self, lease_id: int) -> Lease:
         """Return the lease. Raises `Refused(lease_not_found)`."""
         lease = self.find(lease_id)
         if lease is None:
-            raise not_found(lease_id)
+            raise lease_not_found(lease_id)
         return lease
 
-    def need_own(self, lease_id: int) -> Lease:
+    def require_owned(self, lease_id: int) -> Lease:
         """Return the lease if the client may use it. Raises `Refused(lease_not_found)`."""
-        lease = self.need(lease_id)
+        lease = self.require(lease_id)
         if not self.rights.owns(lease.owner):
-            raise not_found(lease_id)
+            raise lease_not_found(lease_id)
         return lease
 
-    def keys_of(self, lease_id: int) -> list[bytes]:
+    def attached_keys(self, lease_id: int) -> list[bytes]:
         """Return the sorted keys attached to a lease. Raises `Refused(lease_not_found)`."""
-        known = dict.fromkeys(self.need(lease_id).keys, True) | self.attached.get(lease_id, {})
-        return paced_sorted([key for key, is_attached in known.items() if is_attached])
+        attached = dict.fromkeys(self.require(lease_id).keys, True) | self.attached.get(lease_id, {})
+        return paced_sorted([key for key, is_attached in attached.items() if is_attached])
 
-    def count_of(self, lease_id: int) -> int:
+    def key_count(self, lease_id: int) -> int:
         """Return the number of keys attached to a lease. Raises `Refused(lease_not_found)`."""
-        return len(self.need(lease_id).keys) + self._more_keys.get(lease_id, 0)
+        return len(self.require(lease_id).keys) + self._key_deltas.get(lease_id, 0)
 
-    def check_room(self, lease_id: int, more: int) -> None:
+    def check_key_count(self, lease_id: int, added: int) -> None:
         """Check that `added` more records can be attached. Raises `Refused`: `lease_not_found`, `lease_full`."""
-        if len(self.need_own(lease_id).keys) + self._more_keys.get(lease_id, 0) + more > model.LEASE_KEYS_MAX:
+        if len(self.require_owned(lease_id).keys) + self._key_deltas.get(lease_id, 0) + added > model.LEASE_KEYS_MAX:
             raise Refused(
                 f"lease {lease_id} would have more than {model.LEASE_KEYS_MAX} records; use another one",
                 code="lease_full",
             )
 
-    def check_bytes(self, lease_id: int, more_bytes: int, get: Callable[[bytes], bytes | None]) -> None:
+    def check_bytes(self, lease_id: int, added_bytes: int, get: Callable[[bytes], bytes | None]) -> None:
         """Raise `Refused(lease_full)` if the lease cannot grow by `added_bytes`. See `total_bytes` for `get`."""
-        if more_bytes > 0 and self.size_of(lease_id, get) + more_bytes > model.LEASE_BYTES_MAX:
+        if added_bytes > 0 and self.total_bytes(lease_id, get) + added_bytes > model.LEASE_BYTES_MAX:
             raise Refused(
                 f"lease {lease_id} would have more than {model.LEASE_BYTES_MAX} bytes of records; use another one",
                 code="lease_full",
             )
 
-    def size_of(self, lease_id: int, get: Callable[[bytes], bytes | None]) -> int:
+    def total_bytes(self, lease_id: int, get: Callable[[bytes], bytes | None]) -> int:
         """Return the total size of a lease's keys and records.
 
         The first call after a restart reads all of the lease's packed records through `get`.
         """
-        lease = self.need(lease_id)
+        lease = self.require(lease_id)
         if lease.size_bytes < 0:
-            lease = self._own(lease_id)
-            lease.size_bytes = sum(len(key) + len(get(key) or b"") for key in paced(self.keys_of(lease_id), 5))
+            lease = self._get_mutable(lease_id)
+            lease.size_bytes = sum(len(key) + len(get(key) or b"") for key in paced(self.attached_keys(lease_id), 5))
         return lease.size_bytes
 
-    def grant(self, lease_id: int, ttl_ms: int, now_ms: int, has_share: bool) -> None:
+    def grant(self, lease_id: int, ttl_ms: int, now_ms: int, enforce_share: bool) -> None:
         """Grant a lease. With `enforce_share`, the client is limited to its fair share.
 
         Raises `Refused`: `lease_exists`, `too_many_leases`.
@@ -339,20 +339,20 @@ class LeaseChanges:
         if self.find(lease_id) is not None:
             raise Refused(f"there is a lease {lease_id} already", code="lease_exists")
         self.check_count(1)
-        if has_share and not self._usage.allows(LEASES_MAX, self.rights.number):
+        if enforce_share and not self._usage.allows(LEASES_MAX, self.rights.number):
             raise Refused(f"{self.rights.name} has its share of all leases; end some first", code="too_many_leases")
         self.add(Lease(lease_id, ttl_ms, now_ms + ttl_ms, {}, 0, self.rights.number))
 
-    def check_count(self, more: int) -> None:
+    def check_count(self, added: int) -> None:
         """Raise `Refused(too_many_leases)` if `added` more leases would exceed the limit."""
-        if self.count + more > LEASES_MAX:
+        if self.count + added > LEASES_MAX:
             raise Refused(f"there are {LEASES_MAX} leases; let some expire first", code="too_many_leases")
 
     def add(self, lease: Lease) -> None:
         """Add a lease without checking any limits."""
         self.changed[lease.id] = lease
         self.granted.add(lease.id)
-        self._count(lease.owner, 1)
+        self._update_usage(lease.owner, 1)
 
     def check_not_shared(self, lease_id: int) -> None:
         """Raise `Refused` if the id is reserved for shared leases, which clients cannot grant, renew or revoke."""
@@ -363,11 +363,11 @@ class LeaseChanges:
                 "delete it, and grant leases with other ids"
             )
 
-    def _count(self, owner: int, more: int) -> None:
+    def _update_usage(self, owner: int, delta: int) -> None:
         if self._usage is self._base.usage:
             self._usage = self._usage.copy()
-        self._usage.add(owner, more)
-        self.count += more
+        self._usage.add(owner, delta)
+        self.count += delta
 
     def check_append(self, before: bytes | None, lease_id: int) -> None:
         """Validate a put under an append-only prefix. `before` is the existing record, and `lease_id` is `Put.lease`.
@@ -385,7 +385,7 @@ class LeaseChanges:
                     f"{name} may only append here, and has a retention of {retention_ms} ms: use at least that ttl",
                     code="access_denied",
                 )
-        elif self.need_own(lease_id).deadline_ms < self.now_ms + retention_ms:
+        elif self.require_owned(lease_id).deadline_ms < self.now_ms + retention_ms:
             raise Refused(
                 f"{name} may only append here, and lease {lease_id} ends within its retention of {retention_ms} ms: "
                 "use a lease that lasts longer",
@@ -398,56 +398,56 @@ class LeaseChanges:
         Otherwise it could hold a lock indefinitely after losing the permission. Also raises `Refused(lease_not_found)`
         and `TooMuchWork`.
         """
-        known = dict.fromkeys(self.need_own(lease_id).keys, True) | self.attached.get(lease_id, {})
-        for key in work.each(known, 1):
-            if known[key] and not self.rights.may_write(key):
+        attached = dict.fromkeys(self.require_owned(lease_id).keys, True) | self.attached.get(lease_id, {})
+        for key in work.each(attached, 1):
+            if attached[key] and not self.rights.may_write(key):
                 message = f"{self.rights.name} may not write all records of lease {lease_id}, so it cannot renew it"
                 raise Refused(message, code="access_denied")
 
-    def keep(self, lease_id: int, now_ms: int) -> Lease:
+    def renew(self, lease_id: int, now_ms: int) -> Lease:
         """Renew a lease and return it. Raises `Refused(lease_not_found)`."""
-        lease = self.need_own(lease_id)
-        kept = Lease(lease_id, lease.ttl_ms, now_ms + lease.ttl_ms, lease.keys, lease.size_bytes, lease.owner)
-        self.changed[lease_id] = kept
-        return kept
+        lease = self.require_owned(lease_id)
+        renewed = Lease(lease_id, lease.ttl_ms, now_ms + lease.ttl_ms, lease.keys, lease.size_bytes, lease.owner)
+        self.changed[lease_id] = renewed
+        return renewed
 
-    def end(self, lease_id: int) -> None:
+    def remove(self, lease_id: int) -> None:
         """Remove a lease whose records have already been deleted."""
-        left = len(self.need(lease_id).keys) + self._more_keys.pop(lease_id, 0)
-        assert not left
-        self._count(self.need(lease_id).owner, -1)
+        remaining = len(self.require(lease_id).keys) + self._key_deltas.pop(lease_id, 0)
+        assert not remaining
+        self._update_usage(self.require(lease_id).owner, -1)
         self.changed[lease_id] = None
 
-    def written(self, key: bytes, record: bytes | None, before: bytes | None) -> None:
+    def track_write(self, key: bytes, record: bytes | None, before: bytes | None) -> None:
         """Update lease attachments and sizes after a record is written or deleted."""
         old = NO_LEASE if before is None else before[RECORD_LEASE]
         new = NO_LEASE if record is None else record[RECORD_LEASE]
         if old == new:
             if record is not None and before is not None and new != NO_LEASE and len(record) != len(before):
-                lease = self._own(int.from_bytes(new, "big"))
+                lease = self._get_mutable(int.from_bytes(new, "big"))
                 if lease.size_bytes >= 0:
                     lease.size_bytes += len(record) - len(before)
             return
         if old != NO_LEASE:
             assert before is not None
-            self._attach(int.from_bytes(old, "big"), key, -len(key) - len(before))
+            self._update_attachment(int.from_bytes(old, "big"), key, -len(key) - len(before))
         if new != NO_LEASE:
             assert record is not None
-            self._attach(int.from_bytes(new, "big"), key, len(key) + len(record))
+            self._update_attachment(int.from_bytes(new, "big"), key, len(key) + len(record))
 
-    def _attach(self, lease_id: int, key: bytes, more_bytes: int) -> None:
+    def _update_attachment(self, lease_id: int, key: bytes, delta_bytes: int) -> None:
         """Attach a key if `delta_bytes` is positive, or detach it if negative."""
-        lease = self._own(lease_id)
-        self.attached.setdefault(lease_id, {})[key] = more_bytes > 0
-        self._more_keys[lease_id] = self._more_keys.get(lease_id, 0) + (1 if more_bytes > 0 else -1)
+        lease = self._get_mutable(lease_id)
+        self.attached.setdefault(lease_id, {})[key] = delta_bytes > 0
+        self._key_deltas[lease_id] = self._key_deltas.get(lease_id, 0) + (1 if delta_bytes > 0 else -1)
         if lease.size_bytes >= 0:
-            lease.size_bytes += more_bytes
+            lease.size_bytes += delta_bytes
 
-    def _own(self, lease_id: int) -> Lease:
+    def _get_mutable(self, lease_id: int) -> Lease:
         """Return this entry's own copy of a lease. Its `keys` are still shared and must not be modified."""
         lease = self.changed.get(lease_id)
         if lease is None:
-            lease = self.need(lease_id)
+            lease = self.require(lease_id)
             lease = Lease(lease_id, lease.ttl_ms, lease.deadline_ms, lease.keys, lease.size_bytes, lease.owner)
             self.changed[lease_id] = lease
         return lease
@@ -478,7 +478,7 @@ class LeaseMoves:
     def __init__(self, changes: LeaseChanges, get: Callable[[bytes], bytes | None]) -> None:
         self._changes = changes
         self._get = get
-        self._moved: dict[int, tuple[int, int]] = {}  # lease -> net change in (records, bytes)
+        self._deltas: dict[int, tuple[int, int]] = {}  # lease -> net change in (records, bytes)
         self._new: dict[int, Lease] = {}  # shared leases to grant in `finish`
 
     def write(self, key: bytes, before: bytes | None, lease: int, size_bytes: int) -> None:
@@ -486,54 +486,56 @@ class LeaseMoves:
 
         Raises `Refused`: `lease_not_found`, `lease_full`.
         """
-        left = 0 if before is None else int.from_bytes(before[RECORD_LEASE], "big")
-        if left and before is not None:
-            self._move(left, -1, -len(key) - len(before))
+        old_lease = 0 if before is None else int.from_bytes(before[RECORD_LEASE], "big")
+        if old_lease and before is not None:
+            self._move(old_lease, -1, -len(key) - len(before))
         if lease:
-            records, more_bytes = self._move(lease, 1, len(key) + size_bytes)
-            if lease != left:
-                self._changes.check_room(lease, records)
+            records, added_bytes = self._move(lease, 1, len(key) + size_bytes)
+            if lease != old_lease:
+                self._changes.check_key_count(lease, records)
             elif not self._changes.rights.reads.hold(key, None):
-                self._changes.need_own(lease)  # do not reveal whether the record is attached to this lease
-            self._changes.check_bytes(lease, more_bytes, self._get)
+                self._changes.require_owned(lease)  # do not reveal whether the record is attached to this lease
+            self._changes.check_bytes(lease, added_bytes, self._get)
 
-    def write_for(self, key: bytes, before: bytes | None, ttl_ms: int, size_bytes: int, revision: int) -> int:
+    def write_with_ttl(self, key: bytes, before: bytes | None, ttl_ms: int, size_bytes: int, revision: int) -> int:
         """Account for a write with a TTL, and return the id of its shared lease.
 
         Raises `Refused`: `too_many_leases`, `lease_full`.
         """
-        step_s = 1 << (ttl_ms // (2000 * _STEPS_IN_TTL)).bit_length()
-        end_s = -(-(self._changes.now_ms + ttl_ms) // (1000 * step_s)) * step_s
-        return self._write_until(key, before, end_s, size_bytes, revision)
+        step_s = 1 << (ttl_ms // (2000 * _STEPS_PER_TTL)).bit_length()
+        deadline_s = -(-(self._changes.now_ms + ttl_ms) // (1000 * step_s)) * step_s
+        return self._assign_shared_lease(key, before, deadline_s, size_bytes, revision)
 
-    def write_again(self, key: bytes, before: bytes, lease_id: int, size_bytes: int, revision: int) -> int:
+    def write_keeping_deadline(self, key: bytes, before: bytes, lease_id: int, size_bytes: int, revision: int) -> int:
         """Account for overwriting a record on a shared lease, and return the lease id to use.
 
         A record that no longer fits moves to another lease. Otherwise, other clients could block the write by filling
         the lease.
         """
         changes = self._changes
-        lease = changes.need(lease_id)
-        more_bytes = self._moved.get(lease_id, (0, 0))[1] + size_bytes - len(before)
-        is_full = not lease.owner and changes.size_of(lease_id, self._get) + more_bytes > model.LEASE_BYTES_MAX
+        lease = changes.require(lease_id)
+        added_bytes = self._deltas.get(lease_id, (0, 0))[1] + size_bytes - len(before)
+        is_full = not lease.owner and changes.total_bytes(lease_id, self._get) + added_bytes > model.LEASE_BYTES_MAX
         if not is_full or not changes.rights.reads.hold(key, None):
             self.write(key, before, lease_id, size_bytes)
             return lease_id
-        end_s = -(-max(lease.deadline_ms, changes.now_ms + 1) // 1000)
-        return self._write_until(key, before, end_s, size_bytes, revision)
+        deadline_s = -(-max(lease.deadline_ms, changes.now_ms + 1) // 1000)
+        return self._assign_shared_lease(key, before, deadline_s, size_bytes, revision)
 
-    def _write_until(self, key: bytes, before: bytes | None, end_s: int, size_bytes: int, revision: int) -> int:
+    def _assign_shared_lease(
+        self, key: bytes, before: bytes | None, deadline_s: int, size_bytes: int, revision: int
+    ) -> int:
         self.write(key, before, 0, 0)
         changes, size_bytes = self._changes, len(key) + size_bytes
-        first_id = SHARED_IDS.start + (end_s % (1 << _END_BITS) << _SLOT_BITS)
+        first_id = SHARED_IDS.start + (deadline_s % (1 << _DEADLINE_BITS) << _SLOT_BITS)
         for bits in range(_SLOT_BITS):
             lease_id = first_id + (1 << bits) + revision % (1 << bits)
             if lease_id not in self._new and changes.find(lease_id) is None:
                 changes.check_count(len(self._new) + 1)
                 # Preserve the invariant that deadline minus TTL is the time of the grant.
-                self._new[lease_id] = Lease(lease_id, 1000 * end_s - changes.now_ms, 1000 * end_s, {}, 0)
+                self._new[lease_id] = Lease(lease_id, 1000 * deadline_s - changes.now_ms, 1000 * deadline_s, {}, 0)
             # A new lease always has room, because a whole request fits in one lease.
-            if lease_id in self._new or self._has_room(lease_id, 1000 * end_s, size_bytes):
+            if lease_id in self._new or self._has_room(lease_id, 1000 * deadline_s, size_bytes):
                 self._move(lease_id, 1, size_bytes)
                 return lease_id
         code = "too_many_leases" if changes.version >= 14 else "lease_full"  # unlike a full lease, this is transient
@@ -547,23 +549,23 @@ class LeaseMoves:
     def _has_room(self, lease_id: int, deadline_ms: int, size_bytes: int) -> bool:
         """Return whether this is a shared lease with the given deadline and room for one more record."""
         changes = self._changes
-        lease = changes.need(lease_id)
-        records, more_bytes = self._moved.get(lease_id, (0, 0))
+        lease = changes.require(lease_id)
+        records, added_bytes = self._deltas.get(lease_id, (0, 0))
         # A lease restored from a backup may have the same id but a different deadline.
         if lease.owner or lease.deadline_ms != deadline_ms:
             return False
         return (
-            changes.count_of(lease_id) + records < model.LEASE_KEYS_MAX
-            and changes.size_of(lease_id, self._get) + more_bytes + size_bytes <= model.LEASE_BYTES_MAX
+            changes.key_count(lease_id) + records < model.LEASE_KEYS_MAX
+            and changes.total_bytes(lease_id, self._get) + added_bytes + size_bytes <= model.LEASE_BYTES_MAX
         )
 
     def _move(self, lease: int, records: int, size_bytes: int) -> tuple[int, int]:
-        known_records, known_bytes = self._moved.get(lease, (0, 0))
-        moved = self._moved[lease] = known_records + records, known_bytes + size_bytes
-        return moved
+        old_records, old_bytes = self._deltas.get(lease, (0, 0))
+        delta = self._deltas[lease] = old_records + records, old_bytes + size_bytes
+        return delta
 
 
-def listed(storage: Storage, request: model.ListLeases) -> model.LeaseList:
+def list_leases(storage: Storage, request: model.ListLeases) -> model.LeaseList:
     """Return a page of lease ids, in time proportional to the page size."""
     limit = min(request.limit or model.LEASES_LISTED_MAX, model.LEASES_LISTED_MAX)
     ids: list[int] = []
@@ -574,6 +576,6 @@ def listed(storage: Storage, request: model.ListLeases) -> model.LeaseList:
     return model.LeaseList(tuple(ids))
 
 
-def not_found(lease_id: int) -> Refused:
+def lease_not_found(lease_id: int) -> Refused:
     message = f"there is no lease {lease_id}: it was never granted, was revoked, or has expired"
     return Refused(message, code="lease_not_found")

@@ -69,7 +69,7 @@ from kvstore.state.access.keys import (
     check_not_reserved,
     is_change_lost,
     last_change,
-    note_change,
+    record_change,
 )
 from kvstore.state.access.rights import Rights
 from kvstore.state.backup_notes import BackupNotes
@@ -77,11 +77,11 @@ from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
 from kvstore.state.entries import ProposedEntries
 from kvstore.state.export import Export
 from kvstore.state.extension import Extension, ReadContext
-from kvstore.state.feed import Changed, Feed, LargeRevision, Place, place_of, revision_of
-from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX, Leases, listed
+from kvstore.state.feed import Cursor, Feed, KeyChange, LargeRevision, cursor_revision, make_cursor
+from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX, Leases, list_leases
 from kvstore.state.mvcc import Overlay, ReadView, Records, Retention
-from kvstore.state.prefetch import named_keys
-from kvstore.state.sessions import POSITION_BITS, TOO_MANY, TTL_MS, Session, Sessions, expired_response
+from kvstore.state.prefetch import predict_keys
+from kvstore.state.sessions import POSITION_BITS, TOO_MANY_SESSIONS, TTL_MS, Session, Sessions, expired_response
 from kvstore.state.sizes import count_page
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import (
@@ -111,7 +111,7 @@ FLUSH_BYTES = 64 * 1024 * 1024
 # until the next flush.
 _FLUSH_COMPACTIONS = 50
 # The fixed cost of replaying a `RunCommands`, measured in simple requests.
-_COMMANDS_REQUESTS = 8
+_COMMANDS_BASE_COST = 8
 
 # How often an idle leader records the log time while leases exist. After a full restart or a leader change, a lease may
 # expire late by this much. One entry every five seconds is a negligible load.
@@ -127,14 +127,14 @@ RENEWALS_PER_PAGE = 20_000
 # The work counted for a simple request, including its session and response.
 _REQUEST_US = 5
 # Its total CPU time, including the decoding and storage that `work.py` does not count.
-_WHOLE_REQUEST_US = 20
+_REQUEST_TOTAL_US = 20
 
-_OVERLOADED = txn.refused(
+_OVERLOADED = txn.encode_error(
     Refused("the responses to the requests in the same log entry are too large; retry", code="overloaded")
 )
 # Once this many requests have exceeded the entry's budget (`budget.py`), the rest get `RETRY_LATER` without running.
 RETRIES_PER_ENTRY_MAX = 256
-UNAUTHENTICATED = txn.refused(
+UNAUTHENTICATED = txn.encode_error(
     Refused("this request needs a valid access key; the key that it was sent with is revoked", code="unauthenticated")
 )
 _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
@@ -198,7 +198,7 @@ class Machine:
         self.scrub: ScrubScan | None = None
         """The scrub in progress. No other scrub starts until its consumer resets this to None."""
         self._exports: list[Export] = []
-        self._readers: WeakSet[Generator[Changed, None, None]] = WeakSet()
+        self._readers: WeakSet[Generator[KeyChange, None, None]] = WeakSet()
         self.paused_read = Slices()
         """Runs the current pausable read. `restore` and `close` cancel it."""
         self.proposed = ProposedEntries()
@@ -248,7 +248,7 @@ class Machine:
         self._scrub_at_ms = self._next_scrub_ms(position.log_time_ms) if position.log_time_ms else 0
         self._unflushed_requests = 0
         self._unflushed_bytes = 0
-        self._stopped = ""
+        self._stop_reason = ""
         self._command_reads = 0  # counts read-only `RunCommands`; used as their random seed and by `log_time_due`
 
     # --- position ---------------------------------------------------------------------------------------------------
@@ -338,8 +338,8 @@ class Machine:
         Raises `InternalError`, `StorageFailed`, or `StartupError` (`data_format_newer`, `data_format_older`). Once an
         entry has failed, no further entries are accepted.
         """
-        if self._stopped:
-            raise InternalError(f"this node has stopped applying entries: {self._stopped}")
+        if self._stop_reason:
+            raise InternalError(f"this node has stopped applying entries: {self._stop_reason}")
         position = self._position
         if index != position.index + 1:
             raise InternalError(f"entry {index} cannot be applied after entry {position.index}")
@@ -352,7 +352,7 @@ class Machine:
             self._apply_other(index, term, bytes(payload) if kind == MEMBERS else None)
             return []
         except BaseException as error:
-            self._stopped = f"entry {index} failed with {type(error).__name__}: {error}"
+            self._stop_reason = f"entry {index} failed with {type(error).__name__}: {error}"
             raise
         finally:
             self.is_applying = False
@@ -362,14 +362,14 @@ class Machine:
         entry, authorized = self.proposed.decode(index, payload)
         log_time_ms = max(self._position.log_time_ms, entry.log_time_ms)
         if log_time_ms >= self._scrub_at_ms:
-            self._begin_scrub(log_time_ms)
+            self._start_scrub(log_time_ms)
         view = Overlay(self._records, self._leases, self._access, self._version, is_entry=True)
         view.checksum = zlib.crc32(payload, self._records.checksum % 2**32)
         sessions = self._sessions
         sessions.begin(index, log_time_ms)
         view.leases.now_ms = log_time_ms
-        admit, settle, execute = sessions.admit, sessions.settle, txn.execute
-        view.prefetch(named_keys([item.request for item in entry.items], self.extension))
+        admit, store_response, execute = sessions.admit, sessions.store_response, txn.execute
+        view.prefetch(predict_keys([item.request for item in entry.items], self.extension))
         rights: Rights | None = None
         actor, access = -1, self._access  # as of the previous request
         results: list[bytes] = []
@@ -393,7 +393,7 @@ class Machine:
                     account = access.account(actor)
                     if kind is KeepLease:  # charged separately; -1 makes the next request start a new charge
                         actor, account = -1, keep_alive_account(account)
-                    self.charged_work.append((account, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
+                    self.charged_work.append((account, view.budget.work.done_us + _REQUEST_TOTAL_US * len(results)))
             if rights is None:
                 respond(UNAUTHENTICATED)
                 continue
@@ -409,7 +409,7 @@ class Machine:
                 session = admitted
             # Authorise, unless the same permissions were checked before the request entered the log. Then execute.
             is_allowed = rights.is_admin or rights is allowed_by
-            if not is_allowed and (denied := _denied(rights, request) or self.extension.refusal(request, rights)):
+            if not is_allowed and (denied := _authorize(rights, request) or self.extension.refusal(request, rights)):
                 response = denied
             elif kind in _OPERATIONS:
                 response = execute(view, request)  # type: ignore[arg-type]
@@ -422,25 +422,25 @@ class Machine:
             if response is RETRY_LATER:
                 retries += 1
                 if session is not None:
-                    sessions.note_not_executed(session, item)
+                    sessions.record_skipped(session, item)
             elif session is not None:
                 # Store errors too, or a delayed duplicate of the request could still take effect.
-                settle(session, item, response)
+                store_response(session, item, response)
             size_bytes += len(response)
             respond(response)
         if len(self.charged_work) > 1:
-            self.charged_work.append((0, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
+            self.charged_work.append((0, view.budget.work.done_us + _REQUEST_TOTAL_US * len(results)))
         self._commit(index, term, log_time_ms, entry.clocks, view, None)
         self._stamped_index = index
         self._unflushed_requests += len(results)
         self._unflushed_bytes += 2 * len(payload)  # a value is written again when it becomes an old version
         return results
 
-    def _begin_scrub(self, log_time_ms: int) -> None:
+    def _start_scrub(self, log_time_ms: int) -> None:
         """Start scanning the state before the current entry, which is the same on all replicas. May pause."""
         if self._position.log_time_ms and self.scrub is None and self.scrub_ms:
             with suppress(StorageFailed):  # already recorded in `damage`, and the entry does not need this read
-                self.scrub = ScrubScan(self.applied_index, self.begin_export(), self._access.digest())
+                self.scrub = ScrubScan(self.applied_index, self.start_export(), self._access.digest())
         self._scrub_at_ms = self._next_scrub_ms(log_time_ms)
 
     def _next_scrub_ms(self, log_time_ms: int) -> float:
@@ -475,8 +475,8 @@ class Machine:
         access_change = self._access_change
         if view.access is not self._access:
             view.access.prepare(batch, self._access)
-            access_change = note_change(batch, access_change, view.checksum)
-            if view.access.may_end_rights_of(self._access):
+            access_change = record_change(batch, access_change, view.checksum)
+            if view.access.may_revoke_permissions(self._access):
                 # Flush soon, or a restarted node would honour revoked permissions until it hears from a leader.
                 self._unflushed_requests += FLUSH_REQUESTS
         if self._next_backups is not self._backups:
@@ -515,21 +515,21 @@ class Machine:
         if members is not None:
             self._members = members
 
-    def _execute_other(self, view: Overlay, at: int, item: codec.BatchItem) -> bytes:
+    def _execute_other(self, view: Overlay, id_bits: int, item: codec.BatchItem) -> bytes:
         """Execute a session, lease, access or cluster request. `id_bits` supplies the low bits of any new id."""
         request = item.request
         sessions, owner = self._sessions, view.leases.rights.number
         if isinstance(request, KeepSession):
-            kept = sessions.keep(item, owner)
-            return expired_response if kept is None else codec.encode_result(SessionResult(kept.id, TTL_MS))
+            session = sessions.renew(item, owner)
+            return expired_response if session is None else codec.encode_result(SessionResult(session.id, TTL_MS))
         if isinstance(request, CloseSession):
             if not sessions.close(item.session, owner):
                 return expired_response
             return codec.encode_result(SessionResult(item.session, TTL_MS))
         if isinstance(request, OpenSession):
             if not sessions.has_room(owner, not view.leases.rights.is_admin):
-                return TOO_MANY
-            return codec.encode_result(SessionResult(sessions.open(at, owner).id, TTL_MS))
+                return TOO_MANY_SESSIONS
+            return codec.encode_result(SessionResult(sessions.open(id_bits, owner).id, TTL_MS))
         if isinstance(request, ExpireSessions):
             abandoned = sessions.abandoned(view.access.is_removed)
             return codec.encode_result(DoneResult(view.revision, sessions.expire(abandoned)))
@@ -538,7 +538,7 @@ class Machine:
         if isinstance(request, model.NoteBackup):
             if request.revision > view.revision:
                 message = f"this backup is of another cluster: revision {request.revision} is in the future here"
-                return txn.refused(Refused(message, code="revision_in_future"))
+                return txn.encode_error(Refused(message, code="revision_in_future"))
             self._next_backups = self._next_backups.after(request)
             return codec.encode_result(DoneResult(view.revision))
         if isinstance(request, model.SkipRevisions):
@@ -553,21 +553,21 @@ class Machine:
                 check_not_reserved(request, self.extension.prefix)
                 view.access = view.access.after(request, sessions.now_ms, view.revision)
                 return codec.encode_result(DoneResult(view.revision))
-            return codec.encode_result(self._change_leases(view, at, request))
-        except Refused as refusal:
-            return txn.refused(refusal)
+            return codec.encode_result(self._execute_lease_request(view, id_bits, request))
+        except Refused as error:
+            return txn.encode_error(error)
         except Unavailable:
             return RETRY_LATER
         except TooMuchWork:
             return txn.too_much_work(view)
 
-    def _change_leases(self, view: Overlay, at: int, request: model.Mutation) -> LeaseResult | DoneResult:
+    def _execute_lease_request(self, view: Overlay, id_bits: int, request: model.Mutation) -> LeaseResult | DoneResult:
         now_ms = self._sessions.now_ms
         view.budget.next_request()
         if isinstance(request, (GrantLease, KeepLease, RevokeLease)):
             view.leases.check_not_shared(request.lease)
         if isinstance(request, GrantLease):
-            lease_id = request.lease or _index_for_ids(view, self._position.index + 1) << POSITION_BITS | at
+            lease_id = request.lease or _high_id_bits(view, self._position.index + 1) << POSITION_BITS | id_bits
             # The id may be taken by a lease with a client-chosen id, or by one restored from a backup.
             while not request.lease and view.leases.find(lease_id) is not None:
                 lease_id += 1
@@ -576,23 +576,23 @@ class Machine:
         if isinstance(request, KeepLease):
             if not view.leases.rights.is_admin:
                 view.leases.check_writable(request.lease, view.budget.work)
-            kept = view.leases.keep(request.lease, now_ms)
-            return LeaseResult(view.revision, kept.id, kept.ttl_ms)
+            renewed = view.leases.renew(request.lease, now_ms)
+            return LeaseResult(view.revision, renewed.id, renewed.ttl_ms)
         if isinstance(request, RevokeLease):
-            lease, rights = view.leases.need_own(request.lease), view.leases.rights
+            lease, rights = view.leases.require_owned(request.lease), view.leases.rights
             if not rights.is_admin:
-                view.budget.work.spend(2 * view.leases.count_of(lease.id))
-                for key in view.leases.keys_of(lease.id):  # sorted, because the error names the first denied key
+                view.budget.work.spend(2 * view.leases.key_count(lease.id))
+                for key in view.leases.attached_keys(lease.id):  # sorted, because the error names the first denied key
                     rights.check_write(key, None)
             deleted = txn.end_lease(view, request.lease)
             return DoneResult(view.revision, deleted)
         assert isinstance(request, ExpireLeases)
         view.budget.begin()  # may raise, so call it before popping any expired lease
         count = deleted = 0
-        for due in self._leases.expired(now_ms, view.leases):
-            deleted += txn.end_lease(view, due.id)
+        for expired in self._leases.expired(now_ms, view.leases):
+            deleted += txn.end_lease(view, expired.id)
             count += 1
-            if count >= EXPIRED_PER_ENTRY_MAX or deleted >= EXPIRED_RECORDS_PER_ENTRY_MAX or view.budget.spent:
+            if count >= EXPIRED_PER_ENTRY_MAX or deleted >= EXPIRED_RECORDS_PER_ENTRY_MAX or view.budget.is_exhausted:
                 break
         if not count:
             for lease_id in self._leases.abandoned(view.access.is_removed):
@@ -608,11 +608,11 @@ class Machine:
 
     def prefetch(self, requests: Iterable[model.Read]) -> None:
         """Warm the record cache for several requests with a batched read. Raises `StorageFailed`."""
-        self._records.prefetch(named_keys(requests, self.extension))
+        self._records.prefetch(predict_keys(requests, self.extension))
 
     def check_readable(self, request: model.Mutation) -> None:
         """Raise `StorageFailed` if a record named in the request cannot be read from storage."""
-        for key in named_keys([request], self.extension):
+        for key in predict_keys([request], self.extension):
             self._storage.get(layout.CURRENT + key)
 
     def refusal(self, request: model.Read, actor: int) -> bytes | None:
@@ -625,20 +625,20 @@ class Machine:
         if type(request) is Range and request.end is None and request.start.startswith(rights.reads.prefixes):
             return None  # fast path for the most common read, three times as fast as `_authorize`
         if type(request) is DescribeLease:
-            refused = self._leases.why_hidden(request, rights)
-            return None if refused is None else txn.refused(refused)
-        return _denied(rights, request)
+            error = self._leases.authorize_describe(request, rights)
+            return None if error is None else txn.encode_error(error)
+        return _authorize(rights, request)
 
-    def refusal_of_write(self, request: model.Mutation, actor: int) -> bytes | None:
+    def authorize_write(self, request: model.Mutation, actor: int) -> bytes | None:
         """Return an encoded error if the client is definitely not allowed to perform this write now, otherwise None."""
         rights = self._access.rights(actor)
         if rights is None:
             return UNAUTHENTICATED
         if type(request) is OpenSession:
-            return None if self._sessions.has_room(rights.number, not rights.is_admin) else TOO_MANY
-        return _denied(rights, request) or self.extension.refusal(request, rights, is_screening=True)
+            return None if self._sessions.has_room(rights.number, not rights.is_admin) else TOO_MANY_SESSIONS
+        return _authorize(rights, request) or self.extension.refusal(request, rights, is_screening=True)
 
-    def kept_response(self, write: codec.Write, actor: int) -> bytes | None:
+    def stored_response(self, write: codec.Write, actor: int) -> bytes | None:
         """Return the response to an earlier attempt at this write, or None."""
         session, rights = self._sessions.by_id.get(write.session), self._access.rights(actor)
         if session is None or rights is None or session.owner != rights.number:
@@ -657,13 +657,13 @@ class Machine:
                 request.limit or request.revision or request.keys_only or request.count_only
             ):
                 return txn.read_point(self._position.revision, request.start, self._records.get(request.start))
-        elif type(request) is Txn and txn.is_few_keys(request):
-            if (result := txn.read_few_keys(self._position.revision, request, self._records.get)) is not None:
+        elif type(request) is Txn and txn.is_multi_get(request):
+            if (result := txn.read_multi_get(self._position.revision, request, self._records.get)) is not None:
                 return result
         elif isinstance(request, (DescribeLease, ListLeases)):
             return self._read_leases(request, max(log_time_ms, self._position.log_time_ms))
         elif isinstance(request, model.ListAccess):
-            return codec.encode_result(self._access.listed(request.after))
+            return codec.encode_result(self._access.list_keys(request.after))
         elif isinstance(request, model.ListRevoked):
             return codec.encode_result(model.RevokedList(dict(sorted(self._access.revoked.items()))))
         elif isinstance(request, model.CountSizes):
@@ -671,16 +671,16 @@ class Machine:
         elif isinstance(request, model.Digest):
             return txn.read_digest(self._read_view(), request)
         elif not is_read_only(request):  # type: ignore[arg-type]
-            return txn.refused(Refused("a read may contain only ranges; send this transaction as a write"))
+            return txn.encode_error(Refused("a read may contain only ranges; send this transaction as a write"))
         return txn.execute(self._read_view(), request)  # type: ignore[arg-type]  # exports use `start_export`
 
     def _read_leases(self, request: DescribeLease | ListLeases, log_time_ms: int) -> bytes:
         if isinstance(request, ListLeases):
-            return codec.encode_result(listed(self._storage, request))
+            return codec.encode_result(list_leases(self._storage, request))
         try:
             return codec.encode_result(self._leases.describe(request, log_time_ms))
-        except Refused as refusal:
-            return txn.refused(refusal)
+        except Refused as error:
+            return txn.encode_error(error)
 
     def run_commands(
         self, request: RunCommands, actor: int, now_ms: int | None, latest_ms: int | None = None, cluster_id: str = ""
@@ -696,7 +696,7 @@ class Machine:
         context = ReadContext(now_ms, latest_ms, cluster_id, self._command_reads, self._feed)
         return self.extension.read(self._read_view(), request, rights, self._position, context)
 
-    def begin_export(self) -> Export:
+    def start_export(self) -> Export:
         """Start a point-in-time export of all records. Raises `StorageFailed`.
 
         Close the export after use. Restoring or closing the machine also closes it.
@@ -714,60 +714,60 @@ class Machine:
         `StorageFailed`.
         """
         if request.fingerprint is not None and self.has_lost(request.fingerprint):
-            why = (
+            message = (
                 f"the cluster has lost revision {request.fingerprint[0]}: its disks were rolled back to an earlier copy"
             )
-            return txn.refused(Refused(why, code="history_diverged"))
+            return txn.encode_error(Refused(message, code="history_diverged"))
         position, access, access_change = self._position, self._access, self._access_change
         if request.access_fingerprint and is_change_lost(self._storage, access_change, request.access_fingerprint):
-            why = "the cluster has lost an access key change: its disks were rolled back to an earlier copy"
-            return txn.refused(Refused(why, code="history_diverged"))
+            message = "the cluster has lost an access key change: its disks were rolled back to an earlier copy"
+            return txn.encode_error(Refused(message, code="history_diverged"))
         checksum = self._records.checksum
         first = request.revision or position.revision + 1
         if first <= position.compacted_revision:
-            why = f"revision {first} is compacted; history begins after {position.compacted_revision}"
-            return txn.refused(Refused(why, code="revision_compacted"))
+            message = f"revision {first} is compacted; history begins after {position.compacted_revision}"
+            return txn.encode_error(Refused(message, code="revision_compacted"))
         if first > position.revision + 1:
-            why = f"revision {first - 1} is in the future; the newest is {position.revision}"
-            return txn.refused(Refused(why, code="revision_in_future"))
+            message = f"revision {first - 1} is in the future; the newest is {position.revision}"
+            return txn.encode_error(Refused(message, code="revision_in_future"))
         renewals, more = self._leases.renewals(request.renewed_ms, request.after_lease, RENEWALS_PER_PAGE)
-        place = place_of(first, request.skip)
-        commits, place = ([], place) if more else self._feed.commits(place, position.revision)
+        cursor = make_cursor(first, request.skip)
+        commits, cursor = ([], cursor) if more else self._feed.commits(cursor, position.revision)
         lag_ms = clock_ms - (max(log_time_ms, position.log_time_ms) or clock_ms)
-        following = revision_of(place)
+        next_revision = cursor_revision(cursor)
         access_changes = {} if request.revision else access.changed_at
         page = model.ChangesPage(
             position.revision, position.log_time_ms, clock_ms, lag_ms, access.digest(), tuple(renewals), more,
-            tuple(commits), following, place - place_of(following), checksum, access_change, access_changes,
+            tuple(commits), next_revision, cursor - make_cursor(next_revision), checksum, access_change, access_changes,
         )  # fmt: skip
         return codec.encode_result(page)
 
-    def changes_of(self, key: bytes, first: int) -> list[Changed] | None:
+    def changes_for_key(self, key: bytes, first: int) -> list[KeyChange] | None:
         """Return the changes to `key` starting at revision `first`, or None (see `Feed.changes_for_key`)."""
-        return self._feed.of_key(key, first)
+        return self._feed.changes_for_key(key, first)
 
-    def fresh_changes(
-        self, first: int, most: int, keys: Set[bytes] | None = None
-    ) -> list[Changed | LargeRevision] | None:
+    def recent_changes(
+        self, first: int, limit: int, keys: Set[bytes] | None = None
+    ) -> list[KeyChange | LargeRevision] | None:
         """Return the cached changes starting at revision `first`, or None (see `Feed.recent_changes`)."""
-        return self._feed.fresh(first, most, keys)
+        return self._feed.recent_changes(first, limit, keys)
 
-    def fresh_keys(self, first: int, most: int) -> list[bytes] | None:
+    def recent_keys(self, first: int, limit: int) -> list[bytes] | None:
         """Return the keys changed at or after revision `first`, or None (see `Feed.recent_keys`)."""
-        return self._feed.fresh_keys(first, most)
+        return self._feed.recent_keys(first, limit)
 
-    def read_changes(self, place: Place) -> Iterator[Changed]:
+    def read_changes(self, cursor: Cursor) -> Iterator[KeyChange]:
         """Yield every change starting at `cursor`, whose revision must be greater than `compacted_revision`.
 
         Iteration may raise `StorageFailed`, and ends early if the machine is restored or closed.
         """
-        changes = self._feed.read(place)
+        changes = self._feed.read(cursor)
         self._readers.add(changes)
         return changes
 
-    def event(self, changed: Changed, prev: bool) -> bytes:
+    def event(self, change: KeyChange, prev: bool) -> bytes:
         """Return the encoded `model.Event` of a change. Raises `StorageFailed`."""
-        return self._feed.event(changed, prev)
+        return self._feed.event(change, prev)
 
     def lease_expiry_due(self, log_time_ms: int) -> bool:
         """Return whether an ExpireLeases at `log_time_ms` would expire any lease. Cheap enough to poll."""
@@ -795,7 +795,7 @@ class Machine:
     def describe(self, digest: bool) -> dict[str, int | str]:
         """Return the position and sizes as a dict. With `digest`, also count and hash all records, which is slow."""
         position = self._position
-        described: dict[str, int | str] = {
+        summary: dict[str, int | str] = {
             "applied_index": position.index,
             "applied_term": position.term,
             "revision": position.revision,
@@ -807,9 +807,9 @@ class Machine:
             "history_bytes": self._records.history_bytes,
         }
         if digest:
-            described["records"] = sum(1 for _ in self._records.scan(b"", b""))
-            described["digest"] = self.digest()
-        return described
+            summary["records"] = sum(1 for _ in self._records.scan(b"", b""))
+            summary["digest"] = self.digest()
+        return summary
 
     def digest(self) -> str:
         """Return a hash of the whole logical state. It is equal on replicas that applied the same entries.
@@ -821,9 +821,9 @@ class Machine:
         position = self._position
         summary = (position.revision, position.compacted_revision, position.log_time_ms, self._members)
         state.update(layout.encode((*summary, self._version)))
-        state.update(layout.encode(self._sessions.observable()))
-        state.update(layout.encode(self._leases.observable()))
-        keys, last_number = self._access.observable(), self._access.last_number
+        state.update(layout.encode(self._sessions.logical_state()))
+        state.update(layout.encode(self._leases.logical_state()))
+        keys, last_number = self._access.logical_state(), self._access.last_number
         state.update(layout.encode((keys, last_number, self._sessions.owners(), self._leases.owners())))
         if position.command_time is not None:
             state.update(layout.encode(position.command_time))
@@ -910,13 +910,13 @@ class Machine:
 
     def close(self) -> None:
         """Try to flush, then release all resources. A failed flush loses nothing, because the log has every entry."""
-        self._stopped = self._stopped or "the machine is closed"
+        self._stop_reason = self._stop_reason or "the machine is closed"
         self._close_readers()
         for step in (self._storage.flush, self._storage.close):
             try:
                 step()
             except StorageFailed as error:
-                self._stopped += f"; during shutdown, {error}"
+                self._stop_reason += f"; during shutdown, {error}"
 
 
 def inspect_checkpoint(open_storage: OpenStorage, path: str, is_cancelled: Callable[[], bool]) -> Checkpoint:
@@ -935,22 +935,22 @@ def inspect_checkpoint(open_storage: OpenStorage, path: str, is_cancelled: Calla
     return Checkpoint(position.index, position.term, members)
 
 
-def _replay_cost(request: RunCommands, changed: int) -> int:
+def _replay_cost(request: RunCommands, changed_records: int) -> int:
     """Estimate the cost of replaying a `RunCommands`, in simple requests.
 
     One request may contain thousands of commands, and one command may change thousands of records.
     """
-    return _COMMANDS_REQUESTS + max(
-        changed, sum([len(block.commands) + len(block.watched) for block in request.blocks])
+    return _COMMANDS_BASE_COST + max(
+        changed_records, sum([len(block.commands) + len(block.watched) for block in request.blocks])
     )
 
 
-def _denied(rights: Rights, request: model.Mutation | model.Read) -> bytes | None:
+def _authorize(rights: Rights, request: model.Mutation | model.Read) -> bytes | None:
     """Return an encoded error if `rights` does not allow the request, otherwise None."""
     try:
         rights.check(request)
-    except Refused as refusal:
-        return txn.refused(refusal)
+    except Refused as error:
+        return txn.encode_error(error)
     return None
 
 
@@ -963,7 +963,7 @@ def _low_id_bits(view: Overlay, position: int) -> int:
     return (position + view.checksum) % (1 << POSITION_BITS)
 
 
-def _index_for_ids(view: Overlay, index: int) -> int:
+def _high_id_bits(view: Overlay, index: int) -> int:
     """Return the high bits of a new lease id, which are normally the log index.
 
     After disaster recovery (`SkipRevisions`), the log reuses the indexes of lost entries, whose leases clients may
@@ -975,11 +975,11 @@ def _index_for_ids(view: Overlay, index: int) -> int:
 
 def _compact(view: Overlay, revision: int) -> bytes:
     if revision > view.revision:
-        return txn.refused(
+        return txn.encode_error(
             Refused(f"revision {revision} is in the future; the newest is {view.revision}", code="revision_in_future")
         )
     if revision <= view.compacted_revision:
-        return txn.refused(Refused(f"revision {revision} is compacted already", code="revision_compacted"))
+        return txn.encode_error(Refused(f"revision {revision} is compacted already", code="revision_compacted"))
     view.compacted_revision = revision
     return codec.encode_result(CompactResult(revision))
 

@@ -35,7 +35,6 @@ from kvstore.state.storage import layout
 from kvstore.state.storage.layout import (
     AFTER_TERMINATOR,
     CURRENT,
-    ENDED_BYTES,
     FORMAT,
     HISTORY,
     MOD_REVISION,
@@ -45,6 +44,7 @@ from kvstore.state.storage.layout import (
     REPLACED_PREFIX_BYTES,
     REPLACED_SUFFIX_BYTES,
     TERMINATOR,
+    VERSION_HEADER_BYTES,
     WHOLE_RECORD,
     WITHIN_BATCH,
     Epoch,
@@ -52,12 +52,12 @@ from kvstore.state.storage.layout import (
     check_format,
     escape,
     family_end,
-    mod_revision_of,
-    pack_ended,
     pack_u64,
+    pack_version_header,
     replaced_prefix,
     unescape,
-    unpack_ended,
+    unpack_mod_revision,
+    unpack_version_header,
 )
 from kvstore.state.storage.storage import Batch, Storage
 from kvstore.work import pace, paced, paced_sorted
@@ -67,10 +67,10 @@ CACHE_GENERATION_BYTES = 32 * 1024 * 1024
 # Overhead per cached record: two bytes objects and a dict slot.
 _CACHE_ENTRY_BYTES = 160
 # Evicting this many records takes about 1 ms. A whole generation would stall every node for 15 ms at the same entry.
-_FREED_AT_ONCE = 4096
+_EVICTION_BATCH_SIZE = 4096
 # Prefetching cannot pause and takes 2 to 3 ms per MiB. Records can be 1 MiB each, so it reads small batches and stops
 # once it exceeds the byte limit. Only small records benefit anyway.
-_PREFETCHED_TOGETHER, _PREFETCHED_BYTES_MAX = 16, 4 * 1024 * 1024
+_PREFETCH_BATCH_SIZE, _PREFETCHED_BYTES_MAX = 16, 4 * 1024 * 1024
 # The number of decoded history batches to cache. Reads at an old revision often reuse the same batch.
 _BATCHES_CACHED = 4
 
@@ -88,7 +88,7 @@ class Retention(Struct, frozen=True):
 
 # An epoch covers 1/16 of each limit, so a replica retains at most 1/16 too much, and a read at an old revision searches
 # a few dozen epochs.
-_EPOCHS_KEPT = 16
+_RETAINED_EPOCHS = 16
 # After this many versions of one key, a history scan seeks to the next key. A seek costs about eight steps.
 _STEPS_MAX = 8
 
@@ -98,19 +98,19 @@ _REVERSE_SEEK_US = 2 * _SEEK_US  # the storage first reads the lowest keys of th
 # Throughput for searching a history batch, and for skipping its changes during a scan.
 _EVENT_SLOTS_PER_US, _HISTORY_BYTES_PER_US = 8, 2
 # For larger writes, re-sorting the changed keys is cheaper than inserting each one.
-_INSERTED_MAX = 256
+_INSORT_KEYS_MAX = 256
 # Larger entries are sorted by key, which halves the time of the uninterruptible storage write.
 _UNSORTED_MAX = 2048
-_PACED_BYTES = 1024 * 1024
+_PACE_INTERVAL_BYTES = 1024 * 1024
 # Updating the cache cannot pause. Beyond this many changes, clearing it is faster.
 _CACHED_CHANGES_MAX = 65_536
 
-_key_of, _size_of, _first_revision_of = itemgetter(0), attrgetter("size_bytes"), attrgetter("first_revision")
-_Count = Callable[[int], None]
+_get_key, _get_size, _get_first_revision = itemgetter(0), attrgetter("size_bytes"), attrgetter("first_revision")
+_Charge = Callable[[int], None]
 _IndexedBatch = tuple[layout.Events, dict[object, list[int]]]
 
 
-def _uncounted(_cost_us: int) -> None:
+def _no_charge(_cost_us: int) -> None:
     pass
 
 
@@ -170,7 +170,7 @@ class Records:
     @property
     def history_bytes(self) -> int:
         """The size of the retained history."""
-        return sum(map(_size_of, self.epochs))
+        return sum(map(_get_size, self.epochs))
 
     # --- current reads ------------------------------------------------------------------------------------------------
 
@@ -191,7 +191,7 @@ class Records:
         self._hot[key] = packed
         self._hot_bytes += len(key) + len(packed) + _CACHE_ENTRY_BYTES
         if self._hot_bytes > CACHE_GENERATION_BYTES:
-            self._next_generation()
+            self._rotate_cache()
         return packed
 
     def prefetch(self, keys: Iterable[bytes]) -> int:
@@ -200,17 +200,17 @@ class Records:
         Returns the number of bytes loaded. Raises `StorageFailed`.
         """
         hot, cold = self._hot, self._cold
-        wanted = set(keys).difference(hot).difference(cold)
+        uncached = set(keys).difference(hot).difference(cold)
         self.absent.clear()
-        if len(wanted) < 2:
+        if len(uncached) < 2:
             return 0
-        ordered = sorted(wanted)
+        ordered = sorted(uncached)
         size_bytes = 0
-        for at in range(0, len(ordered), _PREFETCHED_TOGETHER):
+        for offset in range(0, len(ordered), _PREFETCH_BATCH_SIZE):
             if size_bytes > _PREFETCHED_BYTES_MAX:
                 break
-            together = ordered[at : at + _PREFETCHED_TOGETHER]
-            for key, packed in zip(together, self._get_many([CURRENT + key for key in together]), strict=True):
+            chunk = ordered[offset : offset + _PREFETCH_BATCH_SIZE]
+            for key, packed in zip(chunk, self._get_many([CURRENT + key for key in chunk]), strict=True):
                 if packed is None:
                     self.absent.add(key)
                 elif packed[0] == FORMAT:  # other formats are left for `get` to check
@@ -218,13 +218,13 @@ class Records:
                     size_bytes += len(key) + len(packed) + _CACHE_ENTRY_BYTES
         self._hot_bytes += size_bytes
         if self._hot_bytes > CACHE_GENERATION_BYTES:
-            self._next_generation()
+            self._rotate_cache()
         return size_bytes
 
-    def hot(self, keys: Iterable[bytes]) -> Iterable[tuple[bytes, bytes]]:
+    def get_cached(self, keys: Iterable[bytes]) -> Iterable[tuple[bytes, bytes]]:
         """Return (key, packed record) for each of `keys` that is in the hot generation."""
-        found = list(filter(self._hot.__contains__, keys))
-        return zip(found, map(self._hot.__getitem__, found), strict=True)
+        hits = list(filter(self._hot.__contains__, keys))
+        return zip(hits, map(self._hot.__getitem__, hits), strict=True)
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, bytes], None, None]:
         """Yield (key, packed record) in `[start, end)`. If `end` is b"", there is no upper bound."""
@@ -234,28 +234,28 @@ class Records:
                 check_format(packed[0])
             yield key[1:], packed
 
-    def _next_generation(self) -> None:
+    def _rotate_cache(self) -> None:
         """Start a new cache generation. If the cold one is large, evict only part of it and postpone the rotation."""
         cold = self._cold
-        if len(cold) > _FREED_AT_ONCE and self._hot_bytes < CACHE_GENERATION_BYTES * 9 // 8:
-            for _ in range(_FREED_AT_ONCE):
+        if len(cold) > _EVICTION_BATCH_SIZE and self._hot_bytes < CACHE_GENERATION_BYTES * 9 // 8:
+            for _ in range(_EVICTION_BATCH_SIZE):
                 cold.popitem()
-            self._hot_bytes -= _FREED_AT_ONCE * _CACHE_ENTRY_BYTES // 8
+            self._hot_bytes -= _EVICTION_BATCH_SIZE * _CACHE_ENTRY_BYTES // 8
         else:
             self._cold, self._hot, self._hot_bytes = self._hot, {}, 0
 
     # --- historical reads ---------------------------------------------------------------------------------------------
 
-    def get_at(self, key: bytes, revision: int, count: _Count = _uncounted) -> bytes | None:
+    def get_at(self, key: bytes, revision: int, charge: _Charge = _no_charge) -> bytes | None:
         """Return the packed record for `key` at `revision`, or None if there was none. The revision must be readable.
 
         `charge` is called with the cost of searching a history batch, which is the same on all replicas.
         """
         packed = self.get(key)
-        if packed is not None and mod_revision_of(packed) <= revision:
+        if packed is not None and unpack_mod_revision(packed) <= revision:
             return packed
         for epoch in self._epochs_ending_after(revision):
-            packed = self._replaced_in(epoch, key, revision, count)
+            packed = self._get_from_epoch(epoch, key, revision, charge)
             if packed is not None:
                 return packed
         return None
@@ -263,13 +263,13 @@ class Records:
     def is_changed_since(self, key: bytes, revision: int) -> bool:
         """Return whether the key was written or deleted after `revision`. Always true if `revision` is compacted."""
         packed = self.get(key)
-        if revision < self.compacted_revision or (packed is not None and mod_revision_of(packed) > revision):
+        if revision < self.compacted_revision or (packed is not None and unpack_mod_revision(packed) > revision):
             return True
         for epoch in self._epochs_ending_after(revision):
             pace(_SEEK_US)
             prefix = replaced_prefix(epoch.id) + escape(key)
             for _, entry in self._storage.scan(prefix + TERMINATOR, prefix + AFTER_TERMINATOR, reverse=True):
-                if unpack_ended(entry)[2] > revision:
+                if unpack_version_header(entry)[2] > revision:
                     return True
                 break
         return False
@@ -278,22 +278,22 @@ class Records:
         """Scan a range at an older revision, by merging its current records with the versions replaced since."""
         streams: list[Iterable[tuple[bytes, bytes]]] = [self._unchanged_since(start, end, revision, reverse)]
         for epoch in self._epochs_ending_after(revision):
-            streams.append(self._replaced_scan(epoch, start, end, revision, reverse))
+            streams.append(self._scan_epoch(epoch, start, end, revision, reverse))
         # A record appears in two streams if it was replaced during a pause, so skip duplicate keys.
         last = None
-        for pair in merge(*streams, key=_key_of, reverse=reverse):
+        for pair in merge(*streams, key=_get_key, reverse=reverse):
             if pair[0] != last:
                 last = pair[0]
                 yield pair
 
     def _unchanged_since(self, start: bytes, end: bytes, revision: int, reverse: bool) -> Pairs:
         for pair in self.scan(start, end, reverse):
-            if mod_revision_of(pair[1]) <= revision:
+            if unpack_mod_revision(pair[1]) <= revision:
                 yield pair
             else:
                 pace(2 + len(pair[1]) // BYTES_PER_US)
 
-    def changes_since(self, revision: int) -> Iterator[int]:
+    def batch_sizes_since(self, revision: int) -> Iterator[int]:
         """Yield the encoded size of each history batch from `revision` onwards. Sizes are the same on all replicas."""
         for _, encoded in islice(self._storage.scan(HISTORY, HISTORY + pack_u64(revision + 1), reverse=True), 1):
             yield len(encoded)
@@ -319,67 +319,67 @@ class Records:
         """Return the epochs that may contain a version replaced after `revision`."""
         return self.epochs[max(0, bisect_right(self._first_revisions, revision + 1) - 1) :]
 
-    def _replaced_in(self, epoch: Epoch, key: bytes, revision: int, count: _Count = _uncounted) -> bytes | None:
+    def _get_from_epoch(self, epoch: Epoch, key: bytes, revision: int, charge: _Charge = _no_charge) -> bytes | None:
         prefix = replaced_prefix(epoch.id) + escape(key) + TERMINATOR
         for _, entry in self._storage.scan(prefix, prefix + pack_u64(revision + 1), reverse=True):
-            return self._held(key, entry, revision, count)
+            return self._held(key, entry, revision, charge)
         return None
 
-    def _held(self, key: bytes, entry: bytes, revision: int, count: _Count = _uncounted) -> bytes | None:
+    def _held(self, key: bytes, entry: bytes, revision: int, charge: _Charge = _no_charge) -> bytes | None:
         """Return an `i` entry's record if it was still live at `revision`. The entry must not be newer than that."""
-        entry_format, kind, ended = unpack_ended(entry)
+        entry_format, kind, replaced_at = unpack_version_header(entry)
         check_format(entry_format)
-        if ended <= revision:
+        if replaced_at <= revision:
             return None
-        return entry[ENDED_BYTES:] if kind == WHOLE_RECORD else self._within_batch(key, revision, count)
+        return entry[VERSION_HEADER_BYTES:] if kind == WHOLE_RECORD else self._get_from_batch(key, revision, charge)
 
-    def _replaced_scan(self, epoch: Epoch, start: bytes, end: bytes, revision: int, reverse: bool) -> Pairs:
+    def _scan_epoch(self, epoch: Epoch, start: bytes, end: bytes, revision: int, reverse: bool) -> Pairs:
         prefix = replaced_prefix(epoch.id)
         low = prefix + escape(start)
         high = prefix + escape(end) if end else replaced_prefix(epoch.id + 1)
         # The epoch containing `revision` also holds versions replaced before it, such as a queue's completed jobs. Once
         # those outnumber the later revisions, it is cheaper to look up only the keys that the later revisions changed.
-        following = bisect_right(self._first_revisions, epoch.first_revision)
-        last = self._first_revisions[following] - 1 if following < len(self.epochs) else self.revision
-        older_max = last - revision + _STEPS_MAX
+        next_index = bisect_right(self._first_revisions, epoch.first_revision)
+        last = self._first_revisions[next_index] - 1 if next_index < len(self.epochs) else self.revision
+        skips_left = last - revision + _STEPS_MAX
         while True:
-            name, steps, held = b"", 0, False
+            current_escaped, steps, is_resolved = b"", 0, False
             pace(_SEEK_US)
             for entry_key, entry in self._storage.scan(low, high, reverse):
                 pace(3 + len(entry) // BYTES_PER_US)
-                entry_name = entry_key[REPLACED_PREFIX_BYTES:-REPLACED_SUFFIX_BYTES]
-                if entry_name != name:
-                    if older_max < 0:
-                        key = unescape(entry_name)
+                escaped = entry_key[REPLACED_PREFIX_BYTES:-REPLACED_SUFFIX_BYTES]
+                if escaped != current_escaped:
+                    if skips_left < 0:
+                        key = unescape(escaped)
                         start, end = (start, key + b"\0") if reverse else (key, end)
-                        yield from self._replaced_between(epoch, start, end, revision, last, reverse)
+                        yield from self._scan_changed_keys(epoch, start, end, revision, last, reverse)
                         return
-                    name, steps, held = entry_name, 0, False
+                    current_escaped, steps, is_resolved = escaped, 0, False
                 steps += 1
                 if steps > _STEPS_MAX:
                     break
-                if not held and int.from_bytes(entry_key[-8:], "big") <= revision:
-                    key = unescape(name)
+                if not is_resolved and int.from_bytes(entry_key[-8:], "big") <= revision:
+                    key = unescape(current_escaped)
                     packed = self._held(key, entry, revision)
                     if packed is not None:
-                        held = True
+                        is_resolved = True
                         yield key, packed
                     else:
-                        older_max -= 1
+                        skips_left -= 1
             else:
                 return
             # This key has many versions: seek to the right one, then continue with the next key.
-            if not held:
-                key = unescape(name)
-                packed = self._replaced_in(epoch, key, revision)
+            if not is_resolved:
+                key = unescape(current_escaped)
+                packed = self._get_from_epoch(epoch, key, revision)
                 if packed is not None:
                     yield key, packed
             if reverse:
-                high = prefix + name + TERMINATOR
+                high = prefix + current_escaped + TERMINATOR
             else:
-                low = prefix + name + AFTER_TERMINATOR
+                low = prefix + current_escaped + AFTER_TERMINATOR
 
-    def _replaced_between(
+    def _scan_changed_keys(
         self, epoch: Epoch, start: bytes, end: bytes, revision: int, last: int, reverse: bool
     ) -> Pairs:
         """Scan like `_scan_epoch`, but visit only the keys changed in the revisions `(revision, last]`."""
@@ -392,23 +392,25 @@ class Records:
             pace(2 + len(encoded) // _HISTORY_BYTES_PER_US)
             events: list[Any] = layout.decode_batch_record(encoded).events
             changed = zip(events[::3], events[1::3], strict=True)
-            keys.update(key for key, at in changed if at > revision and start <= key and (not end or key < end))
+            keys.update(
+                key for key, changed_at in changed if changed_at > revision and start <= key and (not end or key < end)
+            )
         for key in paced(paced_sorted(keys, reverse=reverse), _SEEK_US):
-            packed = self._replaced_in(epoch, key, revision)
+            packed = self._get_from_epoch(epoch, key, revision)
             if packed is not None:
                 yield key, packed
 
-    def _within_batch(self, key: bytes, revision: int, count: _Count) -> bytes | None:
+    def _get_from_batch(self, key: bytes, revision: int, charge: _Charge) -> bytes | None:
         events, slots = self._batch_at(revision)
-        count(len(events) // _EVENT_SLOTS_PER_US)  # charged even on a cache hit, to stay deterministic
-        found: bytes | None = None
-        for at in slots.get(key, ()):
-            if events[at + 1] > revision:  # type: ignore[operator]
+        charge(len(events) // _EVENT_SLOTS_PER_US)  # charged even on a cache hit, to stay deterministic
+        packed: bytes | None = None
+        for slot in slots.get(key, ()):
+            if events[slot + 1] > revision:  # type: ignore[operator]
                 break
-            content = events[at + 2]
+            content = events[slot + 2]
             assert content is not None, "an event that was replaced within its batch has no record"
-            found = content if isinstance(content, bytes) else None
-        return found
+            packed = content if isinstance(content, bytes) else None
+        return packed
 
     def _batch_at(self, revision: int) -> _IndexedBatch:
         """Return the events of the log entry that produced `revision`, and an index of their slots by key."""
@@ -419,8 +421,8 @@ class Records:
             record = layout.decode_batch_record(encoded)
             check_format(record.format)
             batch = record.events, {}
-            for at in paced(range(0, len(record.events), 3), 1):
-                batch[1].setdefault(record.events[at], []).append(at)
+            for slot in paced(range(0, len(record.events), 3), 1):
+                batch[1].setdefault(record.events[slot], []).append(slot)
             self._batches.append(batch)
             return batch
         raise AssertionError(f"no history batch contains revision {revision}")
@@ -435,15 +437,15 @@ class Records:
         epochs, records_bytes = self.epochs, self.records_bytes
         first_revision = self.revision + 1
         if overlay.compacted_revision > self.compacted_revision:
-            epochs = self._forget(overlay, batch, log_time_ms)
+            epochs = self._delete_history(overlay, batch, log_time_ms)
         events = overlay.events
         if not events:
             return epochs, records_bytes
         epoch, retention = epochs[-1], self._retention
         if (
-            epoch.batches >= retention.batches // _EPOCHS_KEPT
-            or epoch.size_bytes >= retention.size_bytes // _EPOCHS_KEPT
-            or (log_time_ms - epoch.started_ms >= retention.age_ms // _EPOCHS_KEPT and epoch.batches)
+            epoch.batches >= retention.batches // _RETAINED_EPOCHS
+            or epoch.size_bytes >= retention.size_bytes // _RETAINED_EPOCHS
+            or (log_time_ms - epoch.started_ms >= retention.age_ms // _RETAINED_EPOCHS and epoch.batches)
         ):
             epochs = [*epochs, Epoch(epoch.id + 1, first_revision, log_time_ms)]
             epoch = epochs[-1]
@@ -456,7 +458,7 @@ class Records:
         changes: Iterable[tuple[bytes, Change]] = overlay.changes.items()
         if len(overlay.changes) > _UNSORTED_MAX:
             changes = ((key, overlay.changes[key]) for key in paced(paced_sorted(overlay.changes), 4))
-        paced_bytes = _PACED_BYTES
+        next_pace_bytes = _PACE_INTERVAL_BYTES
         for key, change in changes:
             record, before, first = change.record, change.before, change.first_revision
             if record is not None:
@@ -467,26 +469,26 @@ class Records:
             if before is not None:
                 records_bytes -= len(key) + len(before)
                 entry = replaced + escape(key) + TERMINATOR + before[MOD_REVISION]
-                put(entry, pack_ended(FORMAT, WHOLE_RECORD, first) + before)
+                put(entry, pack_version_header(FORMAT, WHOLE_RECORD, first) + before)
                 size_bytes += len(entry) + len(before)
-                if size_bytes > paced_bytes:  # only replaced records are copied here
-                    paced_bytes = size_bytes + _PACED_BYTES
-                    pace(2 * _PACED_BYTES // BYTES_PER_US)
+                if size_bytes > next_pace_bytes:  # only replaced records are copied here
+                    next_pace_bytes = size_bytes + _PACE_INTERVAL_BYTES
+                    pace(2 * _PACE_INTERVAL_BYTES // BYTES_PER_US)
             if first != change.revision:
                 entry = replaced + escape(key) + TERMINATOR + pack_u64(first)
-                put(entry, pack_ended(FORMAT, WITHIN_BATCH, change.revision))
+                put(entry, pack_version_header(FORMAT, WITHIN_BATCH, change.revision))
         encoded = layout.encode((FORMAT, log_time_ms, events, overlay.checksum))
         put(HISTORY + pack_u64(first_revision), encoded)
-        grown = Epoch(
+        updated = Epoch(
             epoch.id,
             epoch.first_revision,
             started_ms,
             epoch.batches + 1,
             epoch.size_bytes + size_bytes + len(encoded),
         )
-        return [*epochs[:-1], grown], records_bytes
+        return [*epochs[:-1], updated], records_bytes
 
-    def _forget(self, overlay: Overlay, batch: Batch, log_time_ms: int) -> list[Epoch]:
+    def _delete_history(self, overlay: Overlay, batch: Batch, log_time_ms: int) -> list[Epoch]:
         """Add range deletes for the compacted history to the batch, and return the remaining epochs."""
         compacted, first_revision = overlay.compacted_revision, self.revision + 1
         epochs = list(self.epochs)
@@ -512,7 +514,7 @@ class Records:
         self.records_bytes = records_bytes
         if epochs is not self.epochs:
             self.epochs = epochs
-            self._first_revisions = list(map(_first_revision_of, epochs))
+            self._first_revisions = list(map(_get_first_revision, epochs))
         if overlay.compacted_revision > self.compacted_revision:
             self._batches.clear()
         if overlay.revision != self.revision:
@@ -528,21 +530,21 @@ class Records:
             if change.before is None:
                 continue  # most new records are not read soon, and would only evict others
             record = change.record
-            held = hot.get(key)
+            cached = hot.get(key)
             if record is not None:
                 hot[key] = record
-                if held is None:
+                if cached is None:
                     size_bytes += len(key) + len(record) + _CACHE_ENTRY_BYTES
                 else:
-                    size_bytes += len(record) - len(held)
+                    size_bytes += len(record) - len(cached)
             else:
-                if held is not None:
+                if cached is not None:
                     del hot[key]
-                    size_bytes -= len(key) + len(held) + _CACHE_ENTRY_BYTES
+                    size_bytes -= len(key) + len(cached) + _CACHE_ENTRY_BYTES
                 cold.pop(key, None)
         self._hot_bytes = size_bytes
         if size_bytes > CACHE_GENERATION_BYTES:
-            self._next_generation()
+            self._rotate_cache()
 
     def compaction_due(self, log_time_ms: int) -> int | None:
         """Return the revision for an automatic Compact, or None if there is nothing to compact."""
@@ -550,12 +552,15 @@ class Records:
         retention = self._retention
         current = self.epochs[-1]
         # The current epoch's last batch came within 1/16 of `age_ms` of its start. It must age out even without writes.
-        if current.batches and current.started_ms + retention.age_ms // _EPOCHS_KEPT + retention.age_ms < log_time_ms:
+        if (
+            current.batches
+            and current.started_ms + retention.age_ms // _RETAINED_EPOCHS + retention.age_ms < log_time_ms
+        ):
             return self.revision if self.revision > self.compacted_revision else None
-        keep = len(self.epochs) - 1
-        for at in range(len(self.epochs) - 1, -1, -1):
-            epoch = self.epochs[at]
-            ended_ms = self.epochs[at + 1].started_ms if at + 1 < len(self.epochs) else log_time_ms
+        oldest_retained = len(self.epochs) - 1
+        for index in range(len(self.epochs) - 1, -1, -1):
+            epoch = self.epochs[index]
+            ended_ms = self.epochs[index + 1].started_ms if index + 1 < len(self.epochs) else log_time_ms
             batches += epoch.batches
             size_bytes += epoch.size_bytes
             if (
@@ -564,12 +569,12 @@ class Records:
                 or ended_ms + retention.age_ms < log_time_ms
             ):
                 break
-            keep = at
-        revision = self.epochs[keep].first_revision - 1
+            oldest_retained = index
+        revision = self.epochs[oldest_retained].first_revision - 1
         return revision if revision > self.compacted_revision else None
 
 
-class _Known(dict[bytes, bytes | None]):
+class _EntryCache(dict[bytes, bytes | None]):
     """The records that an entry has prefetched or written, with None for missing keys. Misses fall through to `base`.
 
     Subclassing dict avoids a Python function call for most of a transaction's lookups.
@@ -621,9 +626,9 @@ class Overlay:
         self.events: layout.Events = []
         self._sorted: list[bytes] | None = None  # sorted changed keys, built by the first scan
         self._prefetched_bytes = 0
-        self._known = _Known()
-        self._known.base = base
-        self.get: Callable[[bytes], bytes | None] = self._known.__getitem__
+        self._cache = _EntryCache()
+        self._cache.base = base
+        self.get: Callable[[bytes], bytes | None] = self._cache.__getitem__
         """Returns the packed record of a key, or None."""
 
     def prefetch(self, keys: Collection[bytes]) -> None:
@@ -633,8 +638,8 @@ class Overlay:
         """
         if self._prefetched_bytes <= _PREFETCHED_BYTES_MAX:
             self._prefetched_bytes += self._base.prefetch(keys)
-            self._known.update(dict.fromkeys(self._base.absent))
-            self._known.update(self._base.hot(keys))
+            self._cache.update(dict.fromkeys(self._base.absent))
+            self._cache.update(self._base.get_cached(keys))
 
     def write(self, records: dict[bytes, bytes | None], replaced: dict[bytes, bytes | None]) -> None:
         """Write packed records, where None deletes the key. Increments the revision if anything changes.
@@ -644,7 +649,7 @@ class Overlay:
         changes, events, revision, has_leases = self.changes, self.events, self.revision + 1, self.leases.count
         first_slot = slot = len(events) + 2
         written: Iterable[tuple[bytes, bytes | None]] = records.items()
-        if len(records) > _INSERTED_MAX:
+        if len(records) > _INSORT_KEYS_MAX:
             self._sorted, written = None, paced(records.items(), 2)
         for key, record in written:
             before = replaced[key]
@@ -654,7 +659,7 @@ class Overlay:
                 (record is not None and record[RECORD_LEASE] != NO_LEASE)
                 or (before is not None and before[RECORD_LEASE] != NO_LEASE)
             ):
-                self.leases.written(key, record, before)
+                self.leases.track_write(key, record, before)
             if key not in changes:
                 changes[key] = Change(record, before, revision, revision, slot)
                 if self._sorted is not None:
@@ -669,7 +674,7 @@ class Overlay:
             events += (key, revision, None if record is not None else False)
             slot += 3
         if slot > first_slot:
-            self._known.update(records)
+            self._cache.update(records)
             self.revision = revision
 
     def scan(
@@ -697,13 +702,13 @@ class Overlay:
         if not changed:
             return base
         self.budget.count_written(len(changed))
-        return _patched(base, changed, reverse, self.budget)
+        return _merge_changes(base, changed, reverse, self.budget)
 
     def get_at(self, key: bytes, revision: int) -> bytes | None:
         if revision <= self._base_revision:
             self.budget.work.spend(_PAST_RECORD_US)
             return self._base.get_at(key, revision, self.budget.work.spend)
-        changed = self._changed_by(revision)
+        changed = self._changes_up_to(revision)
         return changed[key] if key in changed else self._base.get(key)
 
     def is_changed_since(self, key: bytes, revision: int) -> bool:
@@ -716,22 +721,24 @@ class Overlay:
             if self.budget.is_entry:
                 # The scan skips over later changes. How many differs between replicas, so charge for all of them. Reads
                 # outside the log are simply cancelled if they take too long (`server/reads/reads.py`).
-                for size_bytes in self._base.changes_since(revision):
+                for size_bytes in self._base.batch_sizes_since(revision):
                     self.budget.work.spend(2 + size_bytes // _HISTORY_BYTES_PER_US)
             return self._base.scan_at(start, end, revision, reverse)
         changed = {
-            key: record for key, record in self._changed_by(revision).items() if start <= key and (not end or key < end)
+            key: record
+            for key, record in self._changes_up_to(revision).items()
+            if start <= key and (not end or key < end)
         }
-        return _patched(self._base.scan(start, end, reverse), changed, reverse, self.budget)
+        return _merge_changes(self._base.scan(start, end, reverse), changed, reverse, self.budget)
 
-    def _changed_by(self, revision: int) -> dict[bytes, bytes | None]:
+    def _changes_up_to(self, revision: int) -> dict[bytes, bytes | None]:
         """Return the records written by this entry up to `revision`, with None for deleted keys."""
         changed: dict[bytes, bytes | None] = {}
         events = self.events
-        for at in self.budget.work.each(range(0, len(events), 3), 1):
-            if events[at + 1] > revision:  # type: ignore[operator]
+        for slot in self.budget.work.each(range(0, len(events), 3), 1):
+            if events[slot + 1] > revision:  # type: ignore[operator]
                 break
-            key, content = events[at], events[at + 2]
+            key, content = events[slot], events[slot + 2]
             assert isinstance(key, bytes)
             if content is None:
                 changed[key] = self.changes[key].record
@@ -750,7 +757,7 @@ class ReadView(Overlay):
 
     def __init__(self, base: Records, leases: Leases, access: Access, version: int) -> None:
         super().__init__(base, leases, access, version)
-        self.go_to(self.revision)
+        self.set_revision(self.revision)
 
     def is_readable(self, revision: int) -> bool:
         return self._base.compacted_revision <= revision <= self._base.revision
@@ -758,7 +765,7 @@ class ReadView(Overlay):
     def checksum_at(self, revision: int) -> int:
         return self._base.checksum_at(revision)
 
-    def go_to(self, revision: int) -> None:
+    def set_revision(self, revision: int) -> None:
         """Move the view to `revision`, which must be readable."""
         base, self.revision = self._base, revision
 
@@ -781,29 +788,29 @@ class ReadView(Overlay):
             yield from base.scan_at(start, end, self.revision, reverse)
 
 
-def _patched(base: Pairs, changed: dict[bytes, bytes | None], reverse: bool, budget: Budget) -> Pairs:
+def _merge_changes(base: Pairs, changed: dict[bytes, bytes | None], reverse: bool, budget: Budget) -> Pairs:
     """Yield `base` merged with `changed`, preserving key order.
 
     Deleted records are counted as scanned here. The caller counts the records that it consumes.
     """
     keys = budget.work.sorted(changed, reverse=reverse)
-    at, count = 0, len(keys)
+    index, count = 0, len(keys)
     for key, packed in base:
-        while at < count and (keys[at] > key if reverse else keys[at] < key):
-            record = changed[keys[at]]
+        while index < count and (keys[index] > key if reverse else keys[index] < key):
+            record = changed[keys[index]]
             if record is not None:
-                yield keys[at], record
-            at += 1
-        if at < count and keys[at] == key:
+                yield keys[index], record
+            index += 1
+        if index < count and keys[index] == key:
             record = changed[key]
             if record is not None:
                 yield key, record
             else:
                 budget.count_scanned(1, len(key) + len(packed))
-            at += 1
+            index += 1
         else:
             yield key, packed
-    for key in keys[at:]:
+    for key in keys[index:]:
         record = changed[key]
         if record is not None:
             yield key, record

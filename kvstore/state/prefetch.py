@@ -16,7 +16,7 @@ from kvstore.state.extension import Extension
 _KEYS_MAX = 4096
 
 
-def named_keys(requests: Iterable[Mutation | Read], extension: Extension) -> list[bytes]:
+def predict_keys(requests: Iterable[Mutation | Read], extension: Extension) -> list[bytes]:
     """Return the keys that the requests will probably read, in no particular order and possibly with duplicates."""
     keys: list[bytes] = []
     parts = 0  # limited too, because parts without keys still take time
@@ -33,18 +33,18 @@ def named_keys(requests: Iterable[Mutation | Read], extension: Extension) -> lis
                 if type(operation) is Put or type(operation) is Add:
                     keys.append(operation.key)
                 elif type(operation) is not Append:  # its key is not known yet
-                    _add(keys, operation)
+                    _collect_key(keys, operation)
         elif kind is RunCommands:
             root = request.root  # type: ignore[union-attr]
             for block in request.blocks:  # type: ignore[union-attr]
                 parts += 1 + len(block.commands)
                 keys += extension.named_keys(root, block, _KEYS_MAX)
         else:
-            _add(keys, request)
+            _collect_key(keys, request)
     return keys[:_KEYS_MAX]
 
 
-def _add(keys: list[bytes], request: Mutation | Read) -> None:
+def _collect_key(keys: list[bytes], request: Mutation | Read) -> None:
     kind = type(request)
     if kind is Put or kind is Add:
         keys.append(request.key)  # type: ignore[union-attr]

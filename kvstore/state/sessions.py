@@ -46,7 +46,7 @@ from kvstore.state.storage.layout import (
     pack_u64,
 )
 from kvstore.state.storage.storage import Batch, Storage
-from kvstore.state.txn import refused
+from kvstore.state.txn import encode_error
 
 TTL_MS = 60_000
 SESSIONS_MAX = 100_000
@@ -62,27 +62,27 @@ POSITION_BITS = 16
 EXPIRED_PER_ENTRY_MAX = 4096
 # A dirty session is snapshotted after this many entries. This amortises the write over thousands of requests from a
 # busy client, and bounds the replay after a restart.
-_UNWRITTEN_ENTRIES_MAX = 4096
+_DIRTY_ENTRIES_MAX = 4096
 # Writing this many snapshots takes 0.1 ms. At this rate, 100,000 sessions take 1,600 entries.
-_WRITTEN_PER_ENTRY_MAX = 64
-_WRITTEN_BYTES_PER_ENTRY_MAX = 1024 * 1024
+_SNAPSHOTS_PER_ENTRY_MAX = 64
+_SNAPSHOT_BYTES_PER_ENTRY_MAX = 1024 * 1024
 # The number of entries between range deletes of obsolete `o` records.
 _TRIM_ENTRIES = 1024
 
-_EXPIRED = refused(Refused("the session is unknown or has expired; open a new one", code="session_expired"))
-_STALE = refused(Refused("this sequence number was acknowledged before", code="stale_sequence"))
-_FULL = refused(
+_EXPIRED = encode_error(Refused("the session is unknown or has expired; open a new one", code="session_expired"))
+_STALE = encode_error(Refused("this sequence number was acknowledged before", code="stale_sequence"))
+_FULL = encode_error(
     Refused(
         f"the session holds {RESPONSES_MAX} responses or {RESPONSES_BYTES_MAX} bytes that are not acknowledged; "
         "acknowledge some first",
         code="session_full",
     )
 )
-_SHARE_FULL = refused(
+_SHARE_FULL = encode_error(
     Refused("the sessions of this access key hold too many responses; acknowledge some first", code="session_full")
 )
-TOO_MANY = refused(Refused("too many sessions are open; try later", code="too_many_sessions"))
-_BAD_SEQUENCE = refused(Refused("a sequence number in a session must be at least 1", code="invalid_request"))
+TOO_MANY_SESSIONS = encode_error(Refused("too many sessions are open; try later", code="too_many_sessions"))
+_BAD_SEQUENCE = encode_error(Refused("a sequence number in a session must be at least 1", code="invalid_request"))
 
 
 class Session:
@@ -96,7 +96,7 @@ class Session:
         self.acked_below = 1
         self.responses: dict[int, bytes] = {}
         self.size_bytes = 0
-        self.unwritten = False
+        self.is_dirty = False
 
     @property
     def memory_bytes(self) -> int:
@@ -105,10 +105,10 @@ class Session:
     def acknowledge(self, acked_below: int) -> int:
         """Discard the responses below `acked_below`, and return the number of bytes freed."""
         responses, freed_bytes = self.responses, 0
-        below: Iterable[int] = range(self.acked_below, acked_below)
+        acked: Iterable[int] = range(self.acked_below, acked_below)
         if acked_below - self.acked_below > len(responses):
-            below = [seq for seq in responses if seq < acked_below]
-        for seq in below:
+            acked = [seq for seq in responses if seq < acked_below]
+        for seq in acked:
             response = responses.pop(seq, None)
             if response is not None:
                 self.size_bytes -= len(response)
@@ -141,8 +141,8 @@ class Sessions:
         self._by_owner: dict[int, dict[int, None]] = {}  # owner -> ordered set of session ids
         self._counts, self._response_bytes = Usage(), Usage()  # by owner
         self.outcomes_from = 1  # index of the first `o` record needed on startup; updated by `prepare`
-        self._deadlines = Deadlines(self._deadline_of)
-        self._unwritten: dict[int, int] = {}  # session -> log index of its first change since `s`, oldest first
+        self._deadlines = Deadlines(self._get_deadline)
+        self._dirty: dict[int, int] = {}  # session -> log index of its first change since `s`, oldest first
         self._index = 0
         self.now_ms = 0
         self._opened: list[int] = []
@@ -160,7 +160,7 @@ class Sessions:
         self._outcomes = []
         self._ended = []
 
-    def admit(self, item: BatchItem, owner: int, has_share: bool) -> Session | bytes:
+    def admit(self, item: BatchItem, owner: int, enforce_share: bool) -> Session | bytes:
         """Return the session to execute a request in, or the response to send instead of executing it.
 
         `owner` is the client's access key. With `enforce_share`, it is limited to its fair share of response memory.
@@ -178,14 +178,14 @@ class Sessions:
                 response = _STALE if seq > 0 else _BAD_SEQUENCE
             elif len(session.responses) >= RESPONSES_MAX or session.size_bytes >= RESPONSES_BYTES_MAX:
                 response = _FULL
-            elif has_share and not self._response_bytes.allows(ALL_RESPONSES_BYTES_MAX, owner):
+            elif enforce_share and not self._response_bytes.allows(ALL_RESPONSES_BYTES_MAX, owner):
                 response = _SHARE_FULL
             else:
                 return session
         self._outcomes += (item.session, seq, acked_below, None)
         return response
 
-    def settle(self, session: Session, item: BatchItem, response: bytes) -> None:
+    def store_response(self, session: Session, item: BatchItem, response: bytes) -> None:
         """Store the response to an admitted and executed request."""
         seq = item.seq
         session.responses[seq] = response
@@ -193,13 +193,13 @@ class Sessions:
         self._response_bytes.add(session.owner, len(response) + _RESPONSE_OVERHEAD_BYTES)
         self._outcomes += (session.id, seq, item.acked_below, response)
 
-    def note_not_executed(self, session: Session, item: BatchItem) -> None:
+    def record_skipped(self, session: Session, item: BatchItem) -> None:
         """Record that an admitted request was not executed and may be retried."""
         self._outcomes += (session.id, item.seq, item.acked_below, None)
 
-    def has_room(self, owner: int, has_share: bool) -> bool:
+    def has_room(self, owner: int, enforce_share: bool) -> bool:
         """Return whether `owner` may open another session. With `enforce_share`, it is limited to its fair share."""
-        return self._counts.allows(SESSIONS_MAX, owner if has_share else ADMINS)
+        return self._counts.allows(SESSIONS_MAX, owner if enforce_share else ADMINS)
 
     def open(self, position: int, owner: int) -> Session:
         """Open a session. The caller must check `has_room` first."""
@@ -208,7 +208,7 @@ class Sessions:
         self._owners.append(owner)
         return self._add(session_id, self.now_ms, owner)
 
-    def keep(self, item: BatchItem, owner: int) -> Session | None:
+    def renew(self, item: BatchItem, owner: int) -> Session | None:
         """Renew a session and apply `acked_below`, ignoring `seq`. Returns None if the session does not exist."""
         session = self.by_id.get(item.session)
         if session is None or session.owner != owner:
@@ -223,24 +223,26 @@ class Sessions:
         session = self.by_id.get(session_id)
         if session is None or session.owner != owner:
             return False
-        self._end(session_id)
+        self._remove(session_id)
         self._ended.append(session_id)
         return True
 
     def abandoned(self, is_removed: Callable[[int], bool]) -> list[int]:
         """Return up to `EXPIRED_PER_ENTRY_MAX` ids of sessions whose access key was removed, in a deterministic order."""
         owners = sorted(filter(is_removed, self._by_owner))
-        return list(islice((one for owner in owners for one in self._by_owner[owner]), EXPIRED_PER_ENTRY_MAX))
+        return list(
+            islice((session_id for owner in owners for session_id in self._by_owner[owner]), EXPIRED_PER_ENTRY_MAX)
+        )
 
     def expire(self, abandoned: list[int]) -> int:
         """Remove `abandoned` and expired sessions, up to `EXPIRED_PER_ENTRY_MAX` in total, and return the count."""
         for session_id in abandoned:
-            self._end(session_id)
+            self._remove(session_id)
         self._ended += abandoned
         count = len(abandoned)
         while count < EXPIRED_PER_ENTRY_MAX and self.expiry_due(self.now_ms):
-            session_id = self._deadlines.take()
-            self._end(session_id)
+            session_id = self._deadlines.pop()
+            self._remove(session_id)
             self._ended.append(session_id)
             count += 1
         return count
@@ -253,20 +255,22 @@ class Sessions:
         if self._opened or self._outcomes or self._ended:
             record = (FORMAT, self.now_ms, self._opened, self._outcomes, self._ended, self._owners)
             batch.put(OUTCOME + pack_u64(index), layout.encode(record))
-        unwritten = self._unwritten
+        dirty = self._dirty
         written = size_bytes = 0
-        while unwritten and written < _WRITTEN_PER_ENTRY_MAX and size_bytes < _WRITTEN_BYTES_PER_ENTRY_MAX:
-            session_id = next(iter(unwritten))
-            if unwritten[session_id] > index - _UNWRITTEN_ENTRIES_MAX:
+        while dirty and written < _SNAPSHOTS_PER_ENTRY_MAX and size_bytes < _SNAPSHOT_BYTES_PER_ENTRY_MAX:
+            session_id = next(iter(dirty))
+            if dirty[session_id] > index - _DIRTY_ENTRIES_MAX:
                 break
-            del unwritten[session_id]
+            del dirty[session_id]
             session = self.by_id[session_id]
-            session.unwritten = False
-            whole = SessionRecord(FORMAT, index, session.last_ms, session.acked_below, session.responses, session.owner)
-            batch.put(SESSION + pack_u64(session_id), layout.encode(whole))
+            session.is_dirty = False
+            snapshot = SessionRecord(
+                FORMAT, index, session.last_ms, session.acked_below, session.responses, session.owner
+            )
+            batch.put(SESSION + pack_u64(session_id), layout.encode(snapshot))
             written += 1
             size_bytes += session.size_bytes
-        self.outcomes_from = unwritten[next(iter(unwritten))] if unwritten else index + 1
+        self.outcomes_from = dirty[next(iter(dirty))] if dirty else index + 1
         if index % _TRIM_ENTRIES == 0:
             batch.delete_range(OUTCOME, OUTCOME + pack_u64(self.outcomes_from))
 
@@ -276,11 +280,11 @@ class Sessions:
         """Return whether any session has reached its deadline."""
         return self._deadlines.due(log_time_ms) is not None
 
-    def _deadline_of(self, session_id: int) -> int | None:
+    def _get_deadline(self, session_id: int) -> int | None:
         session = self.by_id.get(session_id)
         return None if session is None else session.last_ms + TTL_MS
 
-    def observable(self) -> list[tuple[int, int, int, list[tuple[int, bytes]]]]:
+    def logical_state(self) -> list[tuple[int, int, int, list[tuple[int, bytes]]]]:
         """Return (id, last_ms, acked_below, responses) for each session, sorted by id."""
         return [
             (session.id, session.last_ms, session.acked_below, sorted(session.responses.items()))
@@ -297,7 +301,7 @@ class Sessions:
     def load(cls, storage: Storage, outcomes_from: int) -> Sessions:
         """Rebuild the sessions as of the last stored entry."""
         sessions = cls()
-        covered: dict[int, int] = {}
+        snapshot_indexes: dict[int, int] = {}
         for key, encoded in storage.scan(SESSION, family_end(SESSION)):
             session_id = int.from_bytes(key[1:], "big")
             record = layout.decode_session_record(encoded)
@@ -306,19 +310,19 @@ class Sessions:
             session.acked_below = record.acked_below
             session.responses = dict(record.answers)
             session.size_bytes = sum(map(len, session.responses.values()))
-            sessions._enter(session)
-            covered[session_id] = record.index
+            sessions._register(session)
+            snapshot_indexes[session_id] = record.index
         for key, encoded in storage.scan(OUTCOME + pack_u64(outcomes_from), family_end(OUTCOME)):
-            sessions._replay(int.from_bytes(key[1:], "big"), layout.decode_outcome_record(encoded), covered)
+            sessions._replay(int.from_bytes(key[1:], "big"), layout.decode_outcome_record(encoded), snapshot_indexes)
         sessions._by_owner = {owner: dict.fromkeys(sorted(ids)) for owner, ids in sessions._by_owner.items()}
         sessions._response_bytes = Usage()
         for session in sessions.by_id.values():
             sessions._response_bytes.add(session.owner, session.memory_bytes)
-        known = [(session.last_ms + TTL_MS, session.id) for session in sessions.by_id.values()]
-        sessions._deadlines = Deadlines(sessions._deadline_of, known)
+        deadlines = [(session.last_ms + TTL_MS, session.id) for session in sessions.by_id.values()]
+        sessions._deadlines = Deadlines(sessions._get_deadline, deadlines)
         return sessions
 
-    def _replay(self, index: int, record: OutcomeRecord, covered: dict[int, int]) -> None:
+    def _replay(self, index: int, record: OutcomeRecord, snapshot_indexes: dict[int, int]) -> None:
         check_format(record.format)
         self._index = index
         now_ms = record.log_time_ms
@@ -326,11 +330,11 @@ class Sessions:
         for session_id, owner in zip_longest(record.opened, record.owners, fillvalue=0):
             if session_id not in self.by_id:
                 self._add(session_id, now_ms, owner)
-        for at in range(0, len(outcomes), 4):
-            session_id, seq, acked_below, response = outcomes[at : at + 4]
+        for offset in range(0, len(outcomes), 4):
+            session_id, seq, acked_below, response = outcomes[offset : offset + 4]
             session = self.by_id.get(session_id)
             # Skip sessions that were removed later, or whose snapshot already includes this request.
-            if session is None or covered.get(session_id, 0) >= index:
+            if session is None or snapshot_indexes.get(session_id, 0) >= index:
                 continue
             self._touch(session, now_ms)
             if acked_below > session.acked_below:
@@ -340,18 +344,18 @@ class Sessions:
                 session.size_bytes += len(response)
         for session_id in record.ended:
             if session_id in self.by_id:
-                self._end(session_id)
+                self._remove(session_id)
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _add(self, session_id: int, now_ms: int, owner: int) -> Session:
         session = Session(session_id, now_ms, owner)
-        self._enter(session)
+        self._register(session)
         self._touch(session, now_ms)
         self._deadlines.add(now_ms + TTL_MS, session_id)
         return session
 
-    def _enter(self, session: Session) -> None:
+    def _register(self, session: Session) -> None:
         self.by_id[session.id] = session
         self._by_owner.setdefault(session.owner, {})[session.id] = None
         self._counts.add(session.owner)
@@ -361,19 +365,19 @@ class Sessions:
 
     def _touch(self, session: Session, now_ms: int) -> None:
         session.last_ms = now_ms
-        if not session.unwritten:
-            session.unwritten = True
-            self._unwritten[session.id] = self._index
+        if not session.is_dirty:
+            session.is_dirty = True
+            self._dirty[session.id] = self._index
 
-    def _end(self, session_id: int) -> None:
+    def _remove(self, session_id: int) -> None:
         session = self.by_id.pop(session_id)
-        of_owner = self._by_owner[session.owner]
-        del of_owner[session_id]
-        if not of_owner:
+        owned_ids = self._by_owner[session.owner]
+        del owned_ids[session_id]
+        if not owned_ids:
             del self._by_owner[session.owner]
         self._counts.add(session.owner, -1)
         self._response_bytes.add(session.owner, -session.memory_bytes)
-        self._unwritten.pop(session_id, None)
+        self._dirty.pop(session_id, None)
 
 
 expired_response = _EXPIRED

@@ -15,12 +15,12 @@ _GROUPS_MAX, _GROUP_BYTES_MAX = 2_000, 256
 
 def count_page(view: Overlay, request: model.CountSizes) -> model.SizesPage:
     """Count records from `request.start`, up to the size limits of a digest page. May pause."""
-    at = request.prefix_bytes
+    offset = request.prefix_bytes
     groups: dict[bytes, list[int]] = {}
     read_bytes = 0
     for records, (key, packed) in enumerate(view.scan(request.start, request.end)):
-        end = part_end(key[: at + _GROUP_BYTES_MAX], at)
-        group = key[at:end] if end is not None and end < len(key) else b""
+        end = part_end(key[: offset + _GROUP_BYTES_MAX], offset)
+        group = key[offset:end] if end is not None and end < len(key) else b""
         if records >= model.DIGEST_RECORDS_MAX or read_bytes >= model.DIGEST_BYTES_MAX or len(groups) >= _GROUPS_MAX:
             return model.SizesPage(groups, key, group)
         size_bytes = len(key) + len(packed) - HEADER_BYTES

@@ -50,7 +50,7 @@ from kvstore.protocol.model import (
     append_key,
 )
 from kvstore.state.budget import BYTES_PER_US, LARGE_BYTES, Budget, Pairs, retry_later
-from kvstore.state.leases import SHARED_IDS, LeaseMoves, not_found
+from kvstore.state.leases import SHARED_IDS, LeaseMoves, lease_not_found
 from kvstore.state.mvcc import Overlay
 from kvstore.state.storage.layout import (
     FORMAT,
@@ -58,8 +58,8 @@ from kvstore.state.storage.layout import (
     NO_LEASE,
     RECORD_LEASE,
     pack_header,
-    record_of,
     unpack_header,
+    unpack_record,
 )
 from kvstore.work import TooMuchWork, pace, paced, paced_sorted
 
@@ -68,18 +68,18 @@ _RECORD_OVERHEAD_BYTES = 48
 # An upper bound on the number of records in a result.
 _RECORDS_MAX = model.RESULT_BYTES_MAX // _RECORD_OVERHEAD_BYTES + 1
 # Thresholds at which a sorted range prunes the candidates that cannot be in its result.
-_TOP_BYTES = 4 * model.RESULT_BYTES_MAX
-_TOP_RECORDS = 256
+_PRUNE_BYTES = 4 * model.RESULT_BYTES_MAX
+_PRUNE_RECORDS = 256
 # The cost of a single-key operation or compare that misses the cache.
 _OPERATION_US = 5
 # The worst-case time to add this many bytes to a page, which is reached with the smallest records.
-_PACED_BYTES, _PACED_US = 16 * 1024, 500
+_PACE_INTERVAL_BYTES, _PACE_INTERVAL_US = 16 * 1024, 500
 
 # Reading this many keys takes far less than one time slice (`kvstore/work.py`).
-_FEW_KEYS_MAX = 32
+_MULTI_GET_KEYS_MAX = 32
 
 # The index of each target in an unpacked record header.
-_IN_HEADER = {Target.CREATE_REVISION: 1, Target.MOD_REVISION: 2, Target.VERSION: 3, Target.LEASE: 4}
+_HEADER_INDEX = {Target.CREATE_REVISION: 1, Target.MOD_REVISION: 2, Target.VERSION: 3, Target.LEASE: 4}
 _VALUE, _EQUAL = Target.VALUE, Relation.EQUAL  # enum member lookup is slow in Python 3.11
 
 _encode = codec.encode_result
@@ -94,20 +94,20 @@ def execute(view: Overlay, request: Operation) -> bytes:
     kind = type(request)
     try:
         if kind is Put and not (request.lease and _may_be_shared(request.lease)):  # type: ignore[union-attr]
-            return _encode(_put_alone(view, request))  # type: ignore[arg-type]
+            return _encode(_execute_put(view, request))  # type: ignore[arg-type]
         view.budget.next_request()
         if kind is Txn:
-            return _transaction(view, request)  # type: ignore[arg-type]
+            return _execute_txn(view, request)  # type: ignore[arg-type]
         if kind is Range:
             return _encode(read_range(view, request, None))  # type: ignore[arg-type]
         # Run any other standalone operation as a single-operation transaction.
-        run = _Run(view)
+        executor = _Executor(view)
         results: list[OperationResult] = []
-        run.operations((request,), results)
-        run.finish()
+        executor.run_operations((request,), results)
+        executor.finish()
         return _encode(results[0])
-    except Refused as refusal:
-        return refused(refusal)
+    except Refused as error:
+        return encode_error(error)
     except Unavailable:
         return RETRY_LATER
     except TooMuchWork:
@@ -122,14 +122,14 @@ def _may_be_shared(lease: int) -> bool:
 def too_much_work(view: Overlay) -> bytes:
     """Return the response to a request that raised `TooMuchWork`, which may be `RETRY_LATER`."""
     error = view.budget.too_much_work()
-    return refused(error) if isinstance(error, Refused) else RETRY_LATER
+    return encode_error(error) if isinstance(error, Refused) else RETRY_LATER
 
 
-def refused(refusal: Refused | Unavailable) -> bytes:
-    return _encode(ErrorResult(refusal.code, refusal.message, refusal.operation))
+def encode_error(error: Refused | Unavailable) -> bytes:
+    return _encode(ErrorResult(error.code, error.message, error.operation))
 
 
-RETRY_LATER = refused(retry_later())
+RETRY_LATER = encode_error(retry_later())
 
 
 # --- writes ---------------------------------------------------------------------------------------------------------
@@ -143,29 +143,29 @@ def next_record(before: bytes | None, value: bytes, revision: int) -> bytes:
     return pack_header(FORMAT, create_revision, revision, version + 1, lease) + value
 
 
-def _put_record(put: Put, before: bytes | None, revision: int) -> bytes:
+def _pack_put(put: Put, before: bytes | None, revision: int) -> bytes:
     if before is None:
         return pack_header(FORMAT, revision, revision, 1, put.lease) + put.value
     _, create_revision, _, version, _ = unpack_header(before)
     return pack_header(FORMAT, create_revision, revision, version + 1, put.lease) + put.value
 
 
-def _put_alone(view: Overlay, put: Put) -> PutResult:
+def _execute_put(view: Overlay, put: Put) -> PutResult:
     key = put.key
     before = view.get(key)
-    appends = view.leases.rights.appends.prefixes
-    if appends and (before is not None or put.lease) and key.startswith(appends):
+    append_only = view.leases.rights.appends.prefixes
+    if append_only and (before is not None or put.lease) and key.startswith(append_only):
         view.leases.check_append(before, put.lease)
     if before is not None and len(before) >= LARGE_BYTES:
         view.budget.next_request()
         count_replaced(view, key, before)
     revision = view.revision + 1
-    record = _put_record(put, before, revision)
+    record = _pack_put(put, before, revision)
     if put.lease:
         LeaseMoves(view.leases, view.get).write(key, before, put.lease, len(record))
     view.write({key: record}, {key: before})
     if put.prev and before is not None:
-        return PutResult(revision, record_of(key, before))
+        return PutResult(revision, unpack_record(key, before))
     return PutResult(revision)
 
 
@@ -180,7 +180,7 @@ def end_lease(view: Overlay, lease_id: int) -> int:
 
     Raises `Refused(lease_not_found)`, or `Unavailable(overloaded)` if the entry has no budget left.
     """
-    keys = view.leases.keys_of(lease_id)
+    keys = view.leases.attached_keys(lease_id)
     view.budget.begin()
     replaced: Pending = {}
     size_bytes = 0
@@ -197,16 +197,16 @@ def end_lease(view: Overlay, lease_id: int) -> int:
 # --- transactions ---------------------------------------------------------------------------------------------------
 
 
-def _transaction(view: Overlay, txn: Txn) -> bytes:
+def _execute_txn(view: Overlay, txn: Txn) -> bytes:
     check_written_once(txn, view.budget.work.spend)
-    run = _Run(view)
-    result = run.transaction(txn)
+    executor = _Executor(view)
+    result = executor.run_txn(txn)
     encoded = _encode(result)
-    run.finish()
+    executor.finish()
     return encoded
 
 
-class _Run:
+class _Executor:
     """Executes one transaction, buffering its writes until `finish` applies them to the view."""
 
     __slots__ = (
@@ -231,58 +231,58 @@ class _Run:
         # Skip lease accounting if no leases exist.
         self._lease_moves = LeaseMoves(view.leases, view.get) if view.leases.count else None
 
-    def transaction(self, txn: Txn) -> TxnResult:
+    def run_txn(self, txn: Txn) -> TxnResult:
         view = self._view
         view.budget.work.spend(_OPERATION_US * (1 + len(txn.compare) + len(txn.success) + len(txn.failure)))
         succeeded = True
         for compare in txn.compare:
-            if not holds(view, compare):
+            if not evaluate_compare(view, compare):
                 succeeded = False
                 break
         results: list[OperationResult] = []
         try:
-            self.operations(txn.success if succeeded else txn.failure, results)
-        except Refused as refusal:
-            refusal.operation = (len(results), *refusal.operation)
+            self.run_operations(txn.success if succeeded else txn.failure, results)
+        except Refused as error:
+            error.operation = (len(results), *error.operation)
             raise
-        return TxnResult(self._revision_so_far(), succeeded, tuple(results))
+        return TxnResult(self._current_revision(), succeeded, tuple(results))
 
-    def operations(self, operations: tuple[Operation, ...], results: list[OperationResult]) -> None:
+    def run_operations(self, operations: tuple[Operation, ...], results: list[OperationResult]) -> None:
         """Run operations in order, and add their results to `results`. Raises `Refused`."""
         # Put and Add are inlined, because they are the most common operations under load.
         get, writes, replaced, revision = self._view.get, self._writes, self._before, self._revision
-        was_put = PutResult(revision)
-        appends = self._view.leases.rights.appends.prefixes
+        put_result = PutResult(revision)
+        append_only = self._view.leases.rights.appends.prefixes
         for operation in operations:
             if type(operation) is Put:
                 key, lease = operation.key, operation.lease
                 if key in writes:
-                    raise _appended_before(key)
+                    raise _append_conflict(key)
                 before = replaced[key] = get(key)
                 if lease < 0:
-                    packed = self._expiring(key, before, operation)
+                    packed = self._pack_with_ttl(key, before, operation)
                 elif before is None:
                     packed = pack_header(FORMAT, revision, revision, 1, lease) + operation.value
                 else:
                     if len(before) >= LARGE_BYTES:
                         count_replaced(self._view, key, before)
-                    packed = _put_record(operation, before, revision)
+                    packed = _pack_put(operation, before, revision)
                 if lease > 0 or (not lease and before is not None):
-                    if appends and key.startswith(appends):
+                    if append_only and key.startswith(append_only):
                         self._view.leases.check_append(before, lease)
                     if lease and before is not None and _may_be_shared(lease):
-                        packed = self._with_same_end(before, operation, len(packed))
+                        packed = self._pack_with_shared_lease(before, operation, len(packed))
                     elif lease or (before is not None and before[RECORD_LEASE] != NO_LEASE):
                         self._move_to_lease(lease, key, before, len(packed))
                 writes[key] = packed
                 if operation.prev and before is not None:
-                    results.append(PutResult(revision, self._returned(key, before)))
+                    results.append(PutResult(revision, self._unpack_for_result(key, before)))
                 else:
-                    results.append(was_put)
+                    results.append(put_result)
             elif type(operation) is Add:
                 key = operation.key
                 if key in writes:
-                    raise _appended_before(key)
+                    raise _append_conflict(key)
                 before = replaced[key] = get(key)
                 if before is not None and len(before) >= LARGE_BYTES:
                     count_replaced(self._view, key, before)
@@ -294,13 +294,13 @@ class _Run:
             elif type(operation) is Delete:
                 results.append(self._delete(operation))
             elif type(operation) is Range:
-                found = read_range(self._view, operation, writes)
-                for record in found.records:
-                    self._count(record.key, record.value)
-                results.append(found)
+                result = read_range(self._view, operation, writes)
+                for record in result.records:
+                    self._count_result(record.key, record.value)
+                results.append(result)
             else:
                 assert isinstance(operation, Txn)
-                results.append(self.transaction(operation))
+                results.append(self.run_txn(operation))
 
     def _append(self, append: Append) -> AppendResult:
         revision, lease = self._revision, append.lease
@@ -312,19 +312,19 @@ class _Run:
                 code="record_exists",
             )
         if lease < 0:
-            packed = self._expiring(key, None, append)
+            packed = self._pack_with_ttl(key, None, append)
         else:
             packed = pack_header(FORMAT, revision, revision, 1, lease) + append.value
         if lease > 0:
             if key.startswith(self._view.leases.rights.appends.prefixes):
                 self._view.leases.check_append(None, lease)
             self._move_to_lease(lease, key, None, len(packed))
-        self._count(key, b"")
+        self._count_result(key, b"")
         self._before[key], self._writes[key] = None, packed
         self._appends += 1
         return AppendResult(revision, key)
 
-    def _expiring(self, key: bytes, before: bytes | None, write: Put | Append) -> bytes:
+    def _pack_with_ttl(self, key: bytes, before: bytes | None, write: Put | Append) -> bytes:
         """Return the packed record for a write with a TTL. Raises `Refused`."""
         view, revision = self._view, self._revision
         if key.startswith(view.leases.rights.appends.prefixes):
@@ -333,17 +333,17 @@ class _Run:
             count_replaced(view, key, before)
         view.budget.work.spend(2 * _OPERATION_US)
         moves = self._lease_moves = self._lease_moves or LeaseMoves(view.leases, view.get)
-        lease = moves.write_for(key, before, -write.lease, HEADER_BYTES + len(write.value), revision)
-        return _put_record(Put(key, write.value, lease), before, revision)
+        lease = moves.write_with_ttl(key, before, -write.lease, HEADER_BYTES + len(write.value), revision)
+        return _pack_put(Put(key, write.value, lease), before, revision)
 
-    def _with_same_end(self, before: bytes, put: Put, size_bytes: int) -> bytes:
+    def _pack_with_shared_lease(self, before: bytes, put: Put, size_bytes: int) -> bytes:
         """Return the packed record for a put that specifies a shared lease. Raises `Refused`."""
         lease = put.lease
         if self._lease_moves is not None and int.from_bytes(before[RECORD_LEASE], "big") == lease:
-            lease = self._lease_moves.write_again(put.key, before, lease, size_bytes, self._revision)
+            lease = self._lease_moves.write_keeping_deadline(put.key, before, lease, size_bytes, self._revision)
         else:
             self._move_to_lease(lease, put.key, before, size_bytes)
-        return _put_record(Put(put.key, put.value, lease), before, self._revision)
+        return _pack_put(Put(put.key, put.value, lease), before, self._revision)
 
     def _delete(self, delete: Delete) -> DeleteResult:
         deleted = 0
@@ -352,25 +352,25 @@ class _Run:
         if delete.end is None:
             before = view.get(delete.start)
             if writes.get(delete.start) is not None:
-                raise _appended_before(delete.start)
+                raise _append_conflict(delete.start)
             # An earlier operation may have deleted the key.
             pairs = [] if before is None or delete.start in writes else [(delete.start, before)]
             if before is not None and len(before) >= LARGE_BYTES:
                 count_replaced(view, delete.start, before)
         else:
             view.budget.begin()
-            pairs = list(view.budget.replacing(view.scan(delete.start, delete.end, False, writes)))
+            pairs = list(view.budget.track_replaced(view.scan(delete.start, delete.end, False, writes)))
         for key, before in paced(pairs, 1):
             if key in writes:
-                raise _appended_before(key)
+                raise _append_conflict(key)
             if before[RECORD_LEASE] != NO_LEASE:
                 self._move_to_lease(0, key, before, 0)
             self._before[key] = before
             writes[key] = None
             deleted += 1
             if delete.prev:
-                previous.append(self._returned(key, before))
-        return DeleteResult(self._revision_so_far(), deleted, tuple(previous))
+                previous.append(self._unpack_for_result(key, before))
+        return DeleteResult(self._current_revision(), deleted, tuple(previous))
 
     def _move_to_lease(self, lease: int, key: bytes, before: bytes | None, size_bytes: int) -> None:
         """Account for replacing `before` with a record of `size_bytes` attached to `lease` (0: no lease).
@@ -380,17 +380,17 @@ class _Run:
         if self._lease_moves is not None:
             self._lease_moves.write(key, before, lease, size_bytes)
         elif lease:
-            raise not_found(lease)
+            raise lease_not_found(lease)
 
-    def _revision_so_far(self) -> int:
+    def _current_revision(self) -> int:
         return self._revision if self._writes else self._revision - 1
 
-    def _returned(self, key: bytes, packed: bytes) -> Record:
-        record = record_of(key, packed)
-        self._count(key, record.value)
+    def _unpack_for_result(self, key: bytes, packed: bytes) -> Record:
+        record = unpack_record(key, packed)
+        self._count_result(key, record.value)
         return record
 
-    def _count(self, key: bytes, value: bytes) -> None:
+    def _count_result(self, key: bytes, value: bytes) -> None:
         self._records += 1
         self._record_bytes += len(key) + len(value) + _RECORD_OVERHEAD_BYTES
         if self._record_bytes > model.RESULT_BYTES_MAX and self._records > 1:
@@ -402,7 +402,7 @@ class _Run:
         self._view.write(self._writes, self._before)
 
 
-def _appended_before(key: bytes) -> Refused:
+def _append_conflict(key: bytes) -> Refused:
     """Return the error for writing a key that was just appended. `check_written_once` catches all other duplicates."""
     return Refused(f"{key!r} is appended, and then written or deleted in one transaction", code="duplicate_key")
 
@@ -414,7 +414,7 @@ def _result_too_large() -> Refused:
     )
 
 
-def check_written_once(txn: Txn, count: Callable[[int], None] = pace) -> None:
+def check_written_once(txn: Txn, charge: Callable[[int], None] = pace) -> None:
     """Raise `Refused(duplicate_key)` if any branch may write a key twice. `charge` is called with the cost."""
     # Fast path: most transactions write or delete individual keys on success, and nothing on failure.
     keys = []
@@ -425,98 +425,98 @@ def check_written_once(txn: Txn, count: Callable[[int], None] = pace) -> None:
         elif kind is Delete and operation.end is None:  # type: ignore[union-attr]
             keys.append(operation.start)  # type: ignore[union-attr]
         elif kind is not Range and kind is not Append:
-            _written(txn, count)
+            _txn_write_set(txn, charge)
             return
     for operation in txn.failure:
         if type(operation) is not Range:
-            _written(txn, count)
+            _txn_write_set(txn, charge)
             return
     if len(set(keys)) != len(keys):
-        _written(txn, count)
+        _txn_write_set(txn, charge)
 
 
-class _Written(NamedTuple):
+class _WriteSet(NamedTuple):
     """The keys and ranges that an operation may write, including those in nested transactions."""
 
     keys: set[bytes]
     deleted: list[tuple[bytes, bytes]]
 
 
-def _written(txn: Txn, count: Callable[[int], None], depth: int = 1) -> _Written:
+def _txn_write_set(txn: Txn, charge: Callable[[int], None], depth: int = 1) -> _WriteSet:
     """Return the combined write set of both branches. Raises `Refused` if a branch writes a key twice."""
     if depth > model.TXN_DEPTH_MAX:
         raise Refused(f"transactions nested deeper than {model.TXN_DEPTH_MAX}", code="too_many_operations")
-    success, failure = _branch_written(txn.success, count, depth), _branch_written(txn.failure, count, depth)
-    return _Written(success.keys | failure.keys, success.deleted + failure.deleted)
+    success, failure = _branch_write_set(txn.success, charge, depth), _branch_write_set(txn.failure, charge, depth)
+    return _WriteSet(success.keys | failure.keys, success.deleted + failure.deleted)
 
 
-def _branch_written(branch: tuple[Operation, ...], count: Callable[[int], None], depth: int) -> _Written:
-    writer_of: dict[bytes, int] = {}  # key -> position of the operation that may write it
+def _branch_write_set(branch: tuple[Operation, ...], charge: Callable[[int], None], depth: int) -> _WriteSet:
+    writers: dict[bytes, int] = {}  # key -> position of the operation that may write it
     deletes: list[tuple[bytes, bytes, int]] = []  # start, end, position
     for position, operation in enumerate(branch):
         try:
-            written = _written_by(operation, count, depth)
-            twice = written.keys & writer_of.keys()
-            if twice:  # report the lowest key, because set order is not deterministic across processes
-                raise Refused(f"{min(twice)!r} is written twice in one transaction", code="duplicate_key")
-            writer_of.update(dict.fromkeys(written.keys, position))
-        except Refused as refusal:
-            refusal.operation = (position, *refusal.operation)
+            write_set = _operation_write_set(operation, charge, depth)
+            duplicates = write_set.keys & writers.keys()
+            if duplicates:  # report the lowest key, because set order is not deterministic across processes
+                raise Refused(f"{min(duplicates)!r} is written twice in one transaction", code="duplicate_key")
+            writers.update(dict.fromkeys(write_set.keys, position))
+        except Refused as error:
+            error.operation = (position, *error.operation)
             raise
-        count(3 + (len(written.keys) + len(written.deleted)) // 2)
-        deletes += [(start, end, position) for start, end in written.deleted]
-    if deletes and writer_of:
-        keys = sorted(writer_of)
+        charge(3 + (len(write_set.keys) + len(write_set.deleted)) // 2)
+        deletes += [(start, end, position) for start, end in write_set.deleted]
+    if deletes and writers:
+        keys = sorted(writers)
         for start, end, position in deletes:
             inside = range(bisect_left(keys, start), bisect_left(keys, end) if end else len(keys))
-            count(1 + len(inside) // 8)
-            for at in inside:
-                if writer_of[keys[at]] != position:
+            charge(1 + len(inside) // 8)
+            for index in inside:
+                if writers[keys[index]] != position:
                     raise Refused(
-                        f"{keys[at]!r} is written and also deleted in one transaction",
+                        f"{keys[index]!r} is written and also deleted in one transaction",
                         code="duplicate_key",
                         operation=(position,),
                     )
-    return _Written(set(writer_of), [(start, end) for start, end, _ in deletes])
+    return _WriteSet(set(writers), [(start, end) for start, end, _ in deletes])
 
 
-def _written_by(operation: Operation, count: Callable[[int], None], depth: int) -> _Written:
+def _operation_write_set(operation: Operation, charge: Callable[[int], None], depth: int) -> _WriteSet:
     if isinstance(operation, (Put, Add)):
-        return _Written({operation.key}, [])
+        return _WriteSet({operation.key}, [])
     if isinstance(operation, Delete):
         end = operation.start + b"\x00" if operation.end is None else operation.end
-        return _Written(set(), [(operation.start, end)])
+        return _WriteSet(set(), [(operation.start, end)])
     if isinstance(operation, Txn):
-        return _written(operation, count, depth + 1)
-    return _Written(set(), [])
+        return _txn_write_set(operation, charge, depth + 1)
+    return _WriteSet(set(), [])
 
 
 # --- compares -------------------------------------------------------------------------------------------------------
 
 
-def holds(view: Overlay, compare: Compare) -> bool:
+def evaluate_compare(view: Overlay, compare: Compare) -> bool:
     """Return whether the condition holds. Raises `Refused(invalid_request)` if the operand has the wrong type."""
     target, operand = compare.target, compare.operand
-    if target in _IN_HEADER and compare.relation is _EQUAL and compare.end is None and type(operand) is int:
+    if target in _HEADER_INDEX and compare.relation is _EQUAL and compare.end is None and type(operand) is int:
         # Fast path: almost all compares test whether a key is absent or unchanged.
         packed = view.get(compare.key)
         if packed is None:
             return operand == 0
         if len(packed) < LARGE_BYTES:
-            return operand == unpack_header(packed)[_IN_HEADER[target]]
+            return operand == unpack_header(packed)[_HEADER_INDEX[target]]
     if isinstance(operand, bytes) is not (target is _VALUE):
         raise Refused("a compare on VALUE takes bytes, any other a number", code="invalid_request")
     if compare.end is None:
         packed = view.get(compare.key)
         if packed is None:
-            return target is not _VALUE and _related(0, operand, compare.relation)
+            return target is not _VALUE and _satisfies(0, operand, compare.relation)
         count_read(view, compare.key, packed)
-        return _related(_compared_part(packed, target), operand, compare.relation)
+        return _satisfies(_target_value(packed, target), operand, compare.relation)
     view.budget.begin()
-    pairs = view.budget.scanning(view.scan(compare.key, compare.end))
+    pairs = view.budget.track_scanned(view.scan(compare.key, compare.end))
     if target is Target.COUNT:
-        return _related(sum(1 for _ in pairs), operand, compare.relation)
-    return all(_related(_compared_part(packed, target), operand, compare.relation) for _, packed in pairs)
+        return _satisfies(sum(1 for _ in pairs), operand, compare.relation)
+    return all(_satisfies(_target_value(packed, target), operand, compare.relation) for _, packed in pairs)
 
 
 def count_read(view: Overlay, key: bytes, packed: bytes | None) -> None:
@@ -526,9 +526,9 @@ def count_read(view: Overlay, key: bytes, packed: bytes | None) -> None:
         view.budget.count_scanned(1, len(key) + len(packed))
 
 
-def _compared_part(packed: bytes, target: Target) -> bytes | int | None:
-    if target in _IN_HEADER:
-        number: int = unpack_header(packed)[_IN_HEADER[target]]
+def _target_value(packed: bytes, target: Target) -> bytes | int | None:
+    if target in _HEADER_INDEX:
+        number: int = unpack_header(packed)[_HEADER_INDEX[target]]
         return number
     if target is _VALUE:
         return packed[HEADER_BYTES:]
@@ -540,7 +540,7 @@ def _compared_part(packed: bytes, target: Target) -> bytes | int | None:
         return None  # a value that is not a number makes every compare false
 
 
-def _related(left: bytes | int | None, right: bytes | int, relation: Relation) -> bool:
+def _satisfies(left: bytes | int | None, right: bytes | int, relation: Relation) -> bool:
     if left is None:
         return False
     if relation is _EQUAL:
@@ -557,12 +557,12 @@ def read_point(revision: int, key: bytes, packed: bytes | None) -> bytes:
     """Return the encoded result of a plain Range over one key. This is by far the most frequent read."""
     if packed is None:
         return _encode(RangeResult(revision, (), 0))
-    return _encode(RangeResult(revision, (record_of(key, packed),), 1))
+    return _encode(RangeResult(revision, (unpack_record(key, packed),), 1))
 
 
-def is_few_keys(request: object) -> bool:
+def is_multi_get(request: object) -> bool:
     """Return whether a request is a transaction that only reads a few individual keys at the current revision."""
-    if type(request) is not Txn or request.compare or request.failure or len(request.success) > _FEW_KEYS_MAX:
+    if type(request) is not Txn or request.compare or request.failure or len(request.success) > _MULTI_GET_KEYS_MAX:
         return False
     for part in request.success:
         if type(part) is not Range or part.end is not None:
@@ -572,7 +572,7 @@ def is_few_keys(request: object) -> bool:
     return True
 
 
-def read_few_keys(revision: int, txn: Txn, get: Callable[[bytes], bytes | None]) -> bytes | None:
+def read_multi_get(revision: int, txn: Txn, get: Callable[[bytes], bytes | None]) -> bytes | None:
     """Execute a request that satisfies `is_multi_get`, three times as fast as `execute`.
 
     Returns None if the records may not fit in one result.
@@ -587,7 +587,7 @@ def read_few_keys(revision: int, txn: Txn, get: Callable[[bytes], bytes | None])
         size_bytes += _size_in_result(key, packed)
         if size_bytes > model.RESULT_BYTES_MAX:
             return None
-        results.append(RangeResult(revision, (record_of(key, packed),), 1))
+        results.append(RangeResult(revision, (unpack_record(key, packed),), 1))
     return _encode(TxnResult(revision, True, tuple(results)))
 
 
@@ -596,32 +596,32 @@ def read_digest(view: Overlay, request: model.Digest) -> bytes:
     revision = view.revision
     try:
         _check_readable(view, request.revision, revision)
-    except Refused as refusal:
-        return refused(refusal)
+    except Refused as error:
+        return encode_error(error)
     start, end = request.start, request.end
     if request.revision == revision:
         pairs = view.scan(start, end)
     else:
         pairs = view.scan_at(start, end, request.revision)
-    hashed = RecordsHash()
+    hasher = RecordsHash()
     count, last = 0, b""
     for key, packed in pairs:
-        hashed.add(key, packed)
+        hasher.add(key, packed)
         pace(2 + len(packed) // BYTES_PER_US)
         count += 1
-        if count == request.limit or hashed.size_bytes >= request.limit_bytes:
+        if count == request.limit or hasher.size_bytes >= request.limit_bytes:
             last = key
             break
-    return _encode(model.DigestResult(revision, hashed.digest(), count, last))
+    return _encode(model.DigestResult(revision, hasher.digest(), count, last))
 
 
-def _check_readable(view: Overlay, at: int, newest: int) -> None:
+def _check_readable(view: Overlay, revision: int, newest: int) -> None:
     """Raise `Refused` if the revision cannot be read: `revision_in_future`, `revision_compacted`."""
-    if at > newest:
-        raise Refused(f"revision {at} is in the future; the newest is {newest}", code="revision_in_future")
-    if at and at < view.compacted_revision:
+    if revision > newest:
+        raise Refused(f"revision {revision} is in the future; the newest is {newest}", code="revision_in_future")
+    if revision and revision < view.compacted_revision:
         raise Refused(
-            f"revision {at} is compacted; the oldest that can be read is {view.compacted_revision}",
+            f"revision {revision} is compacted; the oldest that can be read is {view.compacted_revision}",
             code="revision_compacted",
         )
 
@@ -633,16 +633,16 @@ def read_range(view: Overlay, request: Range, pending: Pending | None) -> RangeR
     `pending` is None, and an oversized result is truncated.
     """
     revision = view.revision + 1 if pending else view.revision
-    at = request.revision
-    if at < 0 or request.limit < 0:
+    read_revision = request.revision
+    if read_revision < 0 or request.limit < 0:
         raise Refused("limit and revision must not be negative", code="invalid_range")
-    _check_readable(view, at, revision)
-    now = not at or at == revision
+    _check_readable(view, read_revision, revision)
+    is_current = not read_revision or read_revision == revision
     start, end = request.start, request.end
     if end is None:
         packed: bytes | None
-        if not now:
-            packed = view.get_at(start, at)
+        if not is_current:
+            packed = view.get_at(start, read_revision)
         elif pending and start in pending:
             packed = pending[start]
         else:
@@ -652,29 +652,29 @@ def read_range(view: Overlay, request: Range, pending: Pending | None) -> RangeR
         count_read(view, start, packed)
         if request.count_only:
             return RangeResult(revision, (), 1)
-        return RangeResult(revision, (record_of(start, packed, request.keys_only),), 1)
+        return RangeResult(revision, (unpack_record(start, packed, request.keys_only),), 1)
     view.budget.begin()
-    if now:
+    if is_current:
         pairs = view.scan(start, end, request.reverse, pending)
     else:
         if pending is not None:
             view.budget.count_past_range()
-        pairs = view.scan_at(start, end, at, request.reverse)
+        pairs = view.scan_at(start, end, read_revision, request.reverse)
     if request.count_only:
-        return _counted(revision, view.budget, pairs, pending is None)
+        return _count_range(revision, view.budget, pairs, pending is None)
     if request.sort is not SortBy.KEY:
         return _sorted_range(revision, request, view.budget, pairs, pending is None)
-    return _page(revision, request, view.budget, pairs, pending is None)
+    return _read_page(revision, request, view.budget, pairs, pending is None)
 
 
-def _counted(revision: int, budget: Budget, pairs: Pairs, may_cut: bool) -> RangeResult:
+def _count_range(revision: int, budget: Budget, pairs: Pairs, may_truncate: bool) -> RangeResult:
     count, size_bytes, last = 0, 0, b""
-    count_max, bytes_max = budget.left
+    count_max, bytes_max = budget.remaining
     for key, packed in pairs:
         size_bytes += len(key) + len(packed)
         if count == count_max or size_bytes > bytes_max:
-            if not count or not may_cut:
-                raise budget.scanned_too_far(count + 1, size_bytes)
+            if not count or not may_truncate:
+                raise budget.scan_limit_error(count + 1, size_bytes)
             budget.count_scanned(count, min(size_bytes, bytes_max))
             return RangeResult(revision, (Record(last, b"", 0, 0, 0),), count, True)
         count += 1
@@ -684,13 +684,13 @@ def _counted(revision: int, budget: Budget, pairs: Pairs, may_cut: bool) -> Rang
     return RangeResult(revision, (), count)
 
 
-def _page(revision: int, request: Range, budget: Budget, pairs: Pairs, may_cut: bool) -> RangeResult:
+def _read_page(revision: int, request: Range, budget: Budget, pairs: Pairs, may_truncate: bool) -> RangeResult:
     """Return the first page of `pairs`, charging the budget for the whole page in one step."""
-    page = fill_page(request, pairs, *budget.left)
+    page = fill_page(request, pairs, *budget.remaining)
     budget.count_scanned(len(page.records), page.scanned_bytes)
     if page.next is None:
         return RangeResult(revision, page.records, len(page.records))
-    if page.is_cut and not (may_cut and page.records):
+    if page.is_truncated and not (may_truncate and page.records):
         key, packed = page.next
         budget.count_scanned(1, len(key) + len(packed))
         raise _result_too_large()
@@ -708,32 +708,32 @@ class _Page(NamedTuple):
     records: tuple[Record, ...]
     scanned_bytes: int
     next: tuple[bytes, bytes] | None = None
-    is_cut: bool = False
+    is_truncated: bool = False
 
 
 def fill_page(request: Range, pairs: Pairs, records_max: int, bytes_max: int) -> _Page:
     """Collect pairs up to the request's limit, the result size limit, `records_max` or `bytes_max`."""
     records: list[Record] = []
     limit, keys_only = request.limit or model.INT64_MAX, request.keys_only
-    most = min(limit, records_max)
+    count_max = min(limit, records_max)
     size_bytes, size_max, scanned_bytes = 0, model.RESULT_BYTES_MAX, 0
-    paced_bytes = _PACED_BYTES
+    next_pace_bytes = _PACE_INTERVAL_BYTES
     for key, packed in pairs:
-        if len(records) == most:
-            return _Page(tuple(records), scanned_bytes, (key, packed), most != limit)
-        record = record_of(key, packed, keys_only)
+        if len(records) == count_max:
+            return _Page(tuple(records), scanned_bytes, (key, packed), count_max != limit)
+        record = unpack_record(key, packed, keys_only)
         size_bytes += len(key) + len(record.value) + _RECORD_OVERHEAD_BYTES
         scanned_bytes += len(key) + len(packed)
         if (size_bytes > size_max or scanned_bytes > bytes_max) and records:
             return _Page(tuple(records), scanned_bytes - len(key) - len(packed), (key, packed), True)
         records.append(record)
-        if scanned_bytes > paced_bytes:
-            paced_bytes = scanned_bytes + _PACED_BYTES
-            pace(_PACED_US)
+        if scanned_bytes > next_pace_bytes:
+            next_pace_bytes = scanned_bytes + _PACE_INTERVAL_BYTES
+            pace(_PACE_INTERVAL_US)
     return _Page(tuple(records), scanned_bytes)
 
 
-def _sorted_range(revision: int, request: Range, budget: Budget, pairs: Pairs, may_cut: bool) -> RangeResult:
+def _sorted_range(revision: int, request: Range, budget: Budget, pairs: Pairs, may_truncate: bool) -> RangeResult:
     """Read a range sorted by a field other than the key, breaking ties by key.
 
     Scans the whole range, but keeps little more than one result in memory. The exception is a keys-only read sorted by
@@ -745,13 +745,13 @@ def _sorted_range(revision: int, request: Range, budget: Budget, pairs: Pairs, m
         SortBy.MOD_REVISION: Target.MOD_REVISION,
         SortBy.VALUE: Target.VALUE,
     }[request.sort]
-    chosen = _TopRecords(request)
+    top = _TopRecords(request)
     count = 0
-    for key, packed in budget.scanning(pairs):
+    for key, packed in budget.track_scanned(pairs):
         count += 1
-        chosen.add((_compared_part(packed, target), key), packed)
-    page = fill_page(request, chosen.pairs(), model.INT64_MAX, model.INT64_MAX)
-    if page.is_cut and not may_cut:
+        top.add((_target_value(packed, target), key), packed)
+    page = fill_page(request, top.pairs(), model.INT64_MAX, model.INT64_MAX)
+    if page.is_truncated and not may_truncate:
         raise _result_too_large()
     return RangeResult(revision, page.records, count, len(page.records) < count)
 
@@ -772,35 +772,35 @@ class _TopRecords:
         self._limit = min(request.limit or _RECORDS_MAX, _RECORDS_MAX)
         self._keys_only = request.keys_only
         self._reverse = request.reverse
-        self._first: list[tuple[_SortKey, bytes]] = []  # (sort key, packed record or just its header)
+        self._candidates: list[tuple[_SortKey, bytes]] = []  # (sort key, packed record or just its header)
         self._size_bytes = 0
-        self._last: _SortKey | None = None  # records that sort after this cannot be in the result
+        self._cutoff: _SortKey | None = None  # records that sort after this cannot be in the result
 
-    def add(self, place: _SortKey, packed: bytes) -> None:
-        last = self._last
-        if last is not None and (place < last if self._reverse else place > last):
+    def add(self, sort_key: _SortKey, packed: bytes) -> None:
+        cutoff = self._cutoff
+        if cutoff is not None and (sort_key < cutoff if self._reverse else sort_key > cutoff):
             return
         if self._keys_only:
             packed = packed[:HEADER_BYTES]
-        self._first.append((place, packed))
-        self._size_bytes += _size_in_result(place[1], packed)
-        if len(self._first) >= 2 * self._limit + _TOP_RECORDS or self._size_bytes > _TOP_BYTES:
-            self._cut()
+        self._candidates.append((sort_key, packed))
+        self._size_bytes += _size_in_result(sort_key[1], packed)
+        if len(self._candidates) >= 2 * self._limit + _PRUNE_RECORDS or self._size_bytes > _PRUNE_BYTES:
+            self._prune()
 
     def pairs(self) -> Pairs:
         """Return the keys and packed records, in order."""
-        self._cut()
-        return iter([(place[1], packed) for place, packed in self._first])
+        self._prune()
+        return iter([(sort_key[1], packed) for sort_key, packed in self._candidates])
 
-    def _cut(self) -> None:
-        first = self._first = paced_sorted(self._first, reverse=self._reverse)
+    def _prune(self) -> None:
+        candidates = self._candidates = paced_sorted(self._candidates, reverse=self._reverse)
         size_bytes = 0
-        for at, (place, packed) in enumerate(paced(first, 1)):
-            if at == self._limit or size_bytes > model.RESULT_BYTES_MAX:
-                del first[at:]
-                self._last = first[-1][0]
+        for index, (sort_key, packed) in enumerate(paced(candidates, 1)):
+            if index == self._limit or size_bytes > model.RESULT_BYTES_MAX:
+                del candidates[index:]
+                self._cutoff = candidates[-1][0]
                 break
-            size_bytes += _size_in_result(place[1], packed)
+            size_bytes += _size_in_result(sort_key[1], packed)
         self._size_bytes = size_bytes
 
 

@@ -709,7 +709,7 @@ def test_a_request_that_must_be_retried_may_still_acknowledge(monkeypatch: pytes
     monkeypatch.setattr(txn, "execute", lambda *_args: txn.RETRY_LATER)
     responses = [requests.apply(session, seq, seq, put) for seq in (2, 1)]
     assert [one.code for one in responses] == ["overloaded", "stale_sequence"]
-    monkeypatch.setattr(Sessions, "admit", lambda *_args: txn.refused(Refused("", code="stale_sequence")))
+    monkeypatch.setattr(Sessions, "admit", lambda *_args: txn.encode_error(Refused("", code="stale_sequence")))
     with breaks("exactly once"):
         requests.apply(session, 2, 2, put)
 

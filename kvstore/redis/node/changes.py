@@ -14,9 +14,9 @@ from kvstore.redis.storage.database import REDIS_ROOT, SETTINGS
 from kvstore.redis.storage.table import members_of
 from kvstore.state.budget import BYTES_PER_US
 from kvstore.state.extension import ReadContext
-from kvstore.state.feed import FreshBatch
+from kvstore.state.feed import RecentBatch
 from kvstore.state.mvcc import ReadView
-from kvstore.state.storage.layout import HEADER_BYTES, mod_revision_of
+from kvstore.state.storage.layout import HEADER_BYTES, unpack_mod_revision
 from kvstore.work import pace
 
 # If more has changed, it is cheaper for a gateway to read its keys anew. This much takes a node some milliseconds.
@@ -35,7 +35,7 @@ def read_changes(
     `time` is that of the state, and `now_ms` that of the read. Raises `ReplyTooLarge` and `TooMuchWork`.
     """
     # A recovery loses the last revisions, and then compacts them. The gateway may have seen them.
-    changed = _changed(context.feed.fresh_batches(after, view.revision)) if view.is_readable(after) else None
+    changed = _changed(context.feed.recent_batches(after, view.revision)) if view.is_readable(after) else None
     asked, size_bytes = {}, 0
     for key in view.budget.work.each([*keys, REDIS_ROOT + SETTINGS], _RECORD_US):
         asked[key] = packed = view.get(key)
@@ -53,7 +53,7 @@ def read_changes(
     )
 
 
-def _changed(batches: list[FreshBatch] | None) -> list[bytes] | None:
+def _changed(batches: list[RecentBatch] | None) -> list[bytes] | None:
     """Return the packed Redis records that each batch has changed, or None if they are too many."""
     if batches is None or sum([len(batch.changes) for batch in batches]) > _CHANGES_MAX:
         return None
@@ -73,5 +73,5 @@ def _changed(batches: list[FreshBatch] | None) -> list[bytes] | None:
 
 def _packed(records: Mapping[bytes, bytes | None]) -> bytes:
     values = {key: packed and packed[HEADER_BYTES:] for key, packed in records.items()}
-    revisions = {key: mod_revision_of(one) for key, one in records.items() if one and not key.startswith(_MEMBERS)}
+    revisions = {key: unpack_mod_revision(one) for key, one in records.items() if one and not key.startswith(_MEMBERS)}
     return msgpack.encode(Raw(values, revisions))

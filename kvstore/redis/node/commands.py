@@ -41,7 +41,7 @@ from kvstore.state.access.rights import Rights
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_BYTES, Budget
 from kvstore.state.extension import ReadContext
 from kvstore.state.mvcc import Overlay, ReadView
-from kvstore.state.storage.layout import HEADER_BYTES, mod_revision_of
+from kvstore.state.storage.layout import HEADER_BYTES, unpack_mod_revision
 from kvstore.state.txn import count_read, count_replaced, next_record
 from kvstore.work import WORK_US_MAX, TooMuchWork, Work, pace, paced
 
@@ -189,12 +189,12 @@ def _run_large(view: Overlay, records: _Records, root: bytes, block: Block, righ
             present, wanted = view.revision, int(revision[:20])
             if not view.is_readable(wanted):
                 raise RequestRefused(_COMPACTED)
-            view.go_to(wanted)
+            view.set_revision(wanted)
             records.is_past = True
             try:
                 return _run_block(view, records, root, replace(block, commands=block.commands[1:]), rights, moment)
             finally:
-                view.go_to(present)
+                view.set_revision(present)
         case (model.AT, _) if moment.writes:
             return block_replies.CHANGED
         case (registry.UPLOAD, name, number, chunk) if moment.writes and number[:9].isdigit():
@@ -203,7 +203,7 @@ def _run_large(view: Overlay, records: _Records, root: bytes, block: Block, righ
             records.finish()
             return b":%d\r\n" % is_added
         case (registry.UPLOADED, name, digest) if moment.writes:
-            view.budget.widen(model.BLOCK_BYTES_MAX)
+            view.budget.extend_scan_limit(model.BLOCK_BYTES_MAX)
             shared = _for_uploads(records, root, rights, moment)
             whole = uploads.take(shared, rights.number, name, digest, block)
             return _run_block(view, records, root, whole, rights, moment)
@@ -367,7 +367,7 @@ class _Records:
         self.has_wide_limits = not isinstance(view, ReadView)
         """True if the block may scan as many records as its work allows, and write `BLOCK_RECORDS_MAX`."""
         if self.has_wide_limits:
-            view.budget.lift_counts()
+            view.budget.disable_record_limits()
 
     def shared(self, root: bytes, now_ms: int, committed_ms: int, seed: int, *, writes: bool) -> Shared:
         """Return the keys in these records. They can be used until `close`."""
@@ -392,7 +392,7 @@ class _Records:
     def revision(self, key: bytes) -> int:
         packed = self._view.get(key)
         self.work.spend(_RECORD_US)
-        return 0 if packed is None else mod_revision_of(packed)
+        return 0 if packed is None else unpack_mod_revision(packed)
 
     def write_if(self, read: dict[bytes, int], written: dict[bytes, bytes | None], keys: set[bytes]) -> bool:
         """Put and delete records, if those in `read` have these revisions. Otherwise return False. `keys` are those of
@@ -406,7 +406,7 @@ class _Records:
             packed = get(key)
             if packed is not None and len(packed) >= LARGE_BYTES:
                 count_read(view, key, packed)
-            if wanted != (0 if packed is None else mod_revision_of(packed)):
+            if wanted != (0 if packed is None else unpack_mod_revision(packed)):
                 return False
         writes, replaced, new = self._writes, self._before, next_record(None, b"", revision)
         for key, value in paced(written.items(), 1):
@@ -434,7 +434,7 @@ class _Records:
                 continue
             if len(packed) >= LARGE_BYTES:
                 count_read(self._view, key, packed)
-            if mod_revision_of(packed) != one.revision or 0 < deadline_in(packed[HEADER_BYTES:]) <= until_ms:
+            if unpack_mod_revision(packed) != one.revision or 0 < deadline_in(packed[HEADER_BYTES:]) <= until_ms:
                 found.append(one)
         return tuple(found)
 
@@ -448,7 +448,7 @@ class _Records:
             pairs = self._with_writes(start, end, reverse)
         else:
             pairs = self._view.scan(start, end, reverse, self._writes)
-        for key, packed in budget.scanning(pairs):
+        for key, packed in budget.track_scanned(pairs):
             yield key, packed[HEADER_BYTES:]
 
     def _with_writes(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:

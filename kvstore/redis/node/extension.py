@@ -22,14 +22,14 @@ from kvstore.state.access.rights import Rights
 from kvstore.state.extension import ReadContext
 from kvstore.state.mvcc import Overlay, ReadView, Records
 from kvstore.state.storage.layout import Position
-from kvstore.state.txn import RETRY_LATER, refused
+from kvstore.state.txn import RETRY_LATER, encode_error
 
 # TIME counts as a write, because no two of its calls may get the same time.
 _WRITES = frozenset({b"TIME", EFFECTS, UPLOAD, UPLOADED, *(name for name in COMMANDS if COMMANDS[name].writes)})
-_ONLY_BY_COMMANDS = refused(
+_ONLY_BY_COMMANDS = encode_error(
     Refused("this access key may write Redis keys only through the gateway, `kvstore redis`", code="access_denied")
 )
-_FORBIDDEN = refused(Refused(NO_PERMISSION.removeprefix("NOPERM "), code="access_denied"))
+_FORBIDDEN = encode_error(Refused(NO_PERMISSION.removeprefix("NOPERM "), code="access_denied"))
 
 
 class RedisExtension:

@@ -59,7 +59,7 @@ class Authenticator:
         """Set the connection's actor from its credentials. Return False if they are missing or invalid."""
         access, actor = self._machine().access, connection.actor  # an embedded store's client is already `NODE`
         if hello.name or hello.secret:
-            authenticated = access.prove(hello.name, hello.secret)
+            authenticated = access.authenticate(hello.name, hello.secret)
             if authenticated is None:
                 return False
             actor = authenticated

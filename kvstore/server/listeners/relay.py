@@ -166,7 +166,7 @@ class Relay:
                 self._check_timer.start(CHECK_S, self._check_upstreams)
             certificate = None if connection is None else connection.certificate
             upstream.send_request(
-                frame, actor, self._access().hash_of(actor), certificate, reply, is_for_leader=not relayed.to
+                frame, actor, self._access().secret_hash(actor), certificate, reply, is_for_leader=not relayed.to
             )
 
     def remove_upstream(self, upstream: _Upstream, was_open: bool) -> None:
@@ -212,7 +212,7 @@ class Relay:
             return False
         if request.actor == NOBODY or stream.certified_names is not None:
             return True
-        expected_hash = self._access().hash_of(request.actor)
+        expected_hash = self._access().secret_hash(request.actor)
         return bool(expected_hash) and hmac.compare_digest(expected_hash, request.secret)
 
 

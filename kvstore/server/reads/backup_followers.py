@@ -34,7 +34,7 @@ class BackupFollowers:
         self._next_revisions[request.follower] = request.revision or position
 
     def on_elected(self) -> None:
-        if self._machine().backups.is_followed(self._clock.wall_ms()):
+        if self._machine().backups.has_active_follower(self._clock.wall_ms()):
             self._next_revisions[_UNKNOWN_FOLLOWER] = 0
 
     def should_delay_compaction(self, revision: int) -> bool:

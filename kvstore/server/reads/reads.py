@@ -46,7 +46,7 @@ from kvstore.server.requests.slow_requests import SLOW_S, SlowRequests
 from kvstore.shares import ADMINS, FairQueue, TimeShares, Usage
 from kvstore.state.access.keys import NOBODY
 from kvstore.state.machine import Machine
-from kvstore.state.txn import is_few_keys
+from kvstore.state.txn import is_multi_get
 from kvstore.system.env import Environment
 from kvstore.system.timing.countdown import Countdown
 
@@ -276,7 +276,7 @@ class Reads:
         if (
             (type(request) is model.Range and request.end is None)
             or type(request) in _SHORT_READS
-            or is_few_keys(request)
+            or is_multi_get(request)
         ):
             return self._respond(read)
         self._usage.add(read.caller)

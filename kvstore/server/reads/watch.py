@@ -66,7 +66,7 @@ from kvstore.server.requests.replies import (
     shutdown_error,
 )
 from kvstore.shares import ADMINS, STEP_S_MAX, TimeShares, Usage
-from kvstore.state.feed import Changed, LargeRevision, Place, place_of, revision_of
+from kvstore.state.feed import Cursor, KeyChange, LargeRevision, cursor_revision, make_cursor
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment
 from kvstore.system.timing.countdown import Countdown
@@ -173,7 +173,7 @@ class _Watch:
         self.wants_deletes = frame.deletes
         self.credit = frame.window_bytes
         self.state = _State.BEHIND
-        self.place = place_of(first)
+        self.place = make_cursor(first)
         self.mid_revision = False  # whether the last revision was only partly sent
         self.serial = serial
         self._last_revision = 0  # the revision of its last event
@@ -184,7 +184,7 @@ class _Watch:
     def has_room(self) -> bool:
         return self.credit > self._pending_bytes and self.watcher.has_room
 
-    def add(self, change: Changed, event: bytes) -> None:
+    def add(self, change: KeyChange, event: bytes) -> None:
         if self._pending and self._pending_bytes + len(event) > FRAME_BYTES:
             self.flush(change.place)
         self._pending.append(Raw(event))
@@ -193,12 +193,12 @@ class _Watch:
         self._last_revision = change.revision
         self.place = change.after
 
-    def flush(self, place: Place) -> None:
+    def flush(self, place: Cursor) -> None:
         """Send the pending events, which brings the client up to `place`.
 
         If a partly sent revision has no more matching events, an empty frame marks it as complete.
         """
-        revision = revision_of(place)
+        revision = cursor_revision(place)
         more = revision == self._last_revision
         if not self._pending and (more or not self.mid_revision):
             return
@@ -509,12 +509,12 @@ class WatchHub:
 
     def _send_missed(self, watch: _Watch) -> None:
         """Catch a watch up, directly from its single record if possible, and otherwise from history."""
-        first, missed = revision_of(watch.place), None
+        first, missed = cursor_revision(watch.place), None
         can_use_record = watch.end is None and not watch.mid_revision and first <= self._revision
         if can_use_record and watch.has_room and watch.watcher.account not in self._time.waiting:
             pace(_WATCH_US)
             with suppress(OSError):  # reading the history will report the error
-                missed = self._machine().changes_of(watch.start, first)
+                missed = self._machine().changes_for_key(watch.start, first)
         if missed is None:
             watch.state = _State.BEHIND
             self._behind[watch] = None
@@ -524,7 +524,7 @@ class WatchHub:
             if watch.wants_puts and change.revision <= self._revision:  # later changes are delivered live
                 watch.add(change, event := self._machine().event(change, watch.prev))
                 pace(len(event) // _SENT_BYTES_PER_US)
-        watch.flush(place_of(self._revision + 1))
+        watch.flush(make_cursor(self._revision + 1))
         watch.state = _State.LIVE
 
     def _find(self, watch_id: int, connection: ClientConnection) -> _Watch | None:
@@ -592,11 +592,11 @@ class WatchHub:
             return
         keys = self._watched_keys(first)
         if keys is None or keys:
-            changes = machine.fresh_changes(first, SLICE_CHANGES, keys)
+            changes = machine.recent_changes(first, SLICE_CHANGES, keys)
             if not changes:  # after a snapshot, a very large batch or skipped revisions
                 self._mark_all_behind(first, revision)
             else:
-                self._deliver(changes, _State.LIVE, 0, place_of(revision + 1))
+                self._deliver(changes, _State.LIVE, 0, make_cursor(revision + 1))
         self._revision = revision
 
     def _watched_keys(self, first: int) -> set[bytes] | None:
@@ -608,7 +608,7 @@ class WatchHub:
         if not self._count:
             return set()
         keys = (
-            self._machine().fresh_keys(first, _PREFILTER_KEYS_MAX)
+            self._machine().recent_keys(first, _PREFILTER_KEYS_MAX)
             if len(self._index.multi_key) <= _PREFILTER_RANGES_MAX
             else None
         )
@@ -617,20 +617,20 @@ class WatchHub:
     def _mark_all_behind(self, first: int, newest: int) -> None:
         """Make the live watches read revisions `first` to `newest` from history."""
         for watch in self._all_watches():
-            if watch.state is _State.LIVE and revision_of(watch.place) <= newest:
+            if watch.state is _State.LIVE and cursor_revision(watch.place) <= newest:
                 self._mark_behind(watch, first)
 
     def _mark_behind(self, watch: _Watch, first: int) -> None:
         """Make a watch read from history, starting at revision `first` or its own position, whichever is later."""
-        watch.place = max(watch.place, place_of(first))
+        watch.place = max(watch.place, make_cursor(first))
         watch.flush(watch.place)
         watch.state = _State.BEHIND
         self._behind[watch] = None
         self._schedule()
 
     def _deliver(
-        self, changes: Iterable[Changed | LargeRevision], state: _State, first: Place, end: Place = 0
-    ) -> Place:
+        self, changes: Iterable[KeyChange | LargeRevision], state: _State, first: Cursor, end: Cursor = 0
+    ) -> Cursor:
         """Send changes to the matching watches that are in `state` and have received everything before `first`.
 
         `changes` must not be empty. Returns the position after the last change or, if it is later, `end`, up to which
@@ -645,7 +645,7 @@ class WatchHub:
         for change in changes:
             if isinstance(change, LargeRevision):
                 self._defer_large_revision(change)
-                place = place_of(change.revision + 1)
+                place = make_cursor(change.revision + 1)
                 continue
             change_place, place = change.place, change.after
             encoded: dict[bool, bytes] = {}
@@ -682,12 +682,12 @@ class WatchHub:
         """Make the live watches that match a large revision read it from history. The others skip it."""
         for watch in self._index.matching_any(large.keys):
             pace(2)
-            if watch.state is _State.LIVE and revision_of(watch.place) <= large.revision:
+            if watch.state is _State.LIVE and cursor_revision(watch.place) <= large.revision:
                 self._mark_behind(watch, large.revision)
 
     # --- flow control -------------------------------------------------------------------------------------------------
 
-    def _pause_watch(self, watch: _Watch, place: Place) -> None:
+    def _pause_watch(self, watch: _Watch, place: Cursor) -> None:
         """Pause a watch before the event at `place`, and flush its earlier events."""
         watch.state = _State.PAUSED
         watch.place = place
@@ -761,9 +761,9 @@ class WatchHub:
         machine, started_at = self._machine(), time.now()
         watch = next(iter(self._behind))
         first = watch.place
-        if revision_of(first) <= machine.compacted_revision:
+        if cursor_revision(first) <= machine.compacted_revision:
             self._close_compacted()
-        elif revision_of(first) <= self._revision:
+        elif cursor_revision(first) <= self._revision:
             try:
                 place = self._deliver(self._slice(watch, machine.read_changes(first)), _State.BEHIND, first)
             except OSError as error:  # the disk failed
@@ -777,7 +777,7 @@ class WatchHub:
         time.charge_step(watch.watcher.account, started_at)
         self._schedule()
 
-    def _slice(self, watch: _Watch, changes: Iterator[Changed]) -> Iterator[Changed]:
+    def _slice(self, watch: _Watch, changes: Iterator[KeyChange]) -> Iterator[KeyChange]:
         """Yield one slice of changes while the watch has room, never going past what live watches have received."""
         now = self._env.clock.monotonic
         deadline = now() + SLICE_S
@@ -790,7 +790,7 @@ class WatchHub:
             if change.revision <= self._machine().compacted_revision:  # compacted while we were suspended
                 return
 
-    def _advance(self, first: Place, place: Place) -> None:
+    def _advance(self, first: Cursor, place: Cursor) -> None:
         """Advance the watches positioned within the slice from `first` to `place`.
 
         Those that have caught up become live, and the rest move to the back of the queue.
@@ -804,7 +804,7 @@ class WatchHub:
                     watch.flush(place)
                 del self._behind[watch]
                 self._behind[watch] = None
-            if revision_of(watch.place) > self._revision:
+            if cursor_revision(watch.place) > self._revision:
                 watch.state = _State.LIVE
                 del self._behind[watch]
 
@@ -839,7 +839,7 @@ class WatchHub:
     def _close_compacted(self) -> None:
         compacted = self._machine().compacted_revision
         for watch in self._all_watches():
-            next_revision = revision_of(watch.place)
+            next_revision = cursor_revision(watch.place)
             if watch.state is not _State.LIVE and next_revision <= compacted:
                 self._close(watch, _compacted_error(next_revision, compacted))
 

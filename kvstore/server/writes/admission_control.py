@@ -74,7 +74,7 @@ class AdmissionControl:
             reply(self._failure(write.id, fair_share_error("pending writes")))
             return
         reply = reserve_until_reply(self._usage, caller, size_bytes, reply)
-        if machine.refusal_of_write(mutation, actor) is None:
+        if machine.authorize_write(mutation, actor) is None:
             self._pass_on(write, mutation, reply, actor)
         else:
             self._suspected.append((write, reply, actor))
@@ -119,8 +119,8 @@ class AdmissionControl:
 
     def _decide(self, write: codec.Write, reply: Reply, actor: int) -> None:
         machine, mutation = self._machine(), codec.decode_mutation(write.request)
-        refused = machine.refusal_of_write(mutation, actor)
+        refused = machine.authorize_write(mutation, actor)
         if refused is None:
             self._pass_on(write, mutation, reply, actor)
         else:
-            reply(codec.Answer(write.id, Raw(machine.kept_response(write, actor) or refused)))
+            reply(codec.Answer(write.id, Raw(machine.stored_response(write, actor) or refused)))

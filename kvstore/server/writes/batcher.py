@@ -176,7 +176,7 @@ class Batcher:
         """Take a write that was validated before. `mutation` must be what its request decodes to.
 
         `actor` is who sent it (`state/access/keys.py`), and `account` is whose queue it joins (`Access.account`).
-        `allowed_by` are the rights for which `Machine.refusal_of_write` has found no refusal.
+        `allowed_by` are the rights for which `Machine.authorize_write` has found no refusal.
         """
         if self._stopping is not None:
             reply(self._failure(write.id, self._stopping))

@@ -235,7 +235,7 @@ class WriteIntents:
         caller, size_bytes = machine.access.caller(actor), max(len(write.request), _HELD_BYTES_MIN)
         if not self._held_usage.allows(HELD_BYTES_MAX, caller, size_bytes):
             return False
-        if machine.refusal_of_write(mutation, actor) is not None:
+        if machine.authorize_write(mutation, actor) is not None:
             return False  # a delay would tell a client without the right that somebody uses this key
 
         def release() -> None:

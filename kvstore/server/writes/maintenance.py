@@ -93,7 +93,7 @@ class Maintenance:
         wanted = self._admin_keys.pending_request(access)
         if wanted is not None:
             self._begin("creating an admin key", wanted)
-        due = access.due_secret(self._log_clock.now_ms())
+        due = access.next_secret_expiry(self._log_clock.now_ms())
         if due is not None:
             self._begin("expiring a secret", due)
 

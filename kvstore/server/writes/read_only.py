@@ -46,7 +46,7 @@ class ReadOnlyWrites:
         """Serve a write for which `only_reads` is true. `read` is the same request."""
 
         def respond(response: codec.ServerFrame) -> None:
-            if (kept := self._machine().kept_response(write, actor)) is not None:
+            if (kept := self._machine().stored_response(write, actor)) is not None:
                 read.reply(codec.Answer(read.id, Raw(kept)))  # an earlier attempt came while the key could write
             elif not self.only_reads(read.request, actor):
                 read.reply(_again(read))  # the key has got the right to write meanwhile

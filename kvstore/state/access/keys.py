@@ -43,7 +43,7 @@ from kvstore.protocol.model import (
 )
 from kvstore.protocol.secret import hash_secret
 from kvstore.shares import ADMINS
-from kvstore.state.access.rights import EVERYTHING, Prefixes, Rights
+from kvstore.state.access.rights import FULL_ACCESS, Prefixes, Rights
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import (
     ACCESS,
@@ -59,7 +59,7 @@ from kvstore.state.storage.storage import Batch, Storage
 
 NOBODY, NODE = 0, 1
 # Enough to replace every key ten times while a backup follower is offline.
-_CHANGES_KEPT = 10 * model.ACCESS_KEYS_MAX
+_RETAINED_CHANGES = 10 * model.ACCESS_KEYS_MAX
 
 AccessRequest = SetAccess | RemoveAccess | AddSecret | EndSecret | model.RevokeCertificates
 
@@ -81,10 +81,10 @@ class Access:
         self.revoked = revoked or {}
         self.changed_at: dict[str, tuple[int, int]] = {}
         self._digest = b""
-        self._without = None if by_name else EVERYTHING
+        self._default_rights = None if by_name else FULL_ACCESS
         self._rights: dict[int, Rights] = {}
         if by_name:
-            self._rights[NODE] = EVERYTHING
+            self._rights[NODE] = FULL_ACCESS
         self._hashes: dict[int, bytes] = {}
         for key in by_name.values():
             rights = Rights(key)
@@ -111,11 +111,11 @@ class Access:
 
     def rights(self, actor: int) -> Rights | None:
         """Return an actor's permissions, or None if it is unknown because its secret expired or its key was removed."""
-        return self._rights.get(actor, self._without)
+        return self._rights.get(actor, self._default_rights)
 
     def caller(self, actor: int) -> int:
         """Return the fair-share identity of an actor (`kvstore/shares.py`), which is the same for all secrets of a key."""
-        rights = self._rights.get(actor, self._without)
+        rights = self._rights.get(actor, self._default_rights)
         return NOBODY if rights is None else ADMINS if rights.is_admin else rights.number
 
     def account(self, actor: int) -> int:
@@ -124,27 +124,27 @@ class Access:
         Every key has its own account, including admin keys. The node itself and clients of an open cluster use
         `ADMINS`.
         """
-        rights = self._rights.get(actor, self._without)
-        return NOBODY if rights is None else ADMINS if rights is EVERYTHING else rights.number
+        rights = self._rights.get(actor, self._default_rights)
+        return NOBODY if rights is None else ADMINS if rights is FULL_ACCESS else rights.number
 
     def is_removed(self, number: int) -> bool:
         """Return whether a key was permanently removed. Never true for 0, because `anybody` can be recreated."""
         return number != NOBODY and self.rights(number) is None
 
-    def prove(self, name: str, secret: str) -> int | None:
+    def authenticate(self, name: str, secret: str) -> int | None:
         """Return the actor number for these credentials, or None if they are invalid."""
         key = self.by_name.get(name)
-        shown = hash_secret(secret)
-        for valid in () if key is None else key.secrets:
-            if hmac.compare_digest(valid.sha256, shown):
-                return valid.number
+        digest = hash_secret(secret)
+        for candidate in () if key is None else key.secrets:
+            if hmac.compare_digest(candidate.sha256, digest):
+                return candidate.number
         return None
 
-    def hash_of(self, actor: int) -> bytes:
+    def secret_hash(self, actor: int) -> bytes:
         """Return the hash of an actor's secret, or `b""` if it has none."""
         return self._hashes.get(actor, b"")
 
-    def listed(self, after: str) -> AccessList:
+    def list_keys(self, after: str) -> AccessList:
         """Return a page of keys in name order, starting after the name `after`."""
         keys: list[AccessKey] = []
         size_bytes = 0
@@ -162,7 +162,7 @@ class Access:
         self._digest = self._digest or access_digest(self.by_name.values(), self.revoked)
         return self._digest
 
-    def due_secret(self, log_time_ms: int) -> EndSecret | None:
+    def next_secret_expiry(self, log_time_ms: int) -> EndSecret | None:
         """Return the request that removes an expired secret, or None if there is none."""
         for key in self.by_name.values():
             for secret in key.secrets:
@@ -175,8 +175,8 @@ class Access:
     def after(self, request: AccessRequest, log_time_ms: int, revision: int) -> Access:
         """Return a copy with the request applied, recording `revision` in `changed_at`. Raises `Refused`."""
         if isinstance(request, model.RevokeCertificates):
-            return self._after_revoking(request)
-        by_name, last = dict(self.by_name), self.last_number
+            return self._with_revocation(request)
+        by_name, last_number = dict(self.by_name), self.last_number
         key = by_name.get(request.name)
         if isinstance(request, SetAccess) and request.is_new:
             if key is not None:
@@ -185,10 +185,10 @@ class Access:
                 raise Refused(f"there are {len(by_name)} access keys; remove some first", code="too_many_access_keys")
             number, secrets = NOBODY, tuple[AccessSecret, ...]()
             if request.name != ANYBODY:
-                number = last = last + 1
+                number = last_number = last_number + 1
             if request.secret:
-                last += 1
-                secrets = (AccessSecret(last, request.secret),)
+                last_number += 1
+                secrets = (AccessSecret(last_number, request.secret),)
             rights = request.read or (), request.write or (), bool(request.admin)
             by_name[request.name] = _with_append(AccessKey(request.name, number, *rights, secrets), request)
         elif key is None:
@@ -203,15 +203,15 @@ class Access:
             by_name[key.name] = _with_append(changed, request)
         elif isinstance(request, AddSecret):
             if len(key.secrets) != 1:
-                raise _cannot_rotate(key)
-            last += 1
+                raise _rotation_error(key)
+            last_number += 1
             old = replace(key.secrets[0], until_ms=log_time_ms + request.overlap_ms)
-            by_name[key.name] = replace(key, secrets=(old, AccessSecret(last, request.secret)))
+            by_name[key.name] = replace(key, secrets=(old, AccessSecret(last_number, request.secret)))
         elif isinstance(request, EndSecret):
-            left = [secret for secret in key.secrets if secret.number != request.number]
-            if len(key.secrets) != 2 or len(left) != 1:
+            remaining = [secret for secret in key.secrets if secret.number != request.number]
+            if len(key.secrets) != 2 or len(remaining) != 1:
                 raise Refused(f"{key.name!r} has no second secret that could end", code="invalid_request")
-            by_name[key.name] = replace(key, secrets=(replace(left[0], until_ms=0),))
+            by_name[key.name] = replace(key, secrets=(replace(remaining[0], until_ms=0),))
         else:
             del by_name[key.name]
         if not any(key.admin for key in by_name.values()):
@@ -219,16 +219,16 @@ class Access:
                 "there would be no admin key, and then nobody could change access any more: create one first",
                 code="admin_key_needed",
             )
-        after = Access(by_name, last, self.revoked)
-        after.changed_at = {name: at for name, at in self.changed_at.items() if name in by_name}
+        updated = Access(by_name, last_number, self.revoked)
+        updated.changed_at = {name: position for name, position in self.changed_at.items() if name in by_name}
         if by_name.get(request.name) not in (None, key):
-            after.changed_at[request.name] = revision, log_time_ms
-        return after
+            updated.changed_at[request.name] = revision, log_time_ms
+        return updated
 
-    def _after_revoking(self, request: model.RevokeCertificates) -> Access:
-        after = copy(self)
-        after._digest = b""
-        revoked = after.revoked = dict(self.revoked)
+    def _with_revocation(self, request: model.RevokeCertificates) -> Access:
+        updated = copy(self)
+        updated._digest = b""
+        revoked = updated.revoked = dict(self.revoked)
         before_s = revoked.pop(request.name, 0)
         if request.before_s:
             revoked[request.name] = max(before_s, request.before_s)
@@ -238,14 +238,14 @@ class Access:
                 "forgets a name whose certificates have all expired",
                 code="too_many_revocations",
             )
-        return after
+        return updated
 
     def changed_since(self, before: Access) -> list[str]:
         """Return the sorted names of the keys created, changed or removed since `before`."""
         names = self.by_name.keys() | before.by_name.keys()
         return sorted(name for name in names if self.by_name.get(name) != before.by_name.get(name))
 
-    def may_end_rights_of(self, before: Access) -> bool:
+    def may_revoke_permissions(self, before: Access) -> bool:
         """Return whether the changes since `before` go beyond adding keys to an already secured cluster."""
         is_changed = any(self.by_name.get(name) != key for name, key in before.by_name.items())
         return is_changed or self.is_open != before.is_open or self.revoked != before.revoked
@@ -253,8 +253,8 @@ class Access:
     def prepare(self, batch: Batch, before: Access) -> None:
         """Add all changes since `before` to the write batch."""
         # Includes changes reverted within the entry.
-        undone = {name for name, _ in self.changed_at.items() - before.changed_at.items()}
-        for name in sorted(undone.union(self.changed_since(before))):
+        touched = {name for name, _ in self.changed_at.items() - before.changed_at.items()}
+        for name in sorted(touched.union(self.changed_since(before))):
             key = self.by_name.get(name)
             if key is None:
                 batch.delete(ACCESS + name.encode())
@@ -268,7 +268,7 @@ class Access:
                 batch.put(REVOKED + name.encode(), b"%d" % before_s)
         batch.put(M_ACCESS, b"%d" % self.last_number)
 
-    def observable(self) -> list[AccessKey]:
+    def logical_state(self) -> list[AccessKey]:
         """Return all keys, sorted by name."""
         return [key for _, key in sorted(self.by_name.items())]
 
@@ -280,11 +280,11 @@ def last_change(storage: Storage) -> model.Fingerprint:
     return 0, 0
 
 
-def note_change(batch: Batch, last: model.Fingerprint, checksum: int) -> model.Fingerprint:
+def record_change(batch: Batch, last: model.Fingerprint, checksum: int) -> model.Fingerprint:
     """Add the fingerprint that follows `last` to the write batch, and return it."""
     number = last[0] + 1
     batch.put(ACCESS_CHANGE + layout.pack_u64(number), b"%d" % checksum)
-    batch.delete(ACCESS_CHANGE + layout.pack_u64(max(0, number - _CHANGES_KEPT)))
+    batch.delete(ACCESS_CHANGE + layout.pack_u64(max(0, number - _RETAINED_CHANGES)))
     return number, checksum
 
 
@@ -315,7 +315,7 @@ def _with_append(key: AccessKey, request: SetAccess) -> AccessKey:
     return key
 
 
-def _cannot_rotate(key: AccessKey) -> Refused:
+def _rotation_error(key: AccessKey) -> Refused:
     if not key.secrets:
         return Refused(f"the access key {key.name!r} has no secret", code="invalid_request")
     return Refused(f"the access key {key.name!r} has two secrets already: end one first", code="access_key_rotating")

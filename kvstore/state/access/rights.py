@@ -61,11 +61,13 @@ from kvstore.work import pace
 
 # Any access key may send these, because they are checked elsewhere: sessions and leases by ownership, commands by the
 # extension, and reports by filtering their contents.
-_FREE = frozenset({OpenSession, CloseSession, KeepSession, KeepLease, RevokeLease, DescribeLease, RunCommands, Report})
-_READS_ALL = frozenset({ListLeases, ListAccess, ListRevoked, Export, ReadChanges, NoteBackup})
+_ALWAYS_ALLOWED = frozenset(
+    {OpenSession, CloseSession, KeepSession, KeepLease, RevokeLease, DescribeLease, RunCommands, Report}
+)
+_NEEDS_FULL_READ = frozenset({ListLeases, ListAccess, ListRevoked, Export, ReadChanges, NoteBackup})
 _DENIED = "access_denied"
 # Keys in error messages are truncated to this length.
-_SHOWN_BYTES_MAX = 64
+_KEY_DISPLAY_BYTES_MAX = 64
 
 
 class Prefixes:
@@ -92,10 +94,10 @@ class Prefixes:
             return start.startswith(self.prefixes)
         if end and end <= start:
             return True
-        at = bisect_right(self._starts, start) - 1
-        if at < 0:
+        index = bisect_right(self._starts, start) - 1
+        if index < 0:
             return False
-        bound = self._ends[at]
+        bound = self._ends[index]
         return not bound or bool(end and end <= bound)
 
     def overlap(self, start: bytes, end: bytes | None) -> bool:
@@ -104,8 +106,10 @@ class Prefixes:
             return start.startswith(self.prefixes)
         if end and end <= start:
             return False
-        at = (bisect_left(self._starts, end) if end else len(self._starts)) - 1  # last interval starting before `end`
-        return at >= 0 and (not self._ends[at] or start < self._ends[at])
+        index = (
+            bisect_left(self._starts, end) if end else len(self._starts)
+        ) - 1  # last interval starting before `end`
+        return index >= 0 and (not self._ends[index] or start < self._ends[index])
 
 
 class Rights:
@@ -130,7 +134,7 @@ class Rights:
         self.reads = Prefixes((b"",) if key.admin else key.read)
         self.writes = Prefixes((b"",) if key.admin else key.write)
         self.appends = Prefixes(key.append)
-        self._owned = tuple(prefix for prefix in self.writes.prefixes if prefix.startswith(self.reads.prefixes))
+        self._read_write = tuple(prefix for prefix in self.writes.prefixes if prefix.startswith(self.reads.prefixes))
         """A subset of the prefixes that are both readable and writable, for the fast path."""
         self.retention_ms = key.retention_ms
         self.puts = self.writes.prefixes + key.append
@@ -147,7 +151,7 @@ class Rights:
         kind = type(request)
         if kind is Put:
             if not request.key.startswith(self.puts):  # type: ignore[attr-defined]
-                raise self._denied("write", request.key, None)  # type: ignore[attr-defined]
+                raise self._denied_error("write", request.key, None)  # type: ignore[attr-defined]
             if self.appends.prefixes:
                 self._check_not_reserved(request.key)  # type: ignore[attr-defined]
             if request.prev:  # type: ignore[attr-defined]
@@ -161,75 +165,77 @@ class Rights:
             self.check_read(request.key, None)
         elif isinstance(request, Append):
             if not request.prefix.startswith(self.puts):
-                raise self._denied("write", request.prefix, prefix_end(request.prefix))
+                raise self._denied_error("write", request.prefix, prefix_end(request.prefix))
         elif isinstance(request, Delete):
             self.check_write(request.start, request.end)
             self.check_read(request.start, request.end)
-        elif kind in _READS_ALL:
+        elif kind in _NEEDS_FULL_READ:
             self.check_read(b"", b"")
         elif kind is GrantLease:
             if not self.puts:
                 raise Refused(f"{self.name} may write nothing, so it needs no lease", code=_DENIED)
-        elif kind not in _FREE:
-            raise self.needs_admin()
+        elif kind not in _ALWAYS_ALLOWED:
+            raise self.admin_required_error()
 
     def check_read(self, start: bytes, end: bytes | None) -> None:
         """Raise `Refused(access_denied)` if the key may not read this key or range."""
         if not self.reads.hold(start, end):
-            raise self._denied("read", start, end)
+            raise self._denied_error("read", start, end)
 
     def check_write(self, start: bytes, end: bytes | None) -> None:
         """Raise `Refused(access_denied)` if the key may not write this key or range."""
         if self.appends.prefixes and self.appends.overlap(start, end):
-            raise self._denied("change or delete", start, end, ": it may only append there")
+            raise self._denied_error("change or delete", start, end, ": it may only append there")
         if not self.writes.hold(start, end):
-            raise self._denied("write", start, end)
+            raise self._denied_error("write", start, end)
 
     def may_write(self, key: bytes) -> bool:
         """Return whether the access key may change and delete this record."""
         return key.startswith(self.writes.prefixes) and not key.startswith(self.appends.prefixes)
 
-    def needs_admin(self) -> Refused:
+    def admin_required_error(self) -> Refused:
         return Refused(f"{self.name} may not do this: it needs an admin key", code=_DENIED)
 
     def _check_not_reserved(self, key: bytes) -> None:
         if key.startswith(self.appends.prefixes) and has_append_suffix(key):
-            raise self._denied("put", key, None, ": only an Append creates such a key there")
+            raise self._denied_error("put", key, None, ": only an Append creates such a key there")
 
     def _check_txn(self, txn: Txn) -> None:
         pace(len(txn.compare) + len(txn.success) + len(txn.failure))
         # Hot path on every node: allow common cases inline, and call `check` only for the rest.
-        reads, owned, appends = self.reads.prefixes, self._owned, self.appends.prefixes
+        readable, read_write, append_only = self.reads.prefixes, self._read_write, self.appends.prefixes
         for compare in txn.compare:
-            if compare.end is not None or not compare.key.startswith(reads):
+            if compare.end is not None or not compare.key.startswith(readable):
                 self.check_read(compare.key, compare.end)
         for branch in (txn.success, txn.failure):
             position = 0
             try:
                 for operation in branch:
                     if type(operation) is Put or type(operation) is Add:
-                        if not operation.key.startswith(owned) or operation.key.startswith(appends):
+                        if not operation.key.startswith(read_write) or operation.key.startswith(append_only):
                             self.check(operation)
-                    elif not (type(operation) is Range and operation.end is None and operation.start.startswith(reads)):
+                    elif not (
+                        type(operation) is Range and operation.end is None and operation.start.startswith(readable)
+                    ):
                         self.check(operation)
                     position += 1
-            except Refused as refusal:
-                refusal.operation = (position, *refusal.operation)
+            except Refused as error:
+                error.operation = (position, *error.operation)
                 raise
 
-    def _denied(self, verb: str, start: bytes, end: bytes | None, why: str = "") -> Refused:
+    def _denied_error(self, verb: str, start: bytes, end: bytes | None, detail: str = "") -> Refused:
         if end is None:
-            what = _shown(start)
+            target = _short_repr(start)
         elif not start and not end:
-            what = "all keys"
+            target = "all keys"
         else:
-            what = f"all keys from {_shown(start)}" + (f" up to {_shown(end)}" if end else " on")
-        return Refused(f"{self.name} may not {verb} {what}{why}", code=_DENIED)
+            target = f"all keys from {_short_repr(start)}" + (f" up to {_short_repr(end)}" if end else " on")
+        return Refused(f"{self.name} may not {verb} {target}{detail}", code=_DENIED)
 
 
-EVERYTHING = Rights(AccessKey("", 0, (), (), True))
+FULL_ACCESS = Rights(AccessKey("", 0, (), (), True))
 """The permissions of the node itself, and of every client in a cluster without access keys."""
 
 
-def _shown(key: bytes) -> str:
-    return repr(key) if len(key) <= _SHOWN_BYTES_MAX else f"{key[:_SHOWN_BYTES_MAX]!r}…"
+def _short_repr(key: bytes) -> str:
+    return repr(key) if len(key) <= _KEY_DISPLAY_BYTES_MAX else f"{key[:_KEY_DISPLAY_BYTES_MAX]!r}…"

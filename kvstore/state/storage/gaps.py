@@ -16,7 +16,7 @@ BYTES_MAX = 8 * 1024 * 1024
 # Memory per gap, excluding its two keys.
 _GAP_BYTES = 220
 # Splitting or merging gaps takes a few microseconds per key and cannot pause, so larger writes are tracked coarsely.
-KEYS_NOTED_MAX = 4096
+TRACKED_KEYS_MAX = 4096
 
 
 class Gaps:
@@ -32,37 +32,37 @@ class Gaps:
     def above(self, key: bytes) -> tuple[bytes, bytes | None]:
         """Return the first range at or after `key` that may contain keys. Its end is None if no gap follows."""
         bounds = self._bounds
-        at = bisect_right(bounds, key)
-        if at & 1:
-            self._sizes.move_to_end(bounds[at - 1])
-            key = bounds[at]
-            at += 1
-        return key, bounds[at] if at < len(bounds) else None
+        index = bisect_right(bounds, key)
+        if index & 1:
+            self._sizes.move_to_end(bounds[index - 1])
+            key = bounds[index]
+            index += 1
+        return key, bounds[index] if index < len(bounds) else None
 
-    def single_keys(self, key: bytes, end: bytes, count_max: int) -> tuple[list[bytes], bytes]:
+    def isolated_keys(self, key: bytes, end: bytes, count_max: int) -> tuple[list[bytes], bytes]:
         """Return a run of keys that are separated by gaps, starting at `key`, and the position after the run.
 
         `key` must not be in a gap. The run stops at `end`, or at the first range that may contain several keys.
         """
-        bounds, use, keys = self._bounds, self._sizes.move_to_end, []
+        bounds, mark_used, keys = self._bounds, self._sizes.move_to_end, []
         first = bisect_right(bounds, key)
-        for at in range(first, min(len(bounds), first + 2 * count_max), 2):
-            if key >= end or bounds[at] != key + b"\0":
+        for index in range(first, min(len(bounds), first + 2 * count_max), 2):
+            if key >= end or bounds[index] != key + b"\0":
                 break
             keys.append(key)
-            use(bounds[at])
-            key = bounds[at + 1]
+            mark_used(bounds[index])
+            key = bounds[index + 1]
         return keys, key
 
     def below(self, key: bytes) -> tuple[bytes, bytes]:
         """Return the last range below `key` that may contain keys."""
         bounds = self._bounds
-        at = bisect_left(bounds, key)
-        if at & 1:
-            at -= 1
-            key = bounds[at]
+        index = bisect_left(bounds, key)
+        if index & 1:
+            index -= 1
+            key = bounds[index]
             self._sizes.move_to_end(key)
-        return bounds[at - 1] if at else b"", key
+        return bounds[index - 1] if index else b"", key
 
     def add(self, low: bytes, high: bytes) -> None:
         """Record that `[low, high)` is empty."""
@@ -78,18 +78,20 @@ class Gaps:
             last += 1
         self._replace(first, last, [low, high])
 
-    def forget(self, key: bytes) -> None:
+    def evict(self, key: bytes) -> None:
         """Remove the gap containing `key`, if any."""
-        at = bisect_right(self._bounds, key)
-        if at & 1:
-            self._replace(at - 1, at + 1, [])
+        index = bisect_right(self._bounds, key)
+        if index & 1:
+            self._replace(index - 1, index + 1, [])
 
     def deleted(self, keys: Sequence[bytes]) -> None:
         """Extend the gaps adjacent to deleted keys. Other deletions are ignored, as most leave isolated tombstones."""
         bounds = self._bounds
-        for key in keys[:KEYS_NOTED_MAX]:
-            at = bisect_right(bounds, key)
-            if not at & 1 and ((at and bounds[at - 1] == key) or (at < len(bounds) and bounds[at] == key + b"\0")):
+        for key in keys[:TRACKED_KEYS_MAX]:
+            index = bisect_right(bounds, key)
+            if not index & 1 and (
+                (index and bounds[index - 1] == key) or (index < len(bounds) and bounds[index] == key + b"\0")
+            ):
                 self.add(key, key + b"\0")
 
     def put(self, keys: Collection[bytes]) -> list[bytes]:
@@ -102,26 +104,26 @@ class Gaps:
         is_in_gap = map(and_, map(bisect_right, repeat(bounds), keys), repeat(1))
         last = b""
         for key in compress(keys, is_in_gap):
-            at = bisect_right(bounds, key)
-            low, after, high = bounds[at - 1], key + b"\0", bounds[at]
-            if len(inside) >= KEYS_NOTED_MAX:  # drop the part of the gap that the remaining keys could fall into
+            index = bisect_right(bounds, key)
+            low, after, high = bounds[index - 1], key + b"\0", bounds[index]
+            if len(inside) >= TRACKED_KEYS_MAX:  # drop the part of the gap that the remaining keys could fall into
                 last = last or max(keys)
                 after = max(after, last + b"\0")
             halves = ([low, key] if low < key else []) + ([after, high] if after < high else [])
-            self._replace(at - 1, at + 1, halves)
+            self._replace(index - 1, index + 1, halves)
             inside.append(key)
         return inside
 
     def _replace(self, first: int, last: int, new: list[bytes]) -> None:
         bounds, sizes = self._bounds, self._sizes
-        for at in range(first, last, 2):
-            self._bytes -= sizes.pop(bounds[at])
+        for index in range(first, last, 2):
+            self._bytes -= sizes.pop(bounds[index])
         bounds[first:last] = new
-        for at in range(0, len(new), 2):
-            size = sizes[new[at]] = len(new[at]) + len(new[at + 1]) + _GAP_BYTES
+        for index in range(0, len(new), 2):
+            size = sizes[new[index]] = len(new[index]) + len(new[index + 1]) + _GAP_BYTES
             self._bytes += size
         while self._bytes > BYTES_MAX:
             low, size = sizes.popitem(last=False)
             self._bytes -= size
-            at = bisect_left(bounds, low)
-            del bounds[at : at + 2]
+            index = bisect_left(bounds, low)
+            del bounds[index : index + 2]

@@ -68,10 +68,10 @@ RECORD_LEASE = slice(25, 33)
 NO_LEASE = bytes(8)
 
 # The header of an `i` entry: format, kind, and the revision that replaced the record.
-_ENDED = struct.Struct(">BBQ")
-ENDED_BYTES = _ENDED.size
-pack_ended = _ENDED.pack
-unpack_ended = _ENDED.unpack_from
+_VERSION_HEADER = struct.Struct(">BBQ")
+VERSION_HEADER_BYTES = _VERSION_HEADER.size
+pack_version_header = _VERSION_HEADER.pack
+unpack_version_header = _VERSION_HEADER.unpack_from
 WHOLE_RECORD = 0
 WITHIN_BATCH = 1
 
@@ -83,20 +83,20 @@ TERMINATOR = b"\x00\x01"
 AFTER_TERMINATOR = b"\x00\x02"
 
 
-def check_format(found: int) -> None:
-    if found > FORMAT:
+def check_format(stored_format: int) -> None:
+    if stored_format > FORMAT:
         raise StartupError(
-            f"the state has format {found}, but this release supports formats up to {FORMAT}: upgrade kvstore",
+            f"the state has format {stored_format}, but this release supports formats up to {FORMAT}: upgrade kvstore",
             code="data_format_newer",
         )
 
 
-def record_of(key: bytes, packed: bytes, keys_only: bool = False) -> Record:
+def unpack_record(key: bytes, packed: bytes, keys_only: bool = False) -> Record:
     _, create_revision, mod_revision, version, lease = unpack_header(packed)
     return Record(key, b"" if keys_only else packed[HEADER_BYTES:], create_revision, mod_revision, version, lease)
 
 
-def mod_revision_of(packed: bytes) -> int:
+def unpack_mod_revision(packed: bytes) -> int:
     return int.from_bytes(packed[MOD_REVISION], "big")
 
 

@@ -142,7 +142,7 @@ _OPEN_FILES_MAX = 512
 # The number of level 0 files (about 30 MiB each) that triggers a compaction. Each compaction rewrites the whole next
 # level (up to 256 MiB), so doubling RocksDB's default halves that work. Reads check more filters, at no measurable
 # cost. RocksDB throttles writes at 20 files.
-_FLUSHED_FILES_MERGED = 8
+_LEVEL0_COMPACTION_TRIGGER = 8
 # Flushes and compactions sync in small increments, because every response waits for the Raft log on the same disk. They
 # are deliberately not rate-limited: with a limit of 128 MiB/s, writing 16 KiB values at 40 MiB/s stalled all replicas
 # for over a second at the same entry. RocksDB's auto-tuned rate limiter also stalls writes.
@@ -157,29 +157,29 @@ _COMPACTION_BYTES_MAX = 512 * 1024 * 1024
 _SKIPPED_MAX = 24
 # Probe the gaps around one in this many keys that are deleted or put into a gap, at about 30 us each. This finds gaps
 # before the first scan, even on followers, and evicts gaps without tombstones.
-_CHECK_EVERY = 256
+_PROBE_INTERVAL = 256
 # Probes delay the write, so limit their number and the consecutive tombstones that each one may skip.
-_CHECKS_MAX, _CHECKED_MAX = 16, 2048
+_PROBES_MAX, _PROBE_SKIPPED_MAX = 16, 2048
 # The cost of stepping from one mark to the next (`tombstones.py`), and the skip limit for a step over several marks.
 _MARK_TO_MARK_US, _SKIPPED_PAST_MARKS_MAX = 2500, 256
 # Isolated keys between gaps are cheaper to read in batches. A batch of the largest values takes 32 MiB.
-_READ_AT_ONCE_MAX = 32
+_MULTI_GET_KEYS_MAX = 32
 # How many edges (keys just before a gap) to cache. With the longest keys, they take 16 MiB.
 _EDGES_MAX = 4096
 # Wasted time, expressed as the bytes that a compaction could rewrite instead (`Compactor`): about 128 per microsecond.
 _TOMBSTONE_WORK, _JUMP_WORK, _SEARCH_WORK = 128, 512, 4096
 # Even fully compacted files are up to 20% larger than their contents, because of indexes and filters.
-_DISK_PER_NEEDED_BYTE_MAX = 4 / 3
+_SPACE_AMPLIFICATION_MAX = 4 / 3
 # Less waste is not worth a compaction. Even an empty memtable accounts for a few MiB.
 _WASTE_BYTES_MIN = 16 * 1024 * 1024
 # Copying a batch of this size takes about 1 ms.
-_PACKED_AT_ONCE, _PACKED_BYTES_AT_ONCE = 2048, 1024 * 1024
+_SMALL_BATCH_KEYS, _SMALL_BATCH_BYTES = 2048, 1024 * 1024
 # The reserved prefix for tombstone marks. Callers never use keys this high.
 _AFTER_ALL_KEYS = b"\xff" * 8
 # The prefix for the undo log of a staged batch (`undo.py`), which sorts after the marks.
 _UNDO = _AFTER_ALL_KEYS + b"\xff"
 # RocksDB holds the GIL for up to 2 us per key written, so larger batches are staged in steps.
-WRITTEN_AT_ONCE_MAX = 16_384
+UNSTAGED_KEYS_MAX = 16_384
 _STEP_KEYS, _STEP_US_PER_KEY = 1024, 5
 
 # Maps our metric names to RocksDB properties.
@@ -219,7 +219,7 @@ def _options(open_files_max: int) -> Options:
     table.set_index_block_restart_interval(_INDEX_RESTART_INTERVAL)
     options.set_block_based_table_factory(table)
     options.set_compression_type(DBCompressionType.none())
-    options.set_level_zero_file_num_compaction_trigger(_FLUSHED_FILES_MERGED)
+    options.set_level_zero_file_num_compaction_trigger(_LEVEL0_COMPACTION_TRIGGER)
     options.set_max_background_jobs(2)
     options.set_max_compaction_bytes(_COMPACTION_BYTES_MAX)
     options.set_bytes_per_sync(_BYTES_PER_SYNC)
@@ -236,7 +236,7 @@ def _options(open_files_max: int) -> Options:
     return options
 
 
-def _open_to_read(path: str, open_files_max: int) -> Any:
+def _open_read_only(path: str, open_files_max: int) -> Any:
     """Open a database read-only. Opening holds the GIL, so tables are loaded lazily."""
     check_exists(path)
     check_manifest(path)
@@ -247,7 +247,7 @@ def _open_to_read(path: str, open_files_max: int) -> Any:
 
 
 def _read_all(path: str, is_cancelled: Callable[[], bool]) -> None:
-    db = _open_to_read(path, _OPEN_FILES_MAX)
+    db = _open_read_only(path, _OPEN_FILES_MAX)
     try:
         cursor = db.iter()
         cursor.seek_to_first()
@@ -261,9 +261,9 @@ def _read_all(path: str, is_cancelled: Callable[[], bool]) -> None:
         db.close()
 
 
-def _tables_of(path: str) -> set[str]:
+def _list_tables(path: str) -> set[str]:
     try:
-        db = _open_to_read(path, _OPEN_FILES_MAX)
+        db = _open_read_only(path, _OPEN_FILES_MAX)
     except Exception as error:
         if "No such file" in str(error):
             raise Incomplete(str(error)) from error
@@ -288,7 +288,7 @@ def _is_damage(error: Exception, *, is_read: bool) -> bool:
     return "Corruption" in text or (is_read and type(error) is Exception and errno_in(text) == errno.EIO)
 
 
-def _gave_up(cursor: Any) -> bool:
+def _hit_skip_limit(cursor: Any) -> bool:
     """Return whether an iterator stopped because it skipped too many tombstones. Re-raises any other error."""
     try:
         cursor.status()
@@ -328,7 +328,7 @@ class _RocksBatch:
         self._native.delete_range(begin, end)
         self.ranges.append((begin, end))
 
-    def take_steps(self) -> Iterator[dict[bytes, bytes | None]]:
+    def drain_steps(self) -> Iterator[dict[bytes, bytes | None]]:
         """Remove the single-key changes from this batch, and yield them in sorted chunks, with None for deletions.
 
         Keys inside deleted ranges stay in the batch, because they must be written after the range deletes. May pause.
@@ -343,10 +343,10 @@ class _RocksBatch:
         while step := {key: written.pop(key, None) for key in islice(keys, _STEP_KEYS)}:
             yield step
 
-    def packed(self) -> WriteBatch:
+    def to_native(self) -> WriteBatch:
         """Build the RocksDB `WriteBatch`. May pause if the batch is large."""
         put, written = self._native.put, self.written
-        if len(written) <= _PACKED_AT_ONCE and sum(map(len, written.values())) <= _PACKED_BYTES_AT_ONCE:
+        if len(written) <= _SMALL_BATCH_KEYS and sum(map(len, written.values())) <= _SMALL_BATCH_BYTES:
             keys = sorted(written)  # RocksDB starts each insert from the position of the previous key
             list(map(put, keys, map(written.__getitem__, keys)))
         else:
@@ -357,7 +357,7 @@ class _RocksBatch:
         return self._native
 
 
-def _batch_of(changes: dict[bytes, bytes | None]) -> _RocksBatch:
+def _build_batch(changes: dict[bytes, bytes | None]) -> _RocksBatch:
     batch = _RocksBatch()
     for key, value in changes.items():
         if value is None:
@@ -371,7 +371,7 @@ def _undo_key(step: int) -> bytes:
     return _UNDO + step.to_bytes(4, "big")
 
 
-class _Moment:
+class _Snapshot:
     """A lazy snapshot of the storage. Its cursors are opened only if a write occurs while scans are using it.
 
     The `limited` cursor skips at most `_PROBE_SKIPPED_MAX` tombstones, and `unlimited` skips any number. `deletions` is
@@ -382,8 +382,8 @@ class _Moment:
 
     def __init__(self) -> None:
         self.scans = self.deletions = 0
-        self.near: Any = None
-        self.far: Any = None
+        self.limited: Any = None
+        self.unlimited: Any = None
 
 
 class RocksStorage:
@@ -425,7 +425,7 @@ class RocksStorage:
         self._is_read_only = read_only
         try:
             if read_only:
-                self._db = _open_to_read(path, open_files_max)
+                self._db = _open_read_only(path, open_files_max)
             else:
                 check_manifest(path)
                 options, known_damage = _options(open_files_max), read_damage_note(path)
@@ -436,26 +436,26 @@ class RocksStorage:
         except Exception as error:
             text = str(error)
             if "lock file" in text or "lock hold" in text:
-                whose = "this process itself" if "current process" in text else "another process"
-                raise StartupError(f"{path} is in use by {whose}", code="data_dir_in_use") from error
+                holder = "this process itself" if "current process" in text else "another process"
+                raise StartupError(f"{path} is in use by {holder}", code="data_dir_in_use") from error
             is_unreadable = ("No such file" in text and "mkdir" not in text) or (read_only and is_io_error(text))
             is_invalid = any(status in text for status in ("Corruption", "Invalid argument", "Not implemented"))
             if (is_unreadable or is_invalid) and errno_in(text) == errno.EIO:
                 raise StartupError(f"the state in {path} is damaged: {text}", code="state_damaged") from error
-            raise self._failed(f"opening {path}", error) from error
+            raise self._wrap_error(f"opening {path}", error) from error
         # Reserve the block cache for scans. `mvcc.Records` already caches point reads, and filling the block cache
         # would take a quarter of their time.
-        reading = ReadOptions()
-        reading.fill_cache(False)  # type: ignore[call-arg]  # missing from the type stub
-        self._db.set_read_options(reading)
-        self._caching = ReadOptions()
+        read_options = ReadOptions()
+        read_options.fill_cache(False)  # type: ignore[call-arg]  # missing from the type stub
+        self._db.set_read_options(read_options)
+        self._fill_cache_options = ReadOptions()
         self._get = self._db.get
         self._writer = self._db.write
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]  # actually a property
         self._gaps = Gaps()
         self._edges: set[bytes] = set()  # keys after which a step hit the skip limit; later scans jump instead
-        self._moment, self._recent = _Moment(), RecentDeletions()
+        self._snapshot, self._recent = _Snapshot(), RecentDeletions()
         self._deleted = self._splits = 0
         stored = () if read_only else self._db.items(from_key=_AFTER_ALL_KEYS)
         self._marks = Marks((key.removeprefix(_AFTER_ALL_KEYS), mark) for key, mark in stored if key < _UNDO)
@@ -466,37 +466,37 @@ class RocksStorage:
                 work_bytes = file["num_deletions"] * _TOMBSTONE_WORK
                 self._compactor.owe("deletions", file["start_key"], file["end_key"], work_bytes)
         try:
-            self._undo_steps(read_only)
+            self._roll_back_staged(read_only)
         except Exception as error:
             self.close()
-            failure = self._failed("reading", error)
+            failure = self._wrap_error("reading", error)
             raise (StartupError(self.damage, code="state_damaged") if self.damage else failure) from error
         self.damage = self.damage or known_damage
 
-    def _failed(self, what: str, error: Exception) -> StorageFailed:
-        if not self.damage and _is_damage(error, is_read=what in ("reading", "scanning")):
+    def _wrap_error(self, action: str, error: Exception) -> StorageFailed:
+        if not self.damage and _is_damage(error, is_read=action in ("reading", "scanning")):
             self.damage = f"the state in {self._path} is damaged: {error}"
-        return StorageFailed(errno_in(str(error)), f"{what} failed: {error}")
+        return StorageFailed(errno_in(str(error)), f"{action} failed: {error}")
 
-    def _undo_steps(self, read_only: bool) -> None:
+    def _roll_back_staged(self, read_only: bool) -> None:
         """Roll back a staged batch that was never committed. In read-only mode, only hide its changes."""
         number = 0
         while (encoded := self._db.get(_undo_key(number))) is not None:
-            self._hide().load(encoded)
+            self._ensure_undo().load(encoded)
             number += 1
         if self._undo is not None and not read_only:
-            self.write(_batch_of(self._undo.values))
+            self.write(_build_batch(self._undo.values))
 
-    def _hide(self) -> Undo:
+    def _ensure_undo(self) -> Undo:
         """Return the undo log, creating it if necessary and routing reads through it to hide staged changes."""
         if self._undo is None:
             self._undo = Undo()
-            old, present = self._undo.values, self._db.get
+            old_values, db_get = self._undo.values, self._db.get
 
             def get(key: Any, *options: Any) -> Any:
                 if isinstance(key, list):
-                    return [get(one) for one in key]
-                return old[key] if key in old else present(key, *options)
+                    return [get(single_key) for single_key in key]
+                return old_values[key] if key in old_values else db_get(key, *options)
 
             self._get = get
         return self._undo
@@ -506,14 +506,14 @@ class RocksStorage:
             packed: bytes | None = self._get(key)
             return packed
         except Exception as error:
-            raise self._failed("reading", error) from error
+            raise self._wrap_error("reading", error) from error
 
     def get_many(self, keys: list[bytes], /) -> list[bytes | None]:
         try:
             packed: list[bytes | None] = self._get(keys)  # RocksDB's batched MultiGet
             return packed
         except Exception as error:
-            raise self._failed("reading", error) from error
+            raise self._wrap_error("reading", error) from error
 
     def scan(self, begin: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         return self._scan_down(begin, end) if reverse else self._scan_up(begin, end)
@@ -526,23 +526,25 @@ class RocksStorage:
         options.set_max_skippable_internal_keys(skipped_max)
         return self._db.iter(options)
 
-    def _scan_up(self, begin: bytes, end: bytes, with_steps: bool = False) -> Iterator[Pair]:
-        if self._undo is not None and not with_steps:
+    def _scan_up(self, begin: bytes, end: bytes, include_staged: bool = False) -> Iterator[Pair]:
+        if self._undo is not None and not include_staged:
             yield from self._undo.scan(self._scan_up(begin, end, True), begin, end, False)
             return
-        moment, edges, position, jumps = self._moment, self._edges, begin, 0
-        moment.scans += 1
+        snapshot, edges, position, jumps = self._snapshot, self._edges, begin, 0
+        snapshot.scans += 1
         try:
             cursor = self._cursor(end, _SKIPPED_MAX)
-            key_of, value_of, step = cursor.key, cursor.value, cursor.next
+            get_key, get_value, step = cursor.key, cursor.value, cursor.next
             while True:
-                if moment is self._moment:
+                if snapshot is self._snapshot:
                     position, high = self._gaps.above(position)
                     if high == position + b"\0" and position < end:
                         # The caller may need only one pair, so increase the batch size gradually.
-                        keys, position = self._gaps.single_keys(position, end, min(1 + 3 * jumps, _READ_AT_ONCE_MAX))
+                        keys, position = self._gaps.isolated_keys(
+                            position, end, min(1 + 3 * jumps, _MULTI_GET_KEYS_MAX)
+                        )
                         jumps += len(keys)
-                        for key, value in zip(keys, self._get(keys, None, self._caching), strict=True):
+                        for key, value in zip(keys, self._get(keys, None, self._fill_cache_options), strict=True):
                             if value is not None:
                                 yield key, value
                         continue
@@ -550,53 +552,53 @@ class RocksStorage:
                     return
                 cursor.seek(position)
                 last = None
-                while (key := key_of()) is not None:
-                    yield key, value_of()
+                while (key := get_key()) is not None:
+                    yield key, get_value()
                     last = key
                     if key in edges:
                         jumps += 1
                         break
                     step()
                 else:
-                    if not _gave_up(cursor):
+                    if not _hit_skip_limit(cursor):
                         return
                     if last is not None:
                         position = last + b"\0"
-                        self._note_edge(last)
-                    pair = self._search_up(moment, position, end)
+                        self._record_edge(last)
+                    pair = self._search_up(snapshot, position, end)
                     if pair is None:
                         return
                     yield pair
                     key = pair[0]
                 position = key + b"\0"
         except Exception as error:
-            raise self._failed("scanning", error) from error
+            raise self._wrap_error("scanning", error) from error
         finally:
-            moment.scans -= 1
+            snapshot.scans -= 1
             if jumps:
                 self._compactor.owe("scans", begin, position, jumps * _JUMP_WORK)
 
-    def _scan_down(self, begin: bytes, end: bytes, with_steps: bool = False) -> Iterator[Pair]:
-        if self._undo is not None and not with_steps:
+    def _scan_down(self, begin: bytes, end: bytes, include_staged: bool = False) -> Iterator[Pair]:
+        if self._undo is not None and not include_staged:
             yield from self._undo.scan(self._scan_down(begin, end, True), begin, end, True)
             return
         # rocksdict 0.3 ignores lower bounds, and a reverse iterator looks one key ahead, so it would run into
         # tombstones below the range. To avoid this, read the two lowest pairs with a forward scan and stop above them.
-        moment = self._moment
-        moment.scans += 1
+        snapshot = self._snapshot
+        snapshot.scans += 1
         try:
             cursor = self._cursor(end, _SKIPPED_MAX)  # must be opened before the first pause
             try:
                 lowest = list(islice(self._scan_up(begin, end, True), 2))
             except StorageFailed:  # the caller may stop long before it reaches the damage
-                yield from self._scan_down_unbounded(moment.far or self._cursor(None), begin, end)
+                yield from self._scan_down_unbounded(snapshot.unlimited or self._cursor(None), begin, end)
                 return
             if len(lowest) == 2:
-                yield from self._scan_down_to(moment, cursor, lowest[1][0], end)
+                yield from self._scan_down_to(snapshot, cursor, lowest[1][0], end)
         except DbClosedError as error:
-            raise self._failed("scanning", error) from error
+            raise self._wrap_error("scanning", error) from error
         finally:
-            moment.scans -= 1
+            snapshot.scans -= 1
         yield from reversed(lowest)
 
     def _scan_down_unbounded(self, cursor: Any, begin: bytes, end: bytes) -> Iterator[Pair]:
@@ -608,67 +610,67 @@ class RocksStorage:
                     return
                 yield end, cursor.value()
         except Exception as error:
-            raise self._failed("scanning", error) from error
+            raise self._wrap_error("scanning", error) from error
 
-    def _scan_down_to(self, moment: _Moment, cursor: Any, floor: bytes, end: bytes) -> Iterator[Pair]:
+    def _scan_down_to(self, snapshot: _Snapshot, cursor: Any, floor: bytes, end: bytes) -> Iterator[Pair]:
         """Yield the pairs strictly between `floor` and `end`, in reverse. `floor` must be an existing key."""
         edges, position, jumps = self._edges, end, 0
         try:
-            key_of, value_of, step = cursor.key, cursor.value, cursor.prev
+            get_key, get_value, step = cursor.key, cursor.value, cursor.prev
             while True:
-                if moment is self._moment:
+                if snapshot is self._snapshot:
                     low, position = self._gaps.below(position)
                     if position == low + b"\0" and low > floor:
-                        if (value := self._get(low, None, self._caching)) is not None:
+                        if (value := self._get(low, None, self._fill_cache_options)) is not None:
                             yield low, value
                         position, jumps = low, jumps + 1
                         continue
                 _seek_below(cursor, position)
                 last = None
-                while (key := key_of()) is not None:
+                while (key := get_key()) is not None:
                     if key <= floor:
                         return
-                    yield key, value_of()
+                    yield key, get_value()
                     position = last = key
                     if key in edges:
                         jumps += 1
                         break
                     step()
                 else:
-                    _gave_up(cursor)  # the cursor cannot be exhausted here, so this only checks for errors
+                    _hit_skip_limit(cursor)  # the cursor cannot be exhausted here, so this only checks for errors
                     if last is not None:
-                        self._note_edge(last)
-                    position, value = self._search_down(moment, floor, position)
+                        self._record_edge(last)
+                    position, value = self._search_down(snapshot, floor, position)
                     if position <= floor:
                         return
                     yield position, value
         except Exception as error:
-            raise self._failed("scanning", error) from error
+            raise self._wrap_error("scanning", error) from error
         finally:
             if jumps:
                 self._compactor.owe("scans", position, end, jumps * _JUMP_WORK)
 
-    def _note_edge(self, key: bytes) -> None:
+    def _record_edge(self, key: bytes) -> None:
         if len(self._edges) >= _EDGES_MAX:
             self._edges.clear()
         self._edges.add(key)
 
-    def _search_up(self, moment: _Moment, begin: bytes, end: bytes) -> Pair | None:
+    def _search_up(self, snapshot: _Snapshot, begin: bytes, end: bytes) -> Pair | None:
         """Return the first pair in `[begin, end)`, however many tombstones precede it. May pause."""
-        cursor = moment.near
+        cursor = snapshot.limited
         if cursor is not None:
             cursor.seek(begin)
-        if cursor is None or (not cursor.valid() and _gave_up(cursor)):
+        if cursor is None or (not cursor.valid() and _hit_skip_limit(cursor)):
             pair = self._walk_up(begin, end)
             reached = end if pair is None else pair[0]
             self._compactor.owe("scans", begin, reached, _SEARCH_WORK)
-            if moment is self._moment:
+            if snapshot is self._snapshot:
                 return pair
             # Below `reached`, the snapshot can only contain keys that have since been deleted.
-            reached = min((low for low, _ in self._recent.within(moment.deletions, begin, reached)), default=reached)
+            reached = min((low for low, _ in self._recent.within(snapshot.deletions, begin, reached)), default=reached)
             if reached >= end:
                 return None
-            cursor = moment.far
+            cursor = snapshot.unlimited
             cursor.seek(reached)
             cursor.status()
         return (cursor.key(), cursor.value()) if cursor.valid() and cursor.key() < end else None
@@ -681,7 +683,7 @@ class RocksStorage:
         marks = 1
         while (position := self._gaps.above(position)[0]) < end:
             high = self._marks.above(position, marks, end)
-            pair = self._note_gap(position, high, 0 if marks == 1 else _SKIPPED_PAST_MARKS_MAX)
+            pair = self._probe_gap(position, high, 0 if marks == 1 else _SKIPPED_PAST_MARKS_MAX)
             if pair is not None:
                 return pair
             if marks == 1 or self._gaps.above(position)[0] >= high:
@@ -699,7 +701,7 @@ class RocksStorage:
             if self._marks.below(position, 1, floor) == floor:
                 return position
             low = self._marks.below(position, marks, floor)
-            pair = self._note_gap(low, position, 0 if marks == 1 else _SKIPPED_PAST_MARKS_MAX)
+            pair = self._probe_gap(low, position, 0 if marks == 1 else _SKIPPED_PAST_MARKS_MAX)
             if pair is None and (marks == 1 or self._gaps.above(low)[0] >= position):
                 position, marks = low, 2 * marks
             elif marks == 1:
@@ -708,24 +710,24 @@ class RocksStorage:
                 marks = 1
                 pace(_MARK_TO_MARK_US)
 
-    def _search_down(self, moment: _Moment, floor: bytes, end: bytes) -> Pair:
+    def _search_down(self, snapshot: _Snapshot, floor: bytes, end: bytes) -> Pair:
         """Return the last pair below `end`, however many tombstones follow it.
 
         `floor` must be an existing key below `end`. May pause.
         """
-        if moment.near is not None:
-            _seek_below(moment.near, end)
-            if moment.near.valid() or not _gave_up(moment.near):
-                return moment.near.key(), moment.near.value()
+        if snapshot.limited is not None:
+            _seek_below(snapshot.limited, end)
+            if snapshot.limited.valid() or not _hit_skip_limit(snapshot.limited):
+                return snapshot.limited.key(), snapshot.limited.value()
         reached = self._walk_down(floor + b"\0", end)
-        if moment is not self._moment:
-            cursor, deleted = moment.far, self._recent.within(moment.deletions, reached, end)
+        if snapshot is not self._snapshot:
+            cursor, deleted = snapshot.unlimited, self._recent.within(snapshot.deletions, reached, end)
             _seek_below(cursor, max((high for _, high in deleted), default=reached))
             cursor.status()
             return cursor.key(), cursor.value()
         # The iterator must not run into a known gap, so first either find a key above that gap or extend the gap.
         low, high = self._gaps.below(end)
-        while low > floor and self._note_gap(low, high) is None:
+        while low > floor and self._probe_gap(low, high) is None:
             low, high = self._gaps.below(low)
         cursor = self._cursor(high)
         cursor.seek_for_prev(high)
@@ -735,7 +737,7 @@ class RocksStorage:
         self._compactor.owe("scans", key, end, _SEARCH_WORK)
         return key, cursor.value()
 
-    def _note_gap(self, begin: bytes, end: bytes, skipped_max: int = 0) -> Pair | None:
+    def _probe_gap(self, begin: bytes, end: bytes, skipped_max: int = 0) -> Pair | None:
         """Return the first pair in `[begin, end)`, jumping over known gaps, and record the gap before it.
 
         Returns None if the range is empty, or if more than `skipped_max` consecutive tombstones precede the pair.
@@ -751,7 +753,7 @@ class RocksStorage:
             if cursor.valid():
                 self._gaps.add(begin, cursor.key())
                 return cursor.key(), cursor.value()
-            if _gave_up(cursor):
+            if _hit_skip_limit(cursor):
                 return None
             self._gaps.add(begin, position)
 
@@ -759,40 +761,40 @@ class RocksStorage:
         return _RocksBatch()
 
     def stage_large_batch(self, batch: _RocksBatch) -> None:
-        if len(batch.written) + len(batch.deleted) <= WRITTEN_AT_ONCE_MAX:
+        if len(batch.written) + len(batch.deleted) <= UNSTAGED_KEYS_MAX:
             return
-        for changes in batch.take_steps():
+        for changes in batch.drain_steps():
             try:
                 old = dict(zip(changes, self._db.get(list(changes)), strict=True))
             except Exception as error:
-                raise self._failed("reading", error) from error
-            step = _batch_of(changes)
-            packed, undo = step.packed(), self._hide()
-            packed.put(_undo_key(undo.steps), encoded := undo.add(old))
-            self._write(step, packed)
+                raise self._wrap_error("reading", error) from error
+            step = _build_batch(changes)
+            native, undo = step.to_native(), self._ensure_undo()
+            native.put(_undo_key(undo.steps), encoded := undo.add(old))
+            self._write(step, native)
             pace(_STEP_US_PER_KEY * len(changes) + len(encoded) // 256)
 
     def write(self, batch: _RocksBatch) -> None:
-        packed, undo = batch.packed(), self._undo
+        native, undo = batch.to_native(), self._undo
         if undo is not None:
             for number in range(undo.steps):
-                packed.delete(_undo_key(number))
-        self._write(batch, packed)
+                native.delete(_undo_key(number))
+        self._write(batch, native)
         if undo is not None:
             self._undo, self._get = None, self._db.get
 
-    def _write(self, batch: _RocksBatch, packed: WriteBatch) -> None:
+    def _write(self, batch: _RocksBatch, native: WriteBatch) -> None:
         gaps = self._gaps
         try:
-            if self._moment.scans:
-                moment, self._moment = self._moment, _Moment()
-                moment.near, moment.far = self._cursor(None, _CHECKED_MAX), self._cursor(None)
-                moment.deletions = self._recent.writes
+            if self._snapshot.scans:
+                snapshot, self._snapshot = self._snapshot, _Snapshot()
+                snapshot.limited, snapshot.unlimited = self._cursor(None, _PROBE_SKIPPED_MAX), self._cursor(None)
+                snapshot.deletions = self._recent.writes
             if batch.deleted or batch.ranges:
                 self._recent.add(batch.deleted, batch.ranges)
-                for slot, mark in self._marks.choose(batch.deleted):
-                    packed.put(_AFTER_ALL_KEYS + slot, mark)
-            self._writer(packed, self._write_options)
+                for slot, mark in self._marks.sample(batch.deleted):
+                    native.put(_AFTER_ALL_KEYS + slot, mark)
+            self._writer(native, self._write_options)
             # Handle puts last, so that a key that was deleted and then rewritten does not end up in a gap.
             for begin, end in batch.ranges:
                 gaps.add(begin, end)
@@ -800,44 +802,44 @@ class RocksStorage:
                 gaps.deleted(batch.deleted)
             inside = gaps.put(batch.written)
         except Exception as error:
-            raise self._failed("writing", error) from error
+            raise self._wrap_error("writing", error) from error
         try:
             if inside:
-                self._check_split(inside)
+                self._probe_splits(inside)
             if batch.deleted:
-                self._check_deleted(batch.deleted)
+                self._probe_deleted(batch.deleted)
         except Exception as error:
-            failure = self._failed("scanning", error)
+            failure = self._wrap_error("scanning", error)
             if not self.damage:  # these scans are an optimisation, so a damaged neighbour must not fail the write
                 raise failure from error
 
-    def _check_deleted(self, keys: list[bytes]) -> None:
+    def _probe_deleted(self, keys: list[bytes]) -> None:
         """Look for gaps around a sample of the deleted keys."""
         self._compactor.owe("deletions", min(keys), max(keys), len(keys) * _TOMBSTONE_WORK)
-        chosen = keys[-self._deleted % _CHECK_EVERY :: max(_CHECK_EVERY, len(keys) // _CHECKS_MAX)]
+        sample = keys[-self._deleted % _PROBE_INTERVAL :: max(_PROBE_INTERVAL, len(keys) // _PROBES_MAX)]
         self._deleted += len(keys)
-        for key in sorted(chosen, reverse=True):  # so that each probe stops at the gap found by the previous one
-            self._note_gap(key, _AFTER_ALL_KEYS, _CHECKED_MAX)
+        for key in sorted(sample, reverse=True):  # so that each probe stops at the gap found by the previous one
+            self._probe_gap(key, _AFTER_ALL_KEYS, _PROBE_SKIPPED_MAX)
             low, high = self._gaps.below(key)
             if low:
-                self._note_gap(low, high, _CHECKED_MAX)
+                self._probe_gap(low, high, _PROBE_SKIPPED_MAX)
 
-    def _check_split(self, keys: list[bytes]) -> None:
+    def _probe_splits(self, keys: list[bytes]) -> None:
         """For a sample of the keys that split a gap, evict the adjacent gaps if they contain few tombstones."""
-        chosen = keys[-self._splits % _CHECK_EVERY :: _CHECK_EVERY]
+        sample = keys[-self._splits % _PROBE_INTERVAL :: _PROBE_INTERVAL]
         self._splits += len(keys)
-        for key in chosen:
+        for key in sample:
             after = key + b"\0"
             for low, high in ((self._gaps.below(key)[1], key), (after, self._gaps.above(after)[0])):
                 cursor = self._cursor(high, _SKIPPED_MAX)
                 cursor.seek(low)
-                if _gave_up(cursor):
-                    self._compactor.owe("scans", low, high, _CHECK_EVERY * _TOMBSTONE_WORK)
+                if _hit_skip_limit(cursor):
+                    self._compactor.owe("scans", low, high, _PROBE_INTERVAL * _TOMBSTONE_WORK)
                 elif low < high:
-                    self._gaps.forget(low)
+                    self._gaps.evict(low)
 
     def reclaim(self, needed_bytes: int, /) -> None:
-        allowed_bytes = needed_bytes * _DISK_PER_NEEDED_BYTE_MAX + _WASTE_BYTES_MIN
+        allowed_bytes = needed_bytes * _SPACE_AMPLIFICATION_MAX + _WASTE_BYTES_MIN
         if self._compactor.size_bytes(b"", _AFTER_ALL_KEYS) > allowed_bytes:
             self._compactor.owe("space", b"", _AFTER_ALL_KEYS, math.inf)
 
@@ -845,16 +847,18 @@ class RocksStorage:
         return self._compactor.is_running()
 
     def statistics(self) -> dict[str, int]:
-        def number(name: str) -> int:
+        def get_property(name: str) -> int:
             return int(self._db.property_value(f"rocksdb.{name}"))
 
         try:
-            return {name: number(asked) for name, asked in _PROPERTIES.items()} | {
-                "rocksdb_files": sum(number(f"num-files-at-level{level}") for level in range(_LEVELS)),
-                "rocksdb_writes_slowed": int(number("actual-delayed-write-rate") + number("is-write-stopped") > 0),
+            return {name: get_property(property_name) for name, property_name in _PROPERTIES.items()} | {
+                "rocksdb_files": sum(get_property(f"num-files-at-level{level}") for level in range(_LEVELS)),
+                "rocksdb_writes_slowed": int(
+                    get_property("actual-delayed-write-rate") + get_property("is-write-stopped") > 0
+                ),
             }
         except Exception as error:
-            raise self._failed("reading statistics", error) from error
+            raise self._wrap_error("reading statistics", error) from error
 
     def flush(self) -> None:
         try:
@@ -865,14 +869,14 @@ class RocksStorage:
             self._db.flush(True)
             complete_fsyncs(self._path)  # the log that holds the same changes may be deleted next
         except Exception as error:
-            raise self._failed("flushing", error) from error
+            raise self._wrap_error("flushing", error) from error
 
     def checkpoint(self, path: str) -> None:
         self.flush()
         try:
-            copy_database(self._path, path, _tables_of)
+            copy_database(self._path, path, _list_tables)
         except Exception as error:
-            raise self._failed(f"writing a checkpoint to {path}", error) from error
+            raise self._wrap_error(f"writing a checkpoint to {path}", error) from error
 
     def verify(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:
         try:
@@ -880,7 +884,7 @@ class RocksStorage:
                 with single_table(self._path, table["name"].lstrip("/"), table["size"]) as path:
                     _read_all(path, is_cancelled)
         except Exception as error:
-            raise self._failed("reading", error) from error
+            raise self._wrap_error("reading", error) from error
 
     def close(self) -> None:
         try:
@@ -891,4 +895,4 @@ class RocksStorage:
         except Exception as error:
             # rocksdict flushes on close. That fails after a cancelled compaction, but the database is still closed.
             if "Shutdown in progress" not in str(error):
-                raise self._failed("closing", error) from error
+                raise self._wrap_error("closing", error) from error

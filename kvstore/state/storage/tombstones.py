@@ -33,9 +33,9 @@ class Marks:
         self._by_slot = dict(stored)
         self._sorted = sorted(self._by_slot.values())
 
-    def choose(self, deleted: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
+    def sample(self, deleted: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
         """Turn some of the deleted keys into marks, and return their (slot, key) pairs to store with the tombstones."""
-        chosen = []
+        new_marks = []
         for key in deleted:
             if not hash(key) % MARK_EVERY:
                 slot = (hash(key) // MARK_EVERY % _SLOTS).to_bytes(2, "big")
@@ -43,18 +43,18 @@ class Marks:
                     del self._sorted[bisect_left(self._sorted, self._by_slot[slot])]
                 self._by_slot[slot] = key
                 insort(self._sorted, key)
-                chosen.append((slot, key))
-        return chosen
+                new_marks.append((slot, key))
+        return new_marks
 
     def above(self, key: bytes, count: int, end: bytes) -> bytes:
         """Return the `count`-th mark above `key`, clamped to `end`."""
-        at = bisect_right(self._sorted, key) + count - 1
-        return min(self._sorted[at], end) if at < len(self._sorted) else end
+        index = bisect_right(self._sorted, key) + count - 1
+        return min(self._sorted[index], end) if index < len(self._sorted) else end
 
     def below(self, key: bytes, count: int, begin: bytes) -> bytes:
         """Return the `count`-th mark below `key`, clamped to `begin`."""
-        at = bisect_left(self._sorted, key) - count
-        return max(self._sorted[at], begin) if at >= 0 else begin
+        index = bisect_left(self._sorted, key) - count
+        return max(self._sorted[index], begin) if index >= 0 else begin
 
 
 class RecentDeletions:
@@ -73,11 +73,11 @@ class RecentDeletions:
         while self._count > RECENT_MAX:
             self._count -= sum(map(len, self._recent.popleft()))
 
-    def within(self, writes: int, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def within(self, since: int, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the parts of `[begin, end)` that may have been deleted after the write counter reached `since`."""
-        if self.writes - writes > len(self._recent):
+        if self.writes - since > len(self._recent):
             yield begin, end
             return
-        for keys, ranges in islice(reversed(self._recent), self.writes - writes):
+        for keys, ranges in islice(reversed(self._recent), self.writes - since):
             yield from ((key, key + b"\0") for key in keys if begin <= key < end)
             yield from ((max(low, begin), min(high, end)) for low, high in ranges if low < end and begin < high)

@@ -43,14 +43,14 @@ class Undo:
         self.add(_decode(encoded))
 
     def scan(
-        self, present: Iterator[tuple[bytes, bytes]], begin: bytes, end: bytes, reverse: bool
+        self, current: Iterator[tuple[bytes, bytes]], begin: bytes, end: bytes, reverse: bool
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the old pairs in `[begin, end)`. `current` must be an unstarted scan of that range. May pause."""
         keys, values = self._keys, self.values
-        places = range(bisect_left(keys, begin), bisect_left(keys, end))
-        old = ((keys[at], values[keys[at]]) for at in (reversed(places) if reverse else places))
+        indexes = range(bisect_left(keys, begin), bisect_left(keys, end))
+        old = ((keys[index], values[keys[index]]) for index in (reversed(indexes) if reverse else indexes))
         last = None
-        for key, value in merge(old, present, key=itemgetter(0), reverse=reverse):  # `old` wins ties
+        for key, value in merge(old, current, key=itemgetter(0), reverse=reverse):  # `old` wins ties
             pace(1)
             if key != last and value is not None:
                 yield key, value

@@ -31,7 +31,7 @@ from kvstore.server.assembly import open_machine
 from kvstore.state.access.keys import NOBODY, NODE
 from kvstore.state.machine import DATA, Machine
 from kvstore.state.storage.storage import RocksStorage
-from kvstore.state.txn import refused
+from kvstore.state.txn import encode_error
 from tests.campaigns.costs import inputs
 
 # A trial that has taken this much CPU time is ended. It is far above every limit.
@@ -137,7 +137,7 @@ def _measure(path: str, given: inputs.Input, scale: float) -> Cost:
         try:
             check(decode(encoded), len(encoded)) if len(encoded) <= codec.FRAME_BYTES_MAX else check(request, 1 << 30)
         except Refused as refusal:
-            response, job = refused(refusal), None
+            response, job = encode_error(refusal), None
         times = [time.thread_time() - began]
         slices = work.Slices()
         while job is not None and (len(times) == 1 or slices.is_paused):
@@ -159,5 +159,5 @@ def _read(machine: Machine, request: Any, actor: int) -> list[bytes]:
     if isinstance(request, model.ReadChanges):
         return [machine.changes_page(request, _NOW_MS, _NOW_MS)]
     if isinstance(request, model.Export):
-        return [codec.encode_result(model.ExportPage(0, 0, 0, *machine.begin_export().page(request.limit)))]
+        return [codec.encode_result(model.ExportPage(0, 0, 0, *machine.start_export().page(request.limit)))]
     return [machine.refusal(request, actor) or machine.read(request)]

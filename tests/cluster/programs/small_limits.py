@@ -38,7 +38,7 @@ def use_small_limits(log_tail_bytes: int = LOG_TAIL_BYTES) -> None:
     _replace(flush, "LOG_TAIL_BYTES", log_tail_bytes)
     _replace(raft_node, "Wal", SmallWal)
     _replace(repair, "Wal", SmallWal)
-    _replace(sessions, "_UNWRITTEN_ENTRIES_MAX", UNWRITTEN_ENTRIES)
+    _replace(sessions, "_DIRTY_ENTRIES_MAX", UNWRITTEN_ENTRIES)
     _replace(sessions, "_TRIM_ENTRIES", UNWRITTEN_ENTRIES)
 
 

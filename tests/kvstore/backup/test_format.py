@@ -28,7 +28,7 @@ from kvstore.protocol.packing import pack
 from kvstore.server import offline
 from kvstore.server.assembly import open_machine
 from kvstore.server.identity import UNFINISHED, DataDirectory
-from kvstore.state.storage.layout import record_of
+from kvstore.state.storage.layout import unpack_record
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemFiles, SystemRandomSource
 from tests.support.fakes.files import FaultyFiles, Keep, Stopped, keep_everything, keep_nothing
@@ -149,7 +149,7 @@ def test_which_earlier_formats_can_be_read(format: int, code: str) -> None:
 
 def test_a_record_is_hashed_as_the_state_keeps_it() -> None:
     record = Record(b"k", b"value", 3, 9, 4, 77)
-    assert record_of(b"k", pack(record)) == record
+    assert unpack_record(b"k", pack(record)) == record
 
 
 async def fill(path: Path, chance: Random, count: int = 300) -> None:

@@ -90,7 +90,7 @@ class FakeMachine:
     def refusal(self, request: model.Read, actor: int) -> bytes | None:
         return None
 
-    def kept_response(self, write: codec.Write, actor: int) -> bytes | None:
+    def stored_response(self, write: codec.Write, actor: int) -> bytes | None:
         return None
 
     def prefetch(self, requests: Iterable[model.Read]) -> None:

@@ -372,10 +372,10 @@ def test_a_sorted_range_keeps_little_more_than_its_result(limit: int, reverse: b
 
 def test_the_memory_for_replaced_records_is_bounded(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     value = bytes(10_000)
-    monkeypatch.setattr(feed, "_FRESH_BYTES", 5 * len(value))
+    monkeypatch.setattr(feed, "_RECENT_BYTES_MAX", 5 * len(value))
 
     def oldest() -> int:
-        return store.machine._feed._fresh[0].first_revision
+        return store.machine._feed._recent[0].first_revision
 
     store.apply(*[Put(b"l%d" % number, value) for number in range(6)])
     assert oldest() == 1
@@ -383,12 +383,12 @@ def test_the_memory_for_replaced_records_is_bounded(store: Store, monkeypatch: p
     assert oldest() == 1
     store.do(Delete(b"l3", b"m"))
     assert oldest() == store.machine.revision, "the last revision is always kept"
-    for number in range(feed._FRESH_BATCHES - 1):
+    for number in range(feed._RECENT_BATCHES_MAX - 1):
         store.do(Put(b"a", b"%d" % number))
-    assert oldest() == store.machine.revision - feed._FRESH_BATCHES + 1
+    assert oldest() == store.machine.revision - feed._RECENT_BATCHES_MAX + 1
     store.do(Put(b"a", b""))
-    assert oldest() == store.machine.revision - feed._FRESH_BATCHES + 1
-    assert store.machine._feed._fresh_bytes < 1000
+    assert oldest() == store.machine.revision - feed._RECENT_BATCHES_MAX + 1
+    assert store.machine._feed._recent_bytes < 1000
 
 
 def test_a_range_in_the_middle_of_an_old_entry_does_not_read_it_for_each_key(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.model import Delete, Put, Txn
 from kvstore.server.assembly import open_machine
 from kvstore.state import feed
-from kvstore.state.feed import Changed, LargeRevision, Place, place_of, revision_of
+from kvstore.state.feed import Cursor, KeyChange, LargeRevision, cursor_revision, make_cursor
 from kvstore.state.machine import DATA, Machine
 from kvstore.state.storage import layout
 from tests.kvstore.state.model import entry
@@ -34,17 +34,19 @@ def decoded(event: bytes) -> model.Event:
     return codec.decode_events([Raw(event)])[0]
 
 
-def fresh(machine: Machine, first: int, most: int = NO_LIMIT) -> list[Changed | LargeRevision]:
-    changes = machine.fresh_changes(first, most)
+def fresh(machine: Machine, first: int, most: int = NO_LIMIT) -> list[KeyChange | LargeRevision]:
+    changes = machine.recent_changes(first, most)
     assert changes is not None
     return changes
 
 
-def told(machine: Machine, changes: Iterator[Changed] | list[Changed | LargeRevision]) -> list[tuple[Place, bytes]]:
+def told(
+    machine: Machine, changes: Iterator[KeyChange] | list[KeyChange | LargeRevision]
+) -> list[tuple[Cursor, bytes]]:
     """Each change's place, and its event with the previous record."""
     found = []
     for changed in changes:
-        assert isinstance(changed, Changed)
+        assert isinstance(changed, KeyChange)
         found.append((changed.place, machine.event(changed, True)))
     return found
 
@@ -78,15 +80,15 @@ def test_memory_and_history_give_the_same_changes_from_any_place(
         assert told(machine, machine.read_changes(place)) == everything[at:]
         some = machine.read_changes(place)
         assert [next(some).place for _ in places[at : at + 2]] == places[at : at + 2]
-        revision = revision_of(place)
-        if place == place_of(revision):
+        revision = cursor_revision(place)
+        if place == make_cursor(revision):
             assert told(machine, fresh(machine, revision)) == everything[at:]
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_large_revision_takes_the_place_of_its_changes(machine: Machine, seed: int) -> None:
     random_batches(machine, Random(seed))
-    everything = [changed for changed in fresh(machine, 1) if isinstance(changed, Changed)]
+    everything = [changed for changed in fresh(machine, 1) if isinstance(changed, KeyChange)]
     for most in (1, 2, 3):
         at = 0
         for part in fresh(machine, 1, most):
@@ -95,7 +97,7 @@ def test_a_large_revision_takes_the_place_of_its_changes(machine: Machine, seed:
                 changes = everything[at : at + len(part.keys)]
                 assert [changed.key for changed in changes] == part.keys
                 assert {changed.revision for changed in changes} == {part.revision}
-                assert changes[-1].after == place_of(part.revision + 1)
+                assert changes[-1].after == make_cursor(part.revision + 1)
                 at += len(part.keys)
             else:
                 assert part == everything[at]
@@ -122,7 +124,7 @@ def test_a_batch_that_is_read_in_parts_is_decoded_once(machine: Machine, monkeyp
         return decode(encoded)
 
     monkeypatch.setattr(layout, "decode_batch_record", counted)
-    place = place_of(1)
+    place = make_cursor(1)
     found = []
     for _ in range(len(keys) // 5):
         changes = machine.read_changes(place)
@@ -133,24 +135,24 @@ def test_a_batch_that_is_read_in_parts_is_decoded_once(machine: Machine, monkeyp
             assert (event.prev and event.prev.value) == (None if changed.revision == 1 else changed.key)
             place = changed.after
     assert found == [(revision, key) for revision in (1, 2) for key in keys]
-    assert place == place_of(3)
+    assert place == make_cursor(3)
     assert decodings == 1
 
 
 def test_the_number_of_half_read_batches_is_bounded(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feed, "_HALF_READ_BYTES", 12_000)
+    monkeypatch.setattr(feed, "_BATCH_CACHE_BYTES", 12_000)
     machine: Machine = request.getfixturevalue("machine")
     keys = [b"%04d" % number for number in range(300)]
     for _ in range(10):
         apply(machine, Txn((), tuple(Put(key, b"") for key in keys)))
     for revision in range(1, 11):
-        assert next(machine.read_changes(place_of(revision, 5))).key == keys[5]
-    half_read = machine._feed._half_read
+        assert next(machine.read_changes(make_cursor(revision, 5))).key == keys[5]
+    half_read = machine._feed._batch_cache
     assert 0 < sum(batch.size_bytes for batch in half_read.values()) <= 12_000
     assert 10 in half_read, "the newest stays"
     for revision in range(1, 11):
-        assert next(machine.read_changes(place_of(revision, 299))).key == keys[299]
-    assert len(list(machine.read_changes(place_of(1)))) == 3000
+        assert next(machine.read_changes(make_cursor(revision, 299))).key == keys[299]
+    assert len(list(machine.read_changes(make_cursor(1)))) == 3000
     assert half_read == {}, "a batch that was read to its end is not kept"

@@ -124,11 +124,11 @@ class Replica(RuleBasedStateMachine):
             (model, "LEASE_KEYS_MAX", 3),
             (mvcc, "_STEPS_MAX", 2),
             (mvcc, "CACHE_GENERATION_BYTES", 500),
-            (mvcc, "_FREED_AT_ONCE", 1),
-            (mvcc, "_PREFETCHED_TOGETHER", 2),
+            (mvcc, "_EVICTION_BATCH_SIZE", 1),
+            (mvcc, "_PREFETCH_BATCH_SIZE", 2),
             (mvcc, "_PREFETCHED_BYTES_MAX", 300),
-            (sessions, "_UNWRITTEN_ENTRIES_MAX", 3),
-            (sessions, "_WRITTEN_PER_ENTRY_MAX", 2),
+            (sessions, "_DIRTY_ENTRIES_MAX", 3),
+            (sessions, "_SNAPSHOTS_PER_ENTRY_MAX", 2),
             (sessions, "_TRIM_ENTRIES", 4),
         ):
             self.cleanup.enter_context(patch.object(module, name, small))

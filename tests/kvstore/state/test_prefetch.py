@@ -24,7 +24,7 @@ from kvstore.protocol.model import (
 from kvstore.server.assembly import EXTENSION, open_machine
 from kvstore.state import mvcc
 from kvstore.state.machine import DATA
-from kvstore.state.prefetch import named_keys
+from kvstore.state.prefetch import predict_keys
 from kvstore.state.storage import layout
 from tests.kvstore.state.model import decoded, entry
 from tests.support.fakes.storage import MemoryDisk, MemoryStorage
@@ -97,7 +97,7 @@ def test_the_keys_that_are_prefetched_for_each_request() -> None:
         OpenSession(),
         Put(b"1", b""),
     ]
-    assert named_keys(requests, EXTENSION) == [b"1", b"2", b"c", b"3", b"4", b"5", b"6", b"7", b"8", b"1"]
+    assert predict_keys(requests, EXTENSION) == [b"1", b"2", b"c", b"3", b"4", b"5", b"6", b"7", b"8", b"1"]
 
 
 def test_the_keys_of_an_entry_are_read_together() -> None:
@@ -143,7 +143,7 @@ def test_a_missing_key_is_found_after_it_was_written(monkeypatch: pytest.MonkeyP
 
 def test_prefetching_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Large records are read ahead in small groups, until the limit is reached."""
-    monkeypatch.setattr(mvcc, "_PREFETCHED_TOGETHER", 2)
+    monkeypatch.setattr(mvcc, "_PREFETCH_BATCH_SIZE", 2)
     monkeypatch.setattr(mvcc, "_PREFETCHED_BYTES_MAX", 3000)
     setup = Setup(value=bytes(1000))
     responses = setup.read(*(Range(bytes([key])) for key in b"abcdef"))

@@ -211,7 +211,7 @@ def test_too_large_answers(node: Node) -> None:
 
 
 def test_outcomes_are_deleted_once_their_sessions_are_written(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "_UNWRITTEN_ENTRIES_MAX", 10)
+    monkeypatch.setattr(sessions, "_DIRTY_ENTRIES_MAX", 10)
     monkeypatch.setattr(sessions, "_TRIM_ENTRIES", 8)
     quiet, busy = node.open(), node.open()
     node.apply(Call(INCREMENT, quiet, 1, 1))
@@ -226,7 +226,7 @@ def test_outcomes_are_deleted_once_their_sessions_are_written(node: Node, monkey
 
 def test_sessions_of_a_quiet_store_do_not_accumulate_data(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """There are only renewals, and no records change. Nothing may accumulate."""
-    monkeypatch.setattr(sessions, "_UNWRITTEN_ENTRIES_MAX", 10)
+    monkeypatch.setattr(sessions, "_DIRTY_ENTRIES_MAX", 10)
     monkeypatch.setattr(sessions, "_TRIM_ENTRIES", 8)
     session = node.open()
     for _ in range(500):
@@ -239,7 +239,7 @@ def test_sessions_of_a_quiet_store_do_not_accumulate_data(node: Node, monkeypatc
 def test_a_written_session_is_replayed_from_the_next_batch_on(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """The batch that wrote the whole session is still stored, because another session needs it. A response that this
     batch gave, and that was acknowledged, must not come back after a restart."""
-    monkeypatch.setattr(sessions, "_UNWRITTEN_ENTRIES_MAX", 2)
+    monkeypatch.setattr(sessions, "_DIRTY_ENTRIES_MAX", 2)
     written, other = node.open(), node.open()
     node.apply(Call(INCREMENT, written, 1, 1), Call(INCREMENT, written, 2, 2), Call(INCREMENT, other, 1, 1))
     node.machine.close()

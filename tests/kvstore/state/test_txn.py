@@ -417,5 +417,5 @@ def test_many_small_records_stay_within_a_frame(store: Store) -> None:
 def test_a_read_of_a_few_keys_has_the_response_of_any_other_transaction(store: Store, keys: tuple[bytes, ...]) -> None:
     store.apply(Put(b"a", b"1"), Put(b"large", bytes(model.VALUE_BYTES_MAX)))
     request = Txn((), tuple(map(Range, keys)))
-    assert txn.is_few_keys(request)
+    assert txn.is_multi_get(request)
     assert [store.machine.read(request)] == store.raw(request)

@@ -153,12 +153,12 @@ def _small_limits(chance: Random, fixed: Mapping[str, int]) -> Iterator[None]:
         # Frames with an event or two, and small windows that are soon used up, so that watches fall behind.
         (watch_hub, "FRAME_BYTES", chance.choice([40, 200, 65536])),
         (watch_hub, "SLICE_CHANGES", chance.choice([1, 10, 512])),
-        (feed, "_FRESH_BATCHES", chance.choice([1, 8])),
+        (feed, "_RECENT_BATCHES_MAX", chance.choice([1, 8])),
         (model, "WATCH_WINDOW_BYTES_MIN", 1),
         (client_watch, "WINDOW_BYTES", chance.choice([100, 2000, 1024 * 1024])),
         # Sessions are written completely again and again, so that a restart can begin in the middle of that.
-        (sessions, "_UNWRITTEN_ENTRIES_MAX", chance.choice([3, 30, 4096])),
-        (sessions, "_WRITTEN_PER_ENTRY_MAX", chance.choice([1, 64])),
+        (sessions, "_DIRTY_ENTRIES_MAX", chance.choice([3, 30, 4096])),
+        (sessions, "_SNAPSHOTS_PER_ENTRY_MAX", chance.choice([1, 64])),
         (sessions, "_TRIM_ENTRIES", chance.choice([4, 64])),
         # Redis keys soon have records for their members.
         (redis_table, "SMALL_MEMBERS_MAX", chance.choice([2, 4, 20])),

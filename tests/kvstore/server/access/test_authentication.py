@@ -47,7 +47,7 @@ def test_a_known_key_is_admitted_at_once_also_without_a_leader() -> None:
     setup = Setup(CLOSED)
     setup.admit("ops")
     assert (setup.codes(), setup.raft.barriers) == ([""], [])
-    assert setup.connection.actor == CLOSED.prove("ops", SECRET)
+    assert setup.connection.actor == CLOSED.authenticate("ops", SECRET)
 
 
 def test_a_certificate_with_the_name_of_a_key_also_proves_it() -> None:

@@ -280,13 +280,13 @@ class Stranger:
 def test_nobody_gets_around_the_access_keys_at_the_port_for_nodes(cluster: Cluster) -> None:
     cluster.do(cluster.client("n1").access_add("ops", admin=True, secret=SECRET))
     access = cluster.nodes["n1"].machine.access
-    actor = access.prove("ops", SECRET)
+    actor = access.authenticate("ops", SECRET)
     assert actor is not None
     stranger = Stranger(cluster)
     for claimed, shown in ((actor, b""), (actor, b"x" * 32), (NODE, b""), (access.by_name["ops"].number, b"")):
         assert stranger.ask(cluster, claimed, shown) == "unavailable"
     assert cluster.nodes["n1"].machine.revision == 0
-    assert stranger.ask(cluster, actor, access.hash_of(actor)) == ""  # as a node does it
+    assert stranger.ask(cluster, actor, access.secret_hash(actor)) == ""  # as a node does it
     assert cluster.nodes["n1"].machine.revision == 1
 
 

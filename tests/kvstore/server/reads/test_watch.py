@@ -16,7 +16,7 @@ from kvstore.server.reads import watch as hub_module
 from kvstore.server.reads.watch import LEADERLESS_S, PROGRESS_S, SLICE_S, WatchHub
 from kvstore.state import feed
 from kvstore.state.access.keys import NODE
-from kvstore.state.feed import Changed, Place
+from kvstore.state.feed import Cursor, KeyChange
 from kvstore.state.machine import Machine
 from kvstore.state.storage import layout
 from tests.kvstore.server.reads.watch_hub_setup import WINDOW, Asker, Setup, SlowAsker
@@ -249,7 +249,7 @@ def test_many_waiting_watches_are_served_by_few_reads(setup: Setup, monkeypatch:
     reads = 0
     read_changes = Machine.read_changes
 
-    def counted(machine: Machine, place: Place) -> Iterator[Changed]:
+    def counted(machine: Machine, place: Cursor) -> Iterator[KeyChange]:
         nonlocal reads
         reads += 1
         return read_changes(machine, place)
@@ -499,7 +499,7 @@ class Work:
         self.decodings = 0
         read_changes, decode = Machine.read_changes, layout.decode_batch_record
 
-        def counted(machine: Machine, place: Place) -> Iterator[Changed]:
+        def counted(machine: Machine, place: Cursor) -> Iterator[KeyChange]:
             self.slices.append(0)
             for changed in read_changes(machine, place):
                 self.slices[-1] += 1
@@ -596,7 +596,7 @@ def test_a_slice_ends_after_its_time(setup: Setup, monkeypatch: pytest.MonkeyPat
     work = Work(monkeypatch)
     event = Machine.event
 
-    def slow(machine: Machine, changed: Changed, prev: bool) -> bytes:
+    def slow(machine: Machine, changed: KeyChange, prev: bool) -> bytes:
         setup.world.now_s += SLICE_S / 10
         return event(machine, changed, prev)
 

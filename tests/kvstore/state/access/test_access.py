@@ -57,7 +57,7 @@ class Setup(StateNode):
             self.shop, self.mail = self.actor("shop"), self.actor("mail")
 
     def actor(self, name: str, secret: str = SECRET) -> int:
-        actor = self.machine.access.prove(name, secret)
+        actor = self.machine.access.authenticate(name, secret)
         assert actor is not None
         return actor
 
@@ -201,7 +201,7 @@ def test_a_removed_key_is_unknown_and_its_number_never_comes_back() -> None:
 def test_a_key_may_be_without_a_secret() -> None:
     setup = Setup()
     assert code_of(setup.sent(SetAccess("users", True, read=(b"user/",)), setup.ops)) == ""
-    assert setup.machine.access.prove("users", "") is None
+    assert setup.machine.access.authenticate("users", "") is None
     number = setup.machine.access.by_name["users"].number
     assert setup.refusal(Range(b"user/1"), number) == ""
     assert code_of(setup.sent(AddSecret("users", hash_secret(SECRET), 5_000), setup.ops)) == "invalid_request"
@@ -235,13 +235,13 @@ def test_two_secrets_are_valid_while_one_replaces_the_other() -> None:
     later = setup.actor("shop", OTHER_SECRET)
     put = Put(b"order/1", b"")
     assert [code_of(setup.sent(put, actor)) for actor in (setup.shop, later)] == ["", ""]
-    assert setup.machine.access.due_secret(5_999) is None
-    due = setup.machine.access.due_secret(6_000)
+    assert setup.machine.access.next_secret_expiry(5_999) is None
+    due = setup.machine.access.next_secret_expiry(6_000)
     assert due == EndSecret("shop", setup.shop)
     setup.restart()
     assert code_of(setup.sent(due, NODE)) == ""
     assert [code_of(setup.sent(put, actor)) for actor in (setup.shop, later)] == ["unauthenticated", ""]
-    assert setup.machine.access.due_secret(10**15) is None, "the last secret stays"
+    assert setup.machine.access.next_secret_expiry(10**15) is None, "the last secret stays"
     assert code_of(setup.sent(EndSecret("shop", later), setup.ops)) == "invalid_request"
 
 
@@ -249,8 +249,8 @@ def test_the_old_secret_stays_for_good_if_the_new_one_is_ended() -> None:
     setup = Setup()
     setup.sent(AddSecret("shop", hash_secret(OTHER_SECRET), 5_000), setup.ops)
     assert code_of(setup.sent(EndSecret("shop", setup.actor("shop", OTHER_SECRET)), setup.ops)) == ""
-    assert setup.machine.access.prove("shop", OTHER_SECRET) is None
-    assert setup.machine.access.due_secret(10**15) is None
+    assert setup.machine.access.authenticate("shop", OTHER_SECRET) is None
+    assert setup.machine.access.next_secret_expiry(10**15) is None
     assert code_of(setup.sent(Put(b"order/1", b""), setup.shop)) == ""
 
 

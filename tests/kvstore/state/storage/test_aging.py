@@ -137,7 +137,7 @@ def test_a_gap_without_tombstones_is_forgotten_when_it_is_filled(rocks: RocksSto
     assert keys_of(rocks, b"q/") == []
     for number in range(100, 2000):
         write(rocks, put=[b"q/%05d" % number])
-    assert rocks._splits <= storage._CHECK_EVERY + 1
+    assert rocks._splits <= storage._PROBE_INTERVAL + 1
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -145,12 +145,12 @@ def test_gaps_change_no_response(rocks: RocksStorage, monkeypatch: pytest.Monkey
     """With tiny limits, every way of a scan is taken. Some scans outlast many writes."""
     chance = random.Random(seed)
     monkeypatch.setattr(storage, "_SKIPPED_MAX", chance.choice([1, 3]))
-    monkeypatch.setattr(storage, "_CHECK_EVERY", chance.choice([1, 5, 1000]))
-    monkeypatch.setattr(storage, "_CHECKED_MAX", 4)
+    monkeypatch.setattr(storage, "_PROBE_INTERVAL", chance.choice([1, 5, 1000]))
+    monkeypatch.setattr(storage, "_PROBE_SKIPPED_MAX", 4)
     monkeypatch.setattr(storage, "_SKIPPED_PAST_MARKS_MAX", 2)
     monkeypatch.setattr(tombstones, "MARK_EVERY", 4)
     monkeypatch.setattr(tombstones, "RECENT_MAX", [1000, 10, 1000][seed % 3])
-    monkeypatch.setattr(gaps, "KEYS_NOTED_MAX", [0, 1, 100][seed % 3])
+    monkeypatch.setattr(gaps, "TRACKED_KEYS_MAX", [0, 1, 100][seed % 3])
     monkeypatch.setattr(gaps, "BYTES_MAX", [1500, 10**6, 1500][seed % 3])
     there: dict[bytes, bytes] = {}
     scans: list[tuple[Iterator[tuple[bytes, bytes]], list[tuple[bytes, bytes]]]] = []
@@ -194,7 +194,7 @@ def test_the_first_scan_after_a_restart_passes_tombstones_in_short_steps(
     """Writes between the steps delete keys that the scan has not reached. It must still see them."""
     monkeypatch.setattr(tombstones, "MARK_EVERY", 64)
     monkeypatch.setattr(storage, "_SKIPPED_PAST_MARKS_MAX", 16)
-    monkeypatch.setattr(storage, "_CHECKED_MAX", 64)
+    monkeypatch.setattr(storage, "_PROBE_SKIPPED_MAX", 64)
     monkeypatch.setattr(compactor, "PAUSE_S", 600)
     jobs = [b"q/%05d" % number for number in range(20_000)]
     left = jobs[6000:7000:400]

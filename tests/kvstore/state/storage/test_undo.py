@@ -27,7 +27,7 @@ def _check(storage: RocksStorage, expected: dict[bytes, bytes]) -> None:
 def test_steps_are_hidden_until_the_last_one_and_undone_after_a_crash(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    for name, value in (("WRITTEN_AT_ONCE_MAX", 10), ("_STEP_KEYS", 40), ("_STEP_US_PER_KEY", SLICE_US)):
+    for name, value in (("UNSTAGED_KEYS_MAX", 10), ("_STEP_KEYS", 40), ("_STEP_US_PER_KEY", SLICE_US)):
         monkeypatch.setattr(module, name, value)
     chance, state, crashed = Random(seed), dict[bytes, bytes](), str(tmp_path / "crashed")
     with closing(RocksStorage(str(tmp_path / "state"))) as storage:

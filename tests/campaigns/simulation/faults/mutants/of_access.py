@@ -15,7 +15,7 @@ mutant = catalogue.mutant
 def writes_need_no_right(patches: Patches) -> None:
     """A request is executed whatever the rights of its access key are."""
     patches.rewrite(Machine, "_apply_batch", ("if not is_allowed and", "if False and"))
-    patches.rewrite(Machine, "refusal_of_write", ("_denied(rights, request)", "None"))
+    patches.rewrite(Machine, "authorize_write", ("_authorize(rights, request)", "None"))
 
 
 @mutant("X17b", aim="changing rights")
