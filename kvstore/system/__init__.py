@@ -1,2 +1,1 @@
-"""Operating system access: clocks, files, sockets and threads. Begin with `env.py`, which defines the interfaces that
-the simulation replaces."""
+"""Operating system access: clocks, files, sockets and threads. `env.py` defines the interfaces that tests replace."""

@@ -1,7 +1,7 @@
-"""Lets a clean-up finish although its task is cancelled again and again.
+"""Lets clean-up code finish even if its task is cancelled repeatedly.
 
-In asyncio, each `await` in a `finally` block can be cancelled. anyio, and therefore FastAPI, cancels every one of them
-until the task has left its cancel scope. So the client runs each clean-up that has to wait through `clean_up`.
+In asyncio, any `await` in a `finally` block can be cancelled. anyio, and therefore FastAPI, cancels every one until the
+task leaves its cancel scope, so the client runs all asynchronous clean-up through `clean_up`.
 """
 
 from __future__ import annotations
@@ -13,34 +13,39 @@ from collections.abc import Awaitable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 
-# How long a clean-up may delay a cancellation. It is enough for an election in the store.
+# How long a clean-up may delay cancellation. Long enough for a leader election.
 GRACE_S = 5.0
 
-_cleaning: ContextVar[object] = ContextVar("cleaning", default=None)  # the task of the current clean-up
+_cleaning: ContextVar[object] = ContextVar("cleaning", default=None)
 
 
 class _GracefulTask(asyncio.Task[object]):
-    """A task that is cancelled `GRACE_S` after the first request, such as the one at the end of `asyncio.run`. This
-    also delays the cancellation of a task that awaits it."""
+    """A task that defers cancellation, such as that at the end of `asyncio.run`, by `GRACE_S`.
+
+    This also delays the cancellation of any task that awaits it.
+    """
 
     _timer: asyncio.TimerHandle | None = None
 
     def cancel(self, msg: object = None) -> bool:
-        if _cleaning.get() is self:  # its own `asyncio.timeout`
+        if _cleaning.get() is self:  # cancelled by its own `asyncio.timeout`
             return super().cancel(msg)
         self._timer = self._timer or self.get_loop().call_later(GRACE_S, super().cancel, msg)
         return False
 
 
 def anyio_shield() -> AbstractContextManager[object]:
-    """Hide anyio's cancel scopes from a block. Otherwise anyio repeats its cancellation in a busy loop."""
-    anyio = sys.modules.get("anyio")  # not a dependency: a program that has not imported it has no cancel scopes
+    """Shield a block from anyio's cancel scopes, which would otherwise repeat the cancellation in a busy loop."""
+    anyio = sys.modules.get("anyio")  # optional; if it is not imported, there are no cancel scopes
     return nullcontext() if anyio is None else anyio.CancelScope(shield=True)
 
 
 async def clean_up(work: Awaitable[object]) -> None:
-    """Await `work` in a task of its own, and raise what it raises. If the caller is cancelled meanwhile, wait at most
-    `GRACE_S` longer, and raise `CancelledError`. Unfinished work then continues in the background."""
+    """Await `work` in a separate task, and propagate its exceptions.
+
+    If the caller is cancelled, wait up to `GRACE_S` before raising `CancelledError`. Unfinished work then continues in
+    the background.
+    """
 
     async def run() -> None:
         _cleaning.set(asyncio.current_task())

@@ -1,11 +1,11 @@
-"""Copies an open RocksDB database while the loop goes on.
+"""Copies an open RocksDB database without blocking the event loop.
 
-rocksdict's own checkpoint holds the GIL while it flushes and syncs several files. So even from a thread, it
-stops the loop for as long as the disk needs. Here each call that waits for the disk releases the GIL.
+rocksdict's own checkpoint holds the GIL while it flushes and syncs, so it blocks the loop even from another thread.
+Here, every call that waits for the disk releases the GIL.
 
-A database is its manifest, and the tables that the manifest names. The manifest only grows, and every prefix of it
-describes a whole state. Tables never change, and are synced before the manifest names them. So a copy of the manifest,
-with a hard link to each of these tables, is a database.
+A database consists of a manifest and the tables that it lists. The manifest is append-only, and every prefix of it
+describes a consistent state. Tables are immutable and are synced before they are listed. A copy of the manifest plus a
+hard link to each table is therefore a valid database.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from kvstore.system.env import SystemFiles
 from kvstore.system.files import disk
 from kvstore.system.files.private import private
 
-# A compaction may remove a table between the copy of the manifest and the link. That happens once in many seconds, and
-# this takes milliseconds.
+# A compaction may delete a table after the manifest is copied but before the table is linked. This is rare, because
+# compactions are many seconds apart and a copy takes milliseconds.
 _ATTEMPTS_MAX = 5
 _NO_LINKS = frozenset({errno.EXDEV, errno.EPERM, errno.ENOTSUP})
 _TABLE = ".sst"
 
 
-class Incomplete(Exception):  # it says what has happened
-    """The copy lacks a file that its manifest names."""
+class Incomplete(Exception):
+    """The copy lacks a file that its manifest lists."""
 
 
 def copy_database(source: str, path: str, tables_of: Callable[[str], set[str]]) -> None:
-    """Write a durable copy of what is flushed in `source` into the new directory `path`. Raises OSError.
+    """Write a durable copy of the flushed data in `source` to the new directory `path`. Raises OSError.
 
-    `tables_of(path)` opens the copy to read, and returns the names of the tables in its manifest. It may raise
-    `Incomplete`.
+    `list_tables(path)` opens the copy read-only and returns the table names in its manifest. It may raise
+    `IncompleteCopy`.
     """
     files = SystemFiles()
     if files.exists(path):
@@ -48,7 +48,9 @@ def copy_database(source: str, path: str, tables_of: Callable[[str], set[str]]) 
             if not isinstance(error, (FileNotFoundError, Incomplete)):
                 raise
             if attempt == _ATTEMPTS_MAX:
-                raise OSError(errno.EIO, f"a file of {source} was missing in {attempt} attempts: {error}") from error
+                raise OSError(
+                    errno.EIO, f"a file in {source} was still missing after {attempt} attempts: {error}"
+                ) from error
         else:
             files.sync_dir(path)
             files.sync_dir(os.path.dirname(path))

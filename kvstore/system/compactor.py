@@ -1,11 +1,11 @@
-"""Starts RocksDB compactions that drop deleted data, as soon as they are worth their cost.
+"""Triggers RocksDB compactions to drop deleted data once they are worth their cost.
 
-RocksDB compacts only while new data arrives. So it would keep the files of an emptied store, and the tombstones of a
-queue, for ever. Here each cause of waste has a debt: a range of keys, and the work that was lost in it. Work is counted
-in bytes that a compaction rewrites in the same time. When a debt is as large as the files of its range, the range is
-compacted. So compactions cost about as much as the waste that they end, however large the store is.
+RocksDB compacts only as new data arrives, so it would keep an emptied store's files or a queue's tombstones
+indefinitely. We track a *debt* for each cause of waste: a key range and the work wasted in it, measured in the bytes
+that a compaction could rewrite in the same time. A range is compacted when its debt reaches the size of its files, so
+the cost of compaction is proportional to the waste, whatever the size of the store.
 
-No request waits for this, and no response depends on it.
+Compactions run in the background and never affect results.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from msgspec import Struct
 
 # A smaller debt is not worth a flush and a new file.
 DEBT_BYTES_MIN = 1024 * 1024
-# The time between two checks of the debts. Deletions come in bursts, and one compaction should take a whole burst.
+# The interval between checks. Deletions come in bursts, and one compaction should cover a whole burst.
 PAUSE_S = 5.0
-# How often RocksDB is asked whether it compacts. The question takes its lock, which a background thread may hold.
+# How long to cache RocksDB's compaction status. Querying it takes a lock that a background thread may hold.
 _ASK_EVERY_S = 0.05
 
 
@@ -31,21 +31,21 @@ class _Debt(Struct):
 
 
 class Compactor:
-    """The debts of one database. It has a thread while one of them is large enough to be checked."""
+    """Tracks the debts of one database. A background thread runs while any debt is at least `DEBT_BYTES_MIN`."""
 
     def __init__(self, db: Any, options: Any, is_paused: bool = False) -> None:
-        """`db` is an open `rocksdict.Rdict`, and `options` are the `CompactOptions` for it."""
+        """`db` is an open `rocksdict.Rdict`, and `options` is a `CompactOptions`."""
         self._db, self._options, self.is_paused = db, options, is_paused
         self._debts: dict[str, _Debt] = {}
-        # For `_debts` and `_thread`. The garbage collector may end a scan, which calls `owe`, while the lock is held.
+        # Guards `_debts` and `_thread`. Reentrant because garbage collection may finalise a scan, which calls
+        # `add_debt`, while the lock is held.
         self._lock = threading.RLock()
         self._thread: threading.Thread | None = None
         self._stopped = threading.Event()
         self._is_running, self._ask_at = False, 0.0
 
     def is_running(self) -> bool:
-        """Return whether RocksDB flushes or compacts, for a debt or by itself. The response may be `_ASK_EVERY_S`
-        old."""
+        """Return whether RocksDB is flushing or compacting for any reason. Cached for `_STATUS_TTL_S`."""
         now = time.monotonic()
         if now >= self._ask_at:
             self._ask_at = now + _ASK_EVERY_S
@@ -54,7 +54,7 @@ class Compactor:
         return self._is_running
 
     def owe(self, cause: str, first: bytes, last: bytes, work_bytes: float) -> None:
-        """Add work that was lost between two keys to the debt of a cause."""
+        """Add work that was wasted between the keys `first` and `last` to the debt for `cause`."""
         with self._lock:
             debt = self._debts.get(cause) or self._debts.setdefault(cause, _Debt(first, last))
             debt.first, debt.last = min(debt.first, first), max(debt.last, last)
@@ -69,7 +69,7 @@ class Compactor:
         self.is_paused = is_paused
 
     def stop(self) -> None:
-        """Break off a compaction, and wait for the thread. After that, the database can only be closed."""
+        """Cancel any compaction and join the thread. Afterwards, the database can only be closed."""
         self._stopped.set()
         thread = self._thread
         if thread is not None and thread.is_alive():
@@ -77,14 +77,14 @@ class Compactor:
             thread.join()
 
     def size_bytes(self, first: bytes, last: bytes) -> int:
-        """Return the size of the memtables, and of the files that have keys between these two."""
+        """Return the size of the memtables plus the files that overlap the key range."""
         files = [file for file in self._db.live_files() if file["start_key"] <= last and first <= file["end_key"]]
         in_memory: int = self._db.property_int_value("rocksdb.cur-size-all-mem-tables")
         return in_memory + sum(int(file["size"]) for file in files)
 
     def _run(self) -> None:
         took_s = 0.0
-        # After a long compaction, RocksDB gets as much time for its own ones. They share one thread.
+        # After a long compaction, leave equal time for RocksDB's automatic compactions, which share its thread.
         while not self._stopped.wait(max(PAUSE_S, took_s)):
             with self._lock:
                 large = [debt for debt in list(self._debts.values()) if debt.work_bytes >= DEBT_BYTES_MIN]
@@ -99,7 +99,7 @@ class Compactor:
             took_s = time.monotonic() - began
 
     def _compact(self, first: bytes, last: bytes) -> None:
-        """Flush, and compact a range. If the disk fails, RocksDB reports that to the next write."""
+        """Flush and compact a range. RocksDB reports any disk failure on the next write."""
         with self._lock:
             for cause, debt in list(self._debts.items()):
                 if first <= debt.first and debt.last <= last:

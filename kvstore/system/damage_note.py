@@ -1,4 +1,4 @@
-"""The file `DAMAGED` in a RocksDB directory, which carries known damage and its alarm across restarts."""
+"""The `DAMAGED` file in a RocksDB directory, which preserves known damage and its alarm across restarts."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def read_damage_note(directory: str) -> str:
 
 
 def write_damage_note(directory: str, damage: str) -> None:
-    """Write the note, or remove it if `damage` is empty. If a crash loses it, the damage is found again."""
+    """Write the file, or remove it if `damage` is empty. If a crash loses it, the damage is detected again."""
     path = Path(directory, "DAMAGED")
     if damage:
         with open(path, "w", opener=private) as note:

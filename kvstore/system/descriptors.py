@@ -1,7 +1,7 @@
-"""Divides the file descriptors of a process among its parts (`ulimit -n`).
+"""Divides the process's file descriptors (`ulimit -n`) among the components of a node.
 
-If the clients took all of them, a node could open neither a file of its log nor a connection to a peer. So each part of
-a node has a share, and some are kept for the log, the peers, and Python itself.
+If clients could use them all, the node would be unable to open log files or connect to peers. Each component therefore
+gets a share, and some descriptors are reserved for the log, peers and Python itself.
 """
 
 from __future__ import annotations
@@ -9,17 +9,17 @@ from __future__ import annotations
 import resource
 from typing import NamedTuple
 
-# More than a node can use: 10,000 clients and some hundred files. Some systems allow a billion. But some programs go
-# through all possible descriptors when they start another program, and with a billion that takes minutes.
+# More than a node needs for 10,000 clients and a few hundred files. Some systems allow a billion, but programs that
+# iterate over all possible descriptors when spawning a process would then take minutes.
 LIMIT_MAX = 16_384
-# macOS says that there is no hard limit, and may still refuse more than this (its OPEN_MAX).
+# macOS reports no hard limit, but may reject values above its OPEN_MAX.
 _MACOS_LIMIT = 10_240
-# For the log and its directory, the loop, the listeners, seven peers, and 64 connections that are not known yet.
+# For the log and its directory, the event loop, the listeners, seven peers and 64 unidentified connections.
 _RESERVE = 96
 
 
 class Shares(NamedTuple):
-    """How many descriptors each part of a node may have open."""
+    """The number of descriptors that each component may have open."""
 
     state_files: int
     clients: int
@@ -27,10 +27,9 @@ class Shares(NamedTuple):
 
 
 def raise_limit() -> None:
-    """Let this process open as many files as its system allows, up to `LIMIT_MAX`.
+    """Raise the soft limit on open files (often 1,024) as far as the system allows, up to `LIMIT_MAX`.
 
-    Many systems begin with 1,024 and let each program ask for more. Call this only from our own programs: a library
-    must not change the limits of the program that uses it.
+    Call this only from our own executables: a library must not change its host program's limits.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = LIMIT_MAX if hard == resource.RLIM_INFINITY else min(hard, LIMIT_MAX)
@@ -42,13 +41,13 @@ def raise_limit() -> None:
 
 
 def current_limit() -> int:
-    """Return how many files this process may have open now, at most `LIMIT_MAX`."""
+    """Return the soft limit on open files, capped at `LIMIT_MAX`."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return LIMIT_MAX if soft == resource.RLIM_INFINITY else min(soft, LIMIT_MAX)
 
 
 def shares_of(limit: int) -> Shares:
-    """Share out `limit` descriptors. Clients get at least 16: without them, a node would be useless."""
+    """Divide `limit` descriptors among the components. Clients always get at least 16."""
     state_files, scrapers = min(512, limit // 4), min(100, limit // 16)
     return Shares(state_files, min(10_000, max(16, limit - state_files - scrapers - _RESERVE)), scrapers)
 

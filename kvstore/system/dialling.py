@@ -1,15 +1,14 @@
-"""Opens TCP connections to `host:port`. The host may be a name that is slow to look up, or that has dead addresses.
+"""Opens TCP connections for nodes and clients, coping with slow DNS and dead addresses.
 
-Nodes and clients use this. Rules:
-- A name is looked up again for each connection, because its address may change. Connections that are opened at the same
-  time, or within `FRESH_S` after a look-up, share its result.
-- Each look-up has a thread of its own. So a slow one delays neither the loop, nor other names, nor the end of the
-  process. (The loop has only a few threads, and a process waits for them when it ends.)
-- The time for connecting begins after the look-up. A look-up ends when the system's resolver gives up. The caller may
-  stop waiting before.
-- All addresses of a name are tried. The next one follows when one fails, or after `NEXT_ADDRESS_S` (Happy Eyeballs, RFC
-  8305). The next connection begins with the next address. So an address that accepts connections but never responds is
-  soon passed over.
+- Names are resolved for every connection, because addresses may change. Connections opened during a lookup, or within
+  `FRESH_S` of it, share its result.
+- Each lookup runs in its own daemon thread, so a slow one does not delay the loop, other lookups or process exit. (The
+  loop's executor has few threads, and is joined at exit.)
+- The connect timeout starts after the lookup. A lookup runs until the system resolver gives up, although the caller may
+  stop waiting earlier.
+- All of a name's addresses are tried, moving on after a failure or after `NEXT_ADDRESS_S` (Happy Eyeballs, RFC 8305).
+  Successive connections rotate through the addresses, so one that accepts connections but never responds is soon
+  bypassed.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ from kvstore.system.sockets import keep_alive
 
 # RFC 8305, section 5: 250 ms is the recommended delay between two attempts.
 NEXT_ADDRESS_S = 0.25
-# Longer than a handshake between two nodes, but short enough to notice the new address of a restarted node soon.
+# Longer than a peer handshake, but short enough to pick up a restarted node's new address quickly.
 FRESH_S = 1.0
-# A cluster has at most 64 members, so more look-ups at one time are a mistake. Each costs a thread.
+# Each lookup uses a thread. A cluster has at most 64 members, so more concurrent lookups indicate a mistake.
 LOOK_UPS_MAX = 64
-# Names for which the next address is remembered. Beyond this, all names begin with their first address again.
+# The number of names whose rotation is remembered. An evicted name restarts at its first address.
 _NAMES_MAX = 1024
 
-# As `socket.getaddrinfo` returns it: family, kind of socket, protocol, canonical name, and the address itself.
+# As returned by `socket.getaddrinfo`: (family, type, proto, canonname, sockaddr).
 AddressInfo = tuple[int, int, int, str, Any]
 LookUp = Callable[[str, int], Sequence[AddressInfo]]
 
@@ -57,18 +56,18 @@ class Dialler:
     """Opens connections on one event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, look_up: LookUp = _look_up) -> None:
-        """`look_up(host, port)` is called in a thread of its own. Tests pass one that is slow."""
+        """`resolver(host, port)` is called in a separate thread. Tests can substitute a slow one."""
         self._loop = loop
         self._look_up = look_up
-        # The look-ups that are under way, and those that ended less than `FRESH_S` ago.
+        # Lookups that are in flight, or succeeded less than `FRESH_S` ago.
         self._look_ups: dict[tuple[str, int], asyncio.Future[Sequence[AddressInfo] | OSError]] = {}
         self._connections_to = lru_cache(_NAMES_MAX)(lambda _host, _port: itertools.count())
 
     async def connect(self, factory: Callable[[], asyncio.Protocol], host: str, port: int, timeout_s: float) -> None:
-        """Open a connection for the protocol that `factory` makes.
+        """Open a connection for the protocol that `factory` creates.
 
-        `timeout_s` is for each address, from its first attempt on. Raises OSError, which is a `TimeoutError` if no
-        address responded in time.
+        Each address gets at least `timeout_s`. Raises OSError, or its subclass `TimeoutError` if no address responds in
+        time.
         """
         addresses = await self.addresses(host, port)
         if len(addresses) > 1:
@@ -79,12 +78,12 @@ class Dialler:
                 connected = await self._first_connected(addresses)
         except TimeoutError as error:
             raise TimeoutError(errno.ETIMEDOUT, f"no response within {timeout_s:g} s") from error
-        # This waits for no peer, and must have no timeout: if it is cancelled after `connection_made`, uvloop closes
-        # the connection without `connection_lost`.
+        # This does not wait for the peer, and must not have a timeout: if it is cancelled after `connection_made`,
+        # uvloop closes the connection without calling `connection_lost`.
         await self._loop.create_connection(factory, sock=connected)
         if not isinstance(self._loop, asyncio.BaseEventLoop):
-            # uvloop closes the descriptor itself, but Python's socket object still has its number. Without
-            # this, the object would close that number again, when it may belong to another connection.
+            # uvloop closes the descriptor itself. Detach it so that the socket object does not close it a second time,
+            # when it may belong to another connection.
             connected.detach()
 
     async def _first_connected(self, addresses: Sequence[AddressInfo]) -> socket.socket:
@@ -124,20 +123,20 @@ class Dialler:
         return opened
 
     async def addresses(self, host: str, port: int) -> Sequence[AddressInfo]:
-        """Return all addresses of a name, in the order of the system's resolver. Raises OSError."""
-        if _is_address(host):  # this needs no look-up
+        """Return all addresses of `host`, in resolver order. Raises OSError."""
+        if _is_address(host):
             return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
         response = self._look_ups.get((host, port))
         if response is None:
             response = self._begin(host, port)
         found = await asyncio.shield(response)
         if isinstance(found, OSError):
-            raise OSError(found.errno, f"the name {host} cannot be looked up: {found.strerror or found}")
+            raise OSError(found.errno, f"the name {host} cannot be resolved: {found.strerror or found}")
         return found
 
     def _begin(self, host: str, port: int) -> asyncio.Future[Sequence[AddressInfo] | OSError]:
         if len(self._look_ups) >= LOOK_UPS_MAX:
-            raise OSError(errno.EAGAIN, f"{LOOK_UPS_MAX} names are being looked up; try again")
+            raise OSError(errno.EAGAIN, f"{LOOK_UPS_MAX} names are already being resolved; try again")
         response: asyncio.Future[Sequence[AddressInfo] | OSError] = self._loop.create_future()
 
         def look_up() -> None:
@@ -146,17 +145,17 @@ class Dialler:
                 found = self._look_up(host, port)
             except OSError as error:
                 found = error
-            except Exception as error:  # a UnicodeError if the host cannot be a name
+            except Exception as error:  # an invalid host name raises UnicodeError
                 found = OSError(errno.EINVAL, str(error))
             try:
                 self._loop.call_soon_threadsafe(self._resolved, host, port, found)
-            except RuntimeError:  # the loop was closed meanwhile, so nobody waits
+            except RuntimeError:  # the loop has since been closed
                 return
 
         try:
             threading.Thread(target=look_up, name=f"look up {host}", daemon=True).start()
-        except RuntimeError as error:  # the system has no more threads
-            raise OSError(errno.EAGAIN, f"the name {host} cannot be looked up now: {error}") from error
+        except RuntimeError as error:  # out of threads
+            raise OSError(errno.EAGAIN, f"the name {host} cannot be resolved right now: {error}") from error
         self._look_ups[host, port] = response
         return response
 
@@ -169,6 +168,6 @@ class Dialler:
 
 
 def _close_unused(attempt: asyncio.Task[socket.socket]) -> None:
-    """Close a connection that came second: two addresses may respond at the same time."""
+    """Close the socket of an attempt that succeeded but lost the race."""
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().close()

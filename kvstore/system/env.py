@@ -1,10 +1,10 @@
-"""The outside world of a node: clock, randomness, files, sockets, threads.
+"""A node's environment: clock, randomness, files, sockets and threads.
 
-`raft`, `server` and `state` get it as protocols. The real implementations stand below them. Tests pass others: then the
-same code runs in virtual time, on disks that lose what was not synced. A test forbids modules such as `time`, `random`,
-`os`, `socket` and `threading` in those three packages.
+`raft`, `server` and `state` depend only on these protocols, whose real implementations follow below. Tests substitute
+fakes to run the same code in virtual time, on disks that lose unsynced data. A test bans modules such as `time`,
+`random`, `os`, `socket` and `threading` from those three packages.
 
-A node lives on one event loop. Only the methods that say so may be called from other threads.
+A node runs on one event loop. Methods are not thread-safe unless documented otherwise.
 """
 
 from __future__ import annotations
@@ -37,16 +37,13 @@ from kvstore.system.tls.x509 import Purpose
 
 class Clock(Protocol):
     def monotonic(self) -> float:
-        """Return seconds since some fixed moment. It never goes back."""
+        """Return the seconds since an arbitrary fixed point. Never decreases."""
 
     def wall_ms(self) -> int:
-        """Return milliseconds since 1970 by this machine's clock, which may jump."""
+        """Return the Unix time in milliseconds. May jump in either direction."""
 
     def cpu_wait_s(self) -> float:
-        """Return how many seconds the calling thread has waited for a CPU since it began.
-
-        Returns 0.0 if the system does not tell.
-        """
+        """Return the total seconds that the calling thread has waited for a CPU, or 0.0 if unknown."""
 
 
 class RandomSource(Protocol):
@@ -54,7 +51,7 @@ class RandomSource(Protocol):
         """Return a float in [0, 1)."""
 
     def getrandbits(self, bits: int, /) -> int:
-        """Return an integer of `bits` random bits. Nobody can predict it, except in tests."""
+        """Return an integer with `bits` random bits, which is unpredictable outside of tests."""
 
 
 class Timer(Protocol):
@@ -69,13 +66,13 @@ class Scheduler(Protocol):
     def call_later(self, delay_s: float, callback: Callable[..., object], *args: Any) -> Timer: ...
 
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
-        """Run `work` in a thread. Afterwards, `done(result, error)` is called on the loop."""
+        """Run `work` in a thread, then call `done(result, error)` on the loop."""
 
 
 class Listener(Protocol):
     @property
     def address(self) -> str:
-        """`host:port`. If port 0 was asked for, this has the port that the system has chosen."""
+        """The bound `host:port`, with the assigned port if port 0 was requested."""
 
     def close(self) -> None: ...
 
@@ -93,28 +90,25 @@ class Network(Protocol):
         failed: Callable[[OSError], None],
         timeout_s: float,
     ) -> None:
-        """Open a connection. Either the protocol from `factory` gets `connection_made`, or `failed` is called.
+        """Open a connection. Either the protocol from `factory` receives `connection_made`, or `failed` is called.
 
-        `timeout_s` is for each address of the host. It begins after the look-up of the name.
+        `timeout_s` applies to each of the host's addresses, and excludes name resolution.
         """
 
 
 class File(Protocol):
-    """An open file that one owner writes. Offsets and sizes are in bytes."""
+    """An open file with a single writer. Offsets and sizes are in bytes."""
 
     def write_at(self, offset: int, buffers: Sequence[bytes | bytearray | memoryview]) -> None:
-        """Write all buffers, one after the other, from `offset` on. Returns when the system has them all.
-
-        Raises OSError (ENOSPC, EIO).
-        """
+        """Write all buffers consecutively at `offset`, without syncing. Raises OSError (ENOSPC, EIO)."""
 
     def sync(self) -> None:
-        """Make everything that was written durable (`disk.sync_data`). May be called from a thread."""
+        """Make all previous writes durable (`disk.sync_data`). May be called from another thread."""
 
     def truncate(self, size_bytes: int) -> None: ...
 
     def allocate(self, size_bytes: int) -> None:
-        """Let the file grow to `size_bytes`, with zeroes, and reserve the space for it. Raises OSError (ENOSPC)."""
+        """Extend the file to `size_bytes` with zeroes, and reserve the space. Raises OSError (ENOSPC)."""
 
     def size(self) -> int: ...
 
@@ -125,36 +119,35 @@ class File(Protocol):
 
 
 class Files(Protocol):
-    """The file system of a node's data directory. Paths are strings, and all errors are OSError. Only the owner can use
-    what is made here."""
+    """The file system of a node's data directory. All errors are OSError, and new files are private to their owner."""
 
     def open(self, path: str, create: bool = False) -> File:
-        """Open a file for reading and writing. With `create` it must be new; otherwise it must be there."""
+        """Open a file for reading and writing. It must not exist if `create` is true, and must exist otherwise."""
 
     def read(self, path: str) -> bytes: ...
 
     def read_uncached(self, path: str) -> bytes:
-        """Read a file from the disk, even if it is in the page cache."""
+        """Read a file from disk, bypassing the page cache."""
 
     def replace(self, path: str, data: bytes) -> None:
-        """Write a small file durably, as a whole or not at all. It is synced under another name, then renamed."""
+        """Write a small file atomically and durably, by syncing a temporary file and renaming it."""
 
     def rename(self, old: str, new: str) -> None: ...
 
     def remove(self, path: str) -> None: ...
 
     def remove_tree(self, path: str) -> None:
-        """Remove a directory and all in it. Does nothing if there is no such directory."""
+        """Remove a directory recursively, if it exists."""
 
     def make_dirs(self, path: str) -> None: ...
 
     def list_dir(self, path: str) -> list[str]:
-        """Return the names in a directory, sorted, or nothing if there is no such directory."""
+        """Return the sorted names in a directory, or an empty list if it does not exist."""
 
     def exists(self, path: str) -> bool: ...
 
     def space(self, path: str) -> tuple[int, int]:
-        """Return the free bytes and all bytes of the file system of an existing path."""
+        """Return the free and total bytes of the file system that contains `path`, which must exist."""
 
     def is_dir(self, path: str) -> bool: ...
 
@@ -164,12 +157,11 @@ class Files(Protocol):
         """Make the creation, renaming and removal of files in a directory durable."""
 
     def lock(self, path: str) -> Callable[[], None] | None:
-        """Lock a file for as long as this process lives. Returns a function that releases it, or None if it is
-        locked."""
+        """Lock a file until it is released or the process exits. Return the release function, or None if locked."""
 
 
 class Log(Protocol):
-    """A structured log. An entry is an event with fields."""
+    """A structured logger."""
 
     def info(self, event: str, /, **fields: Any) -> Any: ...
 
@@ -179,11 +171,11 @@ class Log(Protocol):
 
 
 class Environment(Struct):
-    """All that a node uses of the outside world.
+    """Everything that a node needs from the operating system.
 
-    - `shares`: how many files and connections each part may have open.
-    - `tls`: the node's certificates. None if its connections are not encrypted.
-    - `resident_bytes`: returns the memory that the process uses, or None if the system does not tell.
+    - `shares`: how many files and connections each component may have open.
+    - `tls`: the node's TLS configuration, or None if connections are unencrypted.
+    - `resident_bytes`: returns the process's resident memory, or None if unknown.
     """
 
     clock: Clock
@@ -196,7 +188,7 @@ class Environment(Struct):
     resident_bytes: Callable[[], int | None] = lambda: None
 
 
-# --- connections of a node, with TLS if it has certificates -----------------------------------------------------------
+# --- connections with optional TLS ------------------------------------------------------------------------------------
 
 
 class _TlsListener:
@@ -223,12 +215,12 @@ async def listen(
     purpose: Purpose | None = None,
     tell: Callable[[KvError], bytes] | None = None,
 ) -> Listener:
-    """Do the same as `Network.listen`. If the node has certificates, the connections use TLS.
+    """Listen like `Network.listen`, using TLS if the node has certificates.
 
-    - `refused(peer, error)` is called for each connection whose handshake fails.
-    - `plain_response` is sent to those who do not use TLS. If it is None, they are welcome.
-    - `room()` returns how many handshakes may be under way, at least 1.
-    - `purpose` and `tell` are those of `Check`.
+    - `on_rejected(peer, error)` is called for each failed handshake.
+    - `plain_response` is sent to plaintext clients before disconnecting them. If it is None, they are accepted.
+    - `handshake_limit()` returns the maximum number of concurrent handshakes, at least 1.
+    - `purpose` and `encode_error` are passed to `PeerCheck`.
     """
     tls = env.tls
     if tls is None:
@@ -255,9 +247,9 @@ def connect(
     *,
     is_plain: bool = False,
 ) -> None:
-    """Do the same as `Network.connect`. If the node has certificates, use TLS, unless `is_plain`.
+    """Connect like `Network.connect`, using TLS if the node has certificates and `is_plain` is false.
 
-    The other side must have the certificate of a node. The name in it is not checked here.
+    The peer must present a node certificate, but its name is not checked here.
     """
     tls = env.tls
     if tls is None or is_plain:
@@ -275,7 +267,7 @@ def connect(
     env.network.connect(address, encrypted, failed, timeout_s)
 
 
-# --- the real implementations -----------------------------------------------------------------------------------------
+# --- real implementations ---------------------------------------------------------------------------------------------
 
 
 class SystemClock:
@@ -287,7 +279,7 @@ class SystemClock:
 
     @staticmethod
     def cpu_wait_s() -> float:
-        # Only Linux tells this. It takes about 20 us, so do not ask at every sync.
+        # Linux only. This takes about 20 us, so avoid calling it on every sync.
         try:
             with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
                 return int(file.read(64).split()[1]) / 1e9
@@ -299,25 +291,25 @@ _THREADS = 4
 
 
 class LoopScheduler:
-    """The running asyncio or uvloop loop, and a few threads beside it."""
+    """A `Scheduler` backed by an asyncio or uvloop event loop and a small thread pool."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Raises `StartupError` if the system has too few threads left."""
+        """Raises `StartupError` if the threads cannot be started."""
         self._loop = loop
         self.call_soon = loop.call_soon
         self.call_later = loop.call_later
-        # For syncs, flushes and checkpoints. There is at most one of each at a time, so none waits for another. All
-        # threads start now. If the system has no threads left later, the node can still sync its log.
+        # At most one sync, flush and checkpoint run at a time, so none waits for another. Start all threads now, so
+        # that the node can still sync its log if the system runs out of threads later.
         self._threads = ThreadPoolExecutor(max_workers=_THREADS, thread_name_prefix="kvstore")
         all_run = threading.Barrier(_THREADS)
         try:
             for _ in range(_THREADS):
                 self._threads.submit(all_run.wait)
         except RuntimeError as error:
-            all_run.abort()  # otherwise the threads that run would wait, and the process could not end
+            all_run.abort()  # release the threads that did start, or the process could never exit
             raise StartupError(
-                f"the system gives this process no more threads ({error}); a node needs {_THREADS}: raise the limit on "
-                "processes (ulimit -u), or stop others"
+                f"cannot start the {_THREADS} threads that a node needs ({error}): raise the process limit (ulimit "
+                "-u), or stop other processes"
             ) from error
 
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
@@ -328,7 +320,7 @@ class LoopScheduler:
         self._loop.run_in_executor(self._threads, work).add_done_callback(finished)
 
     def close(self) -> None:
-        """Wait until the work in the threads is done, then end them."""
+        """Wait for pending work, then stop the threads."""
         self._threads.shutdown(wait=True)
 
 
@@ -354,14 +346,16 @@ class TcpNetwork:
         self._connecting: set[asyncio.Task[None]] = set()
 
     async def listen(self, address: str, factory: Callable[[], asyncio.Protocol]) -> Listener:
-        """Listen on every address of the host that this machine has. `localhost` is often ::1 as well, even if IPv6 is
-        switched off."""
+        """Listen on each of the host's addresses that is available locally.
+
+        For example, `localhost` often resolves to ::1 even when IPv6 is disabled.
+        """
         host, port = split_address(address, port_min=0)
         servers: list[asyncio.Server] = []
         not_here: OSError | None = None
         for bound in dict.fromkeys(str(info[4][0]) for info in await self._dialler.addresses(host, port)):
             try:
-                # After a leader change, many clients connect at once. Up to 1,024 of them may wait.
+                # Use a large backlog, because many clients connect simultaneously after a leader change.
                 servers.append(await self._loop.create_server(factory, bound, port, backlog=1024))
             except OSError as error:
                 if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
@@ -370,7 +364,7 @@ class TcpNetwork:
                     raise
                 not_here = error
             else:
-                port = servers[0].sockets[0].getsockname()[1]  # if it was 0, the other addresses get the same port
+                port = servers[0].sockets[0].getsockname()[1]  # reuse an assigned port for the other addresses
         if not servers:
             raise not_here or OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
         for server in servers:
@@ -391,7 +385,7 @@ class TcpNetwork:
                 await self._dialler.connect(factory, host, port, timeout_s)
             except OSError as error:
                 failed(error)
-            except Exception as error:  # the caller only tries again if it hears of a failure
+            except Exception as error:  # report every failure, or the caller would never retry
                 failed(OSError(errno.EINVAL, str(error) or type(error).__name__))
 
         task = self._loop.create_task(open_stream())
@@ -405,7 +399,7 @@ class SystemFile:
         self._fd = os.open(path, flags, 0o600)
 
     def write_at(self, offset: int, buffers: Sequence[bytes | bytearray | memoryview]) -> None:
-        # pwritev takes at most 1,024 buffers, and may write fewer bytes than it was given. So the buffers are joined.
+        # Join the buffers, because pwritev accepts at most 1,024 of them and may write only part.
         data: bytes | memoryview
         data = buffers[0] if len(buffers) == 1 and isinstance(buffers[0], bytes) else b"".join(buffers)
         written = os.pwrite(self._fd, data, offset)
@@ -516,7 +510,7 @@ class SystemFiles:
         def release() -> None:
             if fd in _locks:
                 _locks.remove(fd)
-                # A child that was just forked still has its copy, and closing ours would not release the lock.
+                # Unlock explicitly. Closing is not enough while a newly forked child still holds the descriptor.
                 fcntl.flock(fd, fcntl.LOCK_UN)
                 os.close(fd)
 
@@ -527,7 +521,7 @@ _locks: set[int] = set()
 
 
 def _in_child() -> None:
-    """Close the locks in a child that was forked. Otherwise it would keep them when its parent releases them."""
+    """Close inherited lock descriptors, so that a forked child does not keep its parent's locks alive."""
     while _locks:
         os.close(_locks.pop())
 
@@ -536,24 +530,24 @@ os.register_at_fork(after_in_child=_in_child)
 
 
 class SystemRandomSource:
-    """Random numbers: fast ones for jitter, and unpredictable ones for ids, which take 25 times as long."""
+    """Uses a fast generator for jitter, and a secure one, which is 25 times slower, for ids."""
 
     def __init__(self) -> None:
         self._system = random.SystemRandom()
-        self.random = random.Random(self._system.getrandbits(64)).random  # noqa: S311  # for pauses
+        self.random = random.Random(self._system.getrandbits(64)).random  # noqa: S311  # only for jitter
         self.getrandbits = self._system.getrandbits
 
 
 def _resident_bytes() -> int | None:
     try:
-        with open("/proc/self/statm", "rb", buffering=0) as file:  # only Linux has it
+        with open("/proc/self/statm", "rb", buffering=0) as file:  # Linux only
             return int(file.read().split()[1]) * mmap.PAGESIZE
     except OSError:
         return None
 
 
 def system_environment(loop: asyncio.AbstractEventLoop) -> Environment:
-    """Return the real outside world, on a running loop."""
+    """Return the real environment for a running loop."""
     return Environment(
         SystemClock(),
         SystemRandomSource(),

@@ -1,6 +1,6 @@
-"""The version of this program, and what to install if a package is missing.
+"""The installed version, and error messages for missing dependencies.
 
-A plain installation contains the client and its commands. Nodes, embedded stores and the commands that work on their
+The base installation contains the client and its commands. Nodes, embedded stores and the commands that work on their
 files need the `server` extra. The distribution is named kvstore-raft, because kvstore on PyPI is an unrelated project.
 """
 
@@ -10,8 +10,8 @@ from kvstore.protocol.errors import StartupError
 
 
 def version() -> str:
-    """Return the installed version, or "" if the program runs from its source without being installed."""
-    from importlib import metadata  # slow to import, and few need it
+    """Return the installed version, or "" when running from an uninstalled source tree."""
+    from importlib import metadata  # slow to import and rarely needed
 
     try:
         return metadata.version("kvstore-raft")
@@ -20,19 +20,18 @@ def version() -> str:
 
 
 def not_installed(missing: ModuleNotFoundError) -> StartupError | None:
-    """Return the error that says what to install. Return None if a module of kvstore itself is missing: that is a
-    bug."""
+    """Return an error that explains what to install, or None if one of our own modules is missing, which is a bug."""
     package = (missing.name or "").partition(".")[0]
     if package in ("fcntl", "resource"):
         return StartupError(
-            f"this needs Python's module {package}, which exists only on Unix. Run it on Linux or macOS: on Windows, "
-            "kvstore works only as a client of a cluster",
+            f"this feature requires the Python module {package}, which exists only on Unix. Run it on Linux or macOS: "
+            "on Windows, kvstore works only as a client of a cluster",
             code="not_installed",
         )
     if package in ("", "kvstore"):
         return None
     return StartupError(
-        f"this needs the package {package}, which is not installed. Run: pip install 'kvstore-raft[server]'. "
-        "In a checkout, run: pip install '.[server]'",
+        f"this feature requires the package {package}, which is not installed. Run: pip install "
+        "'kvstore-raft[server]'. In a checkout, run: pip install '.[server]'",
         code="not_installed",
     )

@@ -1,6 +1,6 @@
-"""Reads and writes just enough of RocksDB's manifest to verify a database, which rocksdict has no call for.
+"""Reads and writes just enough of RocksDB's manifest format to verify a database, which rocksdict cannot do.
 
-A manifest consists of blocks of records. A record has a checksum, a length, a type, and a list of tagged fields.
+A manifest consists of blocks of records. Each record contains a checksum, a length, a type and a list of tagged fields.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ _LOG_NUMBER, _NEXT_FILE_NUMBER, _LAST_SEQUENCE, _NEW_FILE = 2, 3, 4, 7
 
 
 def check_manifest(path: str) -> None:
-    """Raise OSError if a record in the manifest of the database in `path` has an impossible type.
+    """Raise OSError if the manifest of the database at `path` contains an invalid record type.
 
-    RocksDB reads the type before it verifies the checksum, and loops for ever on some types, holding the GIL.
+    RocksDB reads the type before verifying the checksum, and some types send it into an infinite loop with the GIL
+    held.
     """
     content = b""
     with suppress(OSError, ValueError):  # RocksDB reports these itself
@@ -48,18 +49,17 @@ def check_exists(path: str) -> None:
 
 @contextmanager
 def single_table(path: str, name: str, size_bytes: int) -> Iterator[str]:
-    """Yield the path of a temporary database that consists of one table of the database in `path`. Raises OSError.
+    """Yield the path of a temporary database that contains just one table from `path`. Raises OSError.
 
-    The table is evicted from the page cache, so that it is read from the disk.
-
-    A scan of the whole database skips the blocks that a newer table has deleted as a range. A compaction still reads
-    them, so damage there would be copied by a snapshot, and stop its receiver later.
+    Tables are verified individually because a full scan skips blocks covered by a newer range deletion. Compactions
+    still read those blocks, so a snapshot would carry any damage to its receiver, which would fail later. The table is
+    evicted from the page cache so that it is read from disk.
     """
     evict(f"{path}/{name}")
     number = int(Path(name).stem)
     fields = _varints(_LOG_NUMBER, 0, _NEXT_FILE_NUMBER, number + 1, _LAST_SEQUENCE, 2**55)
     fields += _varints(_NEW_FILE, 0, number, size_bytes)
-    for key in (b"", b"\xff" * 16):  # bounds around all keys, each followed by a sequence number and a type
+    for key in (b"", b"\xff" * 16):  # smallest and largest key, each followed by a sequence number and a type
         fields += _varints(len(key) + 8) + key + bytes(8)
     crc = google_crc32c.value(bytes([_WHOLE_RECORD]) + fields)
     masked = ((crc >> 15 | crc << 17) + 0xA282EAD8) % 2**32

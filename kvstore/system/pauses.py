@@ -1,10 +1,9 @@
-"""Measures the lag of the event loop: how long it pauses, and why.
+"""Measures event loop pauses and attributes them to a cause.
 
-A timer fires every `TICK_S`. If it fires late, the loop has not been idle since it was due. The system tells how long
-the thread has computed since the last tick, and how long it has waited for a CPU. For the rest of the delay, it
-was blocked: by the disk, or by another thread that held the GIL.
+A timer fires every `TICK_S`, and any lateness counts as a pause. The operating system reports how long the thread has
+run and how long it has waited for a CPU since the last tick. The remainder was spent blocked, on the disk or the GIL.
 
-The time before the timer was due is not counted. So a pause counts as up to `TICK_S` shorter than it was.
+Time before the timer is due is not counted, so pauses are underestimated by up to `TICK_S`.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ from kvstore.system.env import Clock, Scheduler
 from kvstore.system.timing.countdown import Countdown
 from kvstore.system.timing.meters import Meter
 
-# A tick takes some 50 us, so this costs a quarter of a percent of a core.
+# A tick takes about 50 us, so this costs 0.25 % of a core.
 TICK_S = 0.02
-# Long work is cut into slices of up to this length. So a shorter delay is usual on a busy node.
+# Long tasks run in slices of up to this length, so shorter delays are normal on a busy node.
 PAUSE_MIN_S = 0.01
 
 
 class LoopPauses:
-    """The pauses of the loop that calls `start`. `lengths` has each of them, and `by_cause_s` their sum in seconds."""
+    """Monitors one event loop. `lengths` is a histogram of its pauses, and `by_cause_s` their total by cause."""
 
     def __init__(self, clock: Clock, scheduler: Scheduler, computed_s: Callable[[], float] = time.thread_time) -> None:
         self._clocks = clock.monotonic, computed_s, clock.cpu_wait_s
@@ -47,7 +46,7 @@ class LoopPauses:
         late_s = passed_s - TICK_S
         if late_s < PAUSE_MIN_S:
             return
-        # The waiting time is 0 if the system cannot be asked, for example without a free descriptor.
+        # Clamp the difference, because a reading is 0 when it fails, for example if no descriptor is free.
         waited_s = min(max(waited_s, 0.0), passed_s)
         share = late_s / max(late_s, computed_s + waited_s)
         self.lengths.observe(late_s)

@@ -1,7 +1,7 @@
-"""A log for warnings that outsiders can cause, perhaps thousands in a second.
+"""Rate-limited logging for warnings that remote clients can trigger thousands of times a second.
 
-It writes at most one line in `LOG_EVERY_S` for each event and code. `suppressed` in the next line says how many lines
-were left out before it. If you need an exact number, keep a counter of your own.
+Each line's `suppressed` field counts the lines dropped since the previous one. Keep a separate counter if you need an
+exact total.
 """
 
 from __future__ import annotations
@@ -11,20 +11,19 @@ from typing import Any
 from kvstore.system.env import Clock, Log
 
 LOG_EVERY_S = 10.0
-# Codes may come from outsiders. When there are this many kinds, further codes of an event share one line.
+# Codes may come from untrusted input. Beyond this many (event, code) pairs, an event's new codes share one limit.
 KINDS_MAX = 256
 
 
 class RateLimitedLog:
-    """Logs each kind of warning at most once in `LOG_EVERY_S`."""
+    """Logs each (event, code) pair at most once per `LOG_EVERY_S`."""
 
     def __init__(self, log: Log, clock: Clock) -> None:
         self._log = log
         self._clock = clock
-        self._logged: dict[tuple[str, str], tuple[float, int]] = {}  # time of the last line, and how many are left out
+        self._logged: dict[tuple[str, str], tuple[float, int]] = {}  # values are (last logged at, suppressed count)
 
     def warning(self, event: str, code: str, /, **fields: Any) -> None:
-        """Log `event` with `code` and `fields`, unless the same was logged a moment ago."""
         key, now = (event, code), self._clock.monotonic()
         if key not in self._logged and len(self._logged) >= KINDS_MAX:
             key = (event, "")

@@ -1,7 +1,7 @@
-"""Classifies errors of the operating system that may end by themselves: shortages and I/O errors.
+"""Classifies operating system errors that may be transient: shortages and I/O errors.
 
-A *shortage* is resource exhaustion, such as a full disk, and says nothing about the data. An I/O error may be a brief
-outage of the storage or a bad sector, and only time can tell which.
+A *shortage* is resource exhaustion, such as a full disk, and does not imply damaged data. An I/O error may be a brief
+storage outage or a bad sector, which can only be distinguished by whether it persists.
 """
 
 from __future__ import annotations
@@ -14,18 +14,17 @@ _LACKED = {
     errno.EDQUOT: "disk quota",
     errno.EFBIG: "file size allowed to this process (ulimit -f)",
     errno.EMFILE: "file descriptors allowed to this process (ulimit -n)",
-    errno.ENFILE: "file descriptors of the system",
+    errno.ENFILE: "system-wide file descriptors",
     errno.ENOMEM: "memory",
     errno.EAGAIN: "threads or memory",
 }
 
 
-# The shortages that only concern the disk.
 OF_DISK = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
 def lacked_by(error: BaseException) -> str:
-    """Return what the system lacked, such as "disk space". Returns "" for an error of any other kind."""
+    """Return the resource that ran out, such as "disk space", or "" if `error` is not a shortage."""
     if isinstance(error, MemoryError):
         return "memory"
     if isinstance(error, RuntimeError) and "can't start new thread" in str(error):
@@ -39,6 +38,5 @@ def is_io_error(message: str) -> bool:
 
 
 def errno_in(text: str) -> int:
-    """Return the errno of a shortage that a library reports in words, as RocksDB does. Returns EIO for any other
-    text."""
+    """Return the errno of the shortage described in an error message, such as RocksDB's, or EIO if there is none."""
     return next((number for number in _LACKED if os.strerror(number) in text), errno.EIO)

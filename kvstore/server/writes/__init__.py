@@ -1,6 +1,5 @@
-"""The leader's write path, from a validated request to the log. Begin with `batcher.py`, which packs writes into
-entries.
+"""The leader's write path, from a validated request to the log. Start reading at `batcher.py`.
 
-Before that, a write may be refused by `quota.py` or `admission_control.py`, or wait for a write intent (`intents.py`).
-`log_clock.py` timestamps the entries, and `maintenance.py` contains the writes that the leader proposes itself.
+Before it is batched, a write may be rejected by `quota.py` or `admission_control.py`, or delayed by `intents.py`.
+`log_clock.py` timestamps the entries, and `maintenance.py` proposes the leader's own writes.
 """

@@ -1,16 +1,15 @@
-"""Admission control for the writes of clients without an admin key: what reaches the log costs disk space on all nodes.
+"""Admission control for non-admin writes, since anything that reaches the log uses disk space on every node.
 
-- Each access key has a fair share of the batcher's queues (`kvstore/shares.py`). Further writes are refused
-  (`overloaded`), so that one key cannot make the node stop reading from other clients.
-- An unauthorized write is refused here already. This node's state may be stale, so it first waits until it has applied
-  everything that was acknowledged before (`read_index`), and then checks again.
-- If an earlier attempt of that write has completed, the client gets its response. If the earlier attempt is still in
-  flight, only the client knows of it, and tells its program that the outcome is unknown
-  (`client/transport/session.py`).
-- A key that may write nothing still needs the log: for its sessions. It gets `_READER_BYTES_PER_S`.
+- Each access key gets a fair share of the batcher's queues (`kvstore/shares.py`). Excess writes fail with `overloaded`,
+  so that one key cannot trigger backpressure for all clients.
+- Unauthorised writes are rejected before they reach the log. The local state may be stale, so the node first waits for
+  a `read_index` barrier and checks again.
+- If an earlier attempt at such a write has completed, its response is replayed. If that attempt is still in flight,
+  only the client knows about it, and it reports an unknown outcome (`client/transport/session.py`).
+- A read-only key still needs the log for its sessions, and is limited to `_READER_BYTES_PER_S`.
 
-The rights at the write's position in the log decide. If they are still those that have allowed it here, the leader's
-state machine does not repeat the check (`state/entries.py`).
+The permissions at the write's position in the log are authoritative. If they are unchanged since this check, the
+leader's state machine does not repeat it (`state/entries.py`).
 """
 
 from __future__ import annotations
@@ -30,23 +29,21 @@ from kvstore.shares import Usage
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment
 
-# The fair share of one key is 10.5 MiB. This is more than a connection may have in flight, and less than the size at
-# which the batcher makes the node stop reading. A small request counts as much as it does there.
+# One key's fair share is 10.5 MiB: more than a connection's in-flight limit, and less than the batcher's backpressure
+# threshold. The minimum request size matches the ratio of the batcher's byte and request thresholds.
 UNANSWERED_BYTES_MAX = 24 * 1024 * 1024
 _REQUEST_BYTES_MIN = 512
-# Some hundred small requests a second. After a pause, the largest request passes at once.
+# A few hundred small requests per second. The burst allowance admits even the largest request after an idle period.
 _READER_BYTES_PER_S = 32 * 1024
 _READER_BURST_S = 64.0
 _ENTRY_OVERHEAD_BYTES = 64
-# To check 1,024 small writes takes about 10 ms.
+# Checking 1,024 small writes takes about 10 ms.
 _SLICE_BYTES = 512 * 1024
 
 _Suspected = tuple[codec.Write, Reply, int]
 
 
 class AdmissionControl:
-    """Each node has one."""
-
     def __init__(
         self,
         env: Environment,
@@ -62,12 +59,12 @@ class AdmissionControl:
         self._batcher = batcher
         self._failure = failure
         self._usage = Usage()
-        self._suspected: deque[_Suspected] = deque()  # these wait for the next barrier
+        self._suspected: deque[_Suspected] = deque()  # denied writes that are waiting for the next barrier
         self._barrier_in_flight = False
-        self._paid_until: dict[int, float] = {}  # by key that may write nothing: when its rate has covered its requests
+        self._paid_until: dict[int, float] = {}  # read-only key -> time at which its allowance is fully restored
 
     def submit(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
-        """Pass a checked write on to the batcher, or refuse it."""
+        """Forward a validated write to the batcher, or reject it."""
         machine = self._machine()
         caller, size_bytes = machine.access.caller(actor), max(len(write.request), _REQUEST_BYTES_MIN)
         if not self._usage.allows(UNANSWERED_BYTES_MAX, caller, size_bytes):
@@ -81,7 +78,7 @@ class AdmissionControl:
             self._start_barrier()
 
     def _pass_on(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
-        """Give the batcher a write that the present rights of its client have just allowed."""
+        """Submit a write that has just been authorised, subject to the rate limit for read-only keys."""
         access = self._machine().access
         rights = access.rights(actor)
         if rights is not None and not rights.puts:
@@ -89,7 +86,7 @@ class AdmissionControl:
             cost_s = (len(write.request) + _ENTRY_OVERHEAD_BYTES) / _READER_BYTES_PER_S
             until = max(now, self._paid_until.get(rights.number, now)) + cost_s
             if until > now + _READER_BURST_S:
-                reply(self._failure(write.id, fair_share_error("the log, as a key that may write nothing")))
+                reply(self._failure(write.id, fair_share_error("the log space for read-only keys")))
                 return
             self._paid_until[rights.number] = until
         self._batcher.submit(write, mutation, reply, actor, access.account(actor), rights)
@@ -102,7 +99,7 @@ class AdmissionControl:
         self._raft.read_index(partial(self._passed, suspected))
 
     def _passed(self, suspected: deque[_Suspected], error: KvError | None) -> None:
-        """Decide a slice of the writes that have waited for a barrier, and come back for the rest."""
+        """Recheck one slice of the writes that waited for a barrier, and reschedule the rest."""
         size_bytes = 0
         while suspected and (error is not None or size_bytes < _SLICE_BYTES):
             write, reply, actor = suspected.popleft()
@@ -111,7 +108,7 @@ class AdmissionControl:
                 self._decide(write, reply, actor)
             else:
                 reply(self._failure(write.id, error))
-        if suspected:  # they get a barrier of their own, which also notices if the node has stopped by then
+        if suspected:  # use a new barrier for the rest, which also detects a shutdown in the meantime
             self._call_soon(lambda: self._raft.read_index(partial(self._passed, suspected)))
         else:
             self._barrier_in_flight = False

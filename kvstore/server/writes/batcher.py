@@ -1,26 +1,23 @@
 """Group commit: packs concurrent writes into log entries, and sends each client its response.
 
-All writes that arrive while an entry is in flight go into the next one. They share one encoding, one fsync of the log,
-and one round trip. A single write on an idle node waits only for the end of the loop iteration.
+Writes that arrive while an entry is in flight go into the next one, and share its encoding, fsync and round trip. A
+single write on an idle node waits only for the end of the loop iteration.
 
-Rules
-- An entry is closed when it has `ENTRY_BYTES_MAX` or `ENTRY_OPERATIONS_MAX`. A larger request gets an entry of its own.
-  At most `IN_FLIGHT_MAX` entries are in flight.
-- Each access key has its own queue, and another one for its keep-alives. The queues get the first place in an entry
-  round robin, because only the first request is sure to get its budget (`state/budget.py`). The costly requests of one
-  access key therefore cannot starve the others.
-- A queue waits while its access key is over its fair share of time (`TimeShares`). After a costly entry, it may have
-  only one entry in flight.
-- The state machine returns one encoded result for each request, in order, so the position identifies the client.
-- Every request gets exactly one response: its result, or a `Failure`. A `Failure` says that the request surely took no
+- An entry is full at `ENTRY_BYTES_MAX` or `ENTRY_OPERATIONS_MAX`, and a larger request gets its own entry. At most
+  `IN_FLIGHT_MAX` entries are in flight.
+- Each access key has one queue for keep-alives and one for other writes. Only an entry's first request is guaranteed
+  its budget (`state/budget.py`), so the queues take turns going first, and one key's costly requests cannot starve the
+  others.
+- A queue is paused while its key is over its fair share of time (`TimeShares`). After a costly entry, it is limited to
+  one entry in flight.
+- The state machine returns one encoded result per request, in order, so results are matched to clients by position.
+- Every request gets exactly one response: its result or a `Failure`. A `Failure` guarantees that the request had no
   effect, unless its code is `outcome_unknown`.
-- The queues are bounded. When they are long, backpressure stops the listeners from reading (`on_pressure`). When they
-  are full, further requests are refused (`overloaded`).
-- The state machine gets the decoded requests of each proposed entry, so the leader decodes them only once
-  (`state/entries.py`).
+- The queues are bounded. Above the high watermark, the listeners stop reading (`on_pressure`). At the hard limit,
+  requests fail with `overloaded`.
+- Decoded requests are handed to the state machine, so the leader decodes them only once (`state/entries.py`).
 
-There is no task and no future for each request: only a list of requests, a list of waiting clients, and one callback
-for each entry. The batcher does not validate requests (the node has done it), and it never retries one.
+There is one callback per entry, and no task or future per request. The batcher neither validates nor retries requests.
 """
 
 from __future__ import annotations
@@ -46,41 +43,40 @@ from kvstore.system.env import Environment
 from kvstore.system.timing.countdown import Countdown
 from kvstore.system.timing.meters import Meter
 
-# Large enough that framing and syncing cost almost nothing for each request. Small enough to send and sync an entry in
-# a few milliseconds, so that no follower waits long for it.
+# Large enough to amortise framing and syncing, and small enough to send and sync in a few milliseconds.
 ENTRY_BYTES_MAX = 1024 * 1024
-# An operation takes about 20 us to apply, so an entry takes about 10 ms. Its first response is sent only after its last
-# request is applied, and some steps cannot pause: to decode it, to read its keys, to write it, and to respond.
+# At about 20 us per operation, an entry takes about 10 ms to apply. No response is sent until the whole entry is
+# applied, and decoding, prefetching, writing and responding cannot yield to the event loop.
 ENTRY_OPERATIONS_MAX = 512
-# One entry is synced, one is sent, one is applied, and one is next. With more, each would only be smaller.
+# Enough to fill the pipeline: one entry each being synced, sent and applied, and one ready. More would only make
+# entries smaller.
 IN_FLIGHT_MAX = 4
-# The largest size of a request in an entry, without its own bytes: session, sequence number, and heads of arrays.
+# The maximum encoding overhead per request: session, sequence number and array headers.
 _ITEM_OVERHEAD_BYTES = 32
-# A decoded request may take twenty times the memory of its bytes. So if more than this waits, further requests wait
-# only as bytes, and their entries are decoded when they are applied. The entries in flight come on top.
+# A decoded request can be twenty times its encoded size. Once this many bytes are queued (not counting entries in
+# flight), new requests are kept only in encoded form and are decoded again when applied.
 DECODED_BYTES_MAX = ENTRY_BYTES_MAX
 
-# Reading stops when about a second of work waits. One client, or one access key, cannot have so much in flight.
+# Backpressure starts at about a second of queued work, which is more than one client or key can have in flight.
 WAITING_REQUESTS_HIGH, WAITING_REQUESTS_LOW = 32_768, 16_384
 WAITING_BYTES_HIGH, WAITING_BYTES_LOW = 16 * ENTRY_BYTES_MAX, 8 * ENTRY_BYTES_MAX
-# After they were told to stop, the connections may still pass on what they have read: up to 256 KiB each.
+# Leave headroom, because each paused connection may still submit up to 256 KiB that it has already read.
 WAITING_REQUESTS_MAX = 4 * WAITING_REQUESTS_HIGH
 WAITING_BYTES_MAX = 64 * ENTRY_BYTES_MAX
-# Above this fraction of the `_HIGH` limits, the longest queue takes no further entry, even that of an admin key. So one
-# throttled access key cannot stop the reading for all. The rest has room for two of the largest requests.
+# Above this fraction of the `_HIGH` limits, the longest queue cannot start another entry, even for an admin key, so
+# that one throttled key cannot trigger backpressure for everyone. The remainder fits two maximum-size requests.
 _CROWDED = 3 / 4
 
-# A leader may be unable to take proposals for a moment: during a leadership transfer, or until its first entry is
-# committed. Requests wait for this time. It is longer than a transfer may take, and shorter than the default timeout of
-# a client.
+# How long requests wait while the leader cannot propose, during a leadership transfer or until its first entry commits.
+# Longer than a transfer, and shorter than the client's default timeout.
 _HOLD_S = 3.0
 _HOLD_POLL_S = 0.01
 
 
 def _operations_in(request: model.Mutation) -> int:
-    """Return how many operations a request names: a measure of the time to apply it, at least 1.
+    """Estimate the cost of applying a request as a number of operations, at least 1.
 
-    Nested transactions and ranges count as one. Their work is counted, and cut into slices, when they are applied.
+    Nested transactions and ranges count as one, because their work is metered and sliced when they are applied.
     """
     if type(request) is model.Txn:
         return 1 + len(request.compare) // 2 + max(len(request.success), len(request.failure))
@@ -90,13 +86,13 @@ def _operations_in(request: model.Mutation) -> int:
 
 
 def _queue_of(request: model.Mutation, account: int) -> int:
-    """Return the queue for a write that this access key has sent (`Access.account`)."""
+    """Return the id of the queue for a request from `account` (see `Access.account`)."""
     kind = type(request)
     return keep_alive_account(account) if kind is model.KeepLease or kind is model.KeepSession else account
 
 
 class _Entry:
-    """Requests that travel together, and the clients that wait for them. `decoded` and `allowed_by` may lack some."""
+    """A batch of requests and their waiting clients. `decoded` and `allowed_by` may be incomplete."""
 
     __slots__ = ("allowed_by", "began", "decoded", "items", "operations", "size_bytes", "waiters")
 
@@ -110,7 +106,7 @@ class _Entry:
 
 
 class Batcher:
-    """Each node has one. `submit` takes a validated write. The response comes later on the loop, through `reply`."""
+    """Queues validated writes, proposes them in batches, and responds once they are applied."""
 
     def __init__(
         self,
@@ -124,7 +120,7 @@ class Batcher:
         slow: SlowRequests,
         time: TimeShares,
     ) -> None:
-        """`failure(id, error)` makes the response for an error. It adds the leader's address if that helps."""
+        """`failure(id, error)` builds an error response, with the leader's address where relevant."""
         self._env = env
         self._raft = raft
         self._proposed = proposed
@@ -133,15 +129,15 @@ class Batcher:
         self._failure = failure
         self._on_pressure = on_pressure
         self._slow = slow
-        self._queues: dict[int, deque[_Entry]] = {}  # by access key. Never empty; the last entry takes new writes
-        self._first_in: dict[int, int] = {}  # by caller: the number of the last entry in which it was first
+        self._queues: dict[int, deque[_Entry]] = {}  # by access key; never empty, and writes join the last entry
+        self._first_in: dict[int, int] = {}  # caller -> number of the last entry in which it went first
         self._time = time
-        self._under_way = time.in_flight  # entries by caller
+        self._under_way = time.in_flight  # entry counts
         self._in_flight = 0
         self._waiting_requests = 0
         self._waiting_bytes = 0
-        self._proposed_open = self._completed = 0  # requests
-        self._barriers: deque[tuple[int, Callable[[], None]]] = deque()  # each with the `_completed` that it waits for
+        self._proposed_open = self._completed = 0  # request counts
+        self._barriers: deque[tuple[int, Callable[[], None]]] = deque()  # (target for `_completed`, callback)
         self._backpressure = False
         self._is_scheduled = False
         self._held_since: float | None = None
@@ -149,14 +145,14 @@ class Batcher:
         self._stopping: Unavailable | None = None
         self._on_idle: Callable[[], None] | None = None
         self.commit_times = Meter()
-        """How long entries took from the proposal to the responses, whatever these were."""
+        """The time from proposing an entry to responding, whatever the outcome."""
         self.proposed_entries = self.proposed_requests = 0
         self.entry_version = versions.OLDEST
         """The version that new entries carry (`versions.py`)."""
 
     @property
     def waiting(self) -> int:
-        """The number of requests that are not proposed yet."""
+        """The number of requests that have not been proposed yet."""
         return self._waiting_requests
 
     @property
@@ -173,17 +169,17 @@ class Batcher:
         account: int = ADMINS,
         allowed_by: Rights | None = None,
     ) -> None:
-        """Take a write that was validated before. `mutation` must be what its request decodes to.
+        """Queue a validated write. `mutation` must be its decoded request.
 
-        `actor` is who sent it (`state/access/keys.py`), and `account` is whose queue it joins (`Access.account`).
-        `allowed_by` are the rights for which `Machine.authorize_write` has found no refusal.
+        `actor` identifies the sender (`state/access/keys.py`), and `account` selects the queue (`Access.account`).
+        `allowed_by` holds the permissions under which the write has already been authorised, if any.
         """
         if self._stopping is not None:
             reply(self._failure(write.id, self._stopping))
             return
         size = len(write.request) + _ITEM_OVERHEAD_BYTES
         if self._waiting_requests >= WAITING_REQUESTS_MAX or self._waiting_bytes + size > WAITING_BYTES_MAX:
-            waiting = f"{self._waiting_requests} writes of {self._waiting_bytes} bytes wait already"
+            waiting = f"{self._waiting_requests} writes ({self._waiting_bytes} bytes) are already waiting"
             reply(self._failure(write.id, Unavailable(f"{waiting}; try again in a moment", code="overloaded")))
             return
         caller, operations = _queue_of(mutation, account), _operations_in(mutation)
@@ -218,13 +214,15 @@ class Batcher:
             self._update_backpressure()
 
     def submit_own(self, mutation: model.Mutation, reply: Reply) -> None:
-        """Take a write of this node itself. It has no session."""
+        """Queue a write on behalf of the node itself, without a session."""
         encoded = codec.encode_request(mutation)
         self.submit(codec.Write(0, 0, 0, 0, Raw(encoded)), codec.decode_mutation(encoded), reply, NODE)
 
     def after_earlier_writes(self, work: Callable[[], None]) -> None:
-        """Call `work` when as many writes have completed as are pending now. That may be at once. If only the
-        writes of throttled access keys are left, call it without them."""
+        """Call `work`, possibly immediately, once as many writes have completed as are now pending.
+
+        Stops waiting if only writes from throttled access keys remain.
+        """
         self._barriers.append((self._completed + self._proposed_open + self._waiting_requests, work))
         self._note_completed(0)
         self._schedule()
@@ -235,14 +233,14 @@ class Batcher:
             self._barriers.popleft()[1]()
 
     def leadership_changed(self, leading: bool) -> None:
-        """Refuse all waiting requests if this node no longer leads. Consensus completes those that were proposed."""
+        """Reject queued requests if leadership was lost. Raft completes those that were already proposed."""
         if leading:
             self._schedule()
         else:
             self._refuse_waiting(not_leader_error(self._raft))
 
     def stop(self, on_idle: Callable[[], None]) -> None:
-        """Refuse waiting and later requests. Calls `on_idle()` when no entry is in flight."""
+        """Reject queued and future requests, and call `on_idle()` once no entry is in flight."""
         self._stopping = shutdown_error()
         self._refuse_waiting(self._stopping)
         if self._in_flight:
@@ -258,7 +256,7 @@ class Batcher:
             self._env.scheduler.call_soon(self._propose_waiting)
 
     def _propose_waiting(self) -> None:
-        """Propose the waiting requests, as far as more entries may be in flight."""
+        """Propose queued requests, up to the in-flight limit."""
         self._is_scheduled = False
         if not self._waiting_requests:
             return
@@ -286,8 +284,8 @@ class Batcher:
         return not (time.must_wait(caller, self._schedule) or (caller in self._under_way and time.is_costly(caller)))
 
     def _take(self, callers: list[int]) -> tuple[_Entry, list[int]]:
-        """Join the first entries of these queues, as far as they fit. Returns the entry, and the callers in it."""
-        if len(self._first_in) > 4 * model.ACCESS_KEYS_MAX:  # most of these keys were removed
+        """Merge the head entries of the callers' queues, as many as fit. Return the entry and the callers in it."""
+        if len(self._first_in) > 4 * model.ACCESS_KEYS_MAX:  # most of these keys no longer exist
             self._first_in.clear()
         self._first_in[callers[0]] = self.proposed_entries
         entry, taken = self._pop(callers[0]), callers[:1]
@@ -356,28 +354,28 @@ class Batcher:
         self._raft.propose(payload, applied)
 
     def _hold(self) -> None:
-        """Let requests wait for a moment if this node leads but cannot propose. If it does not lead, refuse them."""
+        """Retry shortly while the leader cannot propose. Reject queued requests after `_HOLD_S`, or on a follower."""
         now = self._env.clock.monotonic()
         if self._held_since is None:
             self._held_since = now
         if not self._raft.is_leader:
             self._refuse_waiting(not_leader_error(self._raft))
         elif now - self._held_since >= _HOLD_S:
-            self._refuse_waiting(Unavailable(f"the leader took no write for {_HOLD_S:g} s; try again"))
+            self._refuse_waiting(Unavailable(f"the leader could not accept writes for {_HOLD_S:g} s; try again"))
         elif not self._holding.runs:
             self._holding.start(_HOLD_POLL_S, self._schedule)
 
-    # --- the queue ----------------------------------------------------------------------------------------------------
+    # --- queue accounting ---------------------------------------------------------------------------------------------
 
     def _is_crowding(self, queue: deque[_Entry]) -> bool:
-        """Return whether this is the longest queue, and the node would soon stop reading from all clients."""
+        """Return whether this is the longest queue and backpressure is imminent."""
         filled = max(self._waiting_requests / WAITING_REQUESTS_HIGH, self._waiting_bytes / WAITING_BYTES_HIGH)
         return filled >= _CROWDED and len(queue) == max(map(len, self._queues.values()))
 
     def _forget_waiting(self, entry: _Entry) -> None:
         self._waiting_requests -= len(entry.waiters)
         self._waiting_bytes -= entry.size_bytes
-        assert min(self._waiting_requests, self._waiting_bytes) >= 0, "the batcher lost count"
+        assert min(self._waiting_requests, self._waiting_bytes) >= 0, "the queue counters are negative"
 
     def _refuse_waiting(self, error: KvError) -> None:
         self._held_since = None

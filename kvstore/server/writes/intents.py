@@ -1,37 +1,37 @@
-"""Write intents: short locks on the leader, so that a transaction that had a conflict commits at its next attempt.
+"""Write intents: short-lived locks on the leader that let a conflicting transaction commit on its next attempt.
 
-Transactions are optimistic. If 200 of them use the same key, one commits and 199 retry, and a slow one starves. So
-after a conflict, a client tells the leader which keys its transaction reads and writes (`IntentBegin`). When the leader
-has granted the intent, the client reads again, sends its commit, and releases the intent (`IntentEnd`).
+Transactions are optimistic: if 200 contend for one key, one commits, 199 retry, and slow ones starve. After a conflict,
+a client therefore declares the keys that its transaction reads and writes (`IntentBegin`). Once the intent is granted,
+the client reads again, commits and releases the intent (`IntentEnd`).
 
-Intents decide only *when* a write is proposed. Whether a transaction commits is still decided by its conditions, in
-the log. Intents therefore live only in the leader's memory, and no data is lost with them. For the same reason some
-writes may ignore them: range deletes, the expiry of leases, commands without keys, and writes beyond the limits below.
-While no intent is granted, a write costs one check of `WriteIntents.granted`.
+Intents only affect *when* a write is proposed. Whether a transaction commits still depends on its conditions, evaluated
+in log order. It is therefore safe to keep intents only in the leader's memory, and for some writes to bypass them:
+range deletes, lease expiry, commands without keys, and writes beyond the limits below. While no intent is granted, the
+cost per write is one check of `WriteIntents.granted`.
 
 **Granting an intent**
-- Two intents conflict if one writes what the other reads. Conflicting intents are granted in the order of arrival.
-- The exception keeps one access key from delaying records outside its rights. Example: A holds an intent on `a`. B, of
-  another access key, waits for one on `a` and `b`. C wants only `b`: it overtakes B, because otherwise A would delay
-  `b`. If C also wanted `a`, it would queue behind B. When A is done, B waits only for intents that are granted by then.
-- The response comes when all earlier writes are applied, so that the client's reads see them. With `early`, the
-  response comes at once, and the reads wait instead.
-- A *guard* is an intent that writes nothing and cannot wait (`wait_ms` is 0). It is granted at once. With it, the
-  holder of an intent protects further keys without a deadlock.
+- Two intents conflict if one writes a key that the other reads. Conflicting intents are granted in arrival order.
+- One exception prevents an access key from delaying records outside its permissions. Suppose A holds an intent on `a`,
+  and B, with a different access key, is waiting for `a` and `b`. If C wants only `b`, it overtakes B, because A would
+  otherwise be delaying `b`. If C also wanted `a`, it would queue behind B. When A finishes, B waits only for the
+  intents granted by then.
+- The response is sent once all earlier writes are applied, so that the client's reads see them. With `early`, it is
+  sent immediately and the reads wait instead.
+- A *guard* is an intent that writes nothing and cannot wait (`wait_ms` is 0). It is granted immediately, which lets the
+  holder of an intent protect more keys without risking a deadlock.
 
 **While an intent is held**
-- A write waits if an intent reads its key, but only for the intents that were granted when the write arrived.
-- The holder's own commit waits as well, until `IntentEnd` names it. Then it goes first, unless it also writes a key
+- A write waits for the intents that read its keys, but only for those already granted when it arrived.
+- The holder's own commit also waits, until `IntentEnd` identifies it. It then goes first, unless it also writes a key
   that another client's intent reads.
-- A `RunCommands` carries the blocks of many clients. With `defers` it never waits: the leader replaces each block that
-  would wait by a marker, before the request enters the log. The response in the session then says which blocks have
-  run, even if the request is retried.
+- A `RunCommands` carries blocks from many clients. With `defers` it never waits: before logging it, the leader replaces
+  each blocked block with a marker. The response cached in the session then shows which blocks ran, even after a retry.
 
 **Limits**
-- An intent is released when its connection closes, and expires after `hold_ms`. After an expiry the client may be
-  dead, so its waiting intents are dropped too. A client that is alive asks again.
-- An intent covers only keys that its access key may read and write: nobody can delay a write that they could not also
-  undo. Each access key has a fair share of the intents and of the waiting writes (`kvstore/shares.py`).
+- An intent is released when its connection closes, and expires after `hold_ms`. Expiry suggests that the client is
+  dead, so its queued intents are dropped too; a live client requests them again.
+- An intent covers only keys that its access key can both read and write, so a client can only delay writes that it
+  could undo anyway. Each access key gets a fair share of intents and delayed writes (`kvstore/shares.py`).
 """
 
 from __future__ import annotations
@@ -58,20 +58,20 @@ from kvstore.system.timing.countdown import Countdown
 
 # An intent counts as at least 1 KiB, so there are at most 1,024. More would not be granted within the default timeout.
 ALL_INTENTS_BYTES_MAX, _INTENT_BYTES_MIN = 1024 * 1024, 1024
-# A write counts as at least 4 KiB, so at most 4,096 wait. All of them may go on in one loop iteration.
+# A write counts as at least 4 KiB, so at most 4,096 are delayed. All of them may resume in one loop iteration.
 HELD_BYTES_MAX, _HELD_BYTES_MIN = 16 * 1024 * 1024, 4096
-# Each written key is compared with this many ranges at most, and waits for this many intents.
+# Limits both the ranges that a written key is compared with, and the intents that it waits for.
 GUARDS_MAX = 32
-# The leader cannot pause while it looks for the keys of commands. This many take about 20 ms.
+# Extracting keys from commands cannot yield to the event loop. These limits keep it to about 20 ms.
 _KEYS_MAX, _WORDS_MAX = 10_000, 50_000
-# A gateway has one read for each of its 8 queues of scripts. Further reads do not wait, so they may be stale.
+# A gateway sends one read for each of its 8 script queues. Reads beyond this limit do not wait, and may be stale.
 _EARLY_READS_MAX = 16
 
-_Name = tuple[int, int, int]  # the actor, its session, and the number of an intent or of a write
+_Name = tuple[int, int, int]  # (actor, session, intent number or write sequence number)
 
 
 class _Waiter:
-    """An intent or a write. `go` is called when the intents before it are released."""
+    """A blocked intent or write. `resume` is called once the intents that block it are released."""
 
     __slots__ = ("foreign", "go", "is_intent", "waits_for")
 
@@ -79,7 +79,7 @@ class _Waiter:
         self.go = go
         self.is_intent = is_intent
         self.waits_for: set[_Intent] = set()
-        self.foreign: set[_Intent] = set()  # those of `waits_for` that are of another access key; only for an intent
+        self.foreign: set[_Intent] = set()  # for an intent, the blockers that belong to other access keys
 
     def wait_for(self, intent: _Intent) -> None:
         self.waits_for.add(intent)
@@ -111,22 +111,22 @@ class _Intent:
         self.has_deferred = False
         self.timer = timer
         self.place = _Waiter(partial(grant, self), is_intent=True)
-        self.behind: dict[_Waiter, None] = {}  # in the order of arrival
-        self.respond: Callable[[KvError | bool], None] | None = None  # until the client has its response
+        self.behind: dict[_Waiter, None] = {}  # in arrival order
+        self.respond: Callable[[KvError | bool], None] | None = None  # None once the response is sent
         self.connection: ClientConnection | None = None
-        self.share = (0, 0)  # the caller, and the bytes that it holds
-        self.is_out_of_order = False  # it has overtaken a conflicting intent, or was overtaken by one
-        self.is_next = False  # it is granted, or waits only for granted intents: none may overtake it
+        self.share = (0, 0)  # (caller, reserved bytes)
+        self.is_out_of_order = False  # overtook a conflicting intent, or was overtaken by one
+        self.is_next = False  # granted or blocked only by granted intents, so it cannot be overtaken
 
     def includes(self, other: _Intent) -> bool:
-        """Return True if the other intent is this one, or a guard of the same client."""
+        """Return whether `other` is this intent or a guard of the same client."""
         return other is self or (other.is_guard and other.name[:2] == self.name[:2])
 
     def conflicts_with(self, other: _Intent) -> bool:
         return self.invalidates(other) or other.invalidates(self)
 
     def invalidates(self, other: _Intent) -> bool:
-        """Return True if this intent writes what the other one reads."""
+        """Return whether this intent writes a key that `other` reads."""
         if not self.writes.isdisjoint(other.reads):
             return True
         keys = self._sorted_writes
@@ -138,7 +138,7 @@ class _Intent:
 
 
 class WriteIntents:
-    """The intents and the writes that wait for them. Each node has one, but only the leader uses it."""
+    """Tracks intents and the writes that they block. Only used on the leader."""
 
     def __init__(
         self,
@@ -154,9 +154,9 @@ class WriteIntents:
         self._intents: dict[_Name, _Intent] = {}
         self._held: dict[_Name, _Waiter] = {}
         self._intents_usage, self._held_usage = Usage(), Usage()
-        self._readers: dict[bytes, dict[_Intent, None]] = {}  # the granted intents, by the keys that they read
+        self._readers: dict[bytes, dict[_Intent, None]] = {}  # key -> granted intents that read it
         self._range_readers: dict[_Intent, None] = {}
-        # For each connection, the intent that was granted early, and the reads that wait for the earlier writes.
+        # Maps a connection to its early intent and the reads that are waiting for earlier writes.
         self._early: dict[ClientConnection | None, tuple[_Intent, list[Callable[[], None]]]] = {}
         self.granted: set[_Intent] = set()
         """If this is empty, no write has to wait."""
@@ -192,7 +192,7 @@ class WriteIntents:
                 self._release([known])
             respond(was_needed)
             return
-        if known is not None:  # the client has lost its connection, and asks again
+        if known is not None:  # the client is retrying after a lost connection
             self._release([known])
         caller, size_bytes = access.caller(actor), max(len(frame.request), _INTENT_BYTES_MIN)
         if not self._intents_usage.allows(ALL_INTENTS_BYTES_MAX, caller, size_bytes):
@@ -215,7 +215,7 @@ class WriteIntents:
             intent.timer.start(request.wait_ms / 1000, self._release, [intent])
 
     def holds_back(self, write: codec.Write, mutation: model.Mutation, actor: int, go: Callable[[], None]) -> bool:
-        """Return True if the write has to wait for an intent. Then `go` is called later, once."""
+        """Return whether the write must wait for an intent. If so, `resume` is called once, later."""
         before: dict[_Intent, None] = {}
         if type(mutation) is model.RunCommands:
             for _, key in self._guarded(mutation, actor):
@@ -236,7 +236,7 @@ class WriteIntents:
         if not self._held_usage.allows(HELD_BYTES_MAX, caller, size_bytes):
             return False
         if machine.authorize_write(mutation, actor) is not None:
-            return False  # a delay would tell a client without the right that somebody uses this key
+            return False  # a delay would reveal to an unauthorised client that the key is in use
 
         def release() -> None:
             self._held_usage.add(caller, -size_bytes)
@@ -250,14 +250,14 @@ class WriteIntents:
         return True
 
     def delays_read(self, connection: ClientConnection | None, go: Callable[[], None]) -> bool:
-        """Return True if a local read has to wait for the writes before an intent. Then `go` is called later, once."""
+        """Return whether a local read must wait for the writes before an early intent. If so, call `resume` later."""
         if connection not in self._early or len(reads := self._early[connection][1]) >= _EARLY_READS_MAX:
             return False
         reads.append(go)
         return True
 
     def defer(self, request: model.RunCommands, actor: int) -> model.RunCommands:
-        """Return the request with a marker in place of each block that would wait, or the request itself."""
+        """Replace each block that would have to wait with a marker. Return `request` itself if there are none."""
         markers = {at: model.Block(0, model.DEFERRED_BLOCK, ((key,),)) for at, key in self._guarded(request, actor)}
         if not markers:
             return request
@@ -267,7 +267,7 @@ class WriteIntents:
         return model.RunCommands(request.root, tuple([markers.get(at, one) for at, one in enumerate(request.blocks)]))
 
     def _guarded(self, request: model.RunCommands, actor: int) -> Iterator[tuple[int, bytes]]:
-        """Yield a block's index with each key that it writes and an intent reads. Ranges do not count."""
+        """Yield (block index, key) for each written key that a granted intent reads. Ranges are ignored."""
         rights, words, keys = self._machine().access.rights(actor), 0, 0
         for at, block in enumerate(request.blocks):
             words += sum(map(len, block.commands))
@@ -280,15 +280,15 @@ class WriteIntents:
                     yield at, key
 
     def gone(self, connection: ClientConnection) -> None:
-        """Release the intents of a connection that was closed."""
+        """Release the intents of a closed connection."""
         self._release([intent for intent in self._intents.values() if intent.connection is connection])
 
     def release_all(self, error: KvError) -> None:
-        """Release all intents, because this node no longer leads. The waiting writes go on, and are refused."""
+        """Release all intents on shutdown or loss of leadership. Delayed writes resume and are then rejected."""
         self._release(list(self._intents.values()), error)
 
     def _grant(self, intent: _Intent) -> None:
-        """Grant an intent that waits for no other. If it is out of order, it may have to wait again."""
+        """Grant an unblocked intent. One that is out of order may have to wait again."""
         if not self._is_open(intent):
             return
         others = self._intents.values() if intent.is_out_of_order else ()
@@ -314,20 +314,20 @@ class WriteIntents:
             _respond(intent, True)
 
     def _start_holding(self, intent: _Intent) -> None:
-        """Respond that the intent is granted. `hold_ms` counts from now: the earlier writes may have been slow."""
+        """Confirm the grant and start the hold timer, which must not include the wait for earlier writes."""
         if self._is_open(intent):
             intent.timer.start(intent.hold_s, self._expire, intent)
             self._let_read(intent)
             _respond(intent, True)
 
     def _let_read(self, intent: _Intent) -> None:
-        """Let the reads go on that wait for the writes before this intent."""
+        """Resume the reads that were waiting for the writes before this intent."""
         if intent.connection in self._early and self._early[intent.connection][0] is intent:
             for go in self._early.pop(intent.connection)[1]:
                 go()
 
     def _is_open(self, intent: _Intent) -> bool:
-        """Return False if the intent is released. Any response may close its connection, which releases its intents."""
+        """Return whether the intent still exists. Sending any response may close a connection and release it."""
         return self._intents.get(intent.name) is intent
 
     def _expire(self, intent: _Intent) -> None:
@@ -337,7 +337,7 @@ class WriteIntents:
 
     def _release(self, intents: list[_Intent], outcome: KvError | bool = False) -> None:
         intents = list(filter(self._is_open, intents))
-        for intent in intents:  # first, so that none of them is granted
+        for intent in intents:  # remove them all first, so that none is granted below
             intent.place.stop_waiting()
             intent.timer.stop()
             del self._intents[intent.name]
@@ -360,7 +360,7 @@ class WriteIntents:
                 if not waiter.waits_for:
                     free.append(waiter)
             intent.behind.clear()
-        # Writes go first. Then the intents that are granted now wait until these are applied.
+        # Resume writes first, so that newly granted intents wait for them to be applied.
         for waiter in sorted(free, key=lambda waiter: waiter.is_intent):
             waiter.go()
         for intent in intents:
@@ -368,7 +368,7 @@ class WriteIntents:
 
 
 def _respond(intent: _Intent, outcome: KvError | bool) -> None:
-    """Respond to the `IntentBegin`, unless that was done before."""
+    """Respond to the `IntentBegin`, at most once."""
     respond, intent.respond = intent.respond, None
     if respond is not None:
         respond(outcome)

@@ -1,27 +1,26 @@
-"""Log time: the timestamps that a leader gives to its log entries. Leases and sessions expire by log time.
+"""Log time: the timestamps that a leader assigns to log entries, by which leases and sessions expire.
 
-The rule: log time never runs ahead of real time by more than 1 %, whoever leads. So a new leader whose clock is ahead
-cannot expire a lease early, and a clock that jumps forward does no harm. Log time may fall behind real time, if a clock
-jumps back or the whole cluster is down. Then leases last longer.
+Log time never advances more than 1 % faster than real time, whichever node leads. Neither a new leader with a fast
+clock nor a forward clock jump can therefore expire a lease early. Log time may fall behind if a clock jumps back or the
+whole cluster is down, in which case leases last longer.
 
     stamp = max(last own stamp, min(wall clock, base + 1.01 x monotonic time since base))
 
-`base` is the newest log time that this node knows, together with a moment of its monotonic clock. For an entry of
-another leader, that is the moment when it was applied here. For an own entry, it is the moment of its stamp. (If own
-entries also counted from their apply, the time between stamp and apply would be lost at every entry. Under steady load,
-log time would stand still.) When leadership begins or ends, own stamps no longer count, because they may never have
-been committed. Then `base` is the newest applied entry, and the moment when it was applied here.
+`base` is the newest log time known to this node, paired with a monotonic clock reading. The reading is taken when
+another leader's entry is applied, or when one of our own entries is stamped. (Using the apply time for our own entries
+would lose the commit latency on every entry, and log time would stall under steady load.) When leadership changes, our
+own stamps may never commit, so `base` reverts to the newest applied entry.
 
-The first stamp of an empty store is the wall clock: there is no lease to shorten. But a state without a log time may
-also belong to a log that is not replayed yet. So the leader proposes nothing until it knows (`is_known`).
+An empty store has no leases to shorten, so its first stamp is the wall clock. A state without a log time may also mean
+that the log has not been replayed yet, so the leader proposes nothing until `is_known`.
 """
 
 from __future__ import annotations
 
 from kvstore.system.env import Clock
 
-# How much faster than the monotonic clock log time may run. This is more than two clocks differ (crystals are exact to
-# 0.01 %), and too little to matter for a lease.
+# The maximum speed of log time relative to the monotonic clock. This exceeds normal clock drift (crystals are accurate
+# to 0.01 %), but is negligible for a lease.
 _RATE = 1.01
 
 
@@ -38,9 +37,9 @@ class LogClock:
     )
 
     def __init__(self, clock: Clock, log_time_ms: int, stamped_index: int = 0) -> None:
-        """`log_time_ms` is that of the state as the node opened it, or 0 if it has none."""
+        """`log_time_ms` is the state's log time when it was opened, or 0 if it has none."""
         self._clock = clock
-        # Milliseconds with a fraction: many entries are stamped within one millisecond, and none may lose its part.
+        # Use floats, because many entries may be stamped per millisecond and rounding would lose time on each.
         self._applied_ms = self._base_ms = float(log_time_ms)
         self._applied_at = self._base_at = clock.monotonic()
         self._applied_index = stamped_index
@@ -49,29 +48,28 @@ class LogClock:
 
     @property
     def is_known(self) -> bool:
-        """True if there is a log time to count from, or if the store is surely empty."""
+        """Whether there is a log time to count from, or the store is known to be empty."""
         return self._is_empty or self._base_ms > 0.0
 
     def begin(self) -> None:
-        """Note that the store is empty: this leader has applied all earlier entries, and none had a log time."""
+        """Mark the store as empty: this leader has applied all earlier entries, and none had a log time."""
         self._is_empty = True
 
     def observe(self, log_time_ms: int, stamped_index: int) -> None:
-        """Take the log time of the state, which the entry at `stamped_index` has set. It may be one of our own stamps.
+        """Record the state's log time, as set by the entry at `stamped_index`, which may be our own.
 
-        Count from the last entry that had this log time. If wall clocks are behind, many entries have the same log
-        time. If it counted from the first of them, log time would leap forward, and shorten the leases that the later
-        entries have granted.
+        When wall clocks are behind, many entries share one log time. We count from the last of them, because counting
+        from the first would make log time jump forward and shorten the leases granted by the later ones.
         """
         if stamped_index > self._applied_index:
             self._applied_index = stamped_index
             self._applied_ms, self._applied_at = float(log_time_ms), self._clock.monotonic()
-        # Own stamps are usually newer. But if this wall clock is behind, the applied log time is above them.
+        # Our own stamps are usually newer than the applied log time, unless the local wall clock is behind.
         if not self._floor_ms or self._applied_ms > self._base_ms:
             self._base_ms, self._base_at = self._applied_ms, self._applied_at
 
     def forget_own(self) -> None:
-        """Forget our own stamps, because leadership began or ended. They may never have been committed."""
+        """Discard our own stamps after a leadership change, because they may never be committed."""
         self._base_ms, self._base_at = self._applied_ms, self._applied_at
         self._floor_ms = 0
         self._is_empty = False
@@ -81,7 +79,7 @@ class LogClock:
         return max(int(self._limit_ms(self._clock.monotonic())), self._floor_ms)
 
     def stamp(self) -> int:
-        """Return the log time for the next entry. It is never below an earlier one."""
+        """Return the log time for the next entry, which is never less than the previous stamp."""
         now = self._clock.monotonic()
         limit_ms = max(self._limit_ms(now), float(self._floor_ms))
         self._base_ms, self._base_at = limit_ms, now

@@ -1,10 +1,11 @@
-"""Work that the leader does by itself: it expires sessions, leases and secrets, compacts MVCC history,
-raises the cluster's version when all members understand a newer one, and creates an admin key if the operator of a node
-has asked for one.
+"""The leader's background tasks.
 
-Each of these is a log entry, so all nodes do the same at the same place. This module only decides when to propose it.
-The leader checks once a second, and proposes a task only after the last one of its kind is done.
-Once a second, every node also asks the voters for their clocks (`raft/clocks.py`).
+The leader expires sessions, leases and secrets, compacts MVCC history, raises the cluster version once all members
+support a newer one, and creates admin keys for operators. Each task is a log entry, so all nodes perform it at the same
+point; this module only decides when to propose it. It checks once a second, and keeps at most one task of each kind in
+flight.
+
+On the same timer, every node polls the voters' clocks (`raft/clocks.py`).
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from kvstore.state.machine import Machine
 from kvstore.system.env import Environment, Log
 from kvstore.system.timing.countdown import Countdown
 
-# A session or lease may live longer by this time. A check takes microseconds.
+# Sessions and leases may outlive their expiry by this much. A check takes microseconds.
 _INTERVAL_S = 1.0
-# A new leader checks sooner, because a new cluster may serve nobody until it has its first admin key.
+# A new leader checks sooner, because a new cluster may be rejecting clients until its first admin key exists.
 _FIRST_LOOK_S = 0.1
 
 _RAISING = "raising the cluster's version"
@@ -64,7 +65,7 @@ class Maintenance:
 
     @property
     def raises_version(self) -> bool:
-        """True while an entry of this leader that raises the cluster's version is in flight."""
+        """Whether this leader has a cluster version increase in flight."""
         return _RAISING in self._under_way
 
     def _look(self) -> None:
@@ -75,7 +76,7 @@ class Maintenance:
             self._expire_leases()
             now_ms = self._log_clock.now_ms()
             if self._machine().log_time_due(now_ms):
-                self._begin("writing down log time", model.ExpireLeases())  # it ends only leases that are due
+                self._begin("recording log time", model.ExpireLeases())  # only expires leases that are due
             self._expire_sessions()
             revision = self._machine().compaction_due(now_ms)
             if revision is not None and not self._followers.should_delay_compaction(revision):
@@ -88,7 +89,7 @@ class Maintenance:
             self._begin(_RAISING, model.RaiseVersion(common))
 
     def _care_for_access(self) -> None:
-        """Create an admin key that is wanted, and expire old secrets."""
+        """Create any requested admin key, and expire old secrets."""
         access = self._machine().access
         wanted = self._admin_keys.pending_request(access)
         if wanted is not None:
@@ -98,7 +99,7 @@ class Maintenance:
             self._begin("expiring a secret", due)
 
     def _expire_leases(self) -> None:
-        """Expire the leases that are due. If one entry cannot expire them all, the next follows at once."""
+        """Expire the leases that are due, with back-to-back entries if one is not enough."""
         if self._raft.accepting and self._machine().lease_expiry_due(self._log_clock.now_ms()):
             self._begin("expiring leases", model.ExpireLeases(), self._expire_leases)
 
@@ -120,7 +121,7 @@ class Maintenance:
         self._batcher.submit_own(request, done)
 
     def _note(self, task: str, response: codec.ServerFrame) -> None:
-        """Log a failure, unless this node is stopping. The task is tried again a second later if it is still due."""
+        """Log a failed task, ignoring failures due to shutdown. The next check retries the task if it is still due."""
         if isinstance(response, codec.Failure) and self._countdown.runs:
             self._log.warning("maintenance_failed", task=task, code=response.code, message=response.message)
         elif isinstance(response, codec.Answer):

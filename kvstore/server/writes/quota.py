@@ -1,20 +1,20 @@
-"""The quota: the largest size of the store. Above it, the leader refuses requests that only add lasting records.
+"""The storage quota. Once it is exceeded, the leader rejects requests that only add permanent records.
 
-The size is that of all records and of the kept history. The files on the disk have about this size or less. The quota
-only decides what the leader lets in. Every node applies all entries of the log, even if its own quota is smaller.
+The size includes all records and the retained history, and is a rough upper bound on disk usage. Only the leader
+enforces the quota: every node applies all log entries, even if its own quota is smaller.
 
-A program often has to write something in order to delete something: it moves a job to the list of done jobs, or notes
-who deleted a record. If a full store refused these writes, nobody could make room. So there is a reserve above the
-quota for requests that do not only add lasting records:
+Applications often have to write in order to delete, for example to move a job to a completed list or to record who
+deleted something. If a full store rejected those writes, space could never be freed, so they may use a reserve above
+the quota:
 
-| during the alarm, a request that | passes |
+| while the alarm is active, a request that | is accepted |
 |---|---|
 | only reads, deletes, revokes a lease or keeps one alive | always |
-| grants a lease, or puts records under one: they expire | until the reserve is used up |
-| deletes something, and also writes | until the reserve is used up |
-| has commands that add, and also delete (`Extension.growth`) | until the reserve is used up |
-| replaces a record, and has compared that it exists (`present` or `unchanged`) | until the reserve is used up |
-| does none of this, but writes | never |
+| grants a lease, or puts records that expire with one | until the reserve is used up |
+| both deletes and writes | until the reserve is used up |
+| contains commands that both add and delete (`Extension.growth`) | until the reserve is used up |
+| replaces a record on condition that it exists (`present` or `unchanged`) | until the reserve is used up |
+| writes in any other way | never |
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from kvstore.protocol.errors import Refused
 from kvstore.state.machine import Machine
 from kvstore.system.env import Log
 
-# The alarm clears when the size is this far below the quota. So it does not flap with every write.
+# The alarm clears below this fraction of the quota, so that it does not flap with every write.
 _CLEAR_AT = 0.95
-# The reserve is a sixteenth of the quota. With the default quota, this is 1 GiB: as much as the history that the
-# deletes of an hour may leave behind (`Retention`).
+# The reserve is a sixteenth of the quota. By default that is 1 GiB, enough for the history that an hour of deletes may
+# leave behind (`Retention`).
 _RESERVE_ENDS_AT: Final = 17 / 16
 
 QUOTA = "quota"
@@ -40,17 +40,17 @@ _REVISIONS: Final = (model.Target.MOD_REVISION, model.Target.CREATE_REVISION, mo
 
 
 class Quota:
-    """Each node has one. Call `look` after every apply, and `check` before a write is taken."""
+    """Enforces the quota. Call `update_alarm` after every apply, and `check` before accepting a write."""
 
     def __init__(self, quota_bytes: int, machine: Callable[[], Machine], log: Log) -> None:
-        """With `quota_bytes` 0, the store may grow without a limit."""
+        """A `quota_bytes` of 0 means unlimited."""
         self._quota_bytes = quota_bytes
         self._machine = machine
         self._log = log
         self.exceeded = False
 
     def look(self) -> None:
-        """Check the size, and raise or clear the alarm. Costs a microsecond."""
+        """Raise or clear the alarm according to the current size. Takes about a microsecond."""
         if not self._quota_bytes:
             return
         size_bytes = self._machine().size_bytes
@@ -64,11 +64,11 @@ class Quota:
                 "quota_alarm",
                 size_bytes=size_bytes,
                 quota_bytes=self._quota_bytes,
-                message="no new lasting records are taken; delete and compact, or raise --quota",
+                message="new permanent records are rejected; delete and compact, or raise --quota",
             )
 
     def check(self, mutation: model.Mutation) -> None:
-        """Raise `Refused(quota_exceeded)` during the alarm, if the store must not take this request."""
+        """Raise `Refused(quota_exceeded)` if the alarm is active and the request is not exempt."""
         if not self.exceeded:
             return
         if type(mutation) is model.RunCommands:
@@ -78,10 +78,10 @@ class Quota:
             may_grow, only_adds = _may_grow(mutation), _only_adds(mutation)
         is_reserve_left = self._machine().size_bytes < self._quota_bytes * _RESERVE_ENDS_AT
         if may_grow and (only_adds or not is_reserve_left):
-            taken = "no new lasting records" if is_reserve_left else "only deletes and reads"
+            taken = "no new permanent records" if is_reserve_left else "only deletes and reads"
             raise Refused(
-                f"the store has reached its quota of {self._quota_bytes} bytes, and takes {taken}; "
-                "delete what is not needed, then `kvstore compact`, or raise the quota (--quota on all nodes)",
+                f"the store has reached its quota of {self._quota_bytes} bytes and accepts {taken}; delete unneeded "
+                "records and run `kvstore compact`, or raise the quota (--quota on all nodes)",
                 code="quota_exceeded",
             )
 
@@ -93,7 +93,7 @@ def _may_grow(operation: object) -> bool:
 
 
 def _only_adds(operation: object) -> bool:
-    """Return True if the request may add lasting records, and neither deletes nor replaces any."""
+    """Return whether the request may add permanent records without deleting or replacing any."""
     if isinstance(operation, model.Txn):
         present = {
             compare.key
@@ -109,7 +109,7 @@ def _only_adds(operation: object) -> bool:
 
 
 def _branch_only_adds(branch: tuple[model.Operation, ...], present: Set[bytes]) -> bool:
-    """`present` are the keys that have a record if this branch is carried out."""
+    """`present` contains the keys that are known to exist if this branch runs."""
     for operation in branch:
         if isinstance(operation, model.Delete) or (isinstance(operation, model.Put) and operation.key in present):
             return False

@@ -1,13 +1,13 @@
-"""Keeps requests that only read out of the log, even if they are sent as writes. Every node would have to run them.
+"""Keeps read-only requests out of the log even when they are sent as writes, so that only one node runs them.
 
-The leader serves such a request as a linearizable read. Its session never learns of its number, and keeps no response.
-That does no harm: a session takes its numbers in any order, and a read may run twice.
+The leader serves them as linearizable reads. The session neither sees the sequence number nor caches the response,
+which is harmless because sessions accept numbers in any order and reads can safely run twice.
 
-- For commands, the extension decides whether they only read (`state/extension.py`).
-- A request without blocks goes into the log, because it has to use up a number of its session (`FollowedCall`).
-- Some commands need a time that the log has (`Extension.needs_log`), for example to see a key as expired. Then the
-  leader writes an empty request, which only carries the time, and reads again. One such request is in flight at a time,
-  for all reads that came before it. So readers cannot fill the log.
+- The extension decides whether commands are read-only (`state/extension.py`).
+- A request without blocks is always logged, because its purpose is to consume a sequence number (`FollowedCall`).
+- Some commands need the current time to be in the log (`Extension.needs_log`), for example to treat a key as expired.
+  The leader then logs an empty request that carries the time, and repeats the read. Only one such request is in flight
+  at a time, shared by all earlier reads, so readers cannot fill the log.
 """
 
 from __future__ import annotations
@@ -24,17 +24,15 @@ from kvstore.state.machine import Machine
 
 
 class ReadOnlyWrites:
-    """Each node has one."""
-
     def __init__(self, machine: Callable[[], Machine], reads: Reads, batcher: Batcher) -> None:
         self._machine = machine
         self._reads = reads
         self._batcher = batcher
-        self._need_time: list[PendingRead] = []  # these wait for the next empty request
+        self._need_time: list[PendingRead] = []  # waiting for the next timestamp to be logged
         self._is_writing_time = False
 
     def only_reads(self, request: model.Mutation | model.Read, actor: int) -> bool:
-        """Return whether a checked write surely changes nothing."""
+        """Return whether a validated write is guaranteed to change nothing."""
         if type(request) is model.Txn:
             return limits.is_read_only(request)
         if type(request) is not model.RunCommands:
@@ -43,13 +41,13 @@ class ReadOnlyWrites:
         return bool(request.blocks) and machine.extension.only_reads(request, machine.access.rights(actor))
 
     def serve(self, write: codec.Write, actor: int, read: PendingRead) -> None:
-        """Serve a write for which `only_reads` is true. `read` is the same request."""
+        """Serve a read-only write. `read` is the same request in the form of a read."""
 
         def respond(response: codec.ServerFrame) -> None:
             if (kept := self._machine().stored_response(write, actor)) is not None:
-                read.reply(codec.Answer(read.id, Raw(kept)))  # an earlier attempt came while the key could write
+                read.reply(codec.Answer(read.id, Raw(kept)))  # an earlier attempt ran while the key had write access
             elif not self.only_reads(read.request, actor):
-                read.reply(_again(read))  # the key has got the right to write meanwhile
+                read.reply(_again(read))  # the key has since been granted write access
             elif type(response) is codec.Answer and _has(response, self._machine().extension.needs_log):
                 self._need_time.append(read)
                 self._write_time()
@@ -75,7 +73,7 @@ class ReadOnlyWrites:
 
 
 def _again(read: PendingRead) -> codec.Failure:
-    return codec.Failure(read.id, "overloaded", "the leader could not serve this as a read; retry")
+    return codec.Failure(read.id, "overloaded", "the leader could not serve this request as a read; try again")
 
 
 def _has(frame: codec.Answer, response: bytes) -> bool:

@@ -1,9 +1,9 @@
-"""Makes files durable, and reserves space for them, with the calls that this system has.
+"""Portable file syncing and preallocation.
 
-On macOS, `fsync` only hands the data to the drive, which may keep it in its cache and lose it with the power. The
-`fcntl` command `F_FULLFSYNC` also empties that cache. macOS has neither `fdatasync` nor `posix_fallocate`.
+On macOS, `fsync` only hands data to the drive, whose cache may be lost in a power failure, so we use `F_FULLFSYNC` to
+flush that cache too. macOS also lacks `fdatasync` and `posix_fallocate`.
 
-All functions raise OSError, and may be called from any thread.
+All functions are thread-safe and raise OSError on failure.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ except ModuleNotFoundError:  # Windows, where the client needs this module for i
     _FULL_SYNC = None
 else:
     _FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)
-# The errors of a file system that does not know the command, such as a network share. After any other error the data
-# may be lost, and an `fsync` that succeeds would hide that.
+# Errors from file systems without `F_FULLFSYNC`, such as network shares. Any other error may mean data loss, which
+# falling back to `fsync` would hide.
 _NOT_SUPPORTED = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL})
 
 
@@ -37,7 +37,7 @@ def sync(fd: int) -> None:
 
 
 def sync_data(fd: int) -> None:
-    """Make the content and the size of an open file durable. Its times may be lost, which saves a write on Linux."""
+    """Make a file's contents and size durable. Timestamps are not synced, which saves a write on Linux."""
     if _FULL_SYNC is None and hasattr(os, "fdatasync"):
         os.fdatasync(fd)
     else:
@@ -45,7 +45,7 @@ def sync_data(fd: int) -> None:
 
 
 def sync_directory(path: str) -> None:
-    """Make the names in a directory durable. An empty path is the working directory."""
+    """Make a directory's entries durable. An empty path means the working directory."""
     if not hasattr(os, "O_DIRECTORY"):  # Windows cannot open a directory
         return
     fd = os.open(path or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -56,9 +56,9 @@ def sync_directory(path: str) -> None:
 
 
 def complete_fsyncs(directory: str) -> None:
-    """Make durable what a library has synced in this directory with a plain `fsync`. On Linux it is durable already."""
+    """Make durable any data in `directory` that a library synced with a plain `fsync`. Does nothing on Linux."""
     if _FULL_SYNC is not None:
-        sync_directory(directory)  # this empties the whole cache of the drive
+        sync_directory(directory)  # flushes the drive's entire cache
 
 
 def evict(path: str) -> None:
@@ -69,9 +69,9 @@ def evict(path: str) -> None:
 
 
 def allocate(fd: int, size_bytes: int) -> None:
-    """Let an open file grow to `size_bytes`, with zeroes. Raises ENOSPC if the disk has no room for that.
+    """Extend a file to `size_bytes` with zeroes. Raises OSError (ENOSPC) if the disk is full.
 
-    Without `posix_fallocate` the space is checked, but not reserved. So a later write may still find the disk full.
+    Without `posix_fallocate`, the space is checked but not reserved, so a later write may still fail.
     """
     if hasattr(os, "posix_fallocate"):
         os.posix_fallocate(fd, 0, size_bytes)

@@ -1,7 +1,7 @@
-"""Makes paths absolute, so that they still lead to the same place when the program changes its working directory.
+"""Makes paths absolute, so that they remain valid if the program changes its working directory.
 
-Every path that a program keeps, such as a data directory or a backup, comes in through `open_embedded` or an option of
-a command. There it is made absolute. The code below relies on this.
+Every long-lived path, such as a data directory or backup, is made absolute where it enters: in `open_embedded` or a
+command-line option. Lower layers rely on this.
 """
 
 from __future__ import annotations
@@ -12,16 +12,18 @@ from kvstore.protocol.errors import StartupError
 
 
 def absolute_path(path: str | os.PathLike[str]) -> str:
-    """Return the absolute form of a path. A `~` at the beginning is the home directory, unless there is a file of that
-    name. Raises `StartupError` for an empty path, or if the working directory was deleted."""
+    """Return `path` as an absolute path, expanding a leading `~` unless a file with that literal name exists.
+
+    Raises `StartupError` if the path is empty, or is relative to a deleted working directory.
+    """
     text = os.fsdecode(path)
     if not text:
-        raise StartupError("the path is empty: give the name of a directory or file")
+        raise StartupError("the path is empty: specify a directory or file")
     if text.startswith("~") and not os.path.lexists(text):
         text = os.path.expanduser(text)
     try:
         return os.path.abspath(text)
     except FileNotFoundError as error:
         raise StartupError(
-            f"{text} is relative, and the working directory was deleted: give an absolute path, or change the directory"
+            f"{text} is relative, but the working directory was deleted: use an absolute path, or change directory"
         ) from error

@@ -1,8 +1,7 @@
-"""Files and directories that only their owner can use: data, backups, keys.
+"""Files and directories that only their owner can access, for data, backups and keys.
 
-They are private from the moment at which they are made. After a later `chmod`, somebody else might already have them
-open. The umask does not matter, because it can only take rights away. (services/shared/private_files.py does the same
-for the services, which may not import this.)
+Permissions are set at creation, because another user could open the file before a later `chmod`. The umask can only
+restrict them further. (The services may not import this module, and use services/shared/private_files.py instead.)
 """
 
 from __future__ import annotations
@@ -16,26 +15,29 @@ from pathlib import PurePath
 
 from kvstore.protocol.errors import StartupError
 
-# Enough for a name and a secret. A larger file is something else.
+# Ample for a name and a secret.
 _SECRET_BYTES_MAX = 4096
 
 
 def private(path: str, flags: int, dir_fd: int | None = None) -> int:
-    """Open a file, for `open(path, mode, opener=private)`. If that makes the file, only its owner can use it."""
+    """Open a file, creating it with owner-only permissions. Pass this as the `opener` argument of `open`."""
     return os.open(path, flags, 0o600, dir_fd=dir_fd)
 
 
 class NotRegularFile(OSError):
-    """A path names a symbolic link, a directory or a special file."""
+    """The path refers to a symbolic link, a directory or a special file."""
 
 
 def regular(path: str, flags: int, dir_fd: int | None = None) -> int:
-    """Open a file like `private`, in a directory that others can write to. Raises `NotRegularFile`, because a link
-    could lead to any file of this machine, and a named pipe would block for ever."""
+    """Open a file like `private_opener`, but raise `NotRegularFile` unless it is a regular file.
+
+    Use this in directories that others can write to, where a link could point anywhere and a named pipe could block
+    indefinitely.
+    """
     try:
         handle = private(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd)
     except OSError as error:
-        if error.errno not in (errno.ELOOP, errno.ENXIO):  # a link; a socket, or a pipe without a reader
+        if error.errno not in (errno.ELOOP, errno.ENXIO):  # ELOOP: a link. ENXIO: a socket or readerless pipe
             raise
     else:
         if stat.S_ISREG(os.fstat(handle).st_mode):
@@ -45,9 +47,11 @@ def regular(path: str, flags: int, dir_fd: int | None = None) -> int:
 
 
 def open_real_directory(path: str) -> int:
-    """Return a descriptor of a directory, creating what is missing. Raises OSError, which is `NotADirectoryError` if
-    any part of the path is a symbolic link."""
-    flags = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW  # O_PATH needs no right to read
+    """Open a directory, creating it and its parents if necessary, and return its descriptor.
+
+    Raises OSError, specifically `NotADirectoryError` if any path component is a symbolic link.
+    """
+    flags = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW  # O_PATH needs no read access
     with ExitStack() as stack:
         handle = None
         for part in PurePath(path).parts:
@@ -58,7 +62,7 @@ def open_real_directory(path: str) -> int:
 
 
 def make_private_directories(path: str) -> None:
-    """Make a directory, and those above it that are missing. If it exists, do nothing. Raises OSError."""
+    """Create a directory and any missing parents, unless it already exists. Raises OSError."""
     above = os.path.dirname(path.rstrip("/"))
     if above and not os.path.isdir(above):
         make_private_directories(above)
@@ -70,26 +74,25 @@ def make_private_directories(path: str) -> None:
 
 
 def check_private(path: str) -> None:
-    """Check that other users of this machine can neither read nor change a file with a secret. Call it before you read
-    the file.
+    """Check that other users can neither read nor modify a secret file. Call this before reading it.
 
-    If the file belongs to root, its group may read it: that is how a system hands a key to a service. Pipes and devices
-    pass. Raises `StartupError` (`file_not_private`), OSError.
+    A file owned by root may be group-readable, which is the usual way to share a key with a service. Pipes and devices
+    are not checked. Raises `StartupError` (`file_not_private`) or OSError.
     """
     found = os.stat(path)
     of_others = 0o037 if found.st_uid == 0 else 0o077
     if os.name == "posix" and stat.S_ISREG(found.st_mode) and found.st_mode & of_others:
         raise StartupError(
             f"other users of this machine can read or change {path}: run `chmod 600 {shlex.quote(path)}`. If they may "
-            "have read it, replace what is secret in it",
+            "have read it, replace the secrets that it contains",
             code="file_not_private",
         )
 
 
 def read_private(path: str) -> str:
-    """Return the text of a small file with a secret, without the spaces around it.
+    """Return the contents of a small secret file, stripped of surrounding whitespace.
 
-    Raises `StartupError` (`file_not_private`), and `ValueError` if the file cannot be read or is too large.
+    Raises `StartupError` (`file_not_private`), or `ValueError` if the file is unreadable or too large.
     """
     try:
         check_private(path)
@@ -98,5 +101,5 @@ def read_private(path: str) -> str:
     except (OSError, UnicodeError) as error:
         raise ValueError(f"cannot read {path}: {error}") from None
     if len(text) > _SECRET_BYTES_MAX:
-        raise ValueError(f"{path} has more than {_SECRET_BYTES_MAX:,} bytes, so it is not a file with one secret")
+        raise ValueError(f"{path} is too large for a secret file (more than {_SECRET_BYTES_MAX:,} bytes)")
     return text.strip()

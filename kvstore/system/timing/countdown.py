@@ -1,4 +1,4 @@
-"""A timer that can be started, stopped, and started again."""
+"""A restartable one-shot timer."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ class Cancellable(Protocol):
 
 
 class Countdown:
-    """Calls a function once, after a delay. There is one delay at a time."""
+    """Calls a function once after a delay. At most one call is pending at a time."""
 
     __slots__ = ("_call_later", "_timer")
 
     def __init__(self, call_later: Callable[..., Cancellable]) -> None:
-        """`call_later` is that of an event loop, or of `env.Scheduler`."""
+        """`call_later` is the method of an event loop or an `env.Scheduler`."""
         self._call_later = call_later
         self._timer: Cancellable | None = None
 
     @property
     def runs(self) -> bool:
-        """True until the function is called."""
+        """Whether a call is pending."""
         return self._timer is not None
 
     def start(self, delay_s: float, callback: Callable[..., object], *args: Any) -> None:
-        """Call `callback(*args)` after `delay_s`, and forget an earlier start."""
+        """Call `callback(*args)` after `delay_s`, replacing any pending call."""
         self.stop()
         self._timer = self._call_later(delay_s, self._end, callback, args)
 
     def stop(self) -> None:
-        """Call nothing any more."""
+        """Cancel the pending call, if any."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -1,16 +1,15 @@
-"""Histograms of durations, for metrics. They are cheap enough for every log entry."""
+"""Duration histograms for metrics, cheap enough to update for every log entry."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 
-# Upper bounds in seconds: from a fast sync up to an outage that people notice.
+# Bucket upper bounds in seconds, ranging from a fast sync to a noticeable outage.
 BOUNDS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 
 
 class Meter:
-    """A histogram. `counts[i]` is the number of durations up to `BOUNDS_S[i]` and above the bound before. The last
-    count is for those above all bounds."""
+    """A non-cumulative histogram. `counts[i]` is the bucket that ends at `BOUNDS_S[i]`; the last one is unbounded."""
 
     __slots__ = ("counts", "total_s")
 

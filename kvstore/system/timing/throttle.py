@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-# The thread competes with the event loop for the GIL during a tenth of the time, in bursts too short to notice.
+# The thread competes with the event loop for the GIL 10 % of the time, in bursts too short to notice.
 _WORK_S, _SLEEP_S = 0.001, 0.009
 
 

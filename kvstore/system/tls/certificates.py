@@ -1,11 +1,10 @@
-"""The certificates of a node or a client, and the TLS contexts that are made of them.
+"""Loads the certificates of nodes and clients, and builds TLS contexts from them.
 
-- The files are PEM files. Their names are chosen by the operator: `kvstore certs` makes them, and so does any other
-  authority.
-- Files are checked before they are used. An error names the file, the reason and what to do.
-- `Kept` reloads renewed files without a restart. New connections use them. `trust.py` decides about open ones.
+- Files are in PEM format, and may come from `kvstore certs` or any other CA.
+- Files are validated before use. Errors state the file, the problem and the remedy.
+- `Reloader` picks up renewed files for new connections without a restart. `trust.py` revalidates open connections.
 
-Nodes and their clients speak only TLS 1.3, because all of them are as new as that.
+Nodes and clients require TLS 1.3, since there are no older peers to support.
 """
 
 from __future__ import annotations
@@ -24,9 +23,9 @@ from kvstore.system.files.paths import absolute_path
 from kvstore.system.files.private import check_private
 from kvstore.system.tls.x509 import Authorities, Certificate, authorities_in, claimed_by, shown_by
 
-# New files are noticed after this time. A poll costs some microseconds, at a new connection.
+# The minimum interval between checks for changed files. A check adds a few microseconds to a new connection.
 POLL_S = 1.0
-# OpenSSL's X509_V_FLAG_NO_CHECK_TIME. The module ssl has no name for it.
+# OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not expose.
 _ANY_TIME = ssl.VerifyFlags(0x200000)
 
 T = TypeVar("T")
@@ -35,8 +34,8 @@ T = TypeVar("T")
 class CertificateFiles(Struct, frozen=True):
     """Paths of PEM files.
 
-    - `ca`: the authorities that this process trusts. There may be several in the file, and they need not be roots.
-    - `certificate`, `key`: what this process shows to others. A client may have none.
+    - `ca`: one or more trusted CAs, which need not be roots.
+    - `certificate`, `key`: this process's own identity. Optional for clients.
     """
 
     ca: str
@@ -45,28 +44,27 @@ class CertificateFiles(Struct, frozen=True):
 
 
 def certificate_files(ca: str, certificate: str = "", key: str = "") -> CertificateFiles | None:
-    """Return the files with absolute paths, or None if none is given.
+    """Return the files as absolute paths, or None if none is given.
 
-    The key of `n1.pem` is in `n1.key`, unless another one is given. Raises `ValueError` if a file is missing.
+    The key for `n1.pem` defaults to `n1.key`. Raises `ValueError` if a required path is not given.
     """
     if not ca:
         if certificate or key:
-            raise ValueError("a certificate needs the CA of the others: also give its file")
+            raise ValueError("a certificate requires a CA: specify the CA file too")
         return None
     if not certificate:
         if key:
-            raise ValueError("a key needs its certificate: also give its file")
+            raise ValueError("a key requires a certificate: specify the certificate file too")
         return CertificateFiles(absolute_path(ca))
     own = absolute_path(certificate)
     return CertificateFiles(absolute_path(ca), own, absolute_path(key) if key else f"{os.path.splitext(own)[0]}.key")
 
 
 class NodeContexts(Struct, frozen=True):
-    """The TLS contexts of a node, for both ends of its connections, and when its certificate is valid (in seconds since
-    1970). It expires with the first certificate of its chain that expires.
+    """A node's TLS contexts for incoming and outgoing connections, and its certificate's validity in Unix time.
 
-    Neither context looks at the names in a certificate. `raft/wire/transport.py` does that, because the name of a node
-    is not its address.
+    `valid_until_s` is the earliest expiry in the chain. Neither context checks host names, because a node's name is not
+    its address; `raft/wire/transport.py` checks the name instead.
     """
 
     accepting: ssl.SSLContext
@@ -77,12 +75,12 @@ class NodeContexts(Struct, frozen=True):
 
 
 class Kept(Generic[T]):
-    """Something that was made from files. It is made again within a second when one of them has changed.
+    """Caches a value loaded from files, and reloads it within a second of any of them changing.
 
-        key = Kept((path,), lambda: read_key(path), log.error)
+        key = Reloader((path,), lambda: read_key(path), log.error)
         key.get()
 
-    All files of certificates and secrets are read through this class. So none needs a restart.
+    All certificate and secret files are read through this class, so they can be replaced without a restart.
     """
 
     def __init__(
@@ -92,10 +90,10 @@ class Kept(Generic[T]):
         report: Callable[[KvError], None],
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Make it for the first time. Raises the errors of `make`, which are `StartupError`.
+        """Load the initial value, propagating any `StartupError` from `load`.
 
-        If `make` fails later, the last good result stays, and `report` gets the error once. Each look tries again,
-        because the cause may pass while the files stay the same: a shortage of descriptors, for example.
+        If a reload fails, the last good value is kept and the error is passed to `report` once. Every poll retries,
+        because the cause, such as running out of descriptors, may clear without the files changing.
         """
         self._paths = paths
         self._make = make
@@ -108,7 +106,7 @@ class Kept(Generic[T]):
         self._made = make()
 
     def get(self, *, at_once: bool = False) -> T:
-        """Return the newest result. With `at_once`, it also has a change of the last second."""
+        """Return the current value. With `check_now`, check the files even if the poll interval has not elapsed."""
         now = self._monotonic()
         if at_once or now - self._polled_at >= POLL_S:
             self._polled_at = now
@@ -121,7 +119,7 @@ class Kept(Generic[T]):
         try:
             self._made = self._make()
         except StartupError as error:
-            # Somebody may be replacing one file after the other. So they are only wrong if they stay like this.
+            # The files may be replaced one at a time, so report the error only if it persists for a second poll.
             if seen != self._wrong:
                 self._wrong = seen
             elif seen != self._reported:
@@ -131,7 +129,7 @@ class Kept(Generic[T]):
             self._seen, self._wrong, self._reported = seen, None, None
 
     def _identities(self) -> object:
-        """Return something that changes whenever one of the files does."""
+        """Return a value that changes whenever one of the files does."""
         return tuple(_identity(path) for path in self._paths)
 
 
@@ -146,7 +144,7 @@ def _identity(path: str) -> tuple[int, ...]:
 
 
 def client_context(files: CertificateFiles) -> ssl.SSLContext:
-    """Return the context of a client, which checks that a node's certificate has the name that was dialled.
+    """Return a client context, which verifies the host name in the node's certificate.
 
     Raises `StartupError`: `certificate_unusable`, `key_mismatch` or `file_not_private`.
     """
@@ -156,9 +154,9 @@ def client_context(files: CertificateFiles) -> ssl.SSLContext:
 
 
 def server_context(files: CertificateFiles) -> ssl.SSLContext:
-    """Return the context of a server for everybody, such as browsers. It asks for no certificate, and allows TLS 1.2.
+    """Return a context for a public server, which allows TLS 1.2 and requests no client certificate.
 
-    Raises the errors of `client_context`.
+    Raises the same errors as `client_context`.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -168,15 +166,15 @@ def server_context(files: CertificateFiles) -> ssl.SSLContext:
 
 
 def node_contexts(files: CertificateFiles, name: str) -> NodeContexts:
-    """Return the contexts of the node `name`.
+    """Return the contexts for the node `name`.
 
-    Raises the errors of `client_context`, and `StartupError` with the codes `certificate_untrusted` if the other nodes
-    would refuse the certificate, and `certificate_mismatch` if it is that of another node. A certificate that has
-    expired, or is not valid yet, does not raise an error, because the clock may be wrong.
+    Raises the same errors as `client_context`, plus `certificate_untrusted` if peers would reject the certificate, and
+    `certificate_mismatch` if it was not issued for this node. The validity period is not checked, because the clock may
+    be wrong.
     """
     accepting = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     accepting.verify_mode = ssl.CERT_OPTIONAL
-    accepting.num_tickets = 0  # nobody resumes a connection, so they would only be work
+    accepting.num_tickets = 0  # sessions are never resumed
     dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     dialling.check_hostname = False
     for context in (accepting, dialling):
@@ -185,7 +183,7 @@ def node_contexts(files: CertificateFiles, name: str) -> NodeContexts:
     if name not in own.node_names:
         raise StartupError(
             f"{files.certificate} is a certificate for {', '.join(sorted(own.node_names)) or 'a client'}, not for "
-            f"{name}: make one with `kvstore certs node {name}`",
+            f"{name}: create one with `kvstore certs node {name}`",
             code="certificate_mismatch",
         )
     authorities = read_authorities(files.ca)
@@ -193,7 +191,7 @@ def node_contexts(files: CertificateFiles, name: str) -> NodeContexts:
 
 
 def time_of(certificate: Mapping[str, Any], field: str) -> float:
-    """Return `notBefore` or `notAfter` in seconds since 1970. Raises ValueError if the certificate is damaged there."""
+    """Return `notBefore` or `notAfter` as a Unix time. Raises ValueError if the field is malformed."""
     return ssl.cert_time_to_seconds(str(certificate[field]))
 
 
@@ -202,8 +200,8 @@ def _load(context: ssl.SSLContext, files: CertificateFiles) -> None:
     _load_authorities(context, files.ca)
     cas = context.get_ca_certs()
     if {ca["issuer"] for ca in cas} - {ca["subject"] for ca in cas}:
-        # An issuing CA without its root is a trust anchor itself, and other CAs under that root are not trusted. If the
-        # file has the roots, OpenSSL must go on to them, because they may have constraints.
+        # An issuing CA without its root is itself a trust anchor, and its sibling CAs are not trusted. If the file does
+        # contain the roots, OpenSSL must verify the full chain, because roots may carry constraints.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if files.certificate:
         _load_own(context, files)
@@ -214,22 +212,22 @@ def _load_own(context: ssl.SSLContext, files: CertificateFiles) -> None:
     _check_readable(files.key)
     check_private(files.key)
     try:
-        context.load_cert_chain(files.certificate, files.key, password="")  # otherwise OpenSSL asks on the terminal
+        context.load_cert_chain(files.certificate, files.key, password="")  # stop OpenSSL from prompting
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
             raise StartupError(
-                f"{files.key} is not the key of {files.certificate}: put both files there again, from one place",
+                f"{files.key} is not the key of {files.certificate}: copy both files again from the same source",
                 code="key_mismatch",
             ) from None
         if error.reason is not None and error.reason.endswith(("_TOO_SMALL", "_TOO_WEAK")):
             raise StartupError(
-                f"{files.certificate} is not safe ({error.reason.replace('_', ' ').lower()}): make a new one, with a "
-                "key for ECDSA, or one for RSA with at least 2,048 bits",
+                f"{files.certificate} is insecure ({error.reason.replace('_', ' ').lower()}): create a new one with "
+                "an ECDSA key, or an RSA key of at least 2,048 bits",
                 code="certificate_unusable",
             ) from None
-        _load_authorities(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), files.certificate)  # raises if that file is wrong
+        _load_authorities(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), files.certificate)  # raises if that file is invalid
         raise StartupError(
-            f"{files.key} holds no private key, or one with a password: give a PEM file without a password",
+            f"{files.key} contains no private key, or an encrypted one: use a PEM file without a password",
             code="certificate_unusable",
         ) from None
 
@@ -249,7 +247,7 @@ def _load_authorities(context: ssl.SSLContext, path: str) -> None:
         context.load_verify_locations(path)
     except ssl.SSLError:
         raise StartupError(
-            f"{path} holds no certificate: give a PEM file, which has a line -----BEGIN CERTIFICATE-----",
+            f"{path} contains no certificate: use a PEM file with a -----BEGIN CERTIFICATE----- line",
             code="certificate_unusable",
         ) from None
 
@@ -260,22 +258,19 @@ def _check_readable(path: str) -> None:
             return
     except OSError as error:
         raise StartupError(
-            f"{path} cannot be read ({error.strerror}): `kvstore certs` makes certificates, and says where they belong",
+            f"{path} cannot be read ({error.strerror}): see `kvstore certs` for how to create and install certificates",
             code="certificate_unusable",
         ) from None
 
 
 def _try_out(accepting: ssl.SSLContext, dialling: ssl.SSLContext, files: CertificateFiles) -> Certificate:
-    """Shake hands with ourselves, as two nodes would. Returns the own certificate.
-
-    So a certificate that the other nodes would refuse is found before it is used.
-    """
+    """Perform a handshake with ourselves to check that peers would accept our certificate, and return it."""
     try:
         own = shown_by(_shake_hands(accepting, dialling)[1])
     except ssl.SSLCertVerificationError as error:
         raise StartupError(
-            f"other nodes would refuse {files.certificate} ({error.verify_message}): its chain must lead to a CA in "
-            f"{files.ca}, with the CAs in between after it in its own file, and its extended key usage must allow "
+            f"other nodes would reject {files.certificate} ({error.verify_message}): its chain must lead to a CA in "
+            f"{files.ca}, any intermediate CAs must follow it in its file, and its extended key usage must allow "
             "serverAuth and clientAuth",
             code="certificate_untrusted",
         ) from None
@@ -285,12 +280,12 @@ def _try_out(accepting: ssl.SSLContext, dialling: ssl.SSLContext, files: Certifi
             f"{files.certificate} or {files.ca} is damaged ({why}): copy both files again",
             code="certificate_unusable",
         ) from None
-    assert own, "the dialler has shown the certificate"
+    assert own, "the dialler always presents a certificate"
     return own
 
 
 def has_host(contexts: NodeContexts, files: CertificateFiles, host: str) -> bool:
-    """Return whether clients that dial this host accept the certificate of this node."""
+    """Return whether clients that connect to `host` would accept this node's certificate."""
     try:
         _shake_hands(contexts.accepting, client_context(files), host)
     except ssl.SSLCertVerificationError:
@@ -299,21 +294,23 @@ def has_host(contexts: NodeContexts, files: CertificateFiles, host: str) -> bool
 
 
 def is_of_a_node(server: ssl.SSLContext) -> bool:
-    """Return whether a server shows a certificate from `kvstore certs node`."""
+    """Return whether a server context presents a certificate from `kvstore certs node`."""
     anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
     try:
         own = claimed_by(_shake_hands(server, anybody)[0])
     except (ssl.SSLError, ValueError):
-        return False  # it is damaged, and its clients will say so
+        return False  # the certificate is damaged, which clients will report
     return own.is_of_own_ca and own.purpose == "node"
 
 
 def _shake_hands(
     accepting: ssl.SSLContext, dialling: ssl.SSLContext, host: str | None = None
 ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """Let two contexts shake hands in memory, at any time. Returns the dialling side and the accepting side. Raises
-    `ssl.SSLCertVerificationError`."""
+    """Perform an in-memory handshake, ignoring validity periods, and return the (client, server) ends.
+
+    Raises `ssl.SSLCertVerificationError`.
+    """
     to_acceptor, to_dialler = ssl.MemoryBIO(), ssl.MemoryBIO()
     flags = accepting.verify_flags, dialling.verify_flags
     accepting.verify_flags |= _ANY_TIME

@@ -1,4 +1,4 @@
-"""TLS for a program's own server, such as an HTTP service beside the store."""
+"""TLS for an application's own server, such as an HTTP service that runs alongside the store."""
 
 from __future__ import annotations
 
@@ -22,27 +22,27 @@ def accept_tls(
     plain_response: bytes | None = b"",
     handshakes_max: int = 1000,
 ) -> Callable[[], asyncio.Protocol]:
-    """Return a protocol factory for `loop.create_server`, whose connections use TLS.
+    """Return a protocol factory for `loop.create_server` that wraps connections in TLS.
 
         accept = accept_tls(make_protocol, certificate="shop.pem")
         await loop.create_server(accept, "0.0.0.0", 443)
 
-    Renewed files are taken up without a restart. `make_protocol()` is called when a handshake is complete.
+    Renewed files are reloaded without a restart. `make_protocol()` is called after each successful handshake.
 
-    - `certificate`, `key`: PEM files. Without `key`, the key of `shop.pem` is in `shop.key`.
-    - `plain_response`: sent to those who do not use TLS. If it is None, their connections are accepted as well.
-    - `handshakes_max`: how many connections may be in their handshake. One more replaces the oldest.
+    - `certificate`, `key`: PEM files. The key for `shop.pem` defaults to `shop.key`.
+    - `plain_response`: sent to plaintext clients before disconnecting them. If it is None, they are accepted.
+    - `handshakes_max`: the limit on concurrent handshakes. At the limit, a new connection evicts an old one.
 
-    Raises `StartupError` with the code `certificate_unusable`, `key_mismatch` or `file_not_private` if something is
-    wrong with a file.
+    Raises `StartupError` with the code `certificate_unusable`, `key_mismatch` or `file_not_private` if a file cannot be
+    used.
     """
     files = certificate_files(certificate, certificate, key)
-    assert files is not None, "there is a certificate"
+    assert files is not None, "a certificate is required"
     contexts: Kept[ssl.SSLContext] = Kept((files.certificate, files.key), lambda: server_context(files), _not_renewed)
     if is_of_a_node(contexts.get()):
         _log.warning(
-            "%s is the certificate of a node, and whoever takes this server over gets its key: make one with `kvstore "
-            "certs server`",
+            "%s is a node certificate, so anyone who compromises this server obtains the node's key: create a "
+            "separate one with `kvstore certs server`",
             files.certificate,
         )
     return Acceptor(
@@ -55,8 +55,8 @@ def _call_later(delay_s: float, callback: Callable[..., object], *args: object) 
 
 
 def _refused(peer: str, error: KvError) -> None:
-    _log.info("no TLS with %s: %s", peer, error)
+    _log.info("TLS handshake with %s failed: %s", peer, error)
 
 
 def _not_renewed(error: KvError) -> None:
-    _log.error("%s. Until then, this server uses the old certificate", error)
+    _log.error("%s. The old certificate remains in use", error)

@@ -1,24 +1,21 @@
-"""TLS for every connection of a node or a client. It stands between the TCP transport and the protocol.
+"""The TLS layer between a TCP transport and the application protocol, for both nodes and clients.
 
-`listen` and `connect` do the same as those of `Network`, and encrypt if the node has certificates. `TlsStream` is one
-encrypted connection. To the protocol above it is a transport.
+We do not use the TLS transports of asyncio or uvloop, for these reasons:
 
-The TLS transports of asyncio and uvloop would not do:
+- Our limits on slow readers rely on `get_write_buffer_size`. Theirs omits the bytes buffered in the TCP transport,
+  which may be megabytes.
+- They close a failed handshake without sending the alert, so the peer never learns the reason.
+- A listener must detect plaintext connections, to return a helpful error or to accept both kinds during a migration.
+- They are several times slower for small messages.
 
-- The limits for peers and clients that do not read rest on `get_write_buffer_size`. Theirs leaves out the bytes that
-  wait in the TCP transport, which may be megabytes.
-- If a handshake fails, theirs close the connection without the alert. So the other side never learns the reason.
-- A listener has to see whether a connection uses TLS at all: to say what is wrong, and to accept both for a while.
-- They take several times as long for small messages.
+This layer guarantees the following:
 
-Rules
-
-- A handshake takes at most `HANDSHAKE_S`. Each listener has a limit on handshakes under way. At the limit, a new one
-  replaces the oldest of the host that has most of them.
-- The protocol of a connection is made when the handshake is complete. It never sees a connection that was refused.
-- The certificate of the other side must be for the right purpose. The connection is closed when it is no longer trusted
-  (`trust.py`).
-- If a connection is refused, the other side is told why before it is closed.
+- A handshake times out after `HANDSHAKE_S`. Each listener limits concurrent handshakes, and at the limit evicts the
+  oldest one from the busiest host.
+- The application protocol is created after the handshake, so it never sees a rejected connection.
+- The peer's certificate must have the right purpose, and the connection is closed if the certificate ceases to be
+  trusted (`trust.py`).
+- A rejected peer is sent the reason before the connection closes.
 """
 
 from __future__ import annotations
@@ -38,16 +35,16 @@ from kvstore.system.tls.certificates import CertificateFiles, Kept, NodeContexts
 from kvstore.system.tls.trust import Trust
 from kvstore.system.tls.x509 import Certificate, Purpose, shown_by
 
-# A handshake takes two round trips and a millisecond of work. But hundreds of clients may come at the same moment.
+# A handshake takes two round trips and a millisecond of CPU, but hundreds of clients may connect simultaneously.
 HANDSHAKE_S = 5.0
-# No record of TLS is larger. So one `read` returns the whole record, and nothing stays behind in OpenSSL.
+# The maximum TLS record size, so that one `read` returns a whole record and leaves nothing buffered in OpenSSL.
 _RECORD_BYTES = 16 * 1024
-# The first byte of a connection: a handshake. A server's response may also be an alert.
+# Record types. A TLS connection starts with a handshake record, although a server may also respond with an alert.
 _HANDSHAKE, _ALERT = 0x16, 0x15
 
 Above = asyncio.Protocol | asyncio.BufferedProtocol
 Factory = Callable[[], Above]
-# Called once: with None when the protocol gets its connection, or with the reason when there will be none.
+# Called exactly once, with None when the connection is established or with the error if it fails.
 Ended = Callable[[KvError | None], None]
 Refusal = Callable[[str, KvError], None]
 Room = Callable[[], int]
@@ -55,9 +52,9 @@ _T = TypeVar("_T")
 
 
 def oldest_of_busiest_host(waiting: Mapping[_T, str]) -> _T:
-    """Return the connection that makes room for a new one. `waiting` has the `host:port` of each, oldest first.
+    """Return the connection to evict, chosen so that a flooding host displaces only its own connections.
 
-    So a host that opens connections without end pushes out only its own.
+    `waiting` maps connections to their `host:port`, oldest first.
     """
     hosts = {connection: address.rpartition(":")[0] for connection, address in waiting.items()}
     counts = Counter(hosts.values())
@@ -65,8 +62,11 @@ def oldest_of_busiest_host(waiting: Mapping[_T, str]) -> _T:
 
 
 class Check(NamedTuple):
-    """Judges the certificate of the other side, if it shows one. It must be for `purpose` (None: for any).
-    `tell(error)` returns the bytes that say why it is refused."""
+    """How to validate the peer's certificate, if it presents one.
+
+    The certificate must be for `purpose`, unless that is None. `encode_error(error)` returns the bytes to send to a
+    rejected peer.
+    """
 
     trust: Trust
     purpose: Purpose | None
@@ -74,7 +74,7 @@ class Check(NamedTuple):
 
 
 def _receiver(protocol: Above) -> Callable[[bytes], None]:
-    """Return the function that gives received bytes to a protocol."""
+    """Return a function that delivers received bytes to `protocol`."""
     if not isinstance(protocol, asyncio.BufferedProtocol):
         return protocol.data_received
 
@@ -93,10 +93,9 @@ def _receiver(protocol: Above) -> Callable[[bytes], None]:
 
 
 class TlsStream(asyncio.Transport, asyncio.Protocol):
-    """One encrypted connection: a protocol for the TCP transport below, and a transport for the protocol above.
+    """An encrypted connection, acting as the TCP transport's protocol and as the application protocol's transport.
 
-    It keeps the contract of asyncio's transports. As with asyncio's own TLS, neither side can close only its half of
-    the connection.
+    It follows asyncio's transport contract. Like asyncio's own TLS, it does not support half-closed connections.
     """
 
     def __init__(
@@ -112,11 +111,11 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         plain_response: bytes | None = b"",
         check: Check | None = None,
     ) -> None:
-        """`factory` makes the protocol above. `host` is the name that the other side's certificate must have; None if
-        the protocol checks the names itself.
+        """`factory` creates the application protocol.
 
-        An acceptor gets `plain_response` for those who do not use TLS. If it is None, they are welcome: the protocol
-        above then gets the TCP transport itself.
+        `host` is the name required in the peer's certificate, or None if the protocol checks names itself. An acceptor
+        sends `plain_response` to plaintext clients. If that is None, it accepts them and attaches the application
+        protocol directly to the TCP transport.
         """
         super().__init__()
         self._files = files
@@ -126,26 +125,26 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._is_acceptor = is_acceptor
         self._plain_response = plain_response
         self._check = check
-        self._certificate: Certificate | None = None  # of the other side, once it is believed
+        self._certificate: Certificate | None = None  # the peer's, once verified
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=is_acceptor, server_hostname=host)
         self._call_later = call_later
         self._deadline = Countdown(call_later)
         self._below: asyncio.Transport
-        self._is_connected = False  # true once there is a transport below
+        self._is_connected = False  # whether `_transport` is set
         self._above: Above | None = None
-        self._deliver: Callable[[bytes], None]  # gives bytes to the protocol above
-        self._is_paused = False  # the protocol above wants no bytes now
-        self._is_first = True  # until the other side has sent something
-        self._error: KvError | None = None  # why the connection ends
+        self._deliver: Callable[[bytes], None]  # passes bytes to the application protocol
+        self._is_paused = False  # whether the application protocol has paused reading
+        self._is_first = True
+        self._error: KvError | None = None  # why the connection is closing
         self.peer = ""
 
-    # --- the TCP transport calls these --------------------------------------------------------------------------------
+    # --- called by the TCP transport ----------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._below = cast(asyncio.Transport, transport)  # uvloop's transport does not inherit from it
         self._is_connected = True
-        if self._error is not None:  # refused before the loop had called this
+        if self._error is not None:  # rejected before the loop called this method
             self._below.abort()
             return
         address = transport.get_extra_info("peername")
@@ -162,7 +161,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._read()
             return
         if self._error is not None:
-            return  # the other side has not read our response yet
+            return  # already rejected; waiting for the peer to read our response
         if self._is_first:
             self._is_first = False
             if data[0] != _HANDSHAKE and (self._is_acceptor or data[0] != _ALERT):
@@ -172,9 +171,9 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._shake_hands()
 
     def eof_received(self) -> None:
-        """The other side has closed its half. The TCP transport then closes the other half."""
+        """Forward the peer's EOF. The TCP transport then closes the connection."""
         if self._above is not None:
-            self._read()  # some bytes may still wait if the protocol has just resumed reading
+            self._read()  # data may still be buffered if the protocol has only just resumed reading
             self._end()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -185,7 +184,9 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._above.connection_lost(self._error or exc)
         else:
             why = f": {exc}" if exc else ""
-            self._ended(self._error or Unavailable(f"the connection ended in the TLS handshake{why}", code="closed"))
+            self._ended(
+                self._error or Unavailable(f"the connection closed during the TLS handshake{why}", code="closed")
+            )
 
     def pause_writing(self) -> None:
         if self._above is not None:
@@ -195,7 +196,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         if self._above is not None:
             self._above.resume_writing()
 
-    # --- the handshake ------------------------------------------------------------------------------------------------
+    # --- handshake ----------------------------------------------------------------------------------------------------
 
     def _shake_hands(self) -> None:
         try:
@@ -203,7 +204,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLWantReadError:
             self._send()
         except ssl.SSLError as error:
-            self._send()  # the alert
+            self._send()  # send the alert
             self._fail(why_failed(error, self._files, self._host))
         else:
             self._send()
@@ -225,7 +226,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._read()
 
     def _believes(self, check: Check) -> bool:
-        """Judge the certificate of the other side. If it is refused, say why, and return False."""
+        """Validate the peer's certificate. If it is rejected, fail the connection and return False."""
         try:
             shown = shown_by(self._tls)
             error = None if shown is None else check.trust.why_refused(shown, check.purpose)
@@ -241,7 +242,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         return error is None
 
     def _meet_plain(self, data: bytes) -> None:
-        """The other side does not use TLS."""
+        """Handle a peer that does not use TLS."""
         if not self._is_acceptor:
             self._fail(
                 Refused(
@@ -252,7 +253,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             )
         elif self._plain_response is not None:
             self._below.write(self._plain_response)
-            self._fail(Refused("a connection without TLS came to a port that needs it", code="tls_required"))
+            self._fail(Refused("received a plaintext connection on a port that requires TLS", code="tls_required"))
         else:
             self._deadline.stop()
             protocol = self._factory()
@@ -263,30 +264,30 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                 _receiver(protocol)(data)
 
     def _fail(self, error: KvError) -> None:
-        """End the connection. The other side has been told why."""
+        """Close the connection gracefully, so that the peer receives any error already sent."""
         self._error = error
         if self._is_acceptor and self._below.can_write_eof():
-            # If we closed now, bytes that we have not read would destroy our response on its way. So the other side
-            # closes, or the deadline does.
+            # Closing with unread input would reset the connection and could discard our response. Wait for the peer to
+            # close, or for the deadline.
             self._below.write_eof()
         else:
             self._below.close()
 
     def refuse(self, error: KvError) -> None:
-        """End the handshake, or the open connection, at once."""
+        """Abort the handshake or the established connection."""
         self._error = self._error or error
         if self._is_connected:
             self._below.abort()
 
-    # --- the open connection ------------------------------------------------------------------------------------------
+    # --- established connection ---------------------------------------------------------------------------------------
 
     def _read(self) -> None:
-        """Give the protocol above everything that has arrived, unless it has paused."""
+        """Decrypt and deliver all received data, unless reading is paused."""
         if self._is_paused:
             return
         records, is_at_end = self._decrypt()
         if self._outgoing.pending:
-            self._send()  # the other side may have asked for new keys
+            self._send()  # the peer may have requested a key update
         if records and not self._below.is_closing():
             self._deliver(records[0] if len(records) == 1 else b"".join(records))
         if is_at_end:
@@ -294,17 +295,17 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self.close()
 
     def decrypted(self, last: bytes) -> bytes:
-        """Return what the protocol above has not got yet of a lost connection. `last` was still in the socket."""
+        """Return the undelivered plaintext of a lost connection. `unread` is the ciphertext left in its socket."""
         self._incoming.write(last)
         return b"".join(self._decrypt()[0])
 
     def _decrypt(self) -> tuple[list[bytes], bool]:
-        """Return the records that are complete, and whether the other side has said goodbye after them."""
+        """Return the complete records, and whether the peer sent close_notify after them."""
         incoming, read = self._incoming, self._tls.read
         records: list[bytes] = []
         is_at_end = False
         try:
-            while incoming.pending:  # otherwise `read` would raise, which takes longer than to decrypt a record
+            while incoming.pending:  # avoid making `read` raise, which costs more than decrypting a record
                 record = read(_RECORD_BYTES)
                 if not record:
                     is_at_end = True
@@ -317,13 +318,11 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         return records, is_at_end
 
     def _end(self) -> None:
-        """Tell the protocol above that no more bytes will come."""
         if self._above is not None and not self._below.is_closing():
             self._above.eof_received()
 
     def _break(self, error: ssl.SSLError) -> None:
-        """Close a connection whose bytes cannot be decrypted, or whose other side has refused our certificate: it may
-        do that after the handshake is complete here."""
+        """Abort after a TLS error. The peer may reject our certificate even after our side of the handshake ends."""
         self._error = why_failed(error, self._files, self._host)
         self._below.abort()
 
@@ -331,15 +330,15 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         if self._outgoing.pending and not self._below.is_closing():
             self._below.write(self._outgoing.read())
 
-    # --- the protocol above calls these -------------------------------------------------------------------------------
+    # --- called by the application protocol ---------------------------------------------------------------------------
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """Give all further bytes and events to another protocol. Its `connection_made` is not called."""
+        """Switch to another application protocol, without calling its `connection_made`."""
         self._above = cast(Above, protocol)
         self._deliver = _receiver(self._above)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        assert self._above is not None, "the handshake is complete"
+        assert self._above is not None, "the handshake is not complete"
         return self._above
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
@@ -347,7 +346,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             return
         try:
             written = self._tls.write(data)
-            if written < len(data):  # each call takes one record
+            if written < len(data):  # each call writes one record
                 rest = memoryview(data)[written:]
                 while rest:
                     rest = rest[self._tls.write(rest) :]
@@ -379,21 +378,20 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._is_paused = False
         self._below.resume_reading()
         if self._incoming.pending:
-            # Not at once: the protocol may call this before it is ready for bytes.
+            # Defer delivery, because the protocol may call this before it is ready for data.
             self._call_later(0, self._read)
 
     @property
     def _sendfile_compatible(self) -> object:
-        """`loop.sendfile` of asyncio asks for this. With this error, aiohttp sends the file in another way, as it does
-        on uvloop."""
-        raise NotImplementedError("an encrypted connection cannot send files by itself")
+        """Make asyncio's `loop.sendfile` raise, so that aiohttp uses its fallback, as it does on uvloop."""
+        raise NotImplementedError("sendfile is not supported on an encrypted connection")
 
     def is_closing(self) -> bool:
         return self._below.is_closing()
 
     def close(self) -> None:
         if not self._below.is_closing():
-            with suppress(ssl.SSLError):  # it raises because the other side has not said goodbye yet
+            with suppress(ssl.SSLError):  # raised because the peer has not sent close_notify yet
                 self._tls.unwrap()
             self._send()
             self._below.close()
@@ -402,11 +400,13 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         if self._above is not None:
             self._below.abort()
         else:
-            self.refuse(Unavailable("closed by this side", code="closed"))
+            self.refuse(Unavailable("closed locally", code="closed"))
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return what asyncio's own TLS transport returns: `peercert` is the certificate of the other side, if it has
-        shown one. With a `Check`, `certificate` is the same as a `Certificate`."""
+        """Return the same information as asyncio's TLS transport.
+
+        With a `PeerCheck`, `certificate` additionally gives the peer's parsed `Certificate`.
+        """
         return self._extra[name] if name in self._extra else self._below.get_extra_info(name, default)
 
 
@@ -414,7 +414,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
 
 class Acceptor:
-    """Accepts the connections of a listener with TLS, and limits the handshakes that are under way."""
+    """Accepts a listener's TLS connections, and limits concurrent handshakes."""
 
     def __init__(
         self,
@@ -427,7 +427,7 @@ class Acceptor:
         room: Room,
         check: Check | None = None,
     ) -> None:
-        """`context()` returns the newest context. `listen` explains `refused`, `plain_response` and `room`."""
+        """`context()` returns the current TLS context. See `env.listen` for the other parameters."""
         self._context = context
         self._files = files
         self._factory = factory
@@ -439,11 +439,11 @@ class Acceptor:
         self._under_way: dict[TlsStream, None] = {}  # oldest first
 
     def accept(self) -> asyncio.Protocol:
-        """Return the protocol of a new connection."""
+        """Return the protocol for a new connection."""
 
         def ended(error: KvError | None) -> None:
             self._under_way.pop(stream, None)
-            # Port scanners and health checks connect and go away again. Nobody has to do anything about that.
+            # Do not report port scanners and health checks that just connect and disconnect.
             if error is not None and error.code != "closed":
                 self._refused(stream.peer, error)
 
@@ -458,24 +458,24 @@ class Acceptor:
             check=self._check,
         )
         if len(self._under_way) >= self._room():
-            # The oldest few are enough to choose from. A port for clients may have thousands.
+            # A client port may have thousands of handshakes, so consider only the oldest few.
             oldest = oldest_of_busiest_host({old: old.peer for old in islice(self._under_way, 64)})
             del self._under_way[oldest]
-            oldest.refuse(Unavailable("too many connections are in their TLS handshake", code="overloaded"))
+            oldest.refuse(Unavailable("too many concurrent TLS handshakes", code="overloaded"))
         self._under_way[stream] = None
         return stream
 
     def close(self) -> None:
-        """End the handshakes that are under way."""
+        """Abort all handshakes in progress."""
         for stream in tuple(self._under_way):
             stream.abort()
 
 
-# --- for nodes --------------------------------------------------------------------------------------------------------
+# --- node configuration -----------------------------------------------------------------------------------------------
 
 
 class Tls:
-    """The certificates of a node. `accepts_plain` is true while connections without TLS are allowed as well."""
+    """A node's TLS configuration. With `accepts_plain`, plaintext connections are allowed too."""
 
     def __init__(self, contexts: Kept[NodeContexts], files: CertificateFiles, *, accepts_plain: bool) -> None:
         self.contexts = contexts
@@ -484,33 +484,33 @@ class Tls:
         self.trust = Trust(lambda: contexts.get().authorities)
 
 
-# --- why a handshake has failed: a code, the reason, and what to do ---------------------------------------------------
-# If one side does not accept the certificate of the other, it finds the reason itself, and tells the other side with an
-# *alert*. So both can say what is wrong.
+# --- handshake errors -------------------------------------------------------------------------------------------------
+# The side that rejects a certificate gets the reason from OpenSSL and sends the peer a TLS alert, so both sides can
+# report the problem.
 
-_CLOCKS = "see that the clocks of both machines are right"
+_CLOCKS = "check the clocks of both machines"
 
 _EXPIRED = 10
-_NO_CHAIN = (2, 18, 19, 20, 21)  # an issuer is unknown, or the chain ends with a root that is not trusted
-# OpenSSL's number of a reason (X509_V_ERR_…) -> code, and text about the other side's certificate.
+_NO_CHAIN = (2, 18, 19, 20, 21)  # unknown issuer or untrusted root
+# OpenSSL verification error (X509_V_ERR_…) -> (error code, message about the peer's certificate)
 _THEIRS = {
-    9: ("certificate_not_valid_yet", f"is not valid yet, or a CA above it is not: {_CLOCKS}"),
+    9: ("certificate_not_valid_yet", f"or one of its CAs is not valid yet: {_CLOCKS}"),
     _EXPIRED: (
         "certificate_expired",
-        f"has expired, or a CA above it has: `kvstore certs show` there says which to renew. If none has, {_CLOCKS}",
+        f"or one of its CAs has expired: run `kvstore certs show` there to see which. If all are valid, {_CLOCKS}",
     ),
     26: (
         "certificate_wrong_purpose",
         "is not meant for this use: nodes need one from `kvstore certs node`, clients one from `kvstore certs client`",
     ),
 }
-_NAME_MISMATCHES = (62, 64)  # a host name, an IP address
+_NAME_MISMATCHES = (62, 64)  # host name, IP address
 
-# The end of an alert's name -> code, and text about our certificate. An alert has fewer reasons than the table above.
+# Alert name suffix -> (error code, message about our certificate). Alerts are less specific than verification errors.
 _OURS = {
     "CERTIFICATE_EXPIRED": (
         "certificate_expired",
-        f"has expired, or a CA above it has: `kvstore certs show` says which to renew. If none has, {_CLOCKS}",
+        f"or one of its CAs has expired: run `kvstore certs show` to see which. If all are valid, {_CLOCKS}",
     ),
     "UNKNOWN_CA": (
         "certificate_untrusted",
@@ -519,7 +519,7 @@ _OURS = {
     ),
     "BAD_CERTIFICATE": (
         "certificate_refused",
-        f"is not valid yet, or does not have the name that it wants: {_CLOCKS}, and look at `kvstore certs show`",
+        f"is not valid yet, or does not contain the expected name: {_CLOCKS}, and run `kvstore certs show`",
     ),
     "UNSUPPORTED_CERTIFICATE": (
         "certificate_wrong_purpose",
@@ -529,41 +529,42 @@ _OURS = {
 
 
 def why_failed(error: ssl.SSLError, files: CertificateFiles, host: str | None) -> Refused:
-    """Return the error for a failed handshake. `host` is the name that this side wanted to see, if any."""
+    """Return the error for a failed handshake. `host` is the name expected in the peer's certificate, if any."""
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in _NAME_MISMATCHES:
             return Refused(
-                f"the certificate of the other side does not name {host}: give its node a new one that has it "
-                f"(`kvstore certs node NAME --address {host}`), or, if a tunnel or a load balancer "
-                "leads to it, add server_name=kvstore to the URL",
+                f"the peer's certificate is not valid for {host}: reissue it with `kvstore certs node NAME --address "
+                f"{host}`, or add server_name=kvstore to the URL if you connect through a tunnel or load balancer",
                 code="certificate_mismatch",
             )
         if error.verify_code == _EXPIRED and _has_only_old_authorities(files.ca):
             return Refused(
-                f"the CA in {files.ca} has expired, and so has all that it signed: renew it with `kvstore certs init` "
-                f"or where it was issued, and copy ca.pem to every node and client. If it is still valid, {_CLOCKS}",
+                f"the CA in {files.ca} has expired, which invalidates everything it signed: renew it with `kvstore "
+                "certs init` or with its issuer, and copy ca.pem to every node and client. If it is still valid, "
+                f"{_CLOCKS}",
                 code="certificate_expired",
             )
         if error.verify_code in _NO_CHAIN:
             other = (
-                f"has no chain to a CA in {files.ca} ({error.verify_message}): use the ca.pem that belongs to it, or "
-                "put its intermediate CAs after it in its file"
+                f"has no chain to a CA in {files.ca} ({error.verify_message}): use the matching ca.pem, or append the "
+                "intermediate CAs to the certificate file"
             )
         else:
-            other = f"is refused, or a CA above it is ({error.verify_message}): have it issued again"
+            other = f"or one of its CAs was rejected ({error.verify_message}): have it reissued"
         code, text = _THEIRS.get(error.verify_code, ("certificate_untrusted", other))
-        return Refused(f"the certificate of the other side {text}", code=code)
+        return Refused(f"the peer's certificate {text}", code=code)
     reason = error.reason or "the connection broke"
     alert = reason.partition("ALERT_")[2]
     if alert in _OURS:
         code, text = _OURS[alert]
-        return Refused(f"the other side says that our certificate {files.certificate} {text}", code=code)
+        return Refused(f"the peer reports that our certificate {files.certificate} {text}", code=code)
     if alert == "CERTIFICATE_REQUIRED":
         return Refused(
-            "the other side wants a certificate: `kvstore certs client NAME` makes one", code="certificate_missing"
+            "the peer requires a certificate: create one with `kvstore certs client NAME`", code="certificate_missing"
         )
     return Refused(
-        f"no TLS connection ({reason.replace('_', ' ').lower()}): the store needs TLS 1.3, and https at least 1.2",
+        f"TLS connection failed ({reason.replace('_', ' ').lower()}): the store requires TLS 1.3, and HTTPS at least "
+        "1.2",
         code="tls_failed",
     )
 
@@ -573,5 +574,5 @@ def _has_only_old_authorities(path: str) -> bool:
     try:
         context.load_verify_locations(path)
         return all(time_of(ca, "notAfter") < time.time() for ca in context.get_ca_certs())
-    except (OSError, ValueError):  # somebody is replacing the file, or it is damaged
+    except (OSError, ValueError):  # the file is damaged or is being replaced
         return False

@@ -1,13 +1,13 @@
-"""Reads a certificate: its name, what it is for, and how long it is valid.
+"""Extracts the name, purpose and validity period from a certificate.
 
-| purpose | extended key usage | may |
+| purpose | extended key usage | used by |
 |---|---|---|
-| `node` | serverAuth and clientAuth, with a DNS name | talk with other nodes, and serve clients of the store |
-| `client` | clientAuth | use the store |
-| `server` | serverAuth | serve others, as a proxy, a gateway or a service does. It proves nothing in a cluster |
+| `node` | serverAuth and clientAuth, with a DNS name | nodes, to talk to peers and serve clients |
+| `client` | clientAuth | clients of the store |
+| `server` | serverAuth | proxies, gateways and services. It grants no access to a cluster |
 
-OpenSSL has checked a certificate before it comes here. The module `ssl` does not tell all its fields, and clients do
-without the package `cryptography`. So this module takes the missing ones from the certificate's bytes (DER).
+OpenSSL does the verification. The `ssl` module does not expose every field, and clients do not depend on
+`cryptography`, so this module parses the remaining fields from the DER encoding.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from msgspec import Struct
 
 Purpose = Literal["node", "client", "server"]
 Authorities = Mapping[bytes, int]
-"""The public keys of the CAs that are trusted, and when each expires, in seconds since 1970."""
+"""Maps the public key of each trusted CA to its expiry, in Unix time."""
 
 OWN_CA: Final = "kvstore CA "
-"""The name of each CA from `kvstore certs init` begins with this."""
+"""The name prefix of CAs created by `kvstore certs init`."""
 BACKDATED_S: Final = 86400
-"""Such a CA lets certificates begin this much earlier. So they also work on a machine whose clock is behind."""
+"""How far our CAs backdate certificates, so that they work on machines whose clock is behind."""
 
 _PEM = re.compile(rb"-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL)
 # Tags and object identifiers of RFC 5280.
@@ -39,13 +39,13 @@ _SERVER_AUTH, _CLIENT_AUTH = bytes.fromhex("2b06010505070301"), bytes.fromhex("2
 
 
 class Certificate(Struct, frozen=True):
-    """A certificate that somebody has shown, with the chain that leads to its CA. Times are seconds since 1970.
+    """A certificate presented by a peer, with details of its chain. Times are Unix times in seconds.
 
-    - `name`: its common name.
-    - `node_names`: the nodes that may show it. Empty if it is not the certificate of a node.
-    - `made_s`: when it was made. For another PKI than ours, this is its beginning.
-    - `until_s`: the first end among the certificates that were shown.
-    - `anchors`: the public keys of those CAs in the chain that come from our own file.
+    - `name`: the common name.
+    - `node_names`: the nodes that may present it. Empty unless it is a node certificate.
+    - `made_s`: the time of issue. For an external CA, this is the start of the validity period.
+    - `until_s`: the earliest expiry among the certificates that the peer sent.
+    - `anchors`: the public keys of the CAs in the chain that come from the local CA file.
     """
 
     name: str
@@ -63,26 +63,20 @@ class Certificate(Struct, frozen=True):
         return (self.name, *sorted(self.node_names - {self.name}))
 
     def ends_s(self, authorities: Authorities) -> int:
-        """Return when the first certificate of the whole chain expires. Returns 0 if one of its CAs is not trusted."""
+        """Return the earliest expiry in the whole chain, or 0 if one of its CAs is not trusted."""
         return min([self.until_s, *(authorities.get(anchor, 0) for anchor in self.anchors)])
 
 
 def shown_by(peer: ssl.SSLObject) -> Certificate | None:
-    """Return the certificate of the other side after a handshake, or None if none was verified.
-
-    Raises ValueError if it is damaged.
-    """
+    """Return the peer's verified certificate, or None if there is none. Raises ValueError if it is malformed."""
     if not peer.getpeercert():
         return None
-    inner = peer._sslobj  # type: ignore[attr-defined]  # `SSLObject` itself has these methods only from Python 3.13 on
+    inner = peer._sslobj  # type: ignore[attr-defined]  # `SSLObject` only exposes these methods from Python 3.13
     return _certificate(inner.get_verified_chain(), inner.get_unverified_chain())
 
 
 def claimed_by(peer: ssl.SSLObject) -> Certificate:
-    """Return the certificate that the other side has sent, without its chain. Nobody has verified it.
-
-    Raises ValueError if it is damaged.
-    """
+    """Return the peer's unverified certificate, without its chain. Raises ValueError if it is malformed."""
     first = peer._sslobj.get_unverified_chain()[:1]  # type: ignore[attr-defined]
     return _certificate(first, first)
 
@@ -90,7 +84,7 @@ def claimed_by(peer: ssl.SSLObject) -> Certificate:
 def _certificate(chain: list[Any], sent: list[Any]) -> Certificate:
     said = chain[0].get_info()
     fields = [_fields(_der(each.public_bytes().encode())[0]) for each in chain]
-    # The last one of a chain always comes from our file, even if the other side has sent it too.
+    # The last certificate in the chain always comes from the local file, even if the peer also sent it.
     is_sent = [each in sent for each in chain[:-1]] + [False]
     own, name = fields[0], _common_name(said["subject"])
     hosts = frozenset(host for kind, host in said.get("subjectAltName", ()) if kind == "DNS")
@@ -99,7 +93,7 @@ def _certificate(chain: list[Any], sent: list[Any]) -> Certificate:
     return Certificate(
         name,
         purpose,
-        # Our CA gives each node further DNS names, such as localhost. These must not be names of nodes.
+        # Our CA adds extra DNS names such as localhost, which must not count as node names.
         frozenset() if purpose != "node" else hosts & {name} if is_of_own_ca else hosts,
         own.from_s,
         own.from_s + BACKDATED_S * is_of_own_ca,
@@ -110,18 +104,18 @@ def _certificate(chain: list[Any], sent: list[Any]) -> Certificate:
 
 
 def purpose_of(*, serves: bool, dials: bool, has_names: bool) -> Purpose:
-    """Return what a certificate is for. `serves` and `dials` say whether it allows serverAuth and clientAuth."""
+    """Return a certificate's purpose, given its extended key usage and whether it contains DNS names."""
     return "server" if not dials else "node" if serves and has_names else "client"
 
 
 def authorities_in(pem: bytes) -> Authorities:
-    """Return the CAs of a PEM file. Raises ValueError if it is damaged.
+    """Return the CAs in a PEM file. Raises ValueError if it is malformed.
 
-    If one was renewed, its later end counts. If the file also has the CA above it, it ends with that one at the latest.
+    A renewed CA gets its latest expiry, capped at that of its issuer if the file contains the issuer too.
     """
     cas = [_fields(der) for der in _der(pem)]
     ends = {ca: ca.until_s for ca in cas}
-    for _ in cas:  # each pass takes an end one level down
+    for _ in cas:  # each pass propagates expiries one level down
         of_name = dict(sorted((ca.subject, end) for ca, end in ends.items()))
         before, ends = ends, {ca: min(end, of_name.get(ca.issuer, end)) for ca, end in ends.items()}
         if ends == before:
@@ -147,9 +141,9 @@ def _der(pem: bytes) -> list[bytes]:
     return [base64.b64decode(text) for text in _PEM.findall(pem)]
 
 
-@lru_cache(maxsize=256)  # the same few certificates come again and again
+@lru_cache(maxsize=256)  # the same few certificates recur
 def _fields(der: bytes) -> _Fields:
-    """Return the fields of a certificate that `ssl` does not tell. Raises ValueError if it is damaged."""
+    """Parse the fields that `ssl` does not expose. Raises ValueError if the certificate is malformed."""
     try:
         signed = [part for part in _parts(_inside(_inside(der))) if part[0] != _VERSION]
         _serial, _algorithm, (_, issuer), (_, validity), (_, subject), (_, key), *rest = signed
@@ -160,16 +154,16 @@ def _fields(der: bytes) -> _Fields:
             if identifier == _EXTENDED_KEY_USAGE:
                 usages = {usage for _, usage in _parts(_inside(value))}
     except IndexError:
-        raise ValueError("the certificate is cut off") from None
+        raise ValueError("the certificate is truncated") from None
     return _Fields(from_s, until_s, key, _SERVER_AUTH in usages, _CLIENT_AUTH in usages, subject, issuer)
 
 
 def _parts(der: bytes) -> list[tuple[int, bytes]]:
-    """Return the tag and the content of each element. Raises IndexError."""
+    """Return the (tag, content) of each DER element. Raises IndexError for a truncated header."""
     parts, at = [], 0
     while at < len(der):
         tag, size, start = der[at], der[at + 1], at + 2
-        if size & 0x80:  # the size is in the next bytes
+        if size & 0x80:  # long form: the length follows
             start += size & 0x7F
             size = int.from_bytes(der[at + 2 : start], "big")
         at = start + size
@@ -183,7 +177,7 @@ def _inside(der: bytes) -> bytes:
 
 
 def _seconds(text: bytes) -> int:
-    """Return a time such as 20261231235959Z in seconds since 1970. Up to 2049, the century is left out."""
+    """Convert a time such as 20261231235959Z to Unix time. Years up to 2049 omit the century."""
     if len(text) == len(b"261231235959Z"):
         text = (b"19" if text >= b"5" else b"20") + text
     return calendar.timegm((int(text[:4]), *(int(text[at : at + 2]) for at in range(4, 14, 2))))
