@@ -35,7 +35,7 @@ from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import Member
 from kvstore.system.cancellation import clean_up
 from kvstore.system.files.paths import absolute_path
-from kvstore.system.installed import not_installed
+from kvstore.system.installed import missing_dependency_error
 
 if TYPE_CHECKING:
     from kvstore.server.node import ServerNode
@@ -216,10 +216,10 @@ class EmbeddedClient(DualClient):
 
         try:
             from kvstore.server.assembly import build_node
-            from kvstore.system.descriptors import current_limit, shares_of
+            from kvstore.system.descriptors import allocate_shares, current_limit
             from kvstore.system.env import Environment, LoopScheduler, SystemClock, SystemRandomSource
         except ModuleNotFoundError as missing:
-            raise not_installed(missing) or missing from missing
+            raise missing_dependency_error(missing) or missing from missing
         from kvstore.raft.membership.bootstrap import bootstrap_hash
         from kvstore.server.node import ServerOptions
 
@@ -241,7 +241,7 @@ class EmbeddedClient(DualClient):
             quota_bytes=self._quota_bytes,
         )
         log = LibraryLog()
-        shares = shares_of(current_limit())
+        shares = allocate_shares(current_limit())
         node = build_node(options, Environment(SystemClock(), rng, scheduler, _NoNetwork(), files, shares), log)
         node.on_fatal = lambda error: log.error("the embedded store has failed", code=error.code, message=error.message)
         try:

@@ -37,7 +37,7 @@ from kvstore.protocol.model import (
     SlowRequest,
     append_key,
 )
-from kvstore.system.tls.certificates import Kept
+from kvstore.system.tls.certificates import Reloader
 from kvstore.system.tls.https import accept_tls
 
 __all__ = [

@@ -53,7 +53,7 @@ from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import BackupResult, Commit, Fingerprint
 from kvstore.system.env import SystemFiles
 from kvstore.system.files import disk
-from kvstore.system.files.private import NotRegularFile, open_real_directory, regular
+from kvstore.system.files.private import NotRegularFile, open_real_directory, regular_file_opener
 
 _Step = TypeVar("_Step", Step, AccessStep)
 
@@ -167,7 +167,7 @@ def read_manifest(path: str, trusted: Sequence[WriteKey]) -> tuple[Manifest, boo
     """
     advice = "Each .base file is still a complete backup that you can pass to `kvstore restore`"
     try:
-        with open(os.path.join(path, MANIFEST), "rb", opener=regular) as file:
+        with open(os.path.join(path, MANIFEST), "rb", opener=regular_file_opener) as file:
             first_line, _, body = file.read(_STEP_BYTES_MAX).partition(b"\n")
     except NotRegularFile:
         raise Refused(f"{path}/{MANIFEST} is a link or a special file. {advice}", code="backup_damaged") from None
@@ -215,7 +215,7 @@ class DirectoryWriter:
                 )
                 raise StartupError(message, code="backup_damaged") from None
             stack.callback(os.close, self.dir_fd)
-            self._opener = partial(regular, dir_fd=self.dir_fd)
+            self._opener = partial(regular_file_opener, dir_fd=self.dir_fd)
             sync_parent_directory(path)
             entries = [name for name in os.listdir(self.dir_fd) if name not in ("LOCK", "lost+found")]
             entries = [name for name in entries if not (name.endswith(".part") or _PREVIOUS_DIR.fullmatch(name))]
@@ -593,7 +593,7 @@ class DirectoryReader:
 
     def _open(self, name: str) -> BufferedReader:
         try:
-            return open(os.path.join(self._path, name), "rb", opener=regular)
+            return open(os.path.join(self._path, name), "rb", opener=regular_file_opener)
         except NotRegularFile:
             raise self._damage_error(name, "is a link or a special file") from None
         except FileNotFoundError:

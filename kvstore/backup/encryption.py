@@ -16,7 +16,7 @@ from typing import Any, BinaryIO, Literal
 from kvstore.backup.authentication import WriteKey
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.system.files.private import check_private
-from kvstore.system.installed import not_installed
+from kvstore.system.installed import missing_dependency_error
 
 MAGIC = b"age-encryption.org/"
 _BLOCK_BYTES = 64 * 1024
@@ -138,5 +138,5 @@ def _import_pyrage() -> Any:
     try:
         import pyrage
     except ModuleNotFoundError as error:
-        raise not_installed(error) or error from error
+        raise missing_dependency_error(error) or error from error
     return pyrage

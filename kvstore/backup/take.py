@@ -32,7 +32,7 @@ from kvstore.protocol.packing import HEADER_BYTES
 from kvstore.system.env import SystemClock, SystemFiles
 from kvstore.system.files import disk
 from kvstore.system.files.paths import absolute_path
-from kvstore.system.files.private import private
+from kvstore.system.files.private import private_opener
 from kvstore.system.installed import version
 
 # Concurrent lease status requests, enough to hide the round-trip time.
@@ -61,7 +61,7 @@ def atomic_write(path: str, dir_fd: int | None = None) -> Iterator[BinaryIO]:
     # The name is random because two backups may write to the same path concurrently.
     temp_path = f"{path}.{secrets.token_hex(4)}.part"
     try:
-        with open(temp_path, "xb", opener=lambda name, flags: private(name, flags, dir_fd)) as file:
+        with open(temp_path, "xb", opener=lambda name, flags: private_opener(name, flags, dir_fd)) as file:
             yield file
         os.replace(temp_path, path, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
     except BaseException as error:

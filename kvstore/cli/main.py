@@ -31,7 +31,7 @@ from kvstore.cli.shared.text import (
 )
 from kvstore.client.transport.url import VARIABLES
 from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Refused, StartupError, Unavailable
-from kvstore.system.installed import not_installed, version
+from kvstore.system.installed import missing_dependency_error, version
 from kvstore.system.shortage import is_io_error
 
 EPILOG = """Run `kvstore COMMAND --help` for examples.
@@ -105,7 +105,7 @@ class LazyGroup(click.Group):
 
 def _placeholder_command(name: str, import_error: ModuleNotFoundError) -> click.Command:
     """Return a command that only reports the missing package, so that `kvstore --help` can still list it."""
-    error = not_installed(import_error)
+    error = missing_dependency_error(import_error)
     if error is None:
         raise import_error
 
@@ -209,7 +209,7 @@ def _run(arguments: list[str] | None) -> int:
         _show_click_error(click.ClickException(str(error)))
         return REFUSED
     except Exception as error:
-        missing = not_installed(error) if isinstance(error, ModuleNotFoundError) else None
+        missing = missing_dependency_error(error) if isinstance(error, ModuleNotFoundError) else None
         if missing is not None:
             show_error(missing)
             return exit_code(missing)

@@ -19,7 +19,7 @@ from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol.addresses import is_loopback, listen_error, split_address
 from kvstore.protocol.errors import StartupError
 from kvstore.redis.gateway.gateway import Gateway, connect_to
-from kvstore.system.descriptors import current_limit, raise_limit, shares_of
+from kvstore.system.descriptors import allocate_shares, current_limit, raise_limit
 from kvstore.system.tls.https import accept_tls
 
 
@@ -80,7 +80,7 @@ def redis(
     wrap_tls = None
     if certificate is not None:
         # A gateway is stateless, so TLS handshakes can use the descriptors that a node reserves for state files.
-        handshakes_max = shares_of(current_limit()).state_files
+        handshakes_max = allocate_shares(current_limit()).state_files
         wrap_tls = partial(accept_tls, certificate=certificate, key=key or "", handshakes_max=handshakes_max)
     loop_factory: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
     with suppress(ModuleNotFoundError):  # uvloop is not available on every platform

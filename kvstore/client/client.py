@@ -119,7 +119,7 @@ from kvstore.protocol.model import (
 from kvstore.protocol.secret import check_secret, hash_secret, new_secret
 from kvstore.system.cancellation import clean_up
 from kvstore.system.files.paths import absolute_path
-from kvstore.system.installed import not_installed
+from kvstore.system.installed import missing_dependency_error
 from kvstore.system.timing.backoff import backoff_s
 
 if TYPE_CHECKING:  # bundled with type checkers
@@ -844,7 +844,7 @@ class Client(Traceable):
         try:
             from kvstore.backup.take import back_up_to_file, run_and_report
         except ModuleNotFoundError as error:
-            raise not_installed(error) or error from error
+            raise missing_dependency_error(error) or error from error
         return await run_and_report(self, back_up_to_file(self, path, overwrite=overwrite, progress=progress))
 
     async def export(self, export: int = 0, page: int = 0, *, limit: int = 0, address: str = "") -> ExportPage:

@@ -20,7 +20,7 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.model.fsm import StateMachine
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
 from kvstore.system.env import Environment, Log
-from kvstore.system.shortage import is_io_error, lacked_by
+from kvstore.system.shortage import exhausted_resource, is_io_error
 
 # The backoff after an I/O error. Each attempt flushes the state, and may read all of it.
 RETRY_MIN_S, RETRY_MAX_S = 1.0, 300.0
@@ -77,7 +77,7 @@ class Integrity:
             try:
                 self._machine.verify(scratch_path, is_cancelled)
             except (OSError, StartupError) as error:
-                if lacked_by(error):
+                if exhausted_resource(error):
                     raise
                 return log_damage, str(error)
             return log_damage, ""

@@ -71,7 +71,7 @@ from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.shares import STEP_S_MAX
 from kvstore.system.env import Environment, Log
 from kvstore.system.rate_limited_log import RateLimitedLog
-from kvstore.system.shortage import lacked_by
+from kvstore.system.shortage import exhausted_resource
 from kvstore.system.timing.meters import Meter
 from kvstore.work import Slices
 
@@ -1033,7 +1033,7 @@ class RaftNode:
         if isinstance(self._failure, DiskUnresponsive):  # the hung sync has returned with an error
             self._failure = StorageFailure(error)
             self._log.error("the disk has failed", reason=self._failure.message)
-        is_damage = self.machine.damage and self._wal.failed is None and not lacked_by(error)
+        is_damage = self.machine.damage and self._wal.failed is None and not exhausted_resource(error)
         self._fail(StateDamaged(str(error)) if is_damage else StorageFailure(error))
 
     def _fail(self, failure: KvError) -> None:

@@ -29,7 +29,7 @@ from kvstore.raft.membership.bootstrap import was_bootstrapped_with
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.system.env import Files, RandomSource
-from kvstore.system.shortage import is_io_error, lacked_by
+from kvstore.system.shortage import exhausted_resource, is_io_error
 
 # `upgrade.py` converts formats 2 and 3.
 DATA_FORMAT = 4
@@ -128,7 +128,7 @@ def read_meta(files: Files, path: str) -> Meta:
             raise ValueError("checksum mismatch")
         return meta
     except (OSError, ValueError) as error:
-        if resource := lacked_by(error):
+        if resource := exhausted_resource(error):
             raise StartupError(
                 f"{meta_path} cannot be read ({error}): free some {resource}, then start again"
             ) from error

@@ -550,7 +550,9 @@ class ServerNode:
                 if (deferred := self._intents.defer(mutation, actor)) is not mutation:
                     with suppress(Refused):  # ignore the intents if the markers make the request too large
                         frame, mutation = _with_request(frame, deferred)
-            elif self._intents.holds_back(frame, mutation, actor, partial(self._submit, frame, mutation, reply, actor)):
+            elif self._intents.delays_write(
+                frame, mutation, actor, partial(self._submit, frame, mutation, reply, actor)
+            ):
                 return
         self._submit(frame, mutation, reply, actor)
 
@@ -667,7 +669,7 @@ class ServerNode:
         if not raft.is_leader:
             done(not_leader_error(raft))
         elif self._is_catching_up() or (
-            isinstance(frame, (codec.MemberAdd, codec.MemberPromote)) and self._maintenance.raises_version
+            isinstance(frame, (codec.MemberAdd, codec.MemberPromote)) and self._maintenance.is_raising_version
         ):
             why = "the leader must first apply entries that may change the cluster's version or access keys; try again"
             done(Unavailable(why, code="membership_busy"))
@@ -794,7 +796,7 @@ class ServerNode:
     def _leadership_changed(self, leading: bool) -> None:
         self.leader_changes += 1
         self._log_clock.observe(self.machine.log_time_ms, self.machine.stamped_index)
-        self._log_clock.forget_own()
+        self._log_clock.discard_own_stamps()
         self._command_clock.leadership_changed()
         if leading:
             self._reads.followers.on_elected()
@@ -826,7 +828,7 @@ class ServerNode:
             self._access_changed(machine.access)
         self._reads.applied()
         self._watches.applied()
-        self._quota.look()
+        self._quota.update_alarm()
         self._batcher.entry_version = machine.version
 
     def _access_changed(self, access: Access) -> None:
@@ -950,7 +952,7 @@ class ServerNode:
         )
         self._scrub = Scrub(env, raft, self.machine, self._log)
         self._quota = Quota(self.options.quota_bytes, lambda: self.machine, self._log)
-        self._quota.look()
+        self._quota.update_alarm()
         self._batcher.entry_version = self.machine.version
         raft.on_leadership = self._leadership_changed
         raft.on_applied = self._on_applied

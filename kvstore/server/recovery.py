@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 from kvstore.protocol.errors import InternalError, KvError, StartupError
 from kvstore.system.env import Environment, Log
 from kvstore.system.rate_limited_log import RateLimitedLog
-from kvstore.system.shortage import is_io_error, lacked_by
+from kvstore.system.shortage import exhausted_resource, is_io_error
 from kvstore.system.timing.countdown import Countdown
 
 # Probing is cheap, but recovery costs a log replay and possibly an election, so the interval doubles whenever the node
@@ -93,7 +93,7 @@ class Recovery:
             await self._reopen()
         except (OSError, MemoryError, StartupError) as error:
             has_transient_code = isinstance(error, StartupError) and error.code in _TRANSIENT_CODES
-            if lacked_by(error) or is_io_error(str(error)) or has_transient_code:
+            if exhausted_resource(error) or is_io_error(str(error)) or has_transient_code:
                 self._log.warning("the node could not recover yet", error=str(error))
                 self._schedule_probe()
             else:

@@ -96,7 +96,7 @@ from kvstore.state.storage.layout import (
 )
 from kvstore.state.storage.storage import OpenStorage, Storage, StorageFailed
 from kvstore.state.txn import RETRY_LATER
-from kvstore.system.shortage import lacked_by
+from kvstore.system.shortage import exhausted_resource
 from kvstore.work import Slices, TooMuchWork, pace, paced
 
 # Log entry kinds, duplicated from `raft/model/fsm.py` because `state` does not import `raft`. A test keeps them equal.
@@ -882,7 +882,7 @@ class Machine:
             if copy.index < flushed_index:
                 raise StorageFailed(f"the state is damaged: its files end at entry {copy.index}, not {flushed_index}")
         except (StartupError, StorageFailed) as error:
-            if not (lacked_by(error) or is_cancelled()):  # the copy is hard-linked to the live files
+            if not (exhausted_resource(error) or is_cancelled()):  # the copy is hard-linked to the live files
                 self._storage.damage = str(error)
             raise
         return copy

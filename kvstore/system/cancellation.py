@@ -16,7 +16,7 @@ from contextvars import ContextVar
 # How long a clean-up may delay cancellation. Long enough for a leader election.
 GRACE_S = 5.0
 
-_cleaning: ContextVar[object] = ContextVar("cleaning", default=None)
+_cleanup_task: ContextVar[object] = ContextVar("cleaning", default=None)
 
 
 class _GracefulTask(asyncio.Task[object]):
@@ -28,7 +28,7 @@ class _GracefulTask(asyncio.Task[object]):
     _timer: asyncio.TimerHandle | None = None
 
     def cancel(self, msg: object = None) -> bool:
-        if _cleaning.get() is self:  # cancelled by its own `asyncio.timeout`
+        if _cleanup_task.get() is self:  # cancelled by its own `asyncio.timeout`
             return super().cancel(msg)
         self._timer = self._timer or self.get_loop().call_later(GRACE_S, super().cancel, msg)
         return False
@@ -48,7 +48,7 @@ async def clean_up(work: Awaitable[object]) -> None:
     """
 
     async def run() -> None:
-        _cleaning.set(asyncio.current_task())
+        _cleanup_task.set(asyncio.current_task())
         await work
 
     task = _GracefulTask(run())
@@ -64,5 +64,5 @@ async def clean_up(work: Awaitable[object]) -> None:
 
 def _log_failure(task: asyncio.Task[object]) -> None:
     if task.cancelled() or task.exception():
-        why = "it took too long" if task.cancelled() else task.exception()
-        logging.getLogger("kvstore").warning("a clean-up after a cancellation did not finish: %s", why)
+        reason = "it took too long" if task.cancelled() else task.exception()
+        logging.getLogger("kvstore").warning("a clean-up after a cancellation did not finish: %s", reason)

@@ -17,20 +17,20 @@ from collections.abc import Callable
 
 from kvstore.system.env import SystemFiles
 from kvstore.system.files import disk
-from kvstore.system.files.private import private
+from kvstore.system.files.private import private_opener
 
 # A compaction may delete a table after the manifest is copied but before the table is linked. This is rare, because
 # compactions are many seconds apart and a copy takes milliseconds.
 _ATTEMPTS_MAX = 5
-_NO_LINKS = frozenset({errno.EXDEV, errno.EPERM, errno.ENOTSUP})
-_TABLE = ".sst"
+_LINK_UNSUPPORTED_ERRNOS = frozenset({errno.EXDEV, errno.EPERM, errno.ENOTSUP})
+_TABLE_SUFFIX = ".sst"
 
 
-class Incomplete(Exception):
+class IncompleteCopy(Exception):
     """The copy lacks a file that its manifest lists."""
 
 
-def copy_database(source: str, path: str, tables_of: Callable[[str], set[str]]) -> None:
+def copy_database(source: str, path: str, list_tables: Callable[[str], set[str]]) -> None:
     """Write a durable copy of the flushed data in `source` to the new directory `path`. Raises OSError.
 
     `list_tables(path)` opens the copy read-only and returns the table names in its manifest. It may raise
@@ -42,10 +42,10 @@ def copy_database(source: str, path: str, tables_of: Callable[[str], set[str]]) 
     for attempt in range(1, _ATTEMPTS_MAX + 1):
         files.make_dirs(path)
         try:
-            _copy(files, source, path, tables_of)
+            _copy(files, source, path, list_tables)
         except BaseException as error:
             files.remove_tree(path)
-            if not isinstance(error, (FileNotFoundError, Incomplete)):
+            if not isinstance(error, (FileNotFoundError, IncompleteCopy)):
                 raise
             if attempt == _ATTEMPTS_MAX:
                 raise OSError(
@@ -57,24 +57,24 @@ def copy_database(source: str, path: str, tables_of: Callable[[str], set[str]]) 
             return
 
 
-def _copy(files: SystemFiles, source: str, path: str, tables_of: Callable[[str], set[str]]) -> None:
+def _copy(files: SystemFiles, source: str, path: str, list_tables: Callable[[str], set[str]]) -> None:
     current = files.read_uncached(f"{source}/CURRENT")
     manifest = current.decode().strip()
     files.replace(f"{path}/CURRENT", current)
     files.replace(f"{path}/{manifest}", files.read_uncached(f"{source}/{manifest}"))
-    linked = {name for name in os.listdir(source) if name.endswith(_TABLE)}
+    linked = {name for name in os.listdir(source) if name.endswith(_TABLE_SUFFIX)}
     for name in linked:
         try:
             os.link(f"{source}/{name}", f"{path}/{name}")
         except OSError as error:
-            if error.errno not in _NO_LINKS:
+            if error.errno not in _LINK_UNSUPPORTED_ERRNOS:
                 raise
-            with open(f"{source}/{name}", "rb") as table, open(f"{path}/{name}", "xb", opener=private) as copy:
+            with open(f"{source}/{name}", "rb") as table, open(f"{path}/{name}", "xb", opener=private_opener) as copy:
                 shutil.copyfileobj(table, copy)
                 copy.flush()
                 disk.sync(copy.fileno())
-    needed = tables_of(path)
+    needed = list_tables(path)
     if not needed <= linked:
-        raise Incomplete(", ".join(sorted(needed - linked)))
+        raise IncompleteCopy(", ".join(sorted(needed - linked)))
     for name in linked - needed:  # these are newer than the manifest, and may still be growing
         os.remove(f"{path}/{name}")

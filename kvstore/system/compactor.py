@@ -19,9 +19,9 @@ from msgspec import Struct
 # A smaller debt is not worth a flush and a new file.
 DEBT_BYTES_MIN = 1024 * 1024
 # The interval between checks. Deletions come in bursts, and one compaction should cover a whole burst.
-PAUSE_S = 5.0
+CHECK_INTERVAL_S = 5.0
 # How long to cache RocksDB's compaction status. Querying it takes a lock that a background thread may hold.
-_ASK_EVERY_S = 0.05
+_STATUS_TTL_S = 0.05
 
 
 class _Debt(Struct):
@@ -42,18 +42,18 @@ class Compactor:
         self._lock = threading.RLock()
         self._thread: threading.Thread | None = None
         self._stopped = threading.Event()
-        self._is_running, self._ask_at = False, 0.0
+        self._is_running, self._status_expires_at = False, 0.0
 
     def is_running(self) -> bool:
         """Return whether RocksDB is flushing or compacting for any reason. Cached for `_STATUS_TTL_S`."""
         now = time.monotonic()
-        if now >= self._ask_at:
-            self._ask_at = now + _ASK_EVERY_S
+        if now >= self._status_expires_at:
+            self._status_expires_at = now + _STATUS_TTL_S
             count = self._db.property_int_value
             self._is_running = bool(count("rocksdb.num-running-compactions") or count("rocksdb.num-running-flushes"))
         return self._is_running
 
-    def owe(self, cause: str, first: bytes, last: bytes, work_bytes: float) -> None:
+    def add_debt(self, cause: str, first: bytes, last: bytes, work_bytes: float) -> None:
         """Add work that was wasted between the keys `first` and `last` to the debt for `cause`."""
         with self._lock:
             debt = self._debts.get(cause) or self._debts.setdefault(cause, _Debt(first, last))
@@ -83,20 +83,20 @@ class Compactor:
         return in_memory + sum(int(file["size"]) for file in files)
 
     def _run(self) -> None:
-        took_s = 0.0
+        elapsed_s = 0.0
         # After a long compaction, leave equal time for RocksDB's automatic compactions, which share its thread.
-        while not self._stopped.wait(max(PAUSE_S, took_s)):
+        while not self._stopped.wait(max(CHECK_INTERVAL_S, elapsed_s)):
             with self._lock:
-                large = [debt for debt in list(self._debts.values()) if debt.work_bytes >= DEBT_BYTES_MIN]
-                if not large:
+                candidates = [debt for debt in list(self._debts.values()) if debt.work_bytes >= DEBT_BYTES_MIN]
+                if not candidates:
                     self._thread = None
                     return
-            began = time.monotonic()
-            for debt in sorted(large, key=lambda debt: -debt.work_bytes):
+            started_at = time.monotonic()
+            for debt in sorted(candidates, key=lambda debt: -debt.work_bytes):
                 if not self.is_paused and debt.work_bytes >= self.size_bytes(debt.first, debt.last):
                     self._compact(debt.first, debt.last)
                     break
-            took_s = time.monotonic() - began
+            elapsed_s = time.monotonic() - started_at
 
     def _compact(self, first: bytes, last: bytes) -> None:
         """Flush and compact a range. RocksDB reports any disk failure on the next write."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from kvstore.system.files.private import private
+from kvstore.system.files.private import private_opener
 
 
 def read_damage_note(directory: str) -> str:
@@ -19,7 +19,7 @@ def write_damage_note(directory: str, damage: str) -> None:
     """Write the file, or remove it if `damage` is empty. If a crash loses it, the damage is detected again."""
     path = Path(directory, "DAMAGED")
     if damage:
-        with open(path, "w", opener=private) as note:
+        with open(path, "w", opener=private_opener) as note:
             note.write(damage)
     else:
         path.unlink(missing_ok=True)

@@ -32,12 +32,12 @@ def raise_limit() -> None:
     Call this only from our own executables: a library must not change its host program's limits.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = LIMIT_MAX if hard == resource.RLIM_INFINITY else min(hard, LIMIT_MAX)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
+    target = LIMIT_MAX if hard == resource.RLIM_INFINITY else min(hard, LIMIT_MAX)
+    if soft != resource.RLIM_INFINITY and soft < target:
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
         except ValueError:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(wanted, _MACOS_LIMIT)), hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(target, _MACOS_LIMIT)), hard))
 
 
 def current_limit() -> int:
@@ -46,10 +46,10 @@ def current_limit() -> int:
     return LIMIT_MAX if soft == resource.RLIM_INFINITY else min(soft, LIMIT_MAX)
 
 
-def shares_of(limit: int) -> Shares:
+def allocate_shares(limit: int) -> Shares:
     """Divide `limit` descriptors among the components. Clients always get at least 16."""
     state_files, scrapers = min(512, limit // 4), min(100, limit // 16)
     return Shares(state_files, min(10_000, max(16, limit - state_files - scrapers - _RESERVE)), scrapers)
 
 
-ALL_SHARES = shares_of(LIMIT_MAX)
+DEFAULT_SHARES = allocate_shares(LIMIT_MAX)

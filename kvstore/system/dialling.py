@@ -22,27 +22,27 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any
 
-from kvstore.system.sockets import keep_alive
+from kvstore.system.sockets import enable_keepalive
 
 # RFC 8305, section 5: 250 ms is the recommended delay between two attempts.
 NEXT_ADDRESS_S = 0.25
 # Longer than a peer handshake, but short enough to pick up a restarted node's new address quickly.
 FRESH_S = 1.0
 # Each lookup uses a thread. A cluster has at most 64 members, so more concurrent lookups indicate a mistake.
-LOOK_UPS_MAX = 64
+LOOKUPS_MAX = 64
 # The number of names whose rotation is remembered. An evicted name restarts at its first address.
 _NAMES_MAX = 1024
 
 # As returned by `socket.getaddrinfo`: (family, type, proto, canonname, sockaddr).
 AddressInfo = tuple[int, int, int, str, Any]
-LookUp = Callable[[str, int], Sequence[AddressInfo]]
+Resolver = Callable[[str, int], Sequence[AddressInfo]]
 
 
-def _look_up(host: str, port: int) -> Sequence[AddressInfo]:
+def _system_resolver(host: str, port: int) -> Sequence[AddressInfo]:
     return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
 
 
-def _is_address(host: str) -> bool:
+def _is_ip_address(host: str) -> bool:
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
             socket.inet_pton(family, host.partition("%")[0])
@@ -55,13 +55,13 @@ def _is_address(host: str) -> bool:
 class Dialler:
     """Opens connections on one event loop."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, look_up: LookUp = _look_up) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, resolver: Resolver = _system_resolver) -> None:
         """`resolver(host, port)` is called in a separate thread. Tests can substitute a slow one."""
         self._loop = loop
-        self._look_up = look_up
+        self._resolver = resolver
         # Lookups that are in flight, or succeeded less than `FRESH_S` ago.
-        self._look_ups: dict[tuple[str, int], asyncio.Future[Sequence[AddressInfo] | OSError]] = {}
-        self._connections_to = lru_cache(_NAMES_MAX)(lambda _host, _port: itertools.count())
+        self._lookups: dict[tuple[str, int], asyncio.Future[Sequence[AddressInfo] | OSError]] = {}
+        self._connection_counter = lru_cache(_NAMES_MAX)(lambda _host, _port: itertools.count())
 
     async def connect(self, factory: Callable[[], asyncio.Protocol], host: str, port: int, timeout_s: float) -> None:
         """Open a connection for the protocol that `factory` creates.
@@ -71,100 +71,100 @@ class Dialler:
         """
         addresses = await self.addresses(host, port)
         if len(addresses) > 1:
-            at = next(self._connections_to(host, port)) % len(addresses)
-            addresses = [*addresses[at:], *addresses[:at]]
+            offset = next(self._connection_counter(host, port)) % len(addresses)
+            addresses = [*addresses[offset:], *addresses[:offset]]
         try:
             async with asyncio.timeout(timeout_s + NEXT_ADDRESS_S * (len(addresses) - 1)):
-                connected = await self._first_connected(addresses)
+                sock = await self._connect_any(addresses)
         except TimeoutError as error:
             raise TimeoutError(errno.ETIMEDOUT, f"no response within {timeout_s:g} s") from error
         # This does not wait for the peer, and must not have a timeout: if it is cancelled after `connection_made`,
         # uvloop closes the connection without calling `connection_lost`.
-        await self._loop.create_connection(factory, sock=connected)
+        await self._loop.create_connection(factory, sock=sock)
         if not isinstance(self._loop, asyncio.BaseEventLoop):
             # uvloop closes the descriptor itself. Detach it so that the socket object does not close it a second time,
             # when it may belong to another connection.
-            connected.detach()
+            sock.detach()
 
-    async def _first_connected(self, addresses: Sequence[AddressInfo]) -> socket.socket:
+    async def _connect_any(self, addresses: Sequence[AddressInfo]) -> socket.socket:
         """Return a socket that is connected to one of the addresses. Raises the last OSError if all fail."""
-        waiting = list(reversed(addresses))
+        untried = list(reversed(addresses))
         attempts: set[asyncio.Task[socket.socket]] = set()
         try:
             while True:
-                if waiting:
-                    attempts.add(self._loop.create_task(self._connected(waiting.pop())))
-                ended, attempts = await asyncio.wait(
-                    attempts, timeout=NEXT_ADDRESS_S if waiting else None, return_when=asyncio.FIRST_COMPLETED
+                if untried:
+                    attempts.add(self._loop.create_task(self._connect_socket(untried.pop())))
+                done, attempts = await asyncio.wait(
+                    attempts, timeout=NEXT_ADDRESS_S if untried else None, return_when=asyncio.FIRST_COMPLETED
                 )
-                for attempt in ended:
+                for attempt in done:
                     if attempt.exception() is None:
-                        attempts |= ended - {attempt}
+                        attempts |= done - {attempt}
                         return attempt.result()
-                if not waiting and not attempts:
-                    return ended.pop().result()  # all have failed, so this raises
+                if not untried and not attempts:
+                    return done.pop().result()  # all have failed, so this raises
         finally:
             for attempt in attempts:
                 attempt.add_done_callback(_close_unused)
                 attempt.cancel()
 
-    async def _connected(self, address: AddressInfo) -> socket.socket:
-        family, kind, protocol, _, where = address
-        opened = socket.socket(family, kind, protocol)
+    async def _connect_socket(self, address: AddressInfo) -> socket.socket:
+        family, kind, protocol, _, sockaddr = address
+        sock = socket.socket(family, kind, protocol)
         try:
-            opened.setblocking(False)
-            keep_alive(opened)
-            await self._loop.sock_connect(opened, where)
+            sock.setblocking(False)
+            enable_keepalive(sock)
+            await self._loop.sock_connect(sock, sockaddr)
         except BaseException as error:
-            opened.close()
+            sock.close()
             if isinstance(error, RuntimeError):  # uvloop raises it where asyncio raises OSError
                 raise OSError(errno.EINVAL, str(error)) from error
             raise
-        return opened
+        return sock
 
     async def addresses(self, host: str, port: int) -> Sequence[AddressInfo]:
         """Return all addresses of `host`, in resolver order. Raises OSError."""
-        if _is_address(host):
+        if _is_ip_address(host):
             return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-        response = self._look_ups.get((host, port))
-        if response is None:
-            response = self._begin(host, port)
-        found = await asyncio.shield(response)
-        if isinstance(found, OSError):
-            raise OSError(found.errno, f"the name {host} cannot be resolved: {found.strerror or found}")
-        return found
+        lookup = self._lookups.get((host, port))
+        if lookup is None:
+            lookup = self._start_lookup(host, port)
+        result = await asyncio.shield(lookup)
+        if isinstance(result, OSError):
+            raise OSError(result.errno, f"the name {host} cannot be resolved: {result.strerror or result}")
+        return result
 
-    def _begin(self, host: str, port: int) -> asyncio.Future[Sequence[AddressInfo] | OSError]:
-        if len(self._look_ups) >= LOOK_UPS_MAX:
-            raise OSError(errno.EAGAIN, f"{LOOK_UPS_MAX} names are already being resolved; try again")
-        response: asyncio.Future[Sequence[AddressInfo] | OSError] = self._loop.create_future()
+    def _start_lookup(self, host: str, port: int) -> asyncio.Future[Sequence[AddressInfo] | OSError]:
+        if len(self._lookups) >= LOOKUPS_MAX:
+            raise OSError(errno.EAGAIN, f"{LOOKUPS_MAX} names are already being resolved; try again")
+        lookup: asyncio.Future[Sequence[AddressInfo] | OSError] = self._loop.create_future()
 
-        def look_up() -> None:
-            found: Sequence[AddressInfo] | OSError
+        def resolve() -> None:
+            result: Sequence[AddressInfo] | OSError
             try:
-                found = self._look_up(host, port)
+                result = self._resolver(host, port)
             except OSError as error:
-                found = error
+                result = error
             except Exception as error:  # an invalid host name raises UnicodeError
-                found = OSError(errno.EINVAL, str(error))
+                result = OSError(errno.EINVAL, str(error))
             try:
-                self._loop.call_soon_threadsafe(self._resolved, host, port, found)
+                self._loop.call_soon_threadsafe(self._finish_lookup, host, port, result)
             except RuntimeError:  # the loop has since been closed
                 return
 
         try:
-            threading.Thread(target=look_up, name=f"look up {host}", daemon=True).start()
+            threading.Thread(target=resolve, name=f"look up {host}", daemon=True).start()
         except RuntimeError as error:  # out of threads
             raise OSError(errno.EAGAIN, f"the name {host} cannot be resolved right now: {error}") from error
-        self._look_ups[host, port] = response
-        return response
+        self._lookups[host, port] = lookup
+        return lookup
 
-    def _resolved(self, host: str, port: int, found: Sequence[AddressInfo] | OSError) -> None:
-        self._look_ups[host, port].set_result(found)
-        if isinstance(found, OSError):
-            del self._look_ups[host, port]
+    def _finish_lookup(self, host: str, port: int, result: Sequence[AddressInfo] | OSError) -> None:
+        self._lookups[host, port].set_result(result)
+        if isinstance(result, OSError):
+            del self._lookups[host, port]
         else:
-            self._loop.call_later(FRESH_S, self._look_ups.pop, (host, port))
+            self._loop.call_later(FRESH_S, self._lookups.pop, (host, port))
 
 
 def _close_unused(attempt: asyncio.Task[socket.socket]) -> None:

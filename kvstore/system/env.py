@@ -26,12 +26,12 @@ from msgspec import Struct
 
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import KvError, StartupError
-from kvstore.system.descriptors import ALL_SHARES, Shares, current_limit, shares_of
+from kvstore.system.descriptors import DEFAULT_SHARES, Shares, allocate_shares, current_limit
 from kvstore.system.dialling import Dialler
 from kvstore.system.files import disk
-from kvstore.system.files.private import make_private_directories, regular
-from kvstore.system.sockets import keep_alive
-from kvstore.system.tls.transport import Acceptor, Check, Refusal, Room, Tls, TlsStream
+from kvstore.system.files.private import make_private_directories, regular_file_opener
+from kvstore.system.sockets import enable_keepalive
+from kvstore.system.tls.transport import Acceptor, HandshakeLimit, PeerCheck, RejectionCallback, Tls, TlsStream
 from kvstore.system.tls.x509 import Purpose
 
 
@@ -183,7 +183,7 @@ class Environment(Struct):
     scheduler: Scheduler
     network: Network
     files: Files
-    shares: Shares = ALL_SHARES
+    shares: Shares = DEFAULT_SHARES
     tls: Tls | None = None
     resident_bytes: Callable[[], int | None] = lambda: None
 
@@ -209,11 +209,11 @@ async def listen(
     env: Environment,
     address: str,
     factory: Callable[[], asyncio.Protocol],
-    refused: Refusal,
+    on_rejected: RejectionCallback,
     plain_response: bytes | None,
-    room: Room,
+    handshake_limit: HandshakeLimit,
     purpose: Purpose | None = None,
-    tell: Callable[[KvError], bytes] | None = None,
+    encode_error: Callable[[KvError], bytes] | None = None,
 ) -> Listener:
     """Listen like `Network.listen`, using TLS if the node has certificates.
 
@@ -230,10 +230,10 @@ async def listen(
         tls.files,
         factory,
         env.scheduler.call_later,
-        refused,
+        on_rejected,
         None if tls.accepts_plain else plain_response,
-        room,
-        Check(tls.trust, purpose, tell),
+        handshake_limit,
+        PeerCheck(tls.trust, purpose, encode_error),
     )
     return _TlsListener(await env.network.listen(address, acceptor.accept), acceptor)
 
@@ -256,15 +256,15 @@ def connect(
         env.network.connect(address, factory, failed, timeout_s)
         return
 
-    def ended(error: KvError | None) -> None:
+    def on_handshake(error: KvError | None) -> None:
         if error is not None:
             failed(error)
 
-    def encrypted() -> asyncio.Protocol:
-        context, check = tls.contexts.get().dialling, Check(tls.trust, "node")
-        return TlsStream(context, tls.files, factory, ended, env.scheduler.call_later, check=check)
+    def tls_factory() -> asyncio.Protocol:
+        context, check = tls.contexts.get().dialling, PeerCheck(tls.trust, "node")
+        return TlsStream(context, tls.files, factory, on_handshake, env.scheduler.call_later, check=check)
 
-    env.network.connect(address, encrypted, failed, timeout_s)
+    env.network.connect(address, tls_factory, failed, timeout_s)
 
 
 # --- real implementations ---------------------------------------------------------------------------------------------
@@ -301,23 +301,23 @@ class LoopScheduler:
         # At most one sync, flush and checkpoint run at a time, so none waits for another. Start all threads now, so
         # that the node can still sync its log if the system runs out of threads later.
         self._threads = ThreadPoolExecutor(max_workers=_THREADS, thread_name_prefix="kvstore")
-        all_run = threading.Barrier(_THREADS)
+        all_started = threading.Barrier(_THREADS)
         try:
             for _ in range(_THREADS):
-                self._threads.submit(all_run.wait)
+                self._threads.submit(all_started.wait)
         except RuntimeError as error:
-            all_run.abort()  # release the threads that did start, or the process could never exit
+            all_started.abort()  # release the threads that did start, or the process could never exit
             raise StartupError(
                 f"cannot start the {_THREADS} threads that a node needs ({error}): raise the process limit (ulimit "
                 "-u), or stop other processes"
             ) from error
 
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
-        def finished(future: asyncio.Future[Any]) -> None:
+        def on_done(future: asyncio.Future[Any]) -> None:
             error = future.exception()
             done(None if error else future.result(), error)
 
-        self._loop.run_in_executor(self._threads, work).add_done_callback(finished)
+        self._loop.run_in_executor(self._threads, work).add_done_callback(on_done)
 
     def close(self) -> None:
         """Wait for pending work, then stop the threads."""
@@ -352,24 +352,24 @@ class TcpNetwork:
         """
         host, port = split_address(address, port_min=0)
         servers: list[asyncio.Server] = []
-        not_here: OSError | None = None
-        for bound in dict.fromkeys(str(info[4][0]) for info in await self._dialler.addresses(host, port)):
+        bind_error: OSError | None = None
+        for ip in dict.fromkeys(str(info[4][0]) for info in await self._dialler.addresses(host, port)):
             try:
                 # Use a large backlog, because many clients connect simultaneously after a leader change.
-                servers.append(await self._loop.create_server(factory, bound, port, backlog=1024))
+                servers.append(await self._loop.create_server(factory, ip, port, backlog=1024))
             except OSError as error:
                 if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                     for server in servers:
                         server.close()
                     raise
-                not_here = error
+                bind_error = error
             else:
                 port = servers[0].sockets[0].getsockname()[1]  # reuse an assigned port for the other addresses
         if not servers:
-            raise not_here or OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
+            raise bind_error or OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
         for server in servers:
-            for listening in server.sockets:
-                keep_alive(listening)
+            for sock in server.sockets:
+                enable_keepalive(sock)
         return _TcpListener(servers)
 
     def connect(
@@ -404,10 +404,10 @@ class SystemFile:
         data = buffers[0] if len(buffers) == 1 and isinstance(buffers[0], bytes) else b"".join(buffers)
         written = os.pwrite(self._fd, data, offset)
         while written < len(data):
-            more = os.pwrite(self._fd, memoryview(data)[written:], offset + written)
-            if more == 0:
+            count = os.pwrite(self._fd, memoryview(data)[written:], offset + written)
+            if count == 0:
                 raise OSError(errno.EIO, "a write made no progress")
-            written += more
+            written += count
 
     def sync(self) -> None:
         disk.sync_data(self._fd)
@@ -499,7 +499,7 @@ class SystemFiles:
         disk.sync_directory(path)
 
     def lock(self, path: str, dir_fd: int | None = None) -> Callable[[], None] | None:
-        fd = regular(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, dir_fd)
+        fd = regular_file_opener(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, dir_fd)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -520,13 +520,13 @@ class SystemFiles:
 _locks: set[int] = set()
 
 
-def _in_child() -> None:
+def _close_locks_after_fork() -> None:
     """Close inherited lock descriptors, so that a forked child does not keep its parent's locks alive."""
     while _locks:
         os.close(_locks.pop())
 
 
-os.register_at_fork(after_in_child=_in_child)
+os.register_at_fork(after_in_child=_close_locks_after_fork)
 
 
 class SystemRandomSource:
@@ -554,6 +554,6 @@ def system_environment(loop: asyncio.AbstractEventLoop) -> Environment:
         LoopScheduler(loop),
         TcpNetwork(loop),
         SystemFiles(),
-        shares_of(current_limit()),
+        allocate_shares(current_limit()),
         resident_bytes=_resident_bytes,
     )

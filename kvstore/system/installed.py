@@ -19,7 +19,7 @@ def version() -> str:
         return ""
 
 
-def not_installed(missing: ModuleNotFoundError) -> StartupError | None:
+def missing_dependency_error(missing: ModuleNotFoundError) -> StartupError | None:
     """Return an error that explains what to install, or None if one of our own modules is missing, which is a bug."""
     package = (missing.name or "").partition(".")[0]
     if package in ("fcntl", "resource"):

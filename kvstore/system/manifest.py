@@ -16,7 +16,7 @@ from pathlib import Path
 import google_crc32c
 
 from kvstore.system.files.disk import evict
-from kvstore.system.files.private import private
+from kvstore.system.files.private import private_opener
 
 _BLOCK_BYTES = 32 * 1024
 _HEADER = struct.Struct("<IHB")
@@ -67,7 +67,7 @@ def single_table(path: str, name: str, size_bytes: int) -> Iterator[str]:
         os.symlink(f"../{name}", f"{directory}/{name}")
         record = _HEADER.pack(masked, len(fields), _WHOLE_RECORD) + fields
         for file_name, content in (("MANIFEST-000000", record), ("CURRENT", b"MANIFEST-000000\n")):
-            with open(f"{directory}/{file_name}", "xb", opener=private) as file:
+            with open(f"{directory}/{file_name}", "xb", opener=private_opener) as file:
                 file.write(content)
         yield directory
 

@@ -24,32 +24,32 @@ PAUSE_MIN_S = 0.01
 class LoopPauses:
     """Monitors one event loop. `lengths` is a histogram of its pauses, and `by_cause_s` their total by cause."""
 
-    def __init__(self, clock: Clock, scheduler: Scheduler, computed_s: Callable[[], float] = time.thread_time) -> None:
-        self._clocks = clock.monotonic, computed_s, clock.cpu_wait_s
+    def __init__(self, clock: Clock, scheduler: Scheduler, cpu_time_s: Callable[[], float] = time.thread_time) -> None:
+        self._clocks = clock.monotonic, cpu_time_s, clock.cpu_wait_s
         self._countdown = Countdown(scheduler.call_later)
         self.lengths = Meter()
         self.by_cause_s = {"blocked": 0.0, "computing": 0.0, "waiting_for_cpu": 0.0}
 
     def start(self) -> None:
-        self._countdown.start(TICK_S, self._tick, self._read())
+        self._countdown.start(TICK_S, self._tick, self._read_clocks())
 
     def stop(self) -> None:
         self._countdown.stop()
 
-    def _read(self) -> list[float]:
+    def _read_clocks(self) -> list[float]:
         return [read() for read in self._clocks]
 
-    def _tick(self, before: list[float]) -> None:
-        now = self._read()
+    def _tick(self, previous: list[float]) -> None:
+        now = self._read_clocks()
         self._countdown.start(TICK_S, self._tick, now)
-        passed_s, computed_s, waited_s = (new - old for new, old in zip(now, before, strict=True))
-        late_s = passed_s - TICK_S
+        elapsed_s, cpu_s, waited_s = (new - old for new, old in zip(now, previous, strict=True))
+        late_s = elapsed_s - TICK_S
         if late_s < PAUSE_MIN_S:
             return
         # Clamp the difference, because a reading is 0 when it fails, for example if no descriptor is free.
-        waited_s = min(max(waited_s, 0.0), passed_s)
-        share = late_s / max(late_s, computed_s + waited_s)
+        waited_s = min(max(waited_s, 0.0), elapsed_s)
+        scale = late_s / max(late_s, cpu_s + waited_s)
         self.lengths.observe(late_s)
-        self.by_cause_s["blocked"] += max(0.0, late_s - computed_s - waited_s)
-        self.by_cause_s["computing"] += share * computed_s
-        self.by_cause_s["waiting_for_cpu"] += share * waited_s
+        self.by_cause_s["blocked"] += max(0.0, late_s - cpu_s - waited_s)
+        self.by_cause_s["computing"] += scale * cpu_s
+        self.by_cause_s["waiting_for_cpu"] += scale * waited_s

@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import os
 
-_LACKED = {
+_RESOURCE_BY_ERRNO = {
     errno.ENOSPC: "disk space",
     errno.EDQUOT: "disk quota",
     errno.EFBIG: "file size allowed to this process (ulimit -f)",
@@ -20,16 +20,16 @@ _LACKED = {
 }
 
 
-OF_DISK = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
-def lacked_by(error: BaseException) -> str:
+def exhausted_resource(error: BaseException) -> str:
     """Return the resource that ran out, such as "disk space", or "" if `error` is not a shortage."""
     if isinstance(error, MemoryError):
         return "memory"
     if isinstance(error, RuntimeError) and "can't start new thread" in str(error):
         return "threads"
-    return _LACKED.get(error.errno or 0, "") if isinstance(error, OSError) else ""
+    return _RESOURCE_BY_ERRNO.get(error.errno or 0, "") if isinstance(error, OSError) else ""
 
 
 def is_io_error(message: str) -> bool:
@@ -37,6 +37,6 @@ def is_io_error(message: str) -> bool:
     return any(os.strerror(number) in message for number in (errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.ENOTCONN))
 
 
-def errno_in(text: str) -> int:
+def errno_from_message(message: str) -> int:
     """Return the errno of the shortage described in an error message, such as RocksDB's, or EIO if there is none."""
-    return next((number for number in _LACKED if os.strerror(number) in text), errno.EIO)
+    return next((number for number in _RESOURCE_BY_ERRNO if os.strerror(number) in message), errno.EIO)

@@ -30,7 +30,7 @@ _OPTIONS = (
     ("TCP_USER_TIMEOUT", 1000 * UNACKNOWLEDGED_MAX_S),
 )
 _SO_PEERNAME = 28  # Linux only; not exposed by the socket module
-_ADDRESS_PLACES = {socket.AF_INET: (4, 8), socket.AF_INET6: (8, 24)}  # within a `sockaddr`
+_ADDRESS_OFFSETS = {socket.AF_INET: (4, 8), socket.AF_INET6: (8, 24)}  # within a `sockaddr`
 
 
 class Socket(Protocol):
@@ -46,8 +46,8 @@ class Socket(Protocol):
 
 def last_peer(sock: socket.socket) -> tuple[str, int] | None:
     """Return the peer's host and port, even after a connection reset. Returns None except on Linux."""
-    if sys.platform == "linux" and sock.family in _ADDRESS_PLACES:
-        start, end = _ADDRESS_PLACES[sock.family]
+    if sys.platform == "linux" and sock.family in _ADDRESS_OFFSETS:
+        start, end = _ADDRESS_OFFSETS[sock.family]
         with contextlib.suppress(OSError):
             address = sock.getsockopt(socket.SOL_SOCKET, _SO_PEERNAME, end)
             return str(ip_address(address[start:end])), int.from_bytes(address[2:4], "big")
@@ -66,7 +66,7 @@ def unread_bytes(sock: Socket) -> bytes:
     return b"".join(parts)
 
 
-def keep_alive(sock: Socket) -> None:
+def enable_keepalive(sock: Socket) -> None:
     """Configure a socket to disconnect about 30 s after its peer disappears.
 
     Accepted connections inherit the settings of a listening socket. Closed and non-TCP sockets are ignored.

@@ -144,7 +144,7 @@ def renewed_secret(name: str, parse: Callable[[str], T]) -> Callable[[], T]:
     def report(error: kvstore.KvError) -> None:
         structlog.get_logger("services").error("the old secret stays in use", name=name, error=str(error))
 
-    return unstable.Kept((str(path),), lambda: parse(_secret_in(path, _read)), report).get
+    return unstable.Reloader((str(path),), lambda: parse(_secret_in(path, _read)), report).get
 
 
 def newest(given: Renewed[T]) -> T:

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec import Struct
 
-from kvstore.system.tls.x509 import BACKDATED_S, OWN_CA
+from kvstore.system.tls.x509 import BACKDATED_S, OWN_CA_PREFIX
 
 # The CA is long-lived because replacing it affects every machine. Other certificates expire sooner, in case of theft.
 CA_DAYS = 10 * 365
@@ -42,7 +42,7 @@ def new_authority(days: int = CA_DAYS, *, key: bytes | None = None, now: datetim
     private_key = _load_private_key(key) if key is not None else ec.generate_private_key(ec.SECP256R1())
     key_id = x509.SubjectKeyIdentifier.from_public_key(private_key.public_key())
     # Part of the key's hash makes the name unique.
-    name = _x509_name(f"{OWN_CA}{key_id.digest.hex()[:8]}")
+    name = _x509_name(f"{OWN_CA_PREFIX}{key_id.digest.hex()[:8]}")
     builder = (
         _builder(name, name, private_key.public_key(), days, now)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)

@@ -34,9 +34,9 @@ from kvstore.protocol.addresses import check_address, split_address
 from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.protocol.limits import is_node_name
 from kvstore.system.files import disk
-from kvstore.system.files.private import make_private_directories, private
+from kvstore.system.files.private import make_private_directories, private_opener
 from kvstore.system.tls.transport import HANDSHAKE_S
-from kvstore.system.tls.x509 import BACKDATED_S, OWN_CA, purpose_of
+from kvstore.system.tls.x509 import BACKDATED_S, OWN_CA_PREFIX, infer_purpose
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -120,9 +120,12 @@ def _summarize(file: str, cert: x509.Certificate, known: Sequence[x509.Certifica
     first_to_expire = min(_build_chain(cert, known), key=_expiry)
     return Certificate(
         file,
-        "CA" if is_ca else purpose_of(serves=_SERVER_AUTH in usages, dials=_CLIENT_AUTH in usages, has_names=has_names),
+        "CA"
+        if is_ca
+        else infer_purpose(serves=_SERVER_AUTH in usages, dials=_CLIENT_AUTH in usages, has_names=has_names),
         _common_name(cert.subject),
-        cert.not_valid_before_utc + timedelta(seconds=BACKDATED_S * _common_name(cert.issuer).startswith(OWN_CA)),
+        cert.not_valid_before_utc
+        + timedelta(seconds=BACKDATED_S * _common_name(cert.issuer).startswith(OWN_CA_PREFIX)),
         _expiry(first_to_expire),
         "" if first_to_expire is cert else _common_name(first_to_expire.subject),
         tuple(str(entry.value) for entry in alt_names),
@@ -162,7 +165,7 @@ def _write_pair(directory: Path, name: str, pair: CertificatePair) -> None:
         path = directory / f"{name}.{extension}"
         temp_path = directory / f"{name}.{extension}.new"
         temp_path.unlink(missing_ok=True)
-        with open(temp_path, "xb", opener=private) as file:
+        with open(temp_path, "xb", opener=private_opener) as file:
             file.write(data)
             os.chmod(file.fileno() if os.chmod in os.supports_fd else temp_path, mode)  # Windows needs the path
             file.flush()
@@ -184,7 +187,7 @@ def _load_authority(directory: Path) -> CertificatePair:
 def _may_overwrite_ca(path: Path) -> bool:
     """Return whether the CA file was created by `certs init`, or is damaged and can be repaired by overwriting it."""
     try:
-        return read_certificate(path).name.startswith(OWN_CA)
+        return read_certificate(path).name.startswith(OWN_CA_PREFIX)
     except StartupError:
         return True
 

@@ -33,7 +33,7 @@ from kvstore.protocol import defaults
 from kvstore.protocol.errors import KvError, StartupError
 from kvstore.server.identity import read_meta_if_exists
 from kvstore.system.env import SystemFiles
-from kvstore.system.files.private import check_private, private
+from kvstore.system.files.private import check_private, private_opener
 
 HOST = "127.0.0.1"
 CLIENT_PORT_OFFSET = defaults.CLIENT_PORT - defaults.PEER_PORT
@@ -324,7 +324,7 @@ def run_dev(options: DevOptions) -> int:
 def _load_or_create_token(path: Path) -> str:
     """Return the cluster token, generating it on first use. Raises `StartupError` if its file is not private."""
     try:
-        with open(path, "x", opener=private) as file:
+        with open(path, "x", opener=private_opener) as file:
             token = secrets.token_hex(16)
             file.write(token + "\n")
             return token

@@ -14,7 +14,7 @@ import shlex
 from pathlib import Path
 
 from kvstore.system.files import disk
-from kvstore.system.files.private import make_private_directories, private
+from kvstore.system.files.private import make_private_directories, private_opener
 
 # An id has 32 characters. More is not read, so a wrong path to a large file does no harm.
 _BYTES_MAX = 100
@@ -72,7 +72,7 @@ class ClusterFile:
         make_private_directories(str(directory))
         draft = directory / f".{self._path.name}.{secrets.token_hex(4)}"  # another process may write at the same time
         try:
-            with open(draft, "x", opener=private) as file:
+            with open(draft, "x", opener=private_opener) as file:
                 file.write(f"{cluster_id}\n")
                 file.flush()
                 disk.sync(file.fileno())

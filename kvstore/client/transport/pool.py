@@ -248,7 +248,7 @@ class Link:
             self.refusal = None
             self.last_error = reason
         chance = self._pool.chance.random()
-        pause_s = backoff_s(self._failures, LINK_BACKOFF_MIN_S, LINK_BACKOFF_MAX_S, chance, least=0.5)
+        pause_s = backoff_s(self._failures, LINK_BACKOFF_MIN_S, LINK_BACKOFF_MAX_S, chance, min_fraction=0.5)
         self.retry_at = self._pool.loop.time() + pause_s
         self._failures += 1
         self._pool.link_ended(self, was_ready)

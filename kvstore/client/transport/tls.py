@@ -10,8 +10,14 @@ from collections.abc import Callable
 from kvstore.client.transport.url import Cluster
 from kvstore.protocol.errors import KvError
 from kvstore.system.dialling import Dialler
-from kvstore.system.tls.certificates import CertificateFiles, Kept, certificate_files, client_context, read_authorities
-from kvstore.system.tls.transport import Check, TlsStream
+from kvstore.system.tls.certificates import (
+    CertificateFiles,
+    Reloader,
+    certificate_files,
+    client_context,
+    read_authorities,
+)
+from kvstore.system.tls.transport import PeerCheck, TlsStream
 from kvstore.system.tls.trust import Trust
 from kvstore.system.tls.x509 import Authorities
 
@@ -29,7 +35,7 @@ class ClientTls:
         self._files = files
         self._server_name = server_name
         paths = tuple(filter(None, (files.ca, files.certificate, files.key)))
-        self._kept: Kept[tuple[ssl.SSLContext, Authorities]] = Kept(
+        self._kept: Reloader[tuple[ssl.SSLContext, Authorities]] = Reloader(
             paths, lambda: (client_context(files), read_authorities(files.ca)), _not_renewed
         )
 
@@ -49,7 +55,7 @@ class ClientTls:
 
         def encrypted() -> TlsStream:
             nonlocal stream
-            context, check = self._kept.get()[0], Check(Trust(lambda: self._kept.get()[1]), "node")
+            context, check = self._kept.get()[0], PeerCheck(Trust(lambda: self._kept.get()[1]), "node")
             stream = TlsStream(context, self._files, factory, ended, loop.call_later, host=name, check=check)
             return stream
 

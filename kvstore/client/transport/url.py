@@ -27,7 +27,7 @@ from kvstore.protocol.limits import is_node_name
 from kvstore.protocol.secret import check_secret, redact_secrets
 from kvstore.system.files.paths import absolute_path
 from kvstore.system.files.private import read_private
-from kvstore.system.tls.certificates import Kept
+from kvstore.system.tls.certificates import Reloader
 
 SCHEME = "kvstore://"
 # The environment variables that hold the text, in the order in which they count.
@@ -49,12 +49,12 @@ class Credentials(Struct, frozen=True):
     name: str
     secret: str
     stays_here: bool = False
-    file: Kept[str] | None = None
+    file: Reloader[str] | None = None
 
     @property
     def newest_secret(self) -> str:
         """The secret that is in the file now. The one of a second ago may have expired already."""
-        return self.secret if self.file is None else self.file.get(at_once=True)
+        return self.secret if self.file is None else self.file.get(check_now=True)
 
     def may_travel_to(self, address: str) -> bool:
         """Return whether the secret may be shown to the node at this address. `address` may be malformed."""
@@ -160,7 +160,7 @@ def _credentials(text: str, secret_file: str, may_travel: bool) -> Credentials |
         except ValueError as error:
             raise StartupError(f"{path} has no secret that can be used: {error}") from None
 
-    file = Kept((path,), read_again, _not_renewed) if os.path.isfile(path) else None  # a pipe can be read only once
+    file = Reloader((path,), read_again, _not_renewed) if os.path.isfile(path) else None  # a pipe can be read only once
     return Credentials(name, secret, not may_travel, file)
 
 

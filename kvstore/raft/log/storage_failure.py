@@ -8,7 +8,7 @@ import errno
 from kvstore.protocol.errors import Unavailable
 from kvstore.raft.log.wal import SEGMENT_BYTES
 from kvstore.system.env import Files
-from kvstore.system.shortage import OF_DISK, is_io_error, lacked_by
+from kvstore.system.shortage import DISK_FULL_ERRNOS, exhausted_resource, is_io_error
 
 # Enough for the next log segment and one state flush. With less, the node would soon fail again.
 HEADROOM_BYTES = 2 * SEGMENT_BYTES
@@ -35,8 +35,8 @@ class StorageFailure(Unavailable):
     default_code = "storage_failed"
 
     def __init__(self, error: BaseException) -> None:
-        self.lacks = lacked_by(error)
-        self.room_bytes = HEADROOM_BYTES if isinstance(error, OSError) and error.errno in OF_DISK else 0
+        self.lacks = exhausted_resource(error)
+        self.room_bytes = HEADROOM_BYTES if isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS else 0
         if self.lacks:
             message = (
                 f"this node lacks {self.lacks} and cannot accept writes: {error}. Free some, and it will resume "

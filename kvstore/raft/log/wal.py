@@ -55,7 +55,7 @@ from kvstore.raft.log.record_format import (
 )
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.system.env import File, Files
-from kvstore.system.shortage import lacked_by
+from kvstore.system.shortage import exhausted_resource
 
 SEGMENT_BYTES = 64 * 1024 * 1024
 # The log exceeds this size only while a peer catches up. Older payloads are then evicted from memory.
@@ -489,7 +489,7 @@ class Wal:
                         raise Damaged(len(data), "the file is truncated")
                     read_records(data, body_start, header, end_position, pause=pause)
                 except (OSError, Damaged) as error:
-                    if lacked_by(error):
+                    if exhausted_resource(error):
                         raise
                     if segment in self._segments:  # otherwise it has been compacted in the meantime
                         return f"{segment.path} is damaged: {error}"
@@ -698,7 +698,7 @@ def _read_segment(files: Files, segment: _Segment, end_position: int | None, app
     try:
         data = files.read(path)
     except OSError as error:
-        if lacked_by(error):
+        if exhausted_resource(error):
             raise
         raise _open_error(
             path, f"cannot be read ({error}). Restart the node; the following applies only if the error persists"

@@ -137,7 +137,9 @@ class SnapshotSender:
             self._finish(error)
             return
         jitter = self._env.rng.random()
-        self._enter(_State.BACKING_OFF, backoff_s(self._attempts - 1, BACKOFF_MIN_S, BACKOFF_MAX_S, jitter, least=0.5))
+        self._enter(
+            _State.BACKING_OFF, backoff_s(self._attempts - 1, BACKOFF_MIN_S, BACKOFF_MAX_S, jitter, min_fraction=0.5)
+        )
 
     def _finish(self, error: KvError | None) -> None:
         self._end_attempt(error or Unavailable("the snapshot is installed", code="closed"))

@@ -39,7 +39,7 @@ from kvstore.redis.gateway.connections.backend import LOGIN_TIMEOUT_S, Backend, 
 from kvstore.redis.gateway.connections.connection import Connection, Connections
 from kvstore.redis.gateway.probes import Probes
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
-from kvstore.system.sockets import keep_alive
+from kvstore.system.sockets import enable_keepalive
 
 # Interval between deletions of expired keys, which are invisible to clients in the meantime.
 _CLEANUP_INTERVAL_S = 1.0
@@ -105,7 +105,7 @@ class Gateway:
         accept = self._accept if encrypt is None else encrypt(self._accept)
         self._server = await loop.create_server(accept, host, port, backlog=1024)
         for sock in self._server.sockets:
-            keep_alive(sock)
+            enable_keepalive(sock)
         bound = self._server.sockets[0].getsockname()
         self.backend.address = f"{host}:{bound[1]}"
         self.backend.spawn(self._clean_up())

@@ -18,7 +18,7 @@ from kvstore.protocol.limits import check_mutation
 from kvstore.protocol.model import SetAccess
 from kvstore.state.access.keys import Access
 from kvstore.system.env import Clock, Files, Log
-from kvstore.system.shortage import lacked_by
+from kvstore.system.shortage import exhausted_resource
 
 RESCUE_VALID_MS = 10 * 60 * 1000
 _FILE = "admin-key.json"
@@ -63,7 +63,7 @@ class AdminKeys:
             check_mutation(request, 0)
             return request
         except (OSError, ValueError, Refused) as error:
-            if lacked_by(error):
+            if exhausted_resource(error):
                 return None  # keep the file, and retry once resources are available
             self._log.warning("admin_key_not_created", path=self._path, message=str(error))
             with suppress(OSError):

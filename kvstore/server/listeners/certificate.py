@@ -6,7 +6,7 @@ from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import KvError
 from kvstore.system.env import Environment, Log
 from kvstore.system.timing.countdown import Countdown
-from kvstore.system.tls.certificates import CertificateFiles, Kept, NodeContexts, has_host, node_contexts
+from kvstore.system.tls.certificates import CertificateFiles, NodeContexts, Reloader, is_valid_for_host, node_contexts
 from kvstore.system.tls.transport import Tls
 
 # A month leaves enough time to notice the warning and renew the certificates of a whole cluster.
@@ -22,7 +22,7 @@ class NodeCertificate:
         self._files = files
         self._env = env
         self._log = log
-        contexts: Kept[NodeContexts] = Kept(
+        contexts: Reloader[NodeContexts] = Reloader(
             (files.ca, files.certificate, files.key),
             lambda: node_contexts(files, name),
             self._log_reload_failure,
@@ -35,7 +35,7 @@ class NodeCertificate:
         """Start monitoring the certificate, and warn if it does not cover the advertised `client_address`."""
         self._check_validity()
         host = split_address(client_address, port_min=0)[0] if client_address else ""
-        if host and not has_host(self.tls.contexts.get(), self._files, host):
+        if host and not is_valid_for_host(self.tls.contexts.get(), self._files, host):
             self._log.warning(
                 "certificate_lacks_address",
                 file=self._files.certificate,

@@ -31,7 +31,7 @@ from kvstore.system.env import Environment
 
 # One key's fair share is 10.5 MiB: more than a connection's in-flight limit, and less than the batcher's backpressure
 # threshold. The minimum request size matches the ratio of the batcher's byte and request thresholds.
-UNANSWERED_BYTES_MAX = 24 * 1024 * 1024
+PENDING_BYTES_MAX = 24 * 1024 * 1024
 _REQUEST_BYTES_MIN = 512
 # A few hundred small requests per second. The burst allowance admits even the largest request after an idle period.
 _READER_BYTES_PER_S = 32 * 1024
@@ -40,7 +40,7 @@ _ENTRY_OVERHEAD_BYTES = 64
 # Checking 1,024 small writes takes about 10 ms.
 _SLICE_BYTES = 512 * 1024
 
-_Suspected = tuple[codec.Write, Reply, int]
+_DeniedWrite = tuple[codec.Write, Reply, int]
 
 
 class AdmissionControl:
@@ -59,65 +59,65 @@ class AdmissionControl:
         self._batcher = batcher
         self._failure = failure
         self._usage = Usage()
-        self._suspected: deque[_Suspected] = deque()  # denied writes that are waiting for the next barrier
+        self._denied: deque[_DeniedWrite] = deque()  # denied writes that are waiting for the next barrier
         self._barrier_in_flight = False
-        self._paid_until: dict[int, float] = {}  # read-only key -> time at which its allowance is fully restored
+        self._refilled_at: dict[int, float] = {}  # read-only key -> time at which its allowance is fully restored
 
     def submit(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
         """Forward a validated write to the batcher, or reject it."""
         machine = self._machine()
         caller, size_bytes = machine.access.caller(actor), max(len(write.request), _REQUEST_BYTES_MIN)
-        if not self._usage.allows(UNANSWERED_BYTES_MAX, caller, size_bytes):
+        if not self._usage.allows(PENDING_BYTES_MAX, caller, size_bytes):
             reply(self._failure(write.id, fair_share_error("pending writes")))
             return
         reply = reserve_until_reply(self._usage, caller, size_bytes, reply)
         if machine.authorize_write(mutation, actor) is None:
-            self._pass_on(write, mutation, reply, actor)
+            self._admit(write, mutation, reply, actor)
         else:
-            self._suspected.append((write, reply, actor))
+            self._denied.append((write, reply, actor))
             self._start_barrier()
 
-    def _pass_on(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
+    def _admit(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
         """Submit a write that has just been authorised, subject to the rate limit for read-only keys."""
         access = self._machine().access
-        rights = access.rights(actor)
-        if rights is not None and not rights.puts:
+        permissions = access.rights(actor)
+        if permissions is not None and not permissions.puts:
             now = self._now()
             cost_s = (len(write.request) + _ENTRY_OVERHEAD_BYTES) / _READER_BYTES_PER_S
-            until = max(now, self._paid_until.get(rights.number, now)) + cost_s
-            if until > now + _READER_BURST_S:
+            refilled_at = max(now, self._refilled_at.get(permissions.number, now)) + cost_s
+            if refilled_at > now + _READER_BURST_S:
                 reply(self._failure(write.id, fair_share_error("the log space for read-only keys")))
                 return
-            self._paid_until[rights.number] = until
-        self._batcher.submit(write, mutation, reply, actor, access.account(actor), rights)
+            self._refilled_at[permissions.number] = refilled_at
+        self._batcher.submit(write, mutation, reply, actor, access.account(actor), permissions)
 
     def _start_barrier(self) -> None:
-        if self._barrier_in_flight or not self._suspected:
+        if self._barrier_in_flight or not self._denied:
             return
         self._barrier_in_flight = True
-        suspected, self._suspected = self._suspected, deque()
-        self._raft.read_index(partial(self._passed, suspected))
+        denied, self._denied = self._denied, deque()
+        self._raft.read_index(partial(self._on_barrier, denied))
 
-    def _passed(self, suspected: deque[_Suspected], error: KvError | None) -> None:
+    def _on_barrier(self, denied: deque[_DeniedWrite], error: KvError | None) -> None:
         """Recheck one slice of the writes that waited for a barrier, and reschedule the rest."""
         size_bytes = 0
-        while suspected and (error is not None or size_bytes < _SLICE_BYTES):
-            write, reply, actor = suspected.popleft()
+        while denied and (error is not None or size_bytes < _SLICE_BYTES):
+            write, reply, actor = denied.popleft()
             size_bytes += max(len(write.request), _REQUEST_BYTES_MIN)
             if error is None:
-                self._decide(write, reply, actor)
+                self._recheck(write, reply, actor)
             else:
                 reply(self._failure(write.id, error))
-        if suspected:  # use a new barrier for the rest, which also detects a shutdown in the meantime
-            self._call_soon(lambda: self._raft.read_index(partial(self._passed, suspected)))
+        if denied:  # use a new barrier for the rest, which also detects a shutdown in the meantime
+            self._call_soon(lambda: self._raft.read_index(partial(self._on_barrier, denied)))
         else:
             self._barrier_in_flight = False
             self._start_barrier()
 
-    def _decide(self, write: codec.Write, reply: Reply, actor: int) -> None:
+    def _recheck(self, write: codec.Write, reply: Reply, actor: int) -> None:
         machine, mutation = self._machine(), codec.decode_mutation(write.request)
-        refused = machine.authorize_write(mutation, actor)
-        if refused is None:
-            self._pass_on(write, mutation, reply, actor)
+        rejection = machine.authorize_write(mutation, actor)
+        if rejection is None:
+            self._admit(write, mutation, reply, actor)
         else:
-            reply(codec.Answer(write.id, Raw(machine.stored_response(write, actor) or refused)))
+            reply(codec.Answer(write.id, Raw(machine.stored_response(write, actor) or rejection)))

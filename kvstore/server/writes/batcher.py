@@ -65,7 +65,7 @@ WAITING_REQUESTS_MAX = 4 * WAITING_REQUESTS_HIGH
 WAITING_BYTES_MAX = 64 * ENTRY_BYTES_MAX
 # Above this fraction of the `_HIGH` limits, the longest queue cannot start another entry, even for an admin key, so
 # that one throttled key cannot trigger backpressure for everyone. The remainder fits two maximum-size requests.
-_CROWDED = 3 / 4
+_NEARLY_FULL = 3 / 4
 
 # How long requests wait while the leader cannot propose, during a leadership transfer or until its first entry commits.
 # Longer than a transfer, and shorter than the client's default timeout.
@@ -73,7 +73,7 @@ _HOLD_S = 3.0
 _HOLD_POLL_S = 0.01
 
 
-def _operations_in(request: model.Mutation) -> int:
+def _count_operations(request: model.Mutation) -> int:
     """Estimate the cost of applying a request as a number of operations, at least 1.
 
     Nested transactions and ranges count as one, because their work is metered and sliced when they are applied.
@@ -85,7 +85,7 @@ def _operations_in(request: model.Mutation) -> int:
     return 1
 
 
-def _queue_of(request: model.Mutation, account: int) -> int:
+def _queue_id(request: model.Mutation, account: int) -> int:
     """Return the id of the queue for a request from `account` (see `Access.account`)."""
     kind = type(request)
     return keep_alive_account(account) if kind is model.KeepLease or kind is model.KeepSession else account
@@ -96,8 +96,8 @@ class _Entry:
 
     __slots__ = ("allowed_by", "began", "decoded", "items", "operations", "size_bytes", "waiters")
 
-    def __init__(self, began: float) -> None:
-        self.began = began
+    def __init__(self, created_at: float) -> None:
+        self.created_at = created_at
         self.items: list[codec.RawBatchItem | codec.RawActorItem] = []
         self.decoded: list[codec.BatchItem] = []
         self.allowed_by: list[Rights | None] = []
@@ -130,18 +130,18 @@ class Batcher:
         self._on_pressure = on_pressure
         self._slow = slow
         self._queues: dict[int, deque[_Entry]] = {}  # by access key; never empty, and writes join the last entry
-        self._first_in: dict[int, int] = {}  # caller -> number of the last entry in which it went first
+        self._last_turn: dict[int, int] = {}  # caller -> number of the last entry in which it went first
         self._time = time
-        self._under_way = time.in_flight  # entry counts
+        self._in_flight_by_caller = time.in_flight  # entry counts
         self._in_flight = 0
         self._waiting_requests = 0
         self._waiting_bytes = 0
-        self._proposed_open = self._completed = 0  # request counts
+        self._requests_in_flight = self._completed = 0  # request counts
         self._barriers: deque[tuple[int, Callable[[], None]]] = deque()  # (target for `_completed`, callback)
         self._backpressure = False
         self._is_scheduled = False
         self._held_since: float | None = None
-        self._holding = Countdown(env.scheduler.call_later)
+        self._hold_timer = Countdown(env.scheduler.call_later)
         self._stopping: Unavailable | None = None
         self._on_idle: Callable[[], None] | None = None
         self.commit_times = Meter()
@@ -182,7 +182,7 @@ class Batcher:
             waiting = f"{self._waiting_requests} writes ({self._waiting_bytes} bytes) are already waiting"
             reply(self._failure(write.id, Unavailable(f"{waiting}; try again in a moment", code="overloaded")))
             return
-        caller, operations = _queue_of(mutation, account), _operations_in(mutation)
+        caller, operations = _queue_id(mutation, account), _count_operations(mutation)
         queue = self._queues.get(caller)
         if queue is None:
             queue = self._queues[caller] = deque([_Entry(self._env.clock.monotonic())])
@@ -190,7 +190,7 @@ class Batcher:
         if entry.items and (
             entry.size_bytes + size > ENTRY_BYTES_MAX or entry.operations + operations > ENTRY_OPERATIONS_MAX
         ):
-            if caller != ADMINS and self._is_crowding(queue):
+            if caller != ADMINS and self._should_shed(queue):
                 reply(self._failure(write.id, fair_share_error("pending writes")))
                 return
             queue.append(entry := _Entry(self._env.clock.monotonic()))
@@ -213,7 +213,7 @@ class Batcher:
         if not self._backpressure:
             self._update_backpressure()
 
-    def submit_own(self, mutation: model.Mutation, reply: Reply) -> None:
+    def submit_internal(self, mutation: model.Mutation, reply: Reply) -> None:
         """Queue a write on behalf of the node itself, without a session."""
         encoded = codec.encode_request(mutation)
         self.submit(codec.Write(0, 0, 0, 0, Raw(encoded)), codec.decode_mutation(encoded), reply, NODE)
@@ -223,11 +223,11 @@ class Batcher:
 
         Stops waiting if only writes from throttled access keys remain.
         """
-        self._barriers.append((self._completed + self._proposed_open + self._waiting_requests, work))
-        self._note_completed(0)
+        self._barriers.append((self._completed + self._requests_in_flight + self._waiting_requests, work))
+        self._record_completed(0)
         self._schedule()
 
-    def _note_completed(self, requests: int) -> None:
+    def _record_completed(self, requests: int) -> None:
         self._completed += requests
         while self._barriers and self._barriers[0][0] <= self._completed:
             self._barriers.popleft()[1]()
@@ -237,12 +237,12 @@ class Batcher:
         if leading:
             self._schedule()
         else:
-            self._refuse_waiting(not_leader_error(self._raft))
+            self._reject_waiting(not_leader_error(self._raft))
 
     def stop(self, on_idle: Callable[[], None]) -> None:
         """Reject queued and future requests, and call `on_idle()` once no entry is in flight."""
         self._stopping = shutdown_error()
-        self._refuse_waiting(self._stopping)
+        self._reject_waiting(self._stopping)
         if self._in_flight:
             self._on_idle = on_idle
         else:
@@ -265,7 +265,7 @@ class Batcher:
             return
         self._held_since = None
         while self._in_flight < IN_FLIGHT_MAX and self._raft.accepting and (callers := self._next_callers()):
-            self._propose(*self._take(callers))
+            self._propose(*self._build_entry(callers))
         while self._barriers and not self._in_flight and self._queues.keys() <= self._time.waiting.keys():
             self._barriers.popleft()[1]()
         self._update_backpressure()
@@ -274,20 +274,22 @@ class Batcher:
         """Return the callers whose requests may go into the next entry, in order."""
         callers = list(self._queues)
         if callers and (self._in_flight or self._time.waiting):
-            callers = list(filter(self._may_go, callers))
+            callers = list(filter(self._is_eligible, callers))
         if len(callers) > 1:
-            callers.sort(key=lambda caller: self._first_in.get(caller, -1))
+            callers.sort(key=lambda caller: self._last_turn.get(caller, -1))
         return callers
 
-    def _may_go(self, caller: int) -> bool:
+    def _is_eligible(self, caller: int) -> bool:
         time = self._time
-        return not (time.must_wait(caller, self._schedule) or (caller in self._under_way and time.is_costly(caller)))
+        return not (
+            time.must_wait(caller, self._schedule) or (caller in self._in_flight_by_caller and time.is_costly(caller))
+        )
 
-    def _take(self, callers: list[int]) -> tuple[_Entry, list[int]]:
+    def _build_entry(self, callers: list[int]) -> tuple[_Entry, list[int]]:
         """Merge the head entries of the callers' queues, as many as fit. Return the entry and the callers in it."""
-        if len(self._first_in) > 4 * model.ACCESS_KEYS_MAX:  # most of these keys no longer exist
-            self._first_in.clear()
-        self._first_in[callers[0]] = self.proposed_entries
+        if len(self._last_turn) > 4 * model.ACCESS_KEYS_MAX:  # most of these keys no longer exist
+            self._last_turn.clear()
+        self._last_turn[callers[0]] = self.proposed_entries
         entry, taken = self._pop(callers[0]), callers[:1]
         for caller in callers[1:]:
             part = self._queues[caller][0]
@@ -295,14 +297,14 @@ class Batcher:
             if size_bytes > ENTRY_BYTES_MAX or operations > ENTRY_OPERATIONS_MAX:
                 continue
             self._pop(caller)
-            entry.began = min(entry.began, part.began)
+            entry.created_at = min(entry.created_at, part.created_at)
             entry.items += part.items
             entry.decoded += part.decoded
             entry.allowed_by += part.allowed_by
             entry.waiters += part.waiters
             entry.size_bytes, entry.operations = size_bytes, operations
             taken.append(caller)
-        self._forget_waiting(entry)
+        self._subtract_waiting(entry)
         return entry, taken
 
     def _pop(self, caller: int) -> _Entry:
@@ -320,24 +322,24 @@ class Batcher:
             self._proposed[number] = payload, (batch, entry.allowed_by)
         self._in_flight += 1
         for caller in callers:
-            self._under_way[caller] += 1
+            self._in_flight_by_caller[caller] += 1
         waiters = entry.waiters
         proposed_at = self._env.clock.monotonic()
         self.proposed_entries += 1
         self.proposed_requests += len(waiters)
-        self._proposed_open += len(waiters)
+        self._requests_in_flight += len(waiters)
 
-        def applied(results: Any, error: KvError | None) -> None:
+        def on_applied(results: Any, error: KvError | None) -> None:
             self._proposed.pop(number, None)
             self._in_flight -= 1
             for caller in callers:
-                self._under_way[caller] -= 1
-                if not self._under_way[caller]:
-                    del self._under_way[caller]
+                self._in_flight_by_caller[caller] -= 1
+                if not self._in_flight_by_caller[caller]:
+                    del self._in_flight_by_caller[caller]
             now = self._env.clock.monotonic()
             self.commit_times.observe(now - proposed_at)
-            if now - entry.began >= SLOW_S:
-                self._slow.record_write(now - entry.began, entry.items)
+            if now - entry.created_at >= SLOW_S:
+                self._slow.record_write(now - entry.created_at, entry.items)
             self._schedule()
             if error is not None:
                 for request_id, reply in waiters:
@@ -345,13 +347,13 @@ class Batcher:
             else:
                 for (request_id, reply), result in zip(waiters, results, strict=True):
                     reply(codec.Answer(request_id, Raw(result)))
-            self._proposed_open -= len(waiters)
-            self._note_completed(len(waiters))
+            self._requests_in_flight -= len(waiters)
+            self._record_completed(len(waiters))
             if self._on_idle is not None and not self._in_flight:
                 on_idle, self._on_idle = self._on_idle, None
                 on_idle()
 
-        self._raft.propose(payload, applied)
+        self._raft.propose(payload, on_applied)
 
     def _hold(self) -> None:
         """Retry shortly while the leader cannot propose. Reject queued requests after `_HOLD_S`, or on a follower."""
@@ -359,35 +361,35 @@ class Batcher:
         if self._held_since is None:
             self._held_since = now
         if not self._raft.is_leader:
-            self._refuse_waiting(not_leader_error(self._raft))
+            self._reject_waiting(not_leader_error(self._raft))
         elif now - self._held_since >= _HOLD_S:
-            self._refuse_waiting(Unavailable(f"the leader could not accept writes for {_HOLD_S:g} s; try again"))
-        elif not self._holding.runs:
-            self._holding.start(_HOLD_POLL_S, self._schedule)
+            self._reject_waiting(Unavailable(f"the leader could not accept writes for {_HOLD_S:g} s; try again"))
+        elif not self._hold_timer.runs:
+            self._hold_timer.start(_HOLD_POLL_S, self._schedule)
 
     # --- queue accounting ---------------------------------------------------------------------------------------------
 
-    def _is_crowding(self, queue: deque[_Entry]) -> bool:
+    def _should_shed(self, queue: deque[_Entry]) -> bool:
         """Return whether this is the longest queue and backpressure is imminent."""
-        filled = max(self._waiting_requests / WAITING_REQUESTS_HIGH, self._waiting_bytes / WAITING_BYTES_HIGH)
-        return filled >= _CROWDED and len(queue) == max(map(len, self._queues.values()))
+        fill_ratio = max(self._waiting_requests / WAITING_REQUESTS_HIGH, self._waiting_bytes / WAITING_BYTES_HIGH)
+        return fill_ratio >= _NEARLY_FULL and len(queue) == max(map(len, self._queues.values()))
 
-    def _forget_waiting(self, entry: _Entry) -> None:
+    def _subtract_waiting(self, entry: _Entry) -> None:
         self._waiting_requests -= len(entry.waiters)
         self._waiting_bytes -= entry.size_bytes
         assert min(self._waiting_requests, self._waiting_bytes) >= 0, "the queue counters are negative"
 
-    def _refuse_waiting(self, error: KvError) -> None:
+    def _reject_waiting(self, error: KvError) -> None:
         self._held_since = None
         entries = [entry for queue in self._queues.values() for entry in queue]
         self._queues = {}
         for entry in entries:
-            self._forget_waiting(entry)
+            self._subtract_waiting(entry)
         self._update_backpressure()
         for entry in entries:
             for request_id, reply in entry.waiters:
                 reply(self._failure(request_id, error))
-        self._note_completed(sum(len(entry.waiters) for entry in entries))
+        self._record_completed(sum(len(entry.waiters) for entry in entries))
 
     def _update_backpressure(self) -> None:
         if self._backpressure:

@@ -67,7 +67,7 @@ _KEYS_MAX, _WORDS_MAX = 10_000, 50_000
 # A gateway sends one read for each of its 8 script queues. Reads beyond this limit do not wait, and may be stale.
 _EARLY_READS_MAX = 16
 
-_Name = tuple[int, int, int]  # (actor, session, intent number or write sequence number)
+_RequestId = tuple[int, int, int]  # (actor, session, intent number or write sequence number)
 
 
 class _Waiter:
@@ -75,43 +75,43 @@ class _Waiter:
 
     __slots__ = ("foreign", "go", "is_intent", "waits_for")
 
-    def __init__(self, go: Callable[[], None], *, is_intent: bool) -> None:
-        self.go = go
+    def __init__(self, resume: Callable[[], None], *, is_intent: bool) -> None:
+        self.resume = resume
         self.is_intent = is_intent
-        self.waits_for: set[_Intent] = set()
-        self.foreign: set[_Intent] = set()  # for an intent, the blockers that belong to other access keys
+        self.blockers: set[_Intent] = set()
+        self.foreign_blockers: set[_Intent] = set()  # for an intent, the blockers that belong to other access keys
 
     def wait_for(self, intent: _Intent) -> None:
-        self.waits_for.add(intent)
-        intent.behind[self] = None
+        self.blockers.add(intent)
+        intent.blocked[self] = None
 
     def stop_waiting(self) -> None:
-        for intent in self.waits_for:
-            del intent.behind[self]
-        self.waits_for.clear()
-        self.foreign.clear()
+        for intent in self.blockers:
+            del intent.blocked[self]
+        self.blockers.clear()
+        self.foreign_blockers.clear()
 
 
 class _Intent:
     def __init__(
-        self, request: IntentBegin, rights: Rights, actor: int, grant: Callable[[_Intent], None], timer: Countdown
+        self, request: IntentBegin, permissions: Rights, actor: int, grant: Callable[[_Intent], None], timer: Countdown
     ) -> None:
-        def is_own(start: bytes, end: bytes | None = None) -> bool:
-            may_write = rights.writes.hold(start, end) and not rights.appends.overlap(start, end)
-            return may_write and rights.reads.hold(start, end)
+        def is_permitted(start: bytes, end: bytes | None = None) -> bool:
+            may_write = permissions.writes.hold(start, end) and not permissions.appends.overlap(start, end)
+            return may_write and permissions.reads.hold(start, end)
 
-        self.name = (actor, request.session, request.number)
+        self.id = (actor, request.session, request.number)
         self.hold_s = request.hold_ms / 1000
-        self.reads = set(filter(is_own, request.reads))
-        self.ranges = [(start, end) for start, end in request.ranges if is_own(start, end)]
-        self.writes = self.reads if request.writes == request.reads else set(filter(is_own, request.writes))
+        self.reads = set(filter(is_permitted, request.reads))
+        self.ranges = [(start, end) for start, end in request.ranges if is_permitted(start, end)]
+        self.writes = self.reads if request.writes == request.reads else set(filter(is_permitted, request.writes))
         self._sorted_writes = sorted(self.writes)
         self.is_guard = not (request.wait_ms or request.writes)
         self.is_early = request.early
         self.has_deferred = False
         self.timer = timer
-        self.place = _Waiter(partial(grant, self), is_intent=True)
-        self.behind: dict[_Waiter, None] = {}  # in arrival order
+        self.waiter = _Waiter(partial(grant, self), is_intent=True)
+        self.blocked: dict[_Waiter, None] = {}  # in arrival order
         self.respond: Callable[[KvError | bool], None] | None = None  # None once the response is sent
         self.connection: ClientConnection | None = None
         self.share = (0, 0)  # (caller, reserved bytes)
@@ -120,7 +120,7 @@ class _Intent:
 
     def includes(self, other: _Intent) -> bool:
         """Return whether `other` is this intent or a guard of the same client."""
-        return other is self or (other.is_guard and other.name[:2] == self.name[:2])
+        return other is self or (other.is_guard and other.id[:2] == self.id[:2])
 
     def conflicts_with(self, other: _Intent) -> bool:
         return self.invalidates(other) or other.invalidates(self)
@@ -131,8 +131,8 @@ class _Intent:
             return True
         keys = self._sorted_writes
         for start, end in other.ranges:
-            at = bisect_left(keys, start)
-            if at < len(keys) and (not end or keys[at] < end):
+            index = bisect_left(keys, start)
+            if index < len(keys) and (not end or keys[index] < end):
                 return True
         return False
 
@@ -151,8 +151,8 @@ class WriteIntents:
         self._machine = machine
         self._batcher = batcher
         self._failure = failure
-        self._intents: dict[_Name, _Intent] = {}
-        self._held: dict[_Name, _Waiter] = {}
+        self._intents: dict[_RequestId, _Intent] = {}
+        self._held: dict[_RequestId, _Waiter] = {}
         self._intents_usage, self._held_usage = Usage(), Usage()
         self._readers: dict[bytes, dict[_Intent, None]] = {}  # key -> granted intents that read it
         self._range_readers: dict[_Intent, None] = {}
@@ -165,10 +165,10 @@ class WriteIntents:
         """Respond to an `IntentBegin` or an `IntentEnd`."""
         actor = NOBODY if connection is None else connection.actor
         access = self._machine().access
-        rights = access.rights(actor)
+        permissions = access.rights(actor)
         try:
             request = decode_intent(frame.request)
-            if rights is None:
+            if permissions is None:
                 raise key_revoked()
         except Refused as error:
             reply(error_response(frame.id, error))
@@ -180,58 +180,60 @@ class WriteIntents:
             else:
                 reply(codec.Answer(frame.id, Raw(codec.encode_result(model.DoneResult(0, int(outcome))))))
 
-        known = self._intents.get((actor, request.session, request.number))
+        existing = self._intents.get((actor, request.session, request.number))
         if isinstance(request, IntentEnd):
             was_needed = False
-            if known is not None:
+            if existing is not None:
                 commit = self._held.get((actor, request.session, request.seq))
-                was_needed = known.has_deferred or any(waiter is not commit for waiter in known.behind)
-                if commit is not None and known in self.granted and all(map(known.includes, commit.waits_for)):
+                was_needed = existing.has_deferred or any(waiter is not commit for waiter in existing.blocked)
+                if commit is not None and existing in self.granted and all(map(existing.includes, commit.blockers)):
                     commit.stop_waiting()
-                    commit.go()
-                self._release([known])
+                    commit.resume()
+                self._release([existing])
             respond(was_needed)
             return
-        if known is not None:  # the client is retrying after a lost connection
-            self._release([known])
+        if existing is not None:  # the client is retrying after a lost connection
+            self._release([existing])
         caller, size_bytes = access.caller(actor), max(len(frame.request), _INTENT_BYTES_MIN)
         if not self._intents_usage.allows(ALL_INTENTS_BYTES_MAX, caller, size_bytes):
             respond(fair_share_error("write intents"))
             return
         self._intents_usage.add(caller, size_bytes)
-        intent = _Intent(request, rights, actor, self._grant, Countdown(self._call_later))
+        intent = _Intent(request, permissions, actor, self._grant, Countdown(self._call_later))
         intent.respond, intent.connection, intent.share = respond, connection, (caller, size_bytes)
         conflicting = set() if intent.is_guard else set(filter(intent.conflicts_with, self._intents.values()))
         for earlier in conflicting:
-            if earlier.place.foreign <= conflicting:
-                intent.place.wait_for(earlier)
+            if earlier.waiter.foreign_blockers <= conflicting:
+                intent.waiter.wait_for(earlier)
             else:
                 intent.is_out_of_order = earlier.is_out_of_order = True
-        intent.place.foreign = {earlier for earlier in intent.place.waits_for if earlier.name[0] != actor}
-        self._intents[intent.name] = intent
-        if not intent.place.waits_for:
+        intent.waiter.foreign_blockers = {earlier for earlier in intent.waiter.blockers if earlier.id[0] != actor}
+        self._intents[intent.id] = intent
+        if not intent.waiter.blockers:
             self._grant(intent)
-        if intent.place.waits_for:
+        if intent.waiter.blockers:
             intent.timer.start(request.wait_ms / 1000, self._release, [intent])
 
-    def holds_back(self, write: codec.Write, mutation: model.Mutation, actor: int, go: Callable[[], None]) -> bool:
+    def delays_write(
+        self, write: codec.Write, mutation: model.Mutation, actor: int, resume: Callable[[], None]
+    ) -> bool:
         """Return whether the write must wait for an intent. If so, `resume` is called once, later."""
-        before: dict[_Intent, None] = {}
+        blockers: dict[_Intent, None] = {}
         if type(mutation) is model.RunCommands:
-            for _, key in self._guarded(mutation, actor):
-                before.update(self._readers[key])
-                if len(before) >= GUARDS_MAX:
+            for _, key in self._conflicting_keys(mutation, actor):
+                blockers.update(self._readers[key])
+                if len(blockers) >= GUARDS_MAX:
                     break
         for key in written_keys(mutation):
-            before.update(self._readers.get(key, ()))
+            blockers.update(self._readers.get(key, ()))
             for intent in self._range_readers:
                 if any(start <= key and (not end or key < end) for start, end in intent.ranges):
-                    before[intent] = None
-            if len(before) >= GUARDS_MAX:
+                    blockers[intent] = None
+            if len(blockers) >= GUARDS_MAX:
                 break
-        if not before:
+        if not blockers:
             return False
-        machine, name = self._machine(), (actor, write.session, write.seq)
+        machine, write_id = self._machine(), (actor, write.session, write.seq)
         caller, size_bytes = machine.access.caller(actor), max(len(write.request), _HELD_BYTES_MIN)
         if not self._held_usage.allows(HELD_BYTES_MAX, caller, size_bytes):
             return False
@@ -240,44 +242,49 @@ class WriteIntents:
 
         def release() -> None:
             self._held_usage.add(caller, -size_bytes)
-            self._held.pop(name, None)
-            go()
+            self._held.pop(write_id, None)
+            resume()
 
         self._held_usage.add(caller, size_bytes)
-        waiter = self._held[name] = _Waiter(release, is_intent=False)
-        for intent in before:
+        waiter = self._held[write_id] = _Waiter(release, is_intent=False)
+        for intent in blockers:
             waiter.wait_for(intent)
         return True
 
-    def delays_read(self, connection: ClientConnection | None, go: Callable[[], None]) -> bool:
+    def delays_read(self, connection: ClientConnection | None, resume: Callable[[], None]) -> bool:
         """Return whether a local read must wait for the writes before an early intent. If so, call `resume` later."""
         if connection not in self._early or len(reads := self._early[connection][1]) >= _EARLY_READS_MAX:
             return False
-        reads.append(go)
+        reads.append(resume)
         return True
 
     def defer(self, request: model.RunCommands, actor: int) -> model.RunCommands:
         """Replace each block that would have to wait with a marker. Return `request` itself if there are none."""
-        markers = {at: model.Block(0, model.DEFERRED_BLOCK, ((key,),)) for at, key in self._guarded(request, actor)}
+        markers = {
+            index: model.Block(0, model.DEFERRED_BLOCK, ((key,),))
+            for index, key in self._conflicting_keys(request, actor)
+        }
         if not markers:
             return request
         for marker in markers.values():
             for intent in self._readers[marker.commands[0][0]]:
                 intent.has_deferred = True
-        return model.RunCommands(request.root, tuple([markers.get(at, one) for at, one in enumerate(request.blocks)]))
+        return model.RunCommands(
+            request.root, tuple([markers.get(index, block) for index, block in enumerate(request.blocks)])
+        )
 
-    def _guarded(self, request: model.RunCommands, actor: int) -> Iterator[tuple[int, bytes]]:
+    def _conflicting_keys(self, request: model.RunCommands, actor: int) -> Iterator[tuple[int, bytes]]:
         """Yield (block index, key) for each written key that a granted intent reads. Ranges are ignored."""
-        rights, words, keys = self._machine().access.rights(actor), 0, 0
-        for at, block in enumerate(request.blocks):
+        permissions, words, keys = self._machine().access.rights(actor), 0, 0
+        for index, block in enumerate(request.blocks):
             words += sum(map(len, block.commands))
-            if rights is None or words > _WORDS_MAX:
+            if permissions is None or words > _WORDS_MAX:
                 return
             written = list(islice(self._machine().extension.written_keys(request.root, block), _KEYS_MAX - keys))
             keys += len(written)
             for key in dict.fromkeys(written):
-                if key in self._readers and rights.writes.hold(key, None):
-                    yield at, key
+                if key in self._readers and permissions.writes.hold(key, None):
+                    yield index, key
 
     def gone(self, connection: ClientConnection) -> None:
         """Release the intents of a closed connection."""
@@ -289,14 +296,16 @@ class WriteIntents:
 
     def _grant(self, intent: _Intent) -> None:
         """Grant an unblocked intent. One that is out of order may have to wait again."""
-        if not self._is_open(intent):
+        if not self._is_active(intent):
             return
         others = self._intents.values() if intent.is_out_of_order else ()
-        rivals = [other for other in others if other.is_next and other is not intent and intent.conflicts_with(other)]
-        intent.is_next = self.granted.issuperset(rivals)
-        for rival in rivals:
-            intent.place.wait_for(rival)
-        if rivals:
+        conflicts = [
+            other for other in others if other.is_next and other is not intent and intent.conflicts_with(other)
+        ]
+        intent.is_next = self.granted.issuperset(conflicts)
+        for conflict in conflicts:
+            intent.waiter.wait_for(conflict)
+        if conflicts:
             return
         self.granted.add(intent)
         for key in intent.reads:
@@ -310,41 +319,41 @@ class WriteIntents:
         if is_early:
             self._early[intent.connection] = intent, []
         self._batcher.after_earlier_writes(partial(self._start_holding, intent))
-        if is_early and self._is_open(intent):
+        if is_early and self._is_active(intent):
             _respond(intent, True)
 
     def _start_holding(self, intent: _Intent) -> None:
         """Confirm the grant and start the hold timer, which must not include the wait for earlier writes."""
-        if self._is_open(intent):
+        if self._is_active(intent):
             intent.timer.start(intent.hold_s, self._expire, intent)
-            self._let_read(intent)
+            self._resume_reads(intent)
             _respond(intent, True)
 
-    def _let_read(self, intent: _Intent) -> None:
+    def _resume_reads(self, intent: _Intent) -> None:
         """Resume the reads that were waiting for the writes before this intent."""
         if intent.connection in self._early and self._early[intent.connection][0] is intent:
-            for go in self._early.pop(intent.connection)[1]:
-                go()
+            for resume in self._early.pop(intent.connection)[1]:
+                resume()
 
-    def _is_open(self, intent: _Intent) -> bool:
+    def _is_active(self, intent: _Intent) -> bool:
         """Return whether the intent still exists. Sending any response may close a connection and release it."""
-        return self._intents.get(intent.name) is intent
+        return self._intents.get(intent.id) is intent
 
     def _expire(self, intent: _Intent) -> None:
-        client = intent.name[:2]
-        waiting = [other for other in self._intents.values() if other.name[:2] == client and other not in self.granted]
+        client = intent.id[:2]
+        waiting = [other for other in self._intents.values() if other.id[:2] == client and other not in self.granted]
         self._release([intent, *waiting])
 
     def _release(self, intents: list[_Intent], outcome: KvError | bool = False) -> None:
-        intents = list(filter(self._is_open, intents))
+        intents = list(filter(self._is_active, intents))
         for intent in intents:  # remove them all first, so that none is granted below
-            intent.place.stop_waiting()
+            intent.waiter.stop_waiting()
             intent.timer.stop()
-            del self._intents[intent.name]
+            del self._intents[intent.id]
             self._intents_usage.add(intent.share[0], -intent.share[1])
         for intent in intents:
-            self._let_read(intent)
-        free: list[_Waiter] = []
+            self._resume_reads(intent)
+        unblocked: list[_Waiter] = []
         for intent in intents:
             self.granted.discard(intent)
             self._range_readers.pop(intent, None)
@@ -354,15 +363,15 @@ class WriteIntents:
                     readers.pop(intent, None)
                     if not readers:
                         del self._readers[key]
-            for waiter in intent.behind:
-                waiter.waits_for.remove(intent)
-                waiter.foreign.discard(intent)
-                if not waiter.waits_for:
-                    free.append(waiter)
-            intent.behind.clear()
+            for waiter in intent.blocked:
+                waiter.blockers.remove(intent)
+                waiter.foreign_blockers.discard(intent)
+                if not waiter.blockers:
+                    unblocked.append(waiter)
+            intent.blocked.clear()
         # Resume writes first, so that newly granted intents wait for them to be applied.
-        for waiter in sorted(free, key=lambda waiter: waiter.is_intent):
-            waiter.go()
+        for waiter in sorted(unblocked, key=lambda waiter: waiter.is_intent):
+            waiter.resume()
         for intent in intents:
             _respond(intent, outcome)
 

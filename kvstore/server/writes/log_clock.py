@@ -68,7 +68,7 @@ class LogClock:
         if not self._floor_ms or self._applied_ms > self._base_ms:
             self._base_ms, self._base_at = self._applied_ms, self._applied_at
 
-    def forget_own(self) -> None:
+    def discard_own_stamps(self) -> None:
         """Discard our own stamps after a leadership change, because they may never be committed."""
         self._base_ms, self._base_at = self._applied_ms, self._applied_at
         self._floor_ms = 0

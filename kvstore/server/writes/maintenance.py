@@ -25,9 +25,9 @@ from kvstore.system.timing.countdown import Countdown
 # Sessions and leases may outlive their expiry by this much. A check takes microseconds.
 _INTERVAL_S = 1.0
 # A new leader checks sooner, because a new cluster may be rejecting clients until its first admin key exists.
-_FIRST_LOOK_S = 0.1
+_FIRST_CHECK_S = 0.1
 
-_RAISING = "raising the cluster's version"
+_RAISE_VERSION_TASK = "raising the cluster's version"
 
 
 class Maintenance:
@@ -51,10 +51,10 @@ class Maintenance:
         self._admin_keys = admin_keys
         self._followers = followers
         self._countdown = Countdown(env.scheduler.call_later)
-        self._under_way: set[str] = set()
+        self._in_flight: set[str] = set()
 
     def start(self) -> None:
-        self._countdown.start(_FIRST_LOOK_S, self._look)
+        self._countdown.start(_FIRST_CHECK_S, self._tick)
 
     def on_elected(self) -> None:
         if self._countdown.runs:
@@ -64,63 +64,63 @@ class Maintenance:
         self._countdown.stop()
 
     @property
-    def raises_version(self) -> bool:
+    def is_raising_version(self) -> bool:
         """Whether this leader has a cluster version increase in flight."""
-        return _RAISING in self._under_way
+        return _RAISE_VERSION_TASK in self._in_flight
 
-    def _look(self) -> None:
-        self._countdown.start(_INTERVAL_S, self._look)
+    def _tick(self) -> None:
+        self._countdown.start(_INTERVAL_S, self._tick)
         self._raft.ask_clocks()
         if self._raft.accepting:
             self._raise_version()
             self._expire_leases()
             now_ms = self._log_clock.now_ms()
             if self._machine().log_time_due(now_ms):
-                self._begin("recording log time", model.ExpireLeases())  # only expires leases that are due
+                self._propose("recording log time", model.ExpireLeases())  # only expires leases that are due
             self._expire_sessions()
             revision = self._machine().compaction_due(now_ms)
             if revision is not None and not self._followers.should_delay_compaction(revision):
-                self._begin("compacting history", model.Compact(revision))
-            self._care_for_access()
+                self._propose("compacting history", model.Compact(revision))
+            self._maintain_access_keys()
 
     def _raise_version(self) -> None:
-        common = min(self._raft.status().common_version, versions.VERSION)
-        if common > self._machine().version:
-            self._begin(_RAISING, model.RaiseVersion(common))
+        common_version = min(self._raft.status().common_version, versions.VERSION)
+        if common_version > self._machine().version:
+            self._propose(_RAISE_VERSION_TASK, model.RaiseVersion(common_version))
 
-    def _care_for_access(self) -> None:
+    def _maintain_access_keys(self) -> None:
         """Create any requested admin key, and expire old secrets."""
         access = self._machine().access
-        wanted = self._admin_keys.pending_request(access)
-        if wanted is not None:
-            self._begin("creating an admin key", wanted)
-        due = access.next_secret_expiry(self._log_clock.now_ms())
-        if due is not None:
-            self._begin("expiring a secret", due)
+        create_key = self._admin_keys.pending_request(access)
+        if create_key is not None:
+            self._propose("creating an admin key", create_key)
+        expire_secret = access.next_secret_expiry(self._log_clock.now_ms())
+        if expire_secret is not None:
+            self._propose("expiring a secret", expire_secret)
 
     def _expire_leases(self) -> None:
         """Expire the leases that are due, with back-to-back entries if one is not enough."""
         if self._raft.accepting and self._machine().lease_expiry_due(self._log_clock.now_ms()):
-            self._begin("expiring leases", model.ExpireLeases(), self._expire_leases)
+            self._propose("expiring leases", model.ExpireLeases(), self._expire_leases)
 
     def _expire_sessions(self) -> None:
         if self._raft.accepting and self._machine().expiry_due(self._log_clock.now_ms()):
-            self._begin("expiring sessions", model.ExpireSessions(), self._expire_sessions)
+            self._propose("expiring sessions", model.ExpireSessions(), self._expire_sessions)
 
-    def _begin(self, task: str, request: model.Mutation, again: Callable[[], None] | None = None) -> None:
-        if task in self._under_way:
+    def _propose(self, task: str, request: model.Mutation, repeat: Callable[[], None] | None = None) -> None:
+        if task in self._in_flight:
             return
-        self._under_way.add(task)
+        self._in_flight.add(task)
 
         def done(response: codec.ServerFrame) -> None:
-            self._under_way.discard(task)
-            self._note(task, response)
-            if again is not None and isinstance(response, codec.Answer) and self._countdown.runs:
-                self._env.scheduler.call_soon(again)
+            self._in_flight.discard(task)
+            self._log_failure(task, response)
+            if repeat is not None and isinstance(response, codec.Answer) and self._countdown.runs:
+                self._env.scheduler.call_soon(repeat)
 
-        self._batcher.submit_own(request, done)
+        self._batcher.submit_internal(request, done)
 
-    def _note(self, task: str, response: codec.ServerFrame) -> None:
+    def _log_failure(self, task: str, response: codec.ServerFrame) -> None:
         """Log a failed task, ignoring failures due to shutdown. The next check retries the task if it is still due."""
         if isinstance(response, codec.Failure) and self._countdown.runs:
             self._log.warning("maintenance_failed", task=task, code=response.code, message=response.message)

@@ -36,7 +36,7 @@ _RESERVE_ENDS_AT: Final = 17 / 16
 QUOTA = "quota"
 """The name of the alarm."""
 
-_REVISIONS: Final = (model.Target.MOD_REVISION, model.Target.CREATE_REVISION, model.Target.VERSION)
+_EXISTENCE_TARGETS: Final = (model.Target.MOD_REVISION, model.Target.CREATE_REVISION, model.Target.VERSION)
 
 
 class Quota:
@@ -49,7 +49,7 @@ class Quota:
         self._log = log
         self.exceeded = False
 
-    def look(self) -> None:
+    def update_alarm(self) -> None:
         """Raise or clear the alarm according to the current size. Takes about a microsecond."""
         if not self._quota_bytes:
             return
@@ -76,11 +76,11 @@ class Quota:
             may_grow, only_adds = growth != "none", growth == "only"
         else:
             may_grow, only_adds = _may_grow(mutation), _only_adds(mutation)
-        is_reserve_left = self._machine().size_bytes < self._quota_bytes * _RESERVE_ENDS_AT
-        if may_grow and (only_adds or not is_reserve_left):
-            taken = "no new permanent records" if is_reserve_left else "only deletes and reads"
+        has_reserve = self._machine().size_bytes < self._quota_bytes * _RESERVE_ENDS_AT
+        if may_grow and (only_adds or not has_reserve):
+            accepted = "no new permanent records" if has_reserve else "only deletes and reads"
             raise Refused(
-                f"the store has reached its quota of {self._quota_bytes} bytes and accepts {taken}; delete unneeded "
+                f"the store has reached its quota of {self._quota_bytes} bytes and accepts {accepted}; delete unneeded "
                 "records and run `kvstore compact`, or raise the quota (--quota on all nodes)",
                 code="quota_exceeded",
             )
@@ -99,7 +99,7 @@ def _only_adds(operation: object) -> bool:
             compare.key
             for compare in operation.compare
             if compare.end is None
-            and compare.target in _REVISIONS
+            and compare.target in _EXISTENCE_TARGETS
             and compare.relation is (model.Relation.EQUAL if compare.operand else model.Relation.GREATER)
         }
         return _branch_only_adds(operation.success, present) or _branch_only_adds(operation.failure, frozenset())

@@ -28,8 +28,8 @@ class ReadOnlyWrites:
         self._machine = machine
         self._reads = reads
         self._batcher = batcher
-        self._need_time: list[PendingRead] = []  # waiting for the next timestamp to be logged
-        self._is_writing_time = False
+        self._awaiting_timestamp: list[PendingRead] = []  # waiting for the next timestamp to be logged
+        self._timestamp_in_flight = False
 
     def only_reads(self, request: model.Mutation | model.Read, actor: int) -> bool:
         """Return whether a validated write is guaranteed to change nothing."""
@@ -44,38 +44,38 @@ class ReadOnlyWrites:
         """Serve a read-only write. `read` is the same request in the form of a read."""
 
         def respond(response: codec.ServerFrame) -> None:
-            if (kept := self._machine().stored_response(write, actor)) is not None:
-                read.reply(codec.Answer(read.id, Raw(kept)))  # an earlier attempt ran while the key had write access
+            if (cached := self._machine().stored_response(write, actor)) is not None:
+                read.reply(codec.Answer(read.id, Raw(cached)))  # an earlier attempt ran while the key had write access
             elif not self.only_reads(read.request, actor):
-                read.reply(_again(read))  # the key has since been granted write access
-            elif type(response) is codec.Answer and _has(response, self._machine().extension.needs_log):
-                self._need_time.append(read)
-                self._write_time()
+                read.reply(_retry_response(read))  # the key has since been granted write access
+            elif type(response) is codec.Answer and _contains_response(response, self._machine().extension.needs_log):
+                self._awaiting_timestamp.append(read)
+                self._write_timestamp()
             else:
                 read.reply(response)
 
         self._reads.linearizable(read._replace(reply=respond) if type(read.request) is model.RunCommands else read)
 
-    def _write_time(self) -> None:
-        if self._need_time and not self._is_writing_time:
-            reads, self._need_time, self._is_writing_time = self._need_time, [], True
-            nothing = model.RunCommands(self._machine().extension.prefix, ())
-            self._batcher.submit_own(nothing, partial(self._time_written, reads))
+    def _write_timestamp(self) -> None:
+        if self._awaiting_timestamp and not self._timestamp_in_flight:
+            reads, self._awaiting_timestamp, self._timestamp_in_flight = self._awaiting_timestamp, [], True
+            empty_request = model.RunCommands(self._machine().extension.prefix, ())
+            self._batcher.submit_internal(empty_request, partial(self._on_timestamp_written, reads))
 
-    def _time_written(self, reads: list[PendingRead], response: codec.ServerFrame) -> None:
+    def _on_timestamp_written(self, reads: list[PendingRead], response: codec.ServerFrame) -> None:
         for read in reads:
             if type(response) is codec.Answer and not codec.is_error_result(response.result):
                 self._reads.local(read._replace(at_state_time=True), 0)
             else:
-                read.reply(_again(read))
-        self._is_writing_time = False
-        self._write_time()
+                read.reply(_retry_response(read))
+        self._timestamp_in_flight = False
+        self._write_timestamp()
 
 
-def _again(read: PendingRead) -> codec.Failure:
+def _retry_response(read: PendingRead) -> codec.Failure:
     return codec.Failure(read.id, "overloaded", "the leader could not serve this request as a read; try again")
 
 
-def _has(frame: codec.Answer, response: bytes) -> bool:
+def _contains_response(frame: codec.Answer, response: bytes) -> bool:
     result = codec.decode_result(frame.result)
     return type(result) is model.CommandsResult and response in result.answers

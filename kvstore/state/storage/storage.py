@@ -42,12 +42,12 @@ from kvstore.protocol.errors import StartupError
 from kvstore.state.storage.gaps import Gaps
 from kvstore.state.storage.tombstones import Marks, RecentDeletions
 from kvstore.state.storage.undo import Undo
-from kvstore.system.checkpoint import Incomplete, copy_database
+from kvstore.system.checkpoint import IncompleteCopy, copy_database
 from kvstore.system.compactor import Compactor
 from kvstore.system.damage_note import read_damage_note, write_damage_note
-from kvstore.system.files.disk import complete_fsyncs
+from kvstore.system.files.disk import flush_drive_cache
 from kvstore.system.manifest import check_exists, check_manifest, single_table
-from kvstore.system.shortage import errno_in, is_io_error
+from kvstore.system.shortage import errno_from_message, is_io_error
 from kvstore.work import pace, paced_sorted
 
 
@@ -266,7 +266,7 @@ def _list_tables(path: str) -> set[str]:
         db = _open_read_only(path, _OPEN_FILES_MAX)
     except Exception as error:
         if "No such file" in str(error):
-            raise Incomplete(str(error)) from error
+            raise IncompleteCopy(str(error)) from error
         raise
     try:
         return {file["name"].lstrip("/") for file in db.live_files()}
@@ -285,7 +285,7 @@ def _compact_options() -> CompactOptions:
 def _is_damage(error: Exception, *, is_read: bool) -> bool:
     """Return whether an error reports corruption, or a read failure that is not due to resource exhaustion."""
     text = str(error)
-    return "Corruption" in text or (is_read and type(error) is Exception and errno_in(text) == errno.EIO)
+    return "Corruption" in text or (is_read and type(error) is Exception and errno_from_message(text) == errno.EIO)
 
 
 def _hit_skip_limit(cursor: Any) -> bool:
@@ -440,7 +440,7 @@ class RocksStorage:
                 raise StartupError(f"{path} is in use by {holder}", code="data_dir_in_use") from error
             is_unreadable = ("No such file" in text and "mkdir" not in text) or (read_only and is_io_error(text))
             is_invalid = any(status in text for status in ("Corruption", "Invalid argument", "Not implemented"))
-            if (is_unreadable or is_invalid) and errno_in(text) == errno.EIO:
+            if (is_unreadable or is_invalid) and errno_from_message(text) == errno.EIO:
                 raise StartupError(f"the state in {path} is damaged: {text}", code="state_damaged") from error
             raise self._wrap_error(f"opening {path}", error) from error
         # Reserve the block cache for scans. `mvcc.Records` already caches point reads, and filling the block cache
@@ -464,7 +464,7 @@ class RocksStorage:
         for file in [] if read_only else self._db.live_files():
             if file["num_deletions"]:
                 work_bytes = file["num_deletions"] * _TOMBSTONE_WORK
-                self._compactor.owe("deletions", file["start_key"], file["end_key"], work_bytes)
+                self._compactor.add_debt("deletions", file["start_key"], file["end_key"], work_bytes)
         try:
             self._roll_back_staged(read_only)
         except Exception as error:
@@ -476,7 +476,7 @@ class RocksStorage:
     def _wrap_error(self, action: str, error: Exception) -> StorageFailed:
         if not self.damage and _is_damage(error, is_read=action in ("reading", "scanning")):
             self.damage = f"the state in {self._path} is damaged: {error}"
-        return StorageFailed(errno_in(str(error)), f"{action} failed: {error}")
+        return StorageFailed(errno_from_message(str(error)), f"{action} failed: {error}")
 
     def _roll_back_staged(self, read_only: bool) -> None:
         """Roll back a staged batch that was never committed. In read-only mode, only hide its changes."""
@@ -576,7 +576,7 @@ class RocksStorage:
         finally:
             snapshot.scans -= 1
             if jumps:
-                self._compactor.owe("scans", begin, position, jumps * _JUMP_WORK)
+                self._compactor.add_debt("scans", begin, position, jumps * _JUMP_WORK)
 
     def _scan_down(self, begin: bytes, end: bytes, include_staged: bool = False) -> Iterator[Pair]:
         if self._undo is not None and not include_staged:
@@ -648,7 +648,7 @@ class RocksStorage:
             raise self._wrap_error("scanning", error) from error
         finally:
             if jumps:
-                self._compactor.owe("scans", position, end, jumps * _JUMP_WORK)
+                self._compactor.add_debt("scans", position, end, jumps * _JUMP_WORK)
 
     def _record_edge(self, key: bytes) -> None:
         if len(self._edges) >= _EDGES_MAX:
@@ -663,7 +663,7 @@ class RocksStorage:
         if cursor is None or (not cursor.valid() and _hit_skip_limit(cursor)):
             pair = self._walk_up(begin, end)
             reached = end if pair is None else pair[0]
-            self._compactor.owe("scans", begin, reached, _SEARCH_WORK)
+            self._compactor.add_debt("scans", begin, reached, _SEARCH_WORK)
             if snapshot is self._snapshot:
                 return pair
             # Below `reached`, the snapshot can only contain keys that have since been deleted.
@@ -734,7 +734,7 @@ class RocksStorage:
         cursor.status()
         key = cursor.key()
         self._gaps.add(key + b"\0", end)
-        self._compactor.owe("scans", key, end, _SEARCH_WORK)
+        self._compactor.add_debt("scans", key, end, _SEARCH_WORK)
         return key, cursor.value()
 
     def _probe_gap(self, begin: bytes, end: bytes, skipped_max: int = 0) -> Pair | None:
@@ -815,7 +815,7 @@ class RocksStorage:
 
     def _probe_deleted(self, keys: list[bytes]) -> None:
         """Look for gaps around a sample of the deleted keys."""
-        self._compactor.owe("deletions", min(keys), max(keys), len(keys) * _TOMBSTONE_WORK)
+        self._compactor.add_debt("deletions", min(keys), max(keys), len(keys) * _TOMBSTONE_WORK)
         sample = keys[-self._deleted % _PROBE_INTERVAL :: max(_PROBE_INTERVAL, len(keys) // _PROBES_MAX)]
         self._deleted += len(keys)
         for key in sorted(sample, reverse=True):  # so that each probe stops at the gap found by the previous one
@@ -834,14 +834,14 @@ class RocksStorage:
                 cursor = self._cursor(high, _SKIPPED_MAX)
                 cursor.seek(low)
                 if _hit_skip_limit(cursor):
-                    self._compactor.owe("scans", low, high, _PROBE_INTERVAL * _TOMBSTONE_WORK)
+                    self._compactor.add_debt("scans", low, high, _PROBE_INTERVAL * _TOMBSTONE_WORK)
                 elif low < high:
                     self._gaps.evict(low)
 
     def reclaim(self, needed_bytes: int, /) -> None:
         allowed_bytes = needed_bytes * _SPACE_AMPLIFICATION_MAX + _WASTE_BYTES_MIN
         if self._compactor.size_bytes(b"", _AFTER_ALL_KEYS) > allowed_bytes:
-            self._compactor.owe("space", b"", _AFTER_ALL_KEYS, math.inf)
+            self._compactor.add_debt("space", b"", _AFTER_ALL_KEYS, math.inf)
 
     def is_compacting(self) -> bool:
         return self._compactor.is_running()
@@ -867,7 +867,7 @@ class RocksStorage:
                 write_damage_note(self._path, damage)
                 self._compactor.set_paused(bool(damage))
             self._db.flush(True)
-            complete_fsyncs(self._path)  # the log that holds the same changes may be deleted next
+            flush_drive_cache(self._path)  # the log that holds the same changes may be deleted next
         except Exception as error:
             raise self._wrap_error("flushing", error) from error
 

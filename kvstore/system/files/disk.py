@@ -55,7 +55,7 @@ def sync_directory(path: str) -> None:
         os.close(fd)
 
 
-def complete_fsyncs(directory: str) -> None:
+def flush_drive_cache(directory: str) -> None:
     """Make durable any data in `directory` that a library synced with a plain `fsync`. Does nothing on Linux."""
     if _FULL_SYNC is not None:
         sync_directory(directory)  # flushes the drive's entire cache
@@ -76,7 +76,7 @@ def allocate(fd: int, size_bytes: int) -> None:
     if hasattr(os, "posix_fallocate"):
         os.posix_fallocate(fd, 0, size_bytes)
     elif (missing_bytes := size_bytes - os.fstat(fd).st_size) > 0:
-        system = os.fstatvfs(fd)
-        if system.f_bavail * system.f_frsize < missing_bytes:
+        stats = os.fstatvfs(fd)
+        if stats.f_bavail * stats.f_frsize < missing_bytes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         os.ftruncate(fd, size_bytes)

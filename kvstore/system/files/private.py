@@ -19,7 +19,7 @@ from kvstore.protocol.errors import StartupError
 _SECRET_BYTES_MAX = 4096
 
 
-def private(path: str, flags: int, dir_fd: int | None = None) -> int:
+def private_opener(path: str, flags: int, dir_fd: int | None = None) -> int:
     """Open a file, creating it with owner-only permissions. Pass this as the `opener` argument of `open`."""
     return os.open(path, flags, 0o600, dir_fd=dir_fd)
 
@@ -28,21 +28,21 @@ class NotRegularFile(OSError):
     """The path refers to a symbolic link, a directory or a special file."""
 
 
-def regular(path: str, flags: int, dir_fd: int | None = None) -> int:
+def regular_file_opener(path: str, flags: int, dir_fd: int | None = None) -> int:
     """Open a file like `private_opener`, but raise `NotRegularFile` unless it is a regular file.
 
     Use this in directories that others can write to, where a link could point anywhere and a named pipe could block
     indefinitely.
     """
     try:
-        handle = private(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd)
+        fd = private_opener(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd)
     except OSError as error:
         if error.errno not in (errno.ELOOP, errno.ENXIO):  # ELOOP: a link. ENXIO: a socket or readerless pipe
             raise
     else:
-        if stat.S_ISREG(os.fstat(handle).st_mode):
-            return handle
-        os.close(handle)
+        if stat.S_ISREG(os.fstat(fd).st_mode):
+            return fd
+        os.close(fd)
     raise NotRegularFile(errno.EINVAL, "symbolic links and special files are not allowed here", path)
 
 
@@ -53,19 +53,19 @@ def open_real_directory(path: str) -> int:
     """
     flags = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW  # O_PATH needs no read access
     with ExitStack() as stack:
-        handle = None
+        fd = None
         for part in PurePath(path).parts:
-            if not os.access(part, os.F_OK, dir_fd=handle, follow_symlinks=False):
-                os.mkdir(part, 0o700, dir_fd=handle)
-            stack.callback(os.close, handle := os.open(part, flags, dir_fd=handle))
-        return os.open(".", os.O_RDONLY, dir_fd=handle)
+            if not os.access(part, os.F_OK, dir_fd=fd, follow_symlinks=False):
+                os.mkdir(part, 0o700, dir_fd=fd)
+            stack.callback(os.close, fd := os.open(part, flags, dir_fd=fd))
+        return os.open(".", os.O_RDONLY, dir_fd=fd)
 
 
 def make_private_directories(path: str) -> None:
     """Create a directory and any missing parents, unless it already exists. Raises OSError."""
-    above = os.path.dirname(path.rstrip("/"))
-    if above and not os.path.isdir(above):
-        make_private_directories(above)
+    parent = os.path.dirname(path.rstrip("/"))
+    if parent and not os.path.isdir(parent):
+        make_private_directories(parent)
     try:
         os.mkdir(path, 0o700)
     except FileExistsError:
@@ -79,9 +79,9 @@ def check_private(path: str) -> None:
     A file owned by root may be group-readable, which is the usual way to share a key with a service. Pipes and devices
     are not checked. Raises `StartupError` (`file_not_private`) or OSError.
     """
-    found = os.stat(path)
-    of_others = 0o037 if found.st_uid == 0 else 0o077
-    if os.name == "posix" and stat.S_ISREG(found.st_mode) and found.st_mode & of_others:
+    info = os.stat(path)
+    forbidden_bits = 0o037 if info.st_uid == 0 else 0o077
+    if os.name == "posix" and stat.S_ISREG(info.st_mode) and info.st_mode & forbidden_bits:
         raise StartupError(
             f"other users of this machine can read or change {path}: run `chmod 600 {shlex.quote(path)}`. If they may "
             "have read it, replace the secrets that it contains",

@@ -28,7 +28,7 @@ class Countdown:
     def start(self, delay_s: float, callback: Callable[..., object], *args: Any) -> None:
         """Call `callback(*args)` after `delay_s`, replacing any pending call."""
         self.stop()
-        self._timer = self._call_later(delay_s, self._end, callback, args)
+        self._timer = self._call_later(delay_s, self._fire, callback, args)
 
     def stop(self) -> None:
         """Cancel the pending call, if any."""
@@ -36,6 +36,6 @@ class Countdown:
             self._timer.cancel()
             self._timer = None
 
-    def _end(self, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
+    def _fire(self, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
         self._timer = None
         callback(*args)

@@ -17,6 +17,6 @@ class Meter:
         self.counts = [0] * (len(BOUNDS_S) + 1)
         self.total_s = 0.0
 
-    def observe(self, took_s: float) -> None:
-        self.counts[bisect_left(BOUNDS_S, took_s)] += 1
-        self.total_s += took_s
+    def observe(self, duration_s: float) -> None:
+        self.counts[bisect_left(BOUNDS_S, duration_s)] += 1
+        self.total_s += duration_s

@@ -21,12 +21,18 @@ from msgspec import Struct
 from kvstore.protocol.errors import KvError, StartupError
 from kvstore.system.files.paths import absolute_path
 from kvstore.system.files.private import check_private
-from kvstore.system.tls.x509 import Authorities, Certificate, authorities_in, claimed_by, shown_by
+from kvstore.system.tls.x509 import (
+    Authorities,
+    Certificate,
+    parse_authorities,
+    unverified_certificate,
+    verified_certificate,
+)
 
 # The minimum interval between checks for changed files. A check adds a few microseconds to a new connection.
 POLL_S = 1.0
 # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not expose.
-_ANY_TIME = ssl.VerifyFlags(0x200000)
+_NO_CHECK_TIME = ssl.VerifyFlags(0x200000)
 
 T = TypeVar("T")
 
@@ -56,8 +62,8 @@ def certificate_files(ca: str, certificate: str = "", key: str = "") -> Certific
         if key:
             raise ValueError("a key requires a certificate: specify the certificate file too")
         return CertificateFiles(absolute_path(ca))
-    own = absolute_path(certificate)
-    return CertificateFiles(absolute_path(ca), own, absolute_path(key) if key else f"{os.path.splitext(own)[0]}.key")
+    path = absolute_path(certificate)
+    return CertificateFiles(absolute_path(ca), path, absolute_path(key) if key else f"{os.path.splitext(path)[0]}.key")
 
 
 class NodeContexts(Struct, frozen=True):
@@ -74,7 +80,7 @@ class NodeContexts(Struct, frozen=True):
     authorities: Authorities
 
 
-class Kept(Generic[T]):
+class Reloader(Generic[T]):
     """Caches a value loaded from files, and reloads it within a second of any of them changing.
 
         key = Reloader((path,), lambda: read_key(path), log.error)
@@ -86,7 +92,7 @@ class Kept(Generic[T]):
     def __init__(
         self,
         paths: tuple[str, ...],
-        make: Callable[[], T],
+        load: Callable[[], T],
         report: Callable[[KvError], None],
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -96,47 +102,47 @@ class Kept(Generic[T]):
         because the cause, such as running out of descriptors, may clear without the files changing.
         """
         self._paths = paths
-        self._make = make
+        self._load = load
         self._report = report
         self._monotonic = monotonic
         self._polled_at = monotonic()
-        self._seen = self._identities()
-        self._wrong: object = None
-        self._reported: object = None
-        self._made = make()
+        self._loaded_signature = self._signature()
+        self._failed_signature: object = None
+        self._reported_signature: object = None
+        self._value = load()
 
-    def get(self, *, at_once: bool = False) -> T:
+    def get(self, *, check_now: bool = False) -> T:
         """Return the current value. With `check_now`, check the files even if the poll interval has not elapsed."""
         now = self._monotonic()
-        if at_once or now - self._polled_at >= POLL_S:
+        if check_now or now - self._polled_at >= POLL_S:
             self._polled_at = now
-            seen = self._identities()
-            if seen != self._seen:
-                self._renew(seen)
-        return self._made
+            signature = self._signature()
+            if signature != self._loaded_signature:
+                self._reload(signature)
+        return self._value
 
-    def _renew(self, seen: object) -> None:
+    def _reload(self, signature: object) -> None:
         try:
-            self._made = self._make()
+            self._value = self._load()
         except StartupError as error:
             # The files may be replaced one at a time, so report the error only if it persists for a second poll.
-            if seen != self._wrong:
-                self._wrong = seen
-            elif seen != self._reported:
-                self._reported = seen
+            if signature != self._failed_signature:
+                self._failed_signature = signature
+            elif signature != self._reported_signature:
+                self._reported_signature = signature
                 self._report(error)
         else:
-            self._seen, self._wrong, self._reported = seen, None, None
+            self._loaded_signature, self._failed_signature, self._reported_signature = signature, None, None
 
-    def _identities(self) -> object:
+    def _signature(self) -> object:
         """Return a value that changes whenever one of the files does."""
-        return tuple(_identity(path) for path in self._paths)
+        return tuple(_file_signature(path) for path in self._paths)
 
 
-def _identity(path: str) -> tuple[int, ...]:
+def _file_signature(path: str) -> tuple[int, ...]:
     with suppress(OSError):
-        found = os.stat(path)
-        return found.st_ino, found.st_mtime_ns, found.st_ctime_ns, found.st_size, found.st_mode, found.st_uid
+        info = os.stat(path)
+        return info.st_ino, info.st_mtime_ns, info.st_ctime_ns, info.st_size, info.st_mode, info.st_uid
     return ()
 
 
@@ -149,7 +155,7 @@ def client_context(files: CertificateFiles) -> ssl.SSLContext:
     Raises `StartupError`: `certificate_unusable`, `key_mismatch` or `file_not_private`.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    _load(context, files)
+    _configure_context(context, files)
     return context
 
 
@@ -161,7 +167,7 @@ def server_context(files: CertificateFiles) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION  # by renegotiating, a client could keep the server busy
-    _load_own(context, files)
+    _load_cert_chain(context, files)
     return context
 
 
@@ -178,24 +184,24 @@ def node_contexts(files: CertificateFiles, name: str) -> NodeContexts:
     dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     dialling.check_hostname = False
     for context in (accepting, dialling):
-        _load(context, files)
-    own = _try_out(accepting, dialling, files)
-    if name not in own.node_names:
+        _configure_context(context, files)
+    certificate = _self_test(accepting, dialling, files)
+    if name not in certificate.node_names:
         raise StartupError(
-            f"{files.certificate} is a certificate for {', '.join(sorted(own.node_names)) or 'a client'}, not for "
+            f"{files.certificate} is a certificate for {', '.join(sorted(certificate.node_names)) or 'a client'}, not for "
             f"{name}: create one with `kvstore certs node {name}`",
             code="certificate_mismatch",
         )
     authorities = read_authorities(files.ca)
-    return NodeContexts(accepting, dialling, own.from_s, own.ends_s(authorities), authorities)
+    return NodeContexts(accepting, dialling, certificate.from_s, certificate.ends_s(authorities), authorities)
 
 
-def time_of(certificate: Mapping[str, Any], field: str) -> float:
+def certificate_time(certificate: Mapping[str, Any], field: str) -> float:
     """Return `notBefore` or `notAfter` as a Unix time. Raises ValueError if the field is malformed."""
     return ssl.cert_time_to_seconds(str(certificate[field]))
 
 
-def _load(context: ssl.SSLContext, files: CertificateFiles) -> None:
+def _configure_context(context: ssl.SSLContext, files: CertificateFiles) -> None:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     _load_authorities(context, files.ca)
     cas = context.get_ca_certs()
@@ -204,10 +210,10 @@ def _load(context: ssl.SSLContext, files: CertificateFiles) -> None:
         # contain the roots, OpenSSL must verify the full chain, because roots may carry constraints.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if files.certificate:
-        _load_own(context, files)
+        _load_cert_chain(context, files)
 
 
-def _load_own(context: ssl.SSLContext, files: CertificateFiles) -> None:
+def _load_cert_chain(context: ssl.SSLContext, files: CertificateFiles) -> None:
     _check_readable(files.certificate)
     _check_readable(files.key)
     check_private(files.key)
@@ -236,7 +242,7 @@ def read_authorities(path: str) -> Authorities:
     """Return the CAs in a file. Raises `StartupError(certificate_unusable)`."""
     try:
         with open(path, "rb") as file:
-            return authorities_in(file.read())
+            return parse_authorities(file.read())
     except (OSError, ValueError) as error:
         raise StartupError(f"{path} cannot be used ({error}): copy it again", code="certificate_unusable") from None
 
@@ -263,10 +269,10 @@ def _check_readable(path: str) -> None:
         ) from None
 
 
-def _try_out(accepting: ssl.SSLContext, dialling: ssl.SSLContext, files: CertificateFiles) -> Certificate:
+def _self_test(accepting: ssl.SSLContext, dialling: ssl.SSLContext, files: CertificateFiles) -> Certificate:
     """Perform a handshake with ourselves to check that peers would accept our certificate, and return it."""
     try:
-        own = shown_by(_shake_hands(accepting, dialling)[1])
+        certificate = verified_certificate(_handshake(accepting, dialling)[1])
     except ssl.SSLCertVerificationError as error:
         raise StartupError(
             f"other nodes would reject {files.certificate} ({error.verify_message}): its chain must lead to a CA in "
@@ -275,36 +281,36 @@ def _try_out(accepting: ssl.SSLContext, dialling: ssl.SSLContext, files: Certifi
             code="certificate_untrusted",
         ) from None
     except (ssl.SSLError, ValueError) as error:
-        why = error.reason if isinstance(error, ssl.SSLError) else error
+        reason = error.reason if isinstance(error, ssl.SSLError) else error
         raise StartupError(
-            f"{files.certificate} or {files.ca} is damaged ({why}): copy both files again",
+            f"{files.certificate} or {files.ca} is damaged ({reason}): copy both files again",
             code="certificate_unusable",
         ) from None
-    assert own, "the dialler always presents a certificate"
-    return own
+    assert certificate, "the dialler always presents a certificate"
+    return certificate
 
 
-def has_host(contexts: NodeContexts, files: CertificateFiles, host: str) -> bool:
+def is_valid_for_host(contexts: NodeContexts, files: CertificateFiles, host: str) -> bool:
     """Return whether clients that connect to `host` would accept this node's certificate."""
     try:
-        _shake_hands(contexts.accepting, client_context(files), host)
+        _handshake(contexts.accepting, client_context(files), host)
     except ssl.SSLCertVerificationError:
         return False
     return True
 
 
-def is_of_a_node(server: ssl.SSLContext) -> bool:
+def uses_node_certificate(server: ssl.SSLContext) -> bool:
     """Return whether a server context presents a certificate from `kvstore certs node`."""
-    anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
     try:
-        own = claimed_by(_shake_hands(server, anybody)[0])
+        certificate = unverified_certificate(_handshake(server, client)[0])
     except (ssl.SSLError, ValueError):
         return False  # the certificate is damaged, which clients will report
-    return own.is_of_own_ca and own.purpose == "node"
+    return certificate.is_of_own_ca and certificate.purpose == "node"
 
 
-def _shake_hands(
+def _handshake(
     accepting: ssl.SSLContext, dialling: ssl.SSLContext, host: str | None = None
 ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
     """Perform an in-memory handshake, ignoring validity periods, and return the (client, server) ends.
@@ -313,8 +319,8 @@ def _shake_hands(
     """
     to_acceptor, to_dialler = ssl.MemoryBIO(), ssl.MemoryBIO()
     flags = accepting.verify_flags, dialling.verify_flags
-    accepting.verify_flags |= _ANY_TIME
-    dialling.verify_flags |= _ANY_TIME
+    accepting.verify_flags |= _NO_CHECK_TIME
+    dialling.verify_flags |= _NO_CHECK_TIME
     dialler = dialling.wrap_bio(to_dialler, to_acceptor, server_hostname=host)
     acceptor = accepting.wrap_bio(to_acceptor, to_dialler, server_side=True)
     accepting.verify_flags, dialling.verify_flags = flags

@@ -8,7 +8,7 @@ import ssl
 from collections.abc import Callable
 
 from kvstore.protocol.errors import KvError
-from kvstore.system.tls.certificates import Kept, certificate_files, is_of_a_node, server_context
+from kvstore.system.tls.certificates import Reloader, certificate_files, server_context, uses_node_certificate
 from kvstore.system.tls.transport import Acceptor
 
 _log = logging.getLogger("kvstore")
@@ -38,15 +38,17 @@ def accept_tls(
     """
     files = certificate_files(certificate, certificate, key)
     assert files is not None, "a certificate is required"
-    contexts: Kept[ssl.SSLContext] = Kept((files.certificate, files.key), lambda: server_context(files), _not_renewed)
-    if is_of_a_node(contexts.get()):
+    contexts: Reloader[ssl.SSLContext] = Reloader(
+        (files.certificate, files.key), lambda: server_context(files), _log_reload_failure
+    )
+    if uses_node_certificate(contexts.get()):
         _log.warning(
             "%s is a node certificate, so anyone who compromises this server obtains the node's key: create a "
             "separate one with `kvstore certs server`",
             files.certificate,
         )
     return Acceptor(
-        contexts.get, files, make_protocol, _call_later, _refused, plain_response, lambda: handshakes_max
+        contexts.get, files, make_protocol, _call_later, _log_handshake_failure, plain_response, lambda: handshakes_max
     ).accept
 
 
@@ -54,9 +56,9 @@ def _call_later(delay_s: float, callback: Callable[..., object], *args: object) 
     return asyncio.get_running_loop().call_later(delay_s, callback, *args)
 
 
-def _refused(peer: str, error: KvError) -> None:
+def _log_handshake_failure(peer: str, error: KvError) -> None:
     _log.info("TLS handshake with %s failed: %s", peer, error)
 
 
-def _not_renewed(error: KvError) -> None:
+def _log_reload_failure(error: KvError) -> None:
     _log.error("%s. The old certificate remains in use", error)

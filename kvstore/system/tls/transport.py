@@ -31,9 +31,9 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.system.timing.countdown import Cancellable, Countdown
-from kvstore.system.tls.certificates import CertificateFiles, Kept, NodeContexts, time_of
+from kvstore.system.tls.certificates import CertificateFiles, NodeContexts, Reloader, certificate_time
 from kvstore.system.tls.trust import Trust
-from kvstore.system.tls.x509 import Certificate, Purpose, shown_by
+from kvstore.system.tls.x509 import Certificate, Purpose, verified_certificate
 
 # A handshake takes two round trips and a millisecond of CPU, but hundreds of clients may connect simultaneously.
 HANDSHAKE_S = 5.0
@@ -42,12 +42,12 @@ _RECORD_BYTES = 16 * 1024
 # Record types. A TLS connection starts with a handshake record, although a server may also respond with an alert.
 _HANDSHAKE, _ALERT = 0x16, 0x15
 
-Above = asyncio.Protocol | asyncio.BufferedProtocol
-Factory = Callable[[], Above]
+AppProtocol = asyncio.Protocol | asyncio.BufferedProtocol
+Factory = Callable[[], AppProtocol]
 # Called exactly once, with None when the connection is established or with the error if it fails.
-Ended = Callable[[KvError | None], None]
-Refusal = Callable[[str, KvError], None]
-Room = Callable[[], int]
+HandshakeCallback = Callable[[KvError | None], None]
+RejectionCallback = Callable[[str, KvError], None]
+HandshakeLimit = Callable[[], int]
 _T = TypeVar("_T")
 
 
@@ -61,7 +61,7 @@ def oldest_of_busiest_host(waiting: Mapping[_T, str]) -> _T:
     return max(hosts, key=lambda connection: counts[hosts[connection]])
 
 
-class Check(NamedTuple):
+class PeerCheck(NamedTuple):
     """How to validate the peer's certificate, if it presents one.
 
     The certificate must be for `purpose`, unless that is None. `encode_error(error)` returns the bytes to send to a
@@ -70,10 +70,10 @@ class Check(NamedTuple):
 
     trust: Trust
     purpose: Purpose | None
-    tell: Callable[[KvError], bytes] | None = None
+    encode_error: Callable[[KvError], bytes] | None = None
 
 
-def _receiver(protocol: Above) -> Callable[[bytes], None]:
+def _receiver(protocol: AppProtocol) -> Callable[[bytes], None]:
     """Return a function that delivers received bytes to `protocol`."""
     if not isinstance(protocol, asyncio.BufferedProtocol):
         return protocol.data_received
@@ -103,13 +103,13 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         context: ssl.SSLContext,
         files: CertificateFiles,
         factory: Factory,
-        ended: Ended,
+        on_handshake: HandshakeCallback,
         call_later: Callable[..., Cancellable],
         *,
         host: str | None = None,
         is_acceptor: bool = False,
         plain_response: bytes | None = b"",
-        check: Check | None = None,
+        check: PeerCheck | None = None,
     ) -> None:
         """`factory` creates the application protocol.
 
@@ -120,7 +120,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         super().__init__()
         self._files = files
         self._factory = factory
-        self._ended = ended
+        self._on_handshake = on_handshake
         self._host = host
         self._is_acceptor = is_acceptor
         self._plain_response = plain_response
@@ -130,85 +130,85 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=is_acceptor, server_hostname=host)
         self._call_later = call_later
         self._deadline = Countdown(call_later)
-        self._below: asyncio.Transport
+        self._transport: asyncio.Transport
         self._is_connected = False  # whether `_transport` is set
-        self._above: Above | None = None
+        self._app_protocol: AppProtocol | None = None
         self._deliver: Callable[[bytes], None]  # passes bytes to the application protocol
         self._is_paused = False  # whether the application protocol has paused reading
-        self._is_first = True
+        self._awaiting_first_byte = True
         self._error: KvError | None = None  # why the connection is closing
         self.peer = ""
 
     # --- called by the TCP transport ----------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._below = cast(asyncio.Transport, transport)  # uvloop's transport does not inherit from it
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport does not inherit from it
         self._is_connected = True
         if self._error is not None:  # rejected before the loop called this method
-            self._below.abort()
+            self._transport.abort()
             return
         address = transport.get_extra_info("peername")
         self.peer = f"{address[0]}:{address[1]}" if address else ""
         self._deadline.start(
-            HANDSHAKE_S, self.refuse, Unavailable(f"no TLS handshake in {HANDSHAKE_S:g} s", code="timeout")
+            HANDSHAKE_S, self.reject, Unavailable(f"no TLS handshake in {HANDSHAKE_S:g} s", code="timeout")
         )
         if not self._is_acceptor:
-            self._shake_hands()
+            self._do_handshake()
 
     def data_received(self, data: bytes) -> None:
-        if self._above is not None:
+        if self._app_protocol is not None:
             self._incoming.write(data)
             self._read()
             return
         if self._error is not None:
             return  # already rejected; waiting for the peer to read our response
-        if self._is_first:
-            self._is_first = False
+        if self._awaiting_first_byte:
+            self._awaiting_first_byte = False
             if data[0] != _HANDSHAKE and (self._is_acceptor or data[0] != _ALERT):
-                self._meet_plain(data)
+                self._handle_plaintext(data)
                 return
         self._incoming.write(data)
-        self._shake_hands()
+        self._do_handshake()
 
     def eof_received(self) -> None:
         """Forward the peer's EOF. The TCP transport then closes the connection."""
-        if self._above is not None:
+        if self._app_protocol is not None:
             self._read()  # data may still be buffered if the protocol has only just resumed reading
-            self._end()
+            self._deliver_eof()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._deadline.stop()
         if self._check is not None and self._certificate is not None:
             self._check.trust.remove(self, self._certificate)
-        if self._above is not None:
-            self._above.connection_lost(self._error or exc)
+        if self._app_protocol is not None:
+            self._app_protocol.connection_lost(self._error or exc)
         else:
-            why = f": {exc}" if exc else ""
-            self._ended(
-                self._error or Unavailable(f"the connection closed during the TLS handshake{why}", code="closed")
+            detail = f": {exc}" if exc else ""
+            self._on_handshake(
+                self._error or Unavailable(f"the connection closed during the TLS handshake{detail}", code="closed")
             )
 
     def pause_writing(self) -> None:
-        if self._above is not None:
-            self._above.pause_writing()
+        if self._app_protocol is not None:
+            self._app_protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        if self._above is not None:
-            self._above.resume_writing()
+        if self._app_protocol is not None:
+            self._app_protocol.resume_writing()
 
     # --- handshake ----------------------------------------------------------------------------------------------------
 
-    def _shake_hands(self) -> None:
+    def _do_handshake(self) -> None:
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
             self._send()
         except ssl.SSLError as error:
             self._send()  # send the alert
-            self._fail(why_failed(error, self._files, self._host))
+            self._fail(handshake_error(error, self._files, self._host))
         else:
             self._send()
-            if self._check is not None and not self._believes(self._check):
+            if self._check is not None and not self._verify_peer(self._check):
                 return
             self._deadline.stop()
             self._extra = {
@@ -219,29 +219,32 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                 "ssl_object": self._tls,
                 "sslcontext": self._tls.context,
             }
-            above = self._factory()
-            self.set_protocol(above)
-            self._ended(None)
-            above.connection_made(self)
+            protocol = self._factory()
+            self.set_protocol(protocol)
+            self._on_handshake(None)
+            protocol.connection_made(self)
             self._read()
 
-    def _believes(self, check: Check) -> bool:
+    def _verify_peer(self, check: PeerCheck) -> bool:
         """Validate the peer's certificate. If it is rejected, fail the connection and return False."""
         try:
-            shown = shown_by(self._tls)
-            error = None if shown is None else check.trust.why_refused(shown, check.purpose)
-        except ValueError as damage:
-            shown, error = None, Refused(f"the certificate is damaged: {damage}", code="certificate_untrusted")
+            certificate = verified_certificate(self._tls)
+            error = None if certificate is None else check.trust.validation_error(certificate, check.purpose)
+        except ValueError as parse_error:
+            certificate, error = (
+                None,
+                Refused(f"the certificate is damaged: {parse_error}", code="certificate_untrusted"),
+            )
         if error is not None:
-            if check.tell is not None:
-                self.write(check.tell(error))
+            if check.encode_error is not None:
+                self.write(check.encode_error(error))
             self._fail(error)
-        elif shown is not None:
-            self._certificate = shown
-            check.trust.add(self, shown, self._call_later)
+        elif certificate is not None:
+            self._certificate = certificate
+            check.trust.add(self, certificate, self._call_later)
         return error is None
 
-    def _meet_plain(self, data: bytes) -> None:
+    def _handle_plaintext(self, data: bytes) -> None:
         """Handle a peer that does not use TLS."""
         if not self._is_acceptor:
             self._fail(
@@ -252,32 +255,32 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                 )
             )
         elif self._plain_response is not None:
-            self._below.write(self._plain_response)
+            self._transport.write(self._plain_response)
             self._fail(Refused("received a plaintext connection on a port that requires TLS", code="tls_required"))
         else:
             self._deadline.stop()
             protocol = self._factory()
-            self._below.set_protocol(protocol)
-            self._ended(None)
-            protocol.connection_made(self._below)
-            if not self._below.is_closing():
+            self._transport.set_protocol(protocol)
+            self._on_handshake(None)
+            protocol.connection_made(self._transport)
+            if not self._transport.is_closing():
                 _receiver(protocol)(data)
 
     def _fail(self, error: KvError) -> None:
         """Close the connection gracefully, so that the peer receives any error already sent."""
         self._error = error
-        if self._is_acceptor and self._below.can_write_eof():
+        if self._is_acceptor and self._transport.can_write_eof():
             # Closing with unread input would reset the connection and could discard our response. Wait for the peer to
             # close, or for the deadline.
-            self._below.write_eof()
+            self._transport.write_eof()
         else:
-            self._below.close()
+            self._transport.close()
 
-    def refuse(self, error: KvError) -> None:
+    def reject(self, error: KvError) -> None:
         """Abort the handshake or the established connection."""
         self._error = self._error or error
         if self._is_connected:
-            self._below.abort()
+            self._transport.abort()
 
     # --- established connection ---------------------------------------------------------------------------------------
 
@@ -285,64 +288,64 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         """Decrypt and deliver all received data, unless reading is paused."""
         if self._is_paused:
             return
-        records, is_at_end = self._decrypt()
+        records, at_eof = self._decrypt()
         if self._outgoing.pending:
             self._send()  # the peer may have requested a key update
-        if records and not self._below.is_closing():
+        if records and not self._transport.is_closing():
             self._deliver(records[0] if len(records) == 1 else b"".join(records))
-        if is_at_end:
-            self._end()
+        if at_eof:
+            self._deliver_eof()
             self.close()
 
-    def decrypted(self, last: bytes) -> bytes:
+    def decrypt_remaining(self, unread: bytes) -> bytes:
         """Return the undelivered plaintext of a lost connection. `unread` is the ciphertext left in its socket."""
-        self._incoming.write(last)
+        self._incoming.write(unread)
         return b"".join(self._decrypt()[0])
 
     def _decrypt(self) -> tuple[list[bytes], bool]:
         """Return the complete records, and whether the peer sent close_notify after them."""
         incoming, read = self._incoming, self._tls.read
         records: list[bytes] = []
-        is_at_end = False
+        at_eof = False
         try:
             while incoming.pending:  # avoid making `read` raise, which costs more than decrypting a record
                 record = read(_RECORD_BYTES)
                 if not record:
-                    is_at_end = True
+                    at_eof = True
                     break
                 records.append(record)
         except ssl.SSLWantReadError:
             pass  # the rest of this record has not arrived yet
         except ssl.SSLError as error:
-            self._break(error)
-        return records, is_at_end
+            self._fatal_error(error)
+        return records, at_eof
 
-    def _end(self) -> None:
-        if self._above is not None and not self._below.is_closing():
-            self._above.eof_received()
+    def _deliver_eof(self) -> None:
+        if self._app_protocol is not None and not self._transport.is_closing():
+            self._app_protocol.eof_received()
 
-    def _break(self, error: ssl.SSLError) -> None:
+    def _fatal_error(self, error: ssl.SSLError) -> None:
         """Abort after a TLS error. The peer may reject our certificate even after our side of the handshake ends."""
-        self._error = why_failed(error, self._files, self._host)
-        self._below.abort()
+        self._error = handshake_error(error, self._files, self._host)
+        self._transport.abort()
 
     def _send(self) -> None:
-        if self._outgoing.pending and not self._below.is_closing():
-            self._below.write(self._outgoing.read())
+        if self._outgoing.pending and not self._transport.is_closing():
+            self._transport.write(self._outgoing.read())
 
     # --- called by the application protocol ---------------------------------------------------------------------------
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         """Switch to another application protocol, without calling its `connection_made`."""
-        self._above = cast(Above, protocol)
-        self._deliver = _receiver(self._above)
+        self._app_protocol = cast(AppProtocol, protocol)
+        self._deliver = _receiver(self._app_protocol)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        assert self._above is not None, "the handshake is not complete"
-        return self._above
+        assert self._app_protocol is not None, "the handshake is not complete"
+        return self._app_protocol
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if not data or self._below.is_closing():
+        if not data or self._transport.is_closing():
             return
         try:
             written = self._tls.write(data)
@@ -351,18 +354,18 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                 while rest:
                     rest = rest[self._tls.write(rest) :]
         except ssl.SSLError as error:
-            self._break(error)
+            self._fatal_error(error)
         else:
-            self._below.write(self._outgoing.read())
+            self._transport.write(self._outgoing.read())
 
     def get_write_buffer_size(self) -> int:
-        return self._below.get_write_buffer_size()
+        return self._transport.get_write_buffer_size()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._below.set_write_buffer_limits(high, low)
+        self._transport.set_write_buffer_limits(high, low)
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
-        return self._below.get_write_buffer_limits()
+        return self._transport.get_write_buffer_limits()
 
     def can_write_eof(self) -> bool:
         return False
@@ -372,11 +375,11 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     def pause_reading(self) -> None:
         self._is_paused = True
-        self._below.pause_reading()
+        self._transport.pause_reading()
 
     def resume_reading(self) -> None:
         self._is_paused = False
-        self._below.resume_reading()
+        self._transport.resume_reading()
         if self._incoming.pending:
             # Defer delivery, because the protocol may call this before it is ready for data.
             self._call_later(0, self._read)
@@ -387,27 +390,27 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         raise NotImplementedError("sendfile is not supported on an encrypted connection")
 
     def is_closing(self) -> bool:
-        return self._below.is_closing()
+        return self._transport.is_closing()
 
     def close(self) -> None:
-        if not self._below.is_closing():
+        if not self._transport.is_closing():
             with suppress(ssl.SSLError):  # raised because the peer has not sent close_notify yet
                 self._tls.unwrap()
             self._send()
-            self._below.close()
+            self._transport.close()
 
     def abort(self) -> None:
-        if self._above is not None:
-            self._below.abort()
+        if self._app_protocol is not None:
+            self._transport.abort()
         else:
-            self.refuse(Unavailable("closed locally", code="closed"))
+            self.reject(Unavailable("closed locally", code="closed"))
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return the same information as asyncio's TLS transport.
 
         With a `PeerCheck`, `certificate` additionally gives the peer's parsed `Certificate`.
         """
-        return self._extra[name] if name in self._extra else self._below.get_extra_info(name, default)
+        return self._extra[name] if name in self._extra else self._transport.get_extra_info(name, default)
 
 
 # --- listeners --------------------------------------------------------------------------------------------------------
@@ -422,52 +425,52 @@ class Acceptor:
         files: CertificateFiles,
         factory: Factory,
         call_later: Callable[..., Cancellable],
-        refused: Refusal,
+        on_rejected: RejectionCallback,
         plain_response: bytes | None,
-        room: Room,
-        check: Check | None = None,
+        handshake_limit: HandshakeLimit,
+        check: PeerCheck | None = None,
     ) -> None:
         """`context()` returns the current TLS context. See `env.listen` for the other parameters."""
         self._context = context
         self._files = files
         self._factory = factory
         self._call_later = call_later
-        self._refused = refused
+        self._on_rejected = on_rejected
         self._plain_response = plain_response
-        self._room = room
+        self._handshake_limit = handshake_limit
         self._check = check
-        self._under_way: dict[TlsStream, None] = {}  # oldest first
+        self._handshakes: dict[TlsStream, None] = {}  # oldest first
 
     def accept(self) -> asyncio.Protocol:
         """Return the protocol for a new connection."""
 
-        def ended(error: KvError | None) -> None:
-            self._under_way.pop(stream, None)
+        def on_handshake(error: KvError | None) -> None:
+            self._handshakes.pop(stream, None)
             # Do not report port scanners and health checks that just connect and disconnect.
             if error is not None and error.code != "closed":
-                self._refused(stream.peer, error)
+                self._on_rejected(stream.peer, error)
 
         stream = TlsStream(
             self._context(),
             self._files,
             self._factory,
-            ended,
+            on_handshake,
             self._call_later,
             is_acceptor=True,
             plain_response=self._plain_response,
             check=self._check,
         )
-        if len(self._under_way) >= self._room():
+        if len(self._handshakes) >= self._handshake_limit():
             # A client port may have thousands of handshakes, so consider only the oldest few.
-            oldest = oldest_of_busiest_host({old: old.peer for old in islice(self._under_way, 64)})
-            del self._under_way[oldest]
-            oldest.refuse(Unavailable("too many concurrent TLS handshakes", code="overloaded"))
-        self._under_way[stream] = None
+            oldest = oldest_of_busiest_host({old: old.peer for old in islice(self._handshakes, 64)})
+            del self._handshakes[oldest]
+            oldest.reject(Unavailable("too many concurrent TLS handshakes", code="overloaded"))
+        self._handshakes[stream] = None
         return stream
 
     def close(self) -> None:
         """Abort all handshakes in progress."""
-        for stream in tuple(self._under_way):
+        for stream in tuple(self._handshakes):
             stream.abort()
 
 
@@ -477,7 +480,7 @@ class Acceptor:
 class Tls:
     """A node's TLS configuration. With `accepts_plain`, plaintext connections are allowed too."""
 
-    def __init__(self, contexts: Kept[NodeContexts], files: CertificateFiles, *, accepts_plain: bool) -> None:
+    def __init__(self, contexts: Reloader[NodeContexts], files: CertificateFiles, *, accepts_plain: bool) -> None:
         self.contexts = contexts
         self.files = files
         self.accepts_plain = accepts_plain
@@ -488,16 +491,16 @@ class Tls:
 # The side that rejects a certificate gets the reason from OpenSSL and sends the peer a TLS alert, so both sides can
 # report the problem.
 
-_CLOCKS = "check the clocks of both machines"
+_CLOCK_ADVICE = "check the clocks of both machines"
 
 _EXPIRED = 10
 _NO_CHAIN = (2, 18, 19, 20, 21)  # unknown issuer or untrusted root
 # OpenSSL verification error (X509_V_ERR_…) -> (error code, message about the peer's certificate)
-_THEIRS = {
-    9: ("certificate_not_valid_yet", f"or one of its CAs is not valid yet: {_CLOCKS}"),
+_VERIFY_ERRORS = {
+    9: ("certificate_not_valid_yet", f"or one of its CAs is not valid yet: {_CLOCK_ADVICE}"),
     _EXPIRED: (
         "certificate_expired",
-        f"or one of its CAs has expired: run `kvstore certs show` there to see which. If all are valid, {_CLOCKS}",
+        f"or one of its CAs has expired: run `kvstore certs show` there to see which. If all are valid, {_CLOCK_ADVICE}",
     ),
     26: (
         "certificate_wrong_purpose",
@@ -507,10 +510,10 @@ _THEIRS = {
 _NAME_MISMATCHES = (62, 64)  # host name, IP address
 
 # Alert name suffix -> (error code, message about our certificate). Alerts are less specific than verification errors.
-_OURS = {
+_ALERT_ERRORS = {
     "CERTIFICATE_EXPIRED": (
         "certificate_expired",
-        f"or one of its CAs has expired: run `kvstore certs show` to see which. If all are valid, {_CLOCKS}",
+        f"or one of its CAs has expired: run `kvstore certs show` to see which. If all are valid, {_CLOCK_ADVICE}",
     ),
     "UNKNOWN_CA": (
         "certificate_untrusted",
@@ -519,7 +522,7 @@ _OURS = {
     ),
     "BAD_CERTIFICATE": (
         "certificate_refused",
-        f"is not valid yet, or does not contain the expected name: {_CLOCKS}, and run `kvstore certs show`",
+        f"is not valid yet, or does not contain the expected name: {_CLOCK_ADVICE}, and run `kvstore certs show`",
     ),
     "UNSUPPORTED_CERTIFICATE": (
         "certificate_wrong_purpose",
@@ -528,7 +531,7 @@ _OURS = {
 }
 
 
-def why_failed(error: ssl.SSLError, files: CertificateFiles, host: str | None) -> Refused:
+def handshake_error(error: ssl.SSLError, files: CertificateFiles, host: str | None) -> Refused:
     """Return the error for a failed handshake. `host` is the name expected in the peer's certificate, if any."""
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in _NAME_MISMATCHES:
@@ -537,26 +540,26 @@ def why_failed(error: ssl.SSLError, files: CertificateFiles, host: str | None) -
                 f"{host}`, or add server_name=kvstore to the URL if you connect through a tunnel or load balancer",
                 code="certificate_mismatch",
             )
-        if error.verify_code == _EXPIRED and _has_only_old_authorities(files.ca):
+        if error.verify_code == _EXPIRED and _all_authorities_expired(files.ca):
             return Refused(
                 f"the CA in {files.ca} has expired, which invalidates everything it signed: renew it with `kvstore "
                 "certs init` or with its issuer, and copy ca.pem to every node and client. If it is still valid, "
-                f"{_CLOCKS}",
+                f"{_CLOCK_ADVICE}",
                 code="certificate_expired",
             )
         if error.verify_code in _NO_CHAIN:
-            other = (
+            fallback = (
                 f"has no chain to a CA in {files.ca} ({error.verify_message}): use the matching ca.pem, or append the "
                 "intermediate CAs to the certificate file"
             )
         else:
-            other = f"or one of its CAs was rejected ({error.verify_message}): have it reissued"
-        code, text = _THEIRS.get(error.verify_code, ("certificate_untrusted", other))
+            fallback = f"or one of its CAs was rejected ({error.verify_message}): have it reissued"
+        code, text = _VERIFY_ERRORS.get(error.verify_code, ("certificate_untrusted", fallback))
         return Refused(f"the peer's certificate {text}", code=code)
     reason = error.reason or "the connection broke"
     alert = reason.partition("ALERT_")[2]
-    if alert in _OURS:
-        code, text = _OURS[alert]
+    if alert in _ALERT_ERRORS:
+        code, text = _ALERT_ERRORS[alert]
         return Refused(f"the peer reports that our certificate {files.certificate} {text}", code=code)
     if alert == "CERTIFICATE_REQUIRED":
         return Refused(
@@ -569,10 +572,10 @@ def why_failed(error: ssl.SSLError, files: CertificateFiles, host: str | None) -
     )
 
 
-def _has_only_old_authorities(path: str) -> bool:
+def _all_authorities_expired(path: str) -> bool:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         context.load_verify_locations(path)
-        return all(time_of(ca, "notAfter") < time.time() for ca in context.get_ca_certs())
+        return all(certificate_time(ca, "notAfter") < time.time() for ca in context.get_ca_certs())
     except (OSError, ValueError):  # the file is damaged or is being replaced
         return False

@@ -16,8 +16,8 @@ from kvstore.system.tls.certificates import POLL_S
 from kvstore.system.tls.x509 import Authorities, Certificate, Purpose
 
 
-class Open(Protocol):
-    def refuse(self, error: KvError) -> None:
+class TlsConnection(Protocol):
+    def reject(self, error: KvError) -> None:
         """Abort the connection."""
 
 
@@ -33,12 +33,12 @@ class Trust:
         """`authorities()` returns the currently trusted CAs."""
         self._authorities = authorities
         self._revoked: Mapping[str, int] = {}
-        self._open: dict[Certificate, set[Open]] = {}  # many connections share a certificate
+        self._connections: dict[Certificate, set[TlsConnection]] = {}  # many connections share a certificate
         self._timer: Cancellable | None = None
 
-    def why_refused(self, certificate: Certificate, purpose: Purpose | None = None) -> Refused | None:
+    def validation_error(self, certificate: Certificate, purpose: Purpose | None = None) -> Refused | None:
         """Return the error that makes a certificate untrusted, or None. `purpose` is checked only if given."""
-        name, ends_s = certificate.name, certificate.ends_s(self._authorities())
+        name, expires_s = certificate.name, certificate.ends_s(self._authorities())
         if purpose not in (None, certificate.purpose):
             return Refused(
                 f"the certificate of {name!r} is for a {certificate.purpose}, but a {purpose} certificate is "
@@ -50,23 +50,23 @@ class Trust:
                 f"the certificate of {name!r} was revoked: create a new one with `kvstore certs`",
                 code="certificate_revoked",
             )
-        if not ends_s:
+        if not expires_s:
             return Refused(f"the CA of {name!r} is no longer trusted", code="certificate_untrusted")
-        if ends_s < time():
+        if expires_s < time():
             return Refused(f"the certificate of {name!r}, or its CA, has expired", code="certificate_expired")
         return None
 
-    def add(self, connection: Open, certificate: Certificate, call_later: Callable[..., Cancellable]) -> None:
+    def add(self, connection: TlsConnection, certificate: Certificate, call_later: Callable[..., Cancellable]) -> None:
         """Revalidate this connection's certificate periodically, until `remove` is called."""
-        self._open.setdefault(certificate, set()).add(connection)
+        self._connections.setdefault(certificate, set()).add(connection)
         if self._timer is None:
             self._timer = call_later(POLL_S, self._tick, call_later)
 
-    def remove(self, connection: Open, certificate: Certificate) -> None:
-        self._open[certificate].remove(connection)
-        if not self._open[certificate]:
-            del self._open[certificate]
-        if not self._open and self._timer is not None:
+    def remove(self, connection: TlsConnection, certificate: Certificate) -> None:
+        self._connections[certificate].remove(connection)
+        if not self._connections[certificate]:
+            del self._connections[certificate]
+        if not self._connections and self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
@@ -74,14 +74,14 @@ class Trust:
         """Replace the revocation list, and close the affected connections before returning."""
         if revoked is not self._revoked:
             self._revoked = revoked
-            self._review()
+            self._revalidate()
 
     def _tick(self, call_later: Callable[..., Cancellable]) -> None:
         self._timer = call_later(POLL_S, self._tick, call_later)
-        self._review()
+        self._revalidate()
 
-    def _review(self) -> None:
-        for certificate, connections in tuple(self._open.items()):
-            if (error := self.why_refused(certificate)) is not None:
+    def _revalidate(self) -> None:
+        for certificate, connections in tuple(self._connections.items()):
+            if (error := self.validation_error(certificate)) is not None:
                 for connection in tuple(connections):
-                    connection.refuse(error)
+                    connection.reject(error)

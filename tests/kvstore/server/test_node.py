@@ -193,7 +193,7 @@ async def test_a_new_member_must_understand_the_version_of_the_log(
         assert isinstance(response, codec.Failure)
         assert response.code == "membership_busy"
     raft.term = 1
-    monkeypatch.setattr(Maintenance, "raises_version", True)
+    monkeypatch.setattr(Maintenance, "is_raising_version", True)
     for frame in (add, codec.MemberPromote(9, "n4")):
         response = await ask(node, frame)
         assert isinstance(response, codec.Failure)

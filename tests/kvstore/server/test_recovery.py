@@ -17,7 +17,7 @@ from kvstore.raft.log.wal import Wal
 from kvstore.server.identity import read_meta
 from kvstore.server.recovery import PROBE_MAX_S, PROBE_S, RECENT_S, Recovery
 from kvstore.system.env import LoopScheduler
-from kvstore.system.shortage import errno_in, lacked_by
+from kvstore.system.shortage import errno_from_message, exhausted_resource
 from tests.kvstore.raft.cluster import Cluster
 from tests.kvstore.raft.fixtures import Lines
 from tests.kvstore.server.fakes import World, virtual_environment
@@ -37,7 +37,7 @@ from tests.support.fakes.network import run
     ],
 )
 def test_a_passing_shortage_does_not_count_as_a_broken_disk(error: Exception) -> None:
-    assert lacked_by(error)
+    assert exhausted_resource(error)
     failure = StorageFailure(error)
     assert failure.lacks
     assert failure.code == "storage_failed"
@@ -46,16 +46,16 @@ def test_a_passing_shortage_does_not_count_as_a_broken_disk(error: Exception) ->
 
 @pytest.mark.parametrize("error", [OSError(errno.EIO, ""), OSError(errno.EROFS, ""), RuntimeError("a bug"), OSError()])
 def test_other_failures_are_not_shortages(error: Exception) -> None:
-    assert not lacked_by(error)
+    assert not exhausted_resource(error)
     assert not StorageFailure(error).lacks
     assert "restart the node" in StorageFailure(error).message
 
 
 def test_the_error_number_is_found_in_the_text_of_a_library() -> None:
     told = "IO error: While open a file for appending: /data/state/state-0/000012.sst"
-    assert errno_in(f"{told}: Too many open files") == errno.EMFILE
-    assert errno_in(f"{told}: No space left on device") == errno.ENOSPC
-    assert errno_in(f"{told}: Input/output error") == errno.EIO
+    assert errno_from_message(f"{told}: Too many open files") == errno.EMFILE
+    assert errno_from_message(f"{told}: No space left on device") == errno.ENOSPC
+    assert errno_from_message(f"{told}: Input/output error") == errno.EIO
 
 
 async def test_a_node_that_cannot_start_its_threads_fails_at_its_start(monkeypatch: pytest.MonkeyPatch) -> None:

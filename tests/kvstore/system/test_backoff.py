@@ -11,5 +11,5 @@ def test_each_failure_doubles_the_longest_wait_up_to_the_maximum() -> None:
 
 @pytest.mark.parametrize(("least", "shortest_s"), [(0.0, 0.0), (0.5, 1.0)])
 def test_chance_shortens_the_wait(least: float, shortest_s: float) -> None:
-    assert backoff_s(1, 1.0, 9.0, 0.0, least=least) == shortest_s
-    assert shortest_s < backoff_s(1, 1.0, 9.0, 0.3, least=least) < 2.0
+    assert backoff_s(1, 1.0, 9.0, 0.0, min_fraction=least) == shortest_s
+    assert shortest_s < backoff_s(1, 1.0, 9.0, 0.3, min_fraction=least) < 2.0

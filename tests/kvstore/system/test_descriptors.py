@@ -7,20 +7,20 @@ import sys
 
 import pytest
 
-from kvstore.system.descriptors import ALL_SHARES, LIMIT_MAX, shares_of
+from kvstore.system.descriptors import DEFAULT_SHARES, LIMIT_MAX, allocate_shares
 from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import limited
 
 
 @pytest.mark.parametrize("limit", [160, 256, 1024, 4096, LIMIT_MAX])
 def test_clients_leave_some_descriptors_for_the_log_and_peers(limit: int) -> None:
-    shares = shares_of(limit)
+    shares = allocate_shares(limit)
     assert sum(shares) <= limit - 90
     assert min(shares) >= 10
 
 
 def test_with_many_descriptors_the_usual_limits_apply() -> None:
-    assert tuple(ALL_SHARES) == (512, 10_000, 100)
+    assert tuple(DEFAULT_SHARES) == (512, 10_000, 100)
 
 
 @pytest.mark.parametrize(("soft", "expected"), [("-Sn 200", 300), ("-n 250", 250)])

@@ -17,7 +17,7 @@ from kvstore.system.sockets import (
     KEEP_ALIVE_INTERVAL_S,
     KEEP_ALIVE_PROBES,
     UNACKNOWLEDGED_MAX_S,
-    keep_alive,
+    enable_keepalive,
 )
 from tests.support.patience import PATIENCE_S
 
@@ -103,8 +103,8 @@ def test_both_ends_of_each_connection_ask_for_signs_of_life(new_loop: Any) -> No
 def test_a_socket_that_is_closed_or_not_tcp_is_left_alone() -> None:
     sock = socket.socket()
     sock.close()
-    keep_alive(sock)
+    enable_keepalive(sock)
     one, other = socket.socketpair()
     with one, other:
-        keep_alive(one)
+        enable_keepalive(one)
         assert not one.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from kvstore.cli.certs import authority
 from kvstore.cli.certs.authority import CertificatePair, issue, new_authority
-from kvstore.system.tls.certificates import CertificateFiles, Kept, NodeContexts, node_contexts
+from kvstore.system.tls.certificates import CertificateFiles, NodeContexts, Reloader, node_contexts
 from kvstore.system.tls.transport import Tls
 
 NODES = ("n1", "n2", "n3")
@@ -79,7 +79,7 @@ class Pki:
     def tls(self, name: str, ca: str = "ca", *, accepts_plain: bool = False) -> Tls:
         """Return what a node gets with these files."""
         files = self.files(name, ca)
-        return Tls(Kept((), lambda: _contexts(files), _nothing_is_wrong), files, accepts_plain=accepts_plain)
+        return Tls(Reloader((), lambda: _contexts(files), _nothing_is_wrong), files, accepts_plain=accepts_plain)
 
     def shown(self, name: str, ca: str = "ca") -> Tls:
         """Return the same for somebody who does not check the own certificate."""
@@ -90,7 +90,7 @@ class Pki:
             context.verify_mode = ssl.CERT_NONE
             context.load_cert_chain(files.certificate, files.key)
         return Tls(
-            Kept((), lambda: NodeContexts(*contexts, 0.0, 0.0, {}), _nothing_is_wrong), files, accepts_plain=False
+            Reloader((), lambda: NodeContexts(*contexts, 0.0, 0.0, {}), _nothing_is_wrong), files, accepts_plain=False
         )
 
 

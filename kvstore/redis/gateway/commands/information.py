@@ -17,7 +17,7 @@ from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_count
 from kvstore.redis.storage.database import STRING_BYTES_MAX
 from kvstore.shares import ADMINS
-from kvstore.system.descriptors import current_limit, shares_of
+from kvstore.system.descriptors import allocate_shares, current_limit
 
 _OK = b"+OK\r\n"
 # INFO sections that query the store. Apart from Keyspace and Memory, they do so only to check the client's permissions.
@@ -77,7 +77,7 @@ def render_info(connection: Connection, args: Command) -> bytes:
         "Clients": {
             "connected_clients": len(clients),
             "blocked_clients": sum(client.cancel_wait is not None for client in clients),
-            "maxclients": shares_of(current_limit()).clients,
+            "maxclients": allocate_shares(current_limit()).clients,
         },
         "Memory": {
             "used_memory": size_bytes,

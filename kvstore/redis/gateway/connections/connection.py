@@ -66,7 +66,7 @@ from kvstore.redis.protocol.errors import CommandError, wrong_count
 from kvstore.redis.protocol.reply import encode, error
 from kvstore.redis.run import find_public
 from kvstore.shares import Caller, Usage
-from kvstore.system.descriptors import current_limit, shares_of
+from kvstore.system.descriptors import allocate_shares, current_limit
 from kvstore.system.rate_limited_log import LOG_EVERY_S
 from kvstore.system.sockets import last_peer, unread_bytes
 from kvstore.system.tls.transport import TlsStream
@@ -283,7 +283,7 @@ class Connection(asyncio.Protocol):
         if isinstance(exc, OSError) and transport is not None:
             rest = unread_bytes(transport.get_extra_info("socket"))
             if self.cancel_wait is None:
-                self._receive(transport.decrypted(rest) if isinstance(transport, TlsStream) else rest)
+                self._receive(transport.decrypt_remaining(rest) if isinstance(transport, TlsStream) else rest)
         self.eof_received()
 
     def data_received(self, data: bytes) -> None:
@@ -879,7 +879,7 @@ class Connections:
         """Register a new connection. Return an error message if the gateway is full, or else an empty string."""
         self.accepted += 1
         self.by_id[connection.id] = connection
-        if len(self.by_id) > shares_of(current_limit()).clients and not self._evict_anonymous():
+        if len(self.by_id) > allocate_shares(current_limit()).clients and not self._evict_anonymous():
             return "ERR max number of clients reached"
         self.apply_default_access(connection)
         return ""
@@ -899,7 +899,7 @@ class Connections:
     def has_slot(self, connection: Connection, store: Store) -> bool:
         """Return whether the access key of `store` has a slot for this connection."""
         is_counted = connection.is_authenticated and connection.store.caller == store.caller
-        return is_counted or self.slots.allows(shares_of(current_limit()).clients, store.caller)
+        return is_counted or self.slots.allows(allocate_shares(current_limit()).clients, store.caller)
 
     def _evict_anonymous(self) -> bool:
         """Abort the oldest unauthenticated connection. Return False if there is none."""

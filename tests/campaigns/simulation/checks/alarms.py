@@ -10,7 +10,7 @@ import errno
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from kvstore.system.shortage import errno_in, is_io_error
+from kvstore.system.shortage import errno_from_message, is_io_error
 
 if TYPE_CHECKING:
     from tests.campaigns.simulation.cluster.machine import Machine
@@ -31,7 +31,7 @@ def check_event(machine: Machine, event: str, fields: Mapping[str, Any]) -> None
     elif event == "repairing the damaged state" and not (machine.has_damaged_state or machine.is_rotten):
         world.violation("false alarm", f"no fault has damaged the state of {machine.name}, but {fields['reason']}")
     elif event == "scrub failed" and not (machine.has_damaged_state or machine.explains_damage(fields["error"])):
-        if errno_in(fields["error"]) != errno.ENOSPC and not is_io_error(fields["error"]):
+        if errno_from_message(fields["error"]) != errno.ENOSPC and not is_io_error(fields["error"]):
             world.violation("false alarm", f"no fault has damaged {machine.name}, but {fields['error']}")
     elif event == "rewriting a damaged file":
         if not machine.explains_damage(fields["reason"]):

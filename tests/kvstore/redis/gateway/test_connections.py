@@ -13,7 +13,7 @@ import pytest
 from redis import Redis
 
 from kvstore.protocol.addresses import split_address
-from kvstore.system.descriptors import shares_of
+from kvstore.system.descriptors import allocate_shares
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
 from tests.kvstore.system.test_sockets import keeps_alive
 from tests.support.fakes.gateway import OwnGateway
@@ -36,7 +36,7 @@ async def test_only_a_connection_that_has_not_logged_in_makes_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection.current_limit", lambda: 100)
-    places = shares_of(100).clients
+    places = allocate_shares(100).clients
     async with embedded_store(tmp_path / "store") as store, gateway(store, needs_auth=True) as opened:
         with ExitStack() as stack:
 

@@ -21,7 +21,7 @@ from kvstore.redis.gateway.connections.connection import Connection
 from kvstore.redis.gateway.gateway import Gateway
 from kvstore.redis.gateway.resp.requests import RequestParser
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
-from kvstore.system.descriptors import shares_of
+from kvstore.system.descriptors import allocate_shares
 from tests.kvstore.server.access.test_access import ALL, SECRET, served
 from tests.support.fakes.gateway import OwnSandbox, _encode
 from tests.support.patience import PATIENCE_S, until
@@ -184,7 +184,7 @@ async def test_each_key_has_a_share_of_the_memory(
 
 async def test_each_key_has_a_share_of_the_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection.current_limit", lambda: 100)
-    assert shares_of(100).clients == 16
+    assert allocate_shares(100).clients == 16
     async with closed_gateway(tmp_path) as (gateway, _):
         for name, expected in (("first", 7), ("second", 4), ("ops", 5)):
             assert [await Line(gateway).run("AUTH", name, SECRET) for _ in range(8)].count(b"OK") == expected

@@ -325,7 +325,7 @@ def test_a_wall_clock_that_jumps_ahead_moves_log_time_by_one_percent_at_most() -
 def test_writes_wait_until_log_time_is_known() -> None:
     """Otherwise a leader's first entry would have a stamp that is too early, and its session would expire at once."""
     setup = Setup()
-    setup.log_clock.forget_own()
+    setup.log_clock.discard_own_stamps()
     setup.submit(1)
     setup.world.advance(0.02)
     assert setup.raft.proposed == []
@@ -344,7 +344,7 @@ def test_log_time_is_unknown_until_the_log_has_been_replayed() -> None:
     assert clock.is_known
     world.advance(1.0)
     assert clock.stamp() == 6_010
-    clock.forget_own()
+    clock.discard_own_stamps()
     assert clock.now_ms() == 6_010
 
 
@@ -355,7 +355,7 @@ def test_a_successor_with_a_clock_ahead_counts_from_the_applied_log_time() -> No
     world.advance(1.0)
     clock.observe(6_000, 1)
     world.advance(2.0)
-    clock.forget_own()
+    clock.discard_own_stamps()
     world.advance(1.0)
     # This includes the time before it led. So a change of leaders makes no lease last longer.
     assert clock.stamp() == 9_030
@@ -371,7 +371,7 @@ def test_log_time_does_not_jump_after_a_pause() -> None:
     world.advance(1.0)
     clock.observe(6_000, 2)  # the entries applied since then say nothing about time
     assert clock.now_ms() == 7_010
-    clock.forget_own()
+    clock.discard_own_stamps()
     assert clock.now_ms() == 7_010
 
 
@@ -408,7 +408,7 @@ def test_stamps_of_an_earlier_leadership_do_not_count() -> None:
     assert clock.stamp() == 102_000
     world.advance(1.0)
     assert clock.stamp() == 103_010
-    clock.forget_own()
+    clock.discard_own_stamps()
     assert clock.stamp() == 1_000 + 102_010
 
 
@@ -493,7 +493,7 @@ def test_the_leader_raises_the_version_when_all_members_understand_it(monkeypatc
     maintenance, _ = maintenance_of(setup)
     setup.world.advance(2.0)
     assert setup.raft.proposed == [], "not all members were heard, or one of them does not know the version"
-    assert not maintenance.raises_version
+    assert not maintenance.is_raising_version
     monkeypatch.setattr(FakeStatus, "common_version", 4)
     setup.raft.is_leader = setup.raft.accepting = False
     setup.world.advance(2.0)
@@ -504,7 +504,7 @@ def test_the_leader_raises_the_version_when_all_members_understand_it(monkeypatc
     assert [item.request for item in codec.decode_batch(payload).items] == [model.RaiseVersion(3)]
     setup.world.advance(1.0)
     assert len(setup.raft.proposed) == 1, "one proposal at a time"
-    assert maintenance.raises_version
+    assert maintenance.is_raising_version
     monkeypatch.setattr(FakeMachine, "version", 3)
     done([codec.encode_result(model.DoneResult(0))], None)
-    assert not maintenance.raises_version
+    assert not maintenance.is_raising_version

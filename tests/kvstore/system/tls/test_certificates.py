@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import NameOID
 
 from kvstore.protocol.errors import KvError, StartupError
-from kvstore.system.tls.certificates import POLL_S, CertificateFiles, Kept, client_context, node_contexts
+from kvstore.system.tls.certificates import POLL_S, CertificateFiles, Reloader, client_context, node_contexts
 from tests.support.fakes.pki import Pki
 
 
@@ -105,7 +105,7 @@ class Keeper:
         self.now_s = 0.0
         self.errors: list[str] = []
         paths = (files.ca, files.certificate, files.key)
-        self.kept = Kept(paths, lambda: node_contexts(files, "n1"), self.report, lambda: self.now_s)
+        self.kept = Reloader(paths, lambda: node_contexts(files, "n1"), self.report, lambda: self.now_s)
 
     def report(self, error: KvError) -> None:
         self.errors.append(error.code)
@@ -134,7 +134,7 @@ def test_a_file_is_read_again_if_it_keeps_its_size_and_its_time(tmp_path: Path) 
     path, now_s = tmp_path / "secret", 0.0
     path.write_text("old")
     os.utime(path, (0, 0))
-    kept = Kept((str(path),), path.read_text, print, lambda: now_s)
+    kept = Reloader((str(path),), path.read_text, print, lambda: now_s)
     changed_ns = path.stat().st_ctime_ns
     while path.stat().st_ctime_ns == changed_ns:  # the clock of a file system has steps
         path.write_text("new")

@@ -27,7 +27,7 @@ from kvstore.protocol.errors import Refused, StartupError
 from kvstore.state.access.keys import NODE, Access
 from kvstore.system.tls import certificates, trust
 from kvstore.system.tls.certificates import CertificateFiles, client_context, node_contexts
-from kvstore.system.tls.x509 import shown_by
+from kvstore.system.tls.x509 import verified_certificate
 from tests.kvstore.raft.wire import test_transport_certificates as peers
 from tests.kvstore.server.access.test_access import Served, code_of, served
 from tests.kvstore.server.listeners.test_certificate import client
@@ -300,14 +300,14 @@ async def test_an_issuing_ca_is_enough_and_its_sibling_is_not_trusted(tmp_path: 
 def test_nodes_with_an_issuing_ca_accept_each_other_and_no_node_of_its_sibling(own: Pki) -> None:
     own.write_below_a_root()
     n1, n2 = (node_contexts(own.files(f"{name}-issuing", "issuing"), name) for name in ("n1", "n2"))
-    for side in certificates._shake_hands(n1.accepting, n2.dialling):
-        shown = shown_by(side)
+    for side in certificates._handshake(n1.accepting, n2.dialling):
+        shown = verified_certificate(side)
         assert shown is not None
         assert trust.Trust(lambda: n1.authorities).why_refused(shown, "node") is None
     stranger = node_contexts(own.files("n2-sibling", "root"), "n2")
     for accepting, dialling in ((n1.accepting, stranger.dialling), (stranger.accepting, n1.dialling)):
         with pytest.raises(ssl.SSLCertVerificationError):
-            certificates._shake_hands(accepting, dialling)
+            certificates._handshake(accepting, dialling)
     for name, ca in (("n1-sibling", "issuing"), ("n1-issuing-alone", "n1-issuing-alone"), ("n1-issuing-alone", "root")):
         with pytest.raises(StartupError, match="its chain must lead to a CA"):
             node_contexts(own.files(name, ca), "n1")
