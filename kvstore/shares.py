@@ -296,9 +296,8 @@ class TimeShares:
         account, now = self.waiting[caller], self.now()
         account.waited_s += now - since
         # While the caller's earlier work is still running, the others may be blocked by it rather than idle.
-        others_idle = (account.used_s - used_s) * _DEBT_FACTOR < THROTTLE_CHECK_S and not self._is_contended(
-            account, since, now
-        )
+        is_working = (account.used_s - used_s) * _DEBT_FACTOR >= THROTTLE_CHECK_S
+        others_idle = not is_working and not self._is_contended(account, since, now)
         idle_s, debt_s = idle_s + THROTTLE_CHECK_S if others_idle else 0.0, max(debt_s, account.paid_at - now)
         if others_idle and idle_s > (debt_s - BURST_S) * _IDLE_FRACTION:
             account.paid_at = now

@@ -17,6 +17,7 @@ can override them.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 
@@ -68,12 +69,10 @@ class RestoredAccess:
                 continue
             if name in self._changed_later or not predates_restore(name if key else None):
                 self._changed_later.add(name)
-                is_same_key = key and restored and key.number == restored.number
-                _set_or_remove(
-                    self._restored,
-                    name,
-                    self._apply_change(restored, previous[name], key) if key and restored and is_same_key else None,
-                )
+                if key and restored and key.number == restored.number:
+                    self._restored[name] = self._apply_change(restored, previous[name], key)
+                else:
+                    self._restored.pop(name, None)
             else:
                 _set_or_remove(self._restored, name, key)
                 _set_or_remove(self._at_restore_point, name, key)
@@ -128,15 +127,19 @@ class RestoredAccess:
     @property
     def changed_keys(self) -> dict[str, str]:
         """The keys and certificates affected by a change after the restore point, with a description of each change."""
-        changes: dict[str, list[str]] = {}
+        changes: dict[str, list[str]] = defaultdict(list)
         for name, key in self._at_restore_point.items():
             restored = self._restored.get(name)
-            changes[name] = ["its key was removed"] * (restored is None)
-            changes[name] += ["its key lost rights"] * (restored is not None and not _covers(restored, key))
-            changes[name] += ["its key got another secret"] * (restored is not None and restored.secrets != key.secrets)
+            if restored is None:
+                changes[name].append("its key was removed")
+                continue
+            if not _covers(restored, key):
+                changes[name].append("its key lost permissions")
+            if restored.secrets != key.secrets:
+                changes[name].append("its secret was rotated")
         for name, _ in self.revoked.items() - self._revoked_at_restore_point.items():
-            changes.setdefault(name, []).append("its certificates were revoked")
-        return {name: " and ".join(reasons) for name, reasons in sorted(changes.items()) if reasons}
+            changes[name].append("its certificates were revoked")
+        return {name: " and ".join(reasons) for name, reasons in sorted(changes.items())}
 
     def keys(self, log_time_ms: int) -> tuple[AccessKey, ...]:
         """Return the restored keys, sorted by name, for a store whose log time starts at `log_time_ms`."""
@@ -164,9 +167,8 @@ def _intersect_permissions(key: AccessKey, other: AccessKey) -> AccessKey:
     """Return a key with only the permissions that both keys have."""
     if key.admin != other.admin:
         return other if key.admin else key
-    append = _intersect_prefixes(key.append, other.write + other.append) + _intersect_prefixes(
-        other.append, key.write + key.append
-    )
+    append = _intersect_prefixes(key.append, other.write + other.append)
+    append += _intersect_prefixes(other.append, key.write + key.append)
     retentions = [candidate.retention_ms for candidate in (key, other) if candidate.append] or [key.retention_ms]
     return replace(
         key,

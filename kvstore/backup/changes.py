@@ -136,7 +136,7 @@ class Replay:
                 if step.leapt_ms is not None:
                     self.leapt_ms = step.leapt_ms
                 last, self._seen_ms = step, step.seen_ms
-                if step.revision >= target if at_ms is None and target is not None else self._is_final_step(step):
+                if self._is_final_step(step):
                     break
             assert last is not None, "a base must be followed by at least one step"
         if at_ms is not None or not self.time_ms:
@@ -177,7 +177,9 @@ class Replay:
         return log_time_ms + step.lag_ms <= self._at_ms
 
     def _is_final_step(self, step: Step) -> bool:
-        return self._target_revision is None and self._at_ms is not None and step.until_ms >= self._at_ms
+        if self._at_ms is None:
+            return self._target_revision is not None and step.revision >= self._target_revision
+        return self._target_revision is None and step.until_ms >= self._at_ms
 
     def _should_apply(self, timed: TimedCommit) -> bool:
         """Return whether the next commit is at or before the restore point."""

@@ -463,9 +463,8 @@ class DirectoryReader:
         # Prefer an earlier base for 1.0.0 chains, which do not record when access keys changed: a base at the target
         # revision may have been taken long after that revision was committed.
         if at_ms is None and selected.fingerprint is None:
-            base = (
-                [earlier for earlier in selected.bases if earlier.revision < (revision or 0)] or selected.bases[:1]
-            )[-1]
+            earlier = [other for other in selected.bases if other.revision < (revision or 0)]
+            base = earlier[-1] if earlier else selected.bases[0]
         parts = self._records(base), self._steps(selected, base), partial(self._access_steps, selected, base)
         replay = Replay(self.manifest.ancestors, base.revision, *parts, revision=revision, at_ms=at_ms)
         numbered = enumerate(self.manifest.chains, 1)
@@ -567,7 +566,7 @@ class DirectoryReader:
             is_upgrade = chain.fingerprint is None and next_chain.fingerprint is not None
             if is_upgrade and after.first_revision >= before.last_revision:
                 continue
-            reason = ": the cluster's disks were rolled back to an earlier copy" * chain.is_lost
+            reason = ": the cluster's disks were rolled back to an earlier copy" if chain.is_lost else ""
             raise self._incomplete_error(
                 f"the changes from {format_time(before.last_ms)} to {format_time(after.first_ms)}{reason}"
             )

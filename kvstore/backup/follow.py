@@ -215,11 +215,8 @@ class Follower:
         self._log.error(
             "the backup has a gap; starting a new base", why=reason, after=format_time(self._writer.chain.time_ms)
         )
-        self._writer.manifest.problem, self._needs_chain, self._next_report_at = (
-            f"the backup has a gap: {reason}",
-            True,
-            0.0,
-        )
+        self._writer.manifest.problem = f"the backup has a gap: {reason}"
+        self._needs_chain, self._next_report_at = True, 0.0
 
     # --- changes ------------------------------------------------------------------------------------------------------
 
@@ -244,10 +241,8 @@ class Follower:
             keys, revoked = await self._client.access_list(), await self._client.certificates_revoked()
             # Read the change times after the keys, so that a concurrently changed key looks too new, never too old.
             metadata, _ = await self._fetch_page(replace(_METADATA_ONLY, fingerprint=fingerprint))
-            access, access_fingerprint = (
-                SavedAccess(keys, revoked, metadata.access_changes),
-                metadata.access_fingerprint,
-            )
+            access = SavedAccess(keys, revoked, metadata.access_changes)
+            access_fingerprint = metadata.access_fingerprint
         leapt_ms = (await self._client.status()).leapt_ms if page.commits or access else None
         commits = self._timestamp_commits(page)
         is_caught_up = page.next_revision > page.revision
@@ -264,12 +259,8 @@ class Follower:
         self._last_renewals = step.renewals
         if is_caught_up and page.lag_ms - chain.lag_ms > _CLOCK_SKEW_MS_MAX:
             chain.leaps += ((chain.time_ms, until_ms),)
-        chain.revision, chain.skip, chain.time_ms, chain.renewed_ms = (
-            step.revision,
-            page.next_skip,
-            until_ms,
-            renewed_ms,
-        )
+        chain.revision, chain.skip = step.revision, page.next_skip
+        chain.time_ms, chain.renewed_ms = until_ms, renewed_ms
         chain.fingerprint, chain.access_fingerprint = fingerprint, access_fingerprint
         if is_caught_up:
             chain.lag_ms = page.lag_ms

@@ -43,8 +43,6 @@ F = TypeVar("F", bound=Callable[..., Any])
 # Allows a working day for rolling out the new secret.
 _OVERLAP_S = 24 * 3600.0
 
-_WITHOUT_SECRET = {True: "for clients without a key", False: "certificate only"}
-
 name_argument = click.argument("name", type=NodeName())
 
 
@@ -339,14 +337,17 @@ def _key_row(key: AccessKey, encoding: str) -> tuple[str, ...]:
             return "everything"
         return " ".join(format_key(prefix, encoding) for prefix in prefixes) or "nothing"
 
-    ends_ms = max((secret.until_ms for secret in key.secrets), default=0)
-    ends = f"2, the old one until {time.strftime('%Y-%m-%d %H:%M', time.localtime(ends_ms / 1000))}"
-    secrets_told = ends if ends_ms else str(len(key.secrets)) if key.secrets else _WITHOUT_SECRET[key.name == ANYBODY]
+    if expiry_ms := max((secret.until_ms for secret in key.secrets), default=0):
+        credentials = f"2, the old one until {time.strftime('%Y-%m-%d %H:%M', time.localtime(expiry_ms / 1000))}"
+    elif key.secrets:
+        credentials = str(len(key.secrets))
+    else:
+        credentials = "for clients without a key" if key.name == ANYBODY else "certificate only"
     writes = f"{format_prefixes(key.write)}{' (admin)' if key.admin else ''}"
     if key.append:
         retention = f", kept at least {key.retention_ms / 1000:.0f} s" if key.retention_ms else ""
         writes += f" (append only: {format_prefixes(key.append)}{retention})"
-    return key.name, format_prefixes(key.read), writes, secrets_told
+    return key.name, format_prefixes(key.read), writes, credentials
 
 
 @group.command()

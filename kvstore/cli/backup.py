@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from io import BufferedReader
-from typing import Any, BinaryIO, ClassVar
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar
 
 import click
 from click.core import ParameterSource
@@ -37,6 +37,9 @@ from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import BackupResult, Member
 from kvstore.system.files.private import check_private
+
+if TYPE_CHECKING:
+    from kvstore.server.offline import Restored
 
 DIFFERS, NOT_COMPARED = 1, 3
 # Clock skew between machines that is tolerated without a warning.
@@ -450,32 +453,7 @@ def restore(
         )  # fmt: skip
     if not trusted:
         echo(f"warning: the backup is {_UNAUTHENTICATED}", err=True)
-    ahead_s = restored.made_ms // 1000 - int(time.time())
-    if ahead_s > _CLOCK_SKEW_S_MAX:
-        echo(
-            f"warning: this machine's clock is {ahead_s} s behind the time of the backup; no lease will expire until "
-            "it catches up",
-            err=True,
-        )
-    if restored.access_keys:
-        echo(
-            f"these access keys are valid in the new cluster: {', '.join(restored.access_keys)}. Repeat any `kvstore "
-            "access remove` or `kvstore certs revoke` that you ran after the backup ended",
-            err=True,
-        )
-    for key, change in restored.changed_keys.items():
-        echo(f"{key}: {change} later, and the restore keeps that change", err=True)
-    if restored.changed_keys:
-        echo("if a change was wrong, undo it with --ignore-later NAME. Never do that for a stolen key", err=True)
-    if restored.later_keys:
-        echo(
-            "warning: these access keys were created or extended after the restore point, and those changes were not "
-            f"restored: {', '.join(restored.later_keys)}. If you trust one, restore again with --take-key NAME",
-            err=True,
-        )
-    if restored.lacks_admin:
-        rescue = "kvstore access rescue --data-dir DIR"
-        echo(f"warning: no admin key is left. Once the cluster is running, create one with `{rescue}`", err=True)
+    _print_restore_warnings(restored)
     document = {
         "data_dir": data_dir,
         "ancestors": restored.ancestors,
@@ -505,6 +483,35 @@ def restore(
     if len(members) > 1:
         text += ". Next, restore the same state on the other nodes, and then start all of them with `kvstore serve`"
     print_result(output, document, text)
+
+
+def _print_restore_warnings(restored: Restored) -> None:
+    ahead_s = restored.made_ms // 1000 - int(time.time())
+    if ahead_s > _CLOCK_SKEW_S_MAX:
+        echo(
+            f"warning: this machine's clock is {ahead_s} s behind the time of the backup; no lease will expire until "
+            "it catches up",
+            err=True,
+        )
+    if restored.access_keys:
+        echo(
+            f"these access keys are valid in the new cluster: {', '.join(restored.access_keys)}. Repeat any `kvstore "
+            "access remove` or `kvstore certs revoke` that you ran after the backup ended",
+            err=True,
+        )
+    for key, change in restored.changed_keys.items():
+        echo(f"{key}: {change} later, and the restore keeps that change", err=True)
+    if restored.changed_keys:
+        echo("if a change was wrong, undo it with --ignore-later NAME. Never do that for a stolen key", err=True)
+    if restored.later_keys:
+        echo(
+            "warning: these access keys were created or extended after the restore point, and those changes were not "
+            f"restored: {', '.join(restored.later_keys)}. If you trust one, restore again with --take-key NAME",
+            err=True,
+        )
+    if restored.lacks_admin:
+        rescue = "kvstore access rescue --data-dir DIR"
+        echo(f"warning: no admin key is left. Once the cluster is running, create one with `{rescue}`", err=True)
 
 
 def _open(file: str) -> BufferedReader:

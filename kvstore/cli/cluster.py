@@ -43,10 +43,9 @@ def status(digest: bool, output: str, connection: Connection) -> int:
 
     async def check(client: Client) -> tuple[Responses, str]:
         nodes = await _fetch_statuses(client, timeout_s, digest=digest)
-        knows_leader = any(not isinstance(response, KvError) and response.leader for _, response in nodes)
-        return nodes, await _unavailable_reason(
-            client, nodes
-        ) if knows_leader else f"there is no leader; {_summarize_members(nodes)}"
+        if any(not isinstance(response, KvError) and response.leader for _, response in nodes):
+            return nodes, await _unavailable_reason(client, nodes)
+        return nodes, f"there is no leader; {_summarize_members(nodes)}"
 
     with progress("hashing") if digest else nullcontext():
         nodes, reason = connection.call(check)
@@ -341,7 +340,7 @@ def transfer_leader(name: str, output: str, connection: Connection) -> None:
         return (await client.status()).leader
 
     leader = connection.call(transfer)
-    print_result(output, {"leader": leader}, f"{leader or 'nobody yet'} leads")
+    print_result(output, {"leader": leader}, f"{leader} is the leader" if leader else "there is no leader yet")
 
 
 def _status_row(member: Member, response: NodeStatus | KvError, problems: dict[str, str]) -> tuple[str, ...]:

@@ -124,7 +124,7 @@ def _placeholder_command(name: str, import_error: ModuleNotFoundError) -> click.
 
 def _show_version(context: click.Context, _option: click.Parameter, value: bool) -> None:
     if value and not context.resilient_parsing:
-        echo(f"kvstore {version() or '(run from its source, not installed)'}")
+        echo(f"kvstore {version() or '(running from source, not installed)'}")
         context.exit()
 
 

@@ -9,7 +9,7 @@ import click
 from kvstore.cli.shared.options import Connection, Integer, Number, connection_options, encoding_option, output_option
 from kvstore.cli.shared.text import as_json, check_output, echo, format_key, print_json, print_result
 from kvstore.client.client import Client
-from kvstore.client.coordination.lease import keep_alive as kept_alive
+from kvstore.client.coordination.lease import keep_alive as keep_lease_alive
 from kvstore.protocol import model
 
 lease_argument = click.argument("lease", type=Integer(1, model.LEASE_ID_MAX))
@@ -81,7 +81,7 @@ def keep_alive(lease: int, once: bool, output: str, connection: Connection) -> N
     """
 
     async def renew(client: Client) -> None:
-        async for renewal in kept_alive(client, lease):
+        async for renewal in keep_lease_alive(client, lease):
             text = f"{time.strftime('%H:%M:%S')}  lease {lease} renewed for {renewal.ttl_ms / 1000:g} s"
             print_result(output, {"lease": renewal.lease, "ttl_ms": renewal.ttl_ms}, text)
             if once:

@@ -324,7 +324,7 @@ def txn(file: BinaryIO, encoding: str, output: str, connection: Connection) -> N
     if output == "json":
         print_json(txn_text.result_json(result, encoding))
         return
-    echo(f"{'succeeded' if result.succeeded else 'a condition does not hold'}, revision {result.revision}")
+    echo(f"{'succeeded' if result.succeeded else 'condition failed'}, revision {result.revision}")
     for line in txn_text.result_lines(result, encoding):
         echo(line)
 

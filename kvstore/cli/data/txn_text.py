@@ -236,7 +236,7 @@ def result_lines(result: model.TxnResult, encoding: str, indent: str = "  ") -> 
     lines = []
     for part in result.results:
         if isinstance(part, model.TxnResult):
-            lines.append(f"{indent}txn: {'succeeded' if part.succeeded else 'a condition does not hold'}")
+            lines.append(f"{indent}txn: {'succeeded' if part.succeeded else 'condition failed'}")
             lines.extend(result_lines(part, encoding, indent + "  "))
         elif isinstance(part, model.RangeResult):
             lines.append(f"{indent}range: {part.count}")

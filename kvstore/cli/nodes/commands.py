@@ -314,7 +314,7 @@ def serve(
     The node runs until Ctrl-C or SIGTERM. A second signal stops it immediately. Without --listen and --client-listen,
     the node listens on its addresses in --peers.
     """
-    from kvstore.cli.nodes import serve as serving
+    from kvstore.cli.nodes import serve as serve_module
     from kvstore.raft.membership.bootstrap import bootstrap_hash
 
     name, members = options.name, parse_peers(peers) if peers is not None else ()
@@ -336,7 +336,7 @@ def serve(
     check_addresses(options)
     if options.heartbeat_ms * 3 > options.election_min_ms:
         raise click.UsageError("--election-ms must be at least three times --heartbeat-ms")
-    serving.serve(options, log, parent_pipe=parent_pipe)
+    serve_module.serve(options, log, parent_pipe=parent_pipe)
 
 
 @click.command()
@@ -360,10 +360,10 @@ def join(options: ServerOptions, log: Log, parent_pipe: bool, learner: bool, con
     The data directory must be new or empty, or belong to this node. If the cluster has certificates or access keys,
     the URL must contain admin credentials; the node's own certificate is not enough.
     """
-    from kvstore.cli.nodes import join as joining
+    from kvstore.cli.nodes import join as join_module
 
     check_addresses(options)
-    joining.join(
+    join_module.join(
         options, connection.endpoints, connection.timeout_s, log, stay_learner=learner, parent_pipe=parent_pipe
     )
 
