@@ -145,7 +145,7 @@ class Gateway:
         """Close connections whose access key was revoked, since they could otherwise still run local commands."""
         while True:
             await asyncio.sleep(_CHECK_KEYS_S)
-            stores = self.connections.stores() - {self.backend.own}
+            stores = self.connections.stores() - {self.backend.default_store}
             revoked = {
                 store
                 for store, is_revoked in zip(stores, await asyncio.gather(*map(_is_revoked, stores)), strict=True)
@@ -159,7 +159,7 @@ class Gateway:
         while True:
             self.backend.sandboxes.trim()
             try:
-                status = await self.backend.own.client.status()
+                status = await self.backend.default_store.client.status()
                 self.backend.replicas = sum(member.voter for member in status.members) // 2
                 if await self.delete_expired():
                     continue
@@ -185,7 +185,9 @@ class Gateway:
 
     async def _execute(self, command: bytes, *, writes: bool) -> bytes:
         until = asyncio.get_running_loop().time() + TIMEOUT_S
-        reply, revision = await self.backend.own.execute(Block(0, 3, ((command,),)), writes=writes, until=until)
+        reply, revision = await self.backend.default_store.execute(
+            Block(0, 3, ((command,),)), writes=writes, until=until
+        )
         if revision == NO_REVISION or reply[:1] != b":":
             raise ValueError(reply.decode(errors="replace").strip())
         self._replied_at = self.backend.now()

@@ -22,7 +22,7 @@ UNKNOWN_CURSOR = (
     "ERR invalid cursor: it has expired, predates a restart, or belongs to another gateway or access key; start "
     "again from cursor 0 and send the whole scan to one gateway"
 )
-COMMANDS = {b"SCAN": 1, b"HSCAN": 2, b"SSCAN": 2, b"ZSCAN": 2}
+CURSOR_INDEXES = {b"SCAN": 1, b"HSCAN": 2, b"SSCAN": 2, b"ZSCAN": 2}
 """The index of each command's cursor argument."""
 
 

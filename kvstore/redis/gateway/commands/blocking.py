@@ -20,7 +20,7 @@ from kvstore.protocol.model import Block
 from kvstore.redis.arguments.registry import COMMANDS
 from kvstore.redis.gateway.cluster.store import LOADING, NO_REVISION, NOT_RUN, TIMEOUT_S, Store
 from kvstore.redis.gateway.connections.connection import Connection, handler
-from kvstore.redis.gateway.connections.rights import Permission
+from kvstore.redis.gateway.connections.permissions import Permission
 from kvstore.redis.gateway.resp.replies import split
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.internal.waiting import awaited

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from kvstore.protocol.errors import Refused
 from kvstore.redis.gateway.connections.connection import Connection, handler
-from kvstore.redis.gateway.connections.rights import Permission
+from kvstore.redis.gateway.connections.permissions import Permission
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.protocol.errors import CommandError, not_an_integer, syntax_error, wrong_count
 from kvstore.redis.protocol.numbers import integer, natural
@@ -211,7 +211,7 @@ def _visible_connections(connection: Connection) -> list[Connection]:
 
     These are the connections with the same access key, or all of them if the client uses the gateway's own permissions.
     """
-    gateway_store = connection.backend.own
+    gateway_store = connection.backend.default_store
     connections = [other for other in connection.connections.by_id.values() if not other.is_closing]
     if connection.store is gateway_store:
         return connections

@@ -9,7 +9,7 @@ from kvstore.redis.gateway.cluster.matching import matching_names
 from kvstore.redis.gateway.cluster.store import error_reply
 from kvstore.redis.gateway.commands.scripts import run_code
 from kvstore.redis.gateway.connections.connection import Connection, handler
-from kvstore.redis.gateway.connections.rights import Permission
+from kvstore.redis.gateway.connections.permissions import Permission
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.libraries import Library, pack_libraries, unpack_libraries
 from kvstore.redis.gateway.scripts.lua_values import to_str

@@ -10,7 +10,7 @@ from kvstore.redis.gateway.cluster.matching import check_patterns, matching_name
 from kvstore.redis.gateway.cluster.store import NO_REVISION, NOAUTH, Counts
 from kvstore.redis.gateway.commands.client import VERSION
 from kvstore.redis.gateway.connections.connection import HANDLERS, Connection, handler
-from kvstore.redis.gateway.connections.rights import Permission
+from kvstore.redis.gateway.connections.permissions import Permission
 from kvstore.redis.gateway.connections.statistics import CommandStats
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.protocol import block_replies

@@ -8,7 +8,7 @@ from kvstore.protocol.errors import KvError
 from kvstore.redis.gateway.cluster.channels import encode_push
 from kvstore.redis.gateway.cluster.matching import matching_names
 from kvstore.redis.gateway.connections.connection import Connection, handler
-from kvstore.redis.gateway.connections.rights import Permission
+from kvstore.redis.gateway.connections.permissions import Permission
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.protocol.errors import CommandError, wrong_count
 

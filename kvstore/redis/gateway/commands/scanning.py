@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from kvstore.redis.gateway.cluster.cursors import COMMANDS as WITH_CURSOR
-from kvstore.redis.gateway.cluster.cursors import UNKNOWN_CURSOR
+from kvstore.redis.gateway.cluster.cursors import CURSOR_INDEXES, UNKNOWN_CURSOR
 from kvstore.redis.gateway.connections.connection import Connection, handler
-from kvstore.redis.gateway.connections.rights import Permission
+from kvstore.redis.gateway.connections.permissions import Permission
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.lua_values import to_str
 from kvstore.redis.protocol.errors import CommandError, syntax_error
@@ -19,7 +18,7 @@ from kvstore.redis.protocol.reply import error
 @handler("SSCAN", -3, Permission.KEYS)
 @handler("ZSCAN", -3, Permission.KEYS)
 def scan(connection: Connection, args: Command) -> None:
-    cursors, cursor_index = connection.backend.cursors, WITH_CURSOR[args[0].upper()]
+    cursors, cursor_index = connection.backend.cursors, CURSOR_INDEXES[args[0].upper()]
     caller = connection.store.caller
     args[cursor_index] = cursors.to_name(caller, args[cursor_index])
     if not args[cursor_index]:

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from kvstore.redis.gateway.cluster.store import NO_REVISION
 from kvstore.redis.gateway.connections.connection import Connection, handler
-from kvstore.redis.gateway.connections.rights import Permission
+from kvstore.redis.gateway.connections.permissions import Permission
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.contention import ScriptRun
 from kvstore.redis.gateway.scripts.runs import NO_SCRIPT, Part, declared_keys
-from kvstore.redis.gateway.scripts.texts import LUA_COMMANDS, resolve_scripts
+from kvstore.redis.gateway.scripts.script_cache import LUA_COMMANDS, resolve_scripts
 from kvstore.redis.protocol.errors import CommandError, wrong_count
 from kvstore.redis.protocol.reply import error
 

@@ -10,16 +10,16 @@ from contextlib import suppress
 
 from kvstore.protocol.model import Block, WatchedKey
 from kvstore.redis.arguments.registry import COMMANDS
-from kvstore.redis.gateway.cluster.cursors import COMMANDS as WITH_CURSOR
+from kvstore.redis.gateway.cluster.cursors import CURSOR_INDEXES
 from kvstore.redis.gateway.cluster.store import NO_REVISION, rejection_reply
 from kvstore.redis.gateway.commands.information import refresh_counts, render_info
 from kvstore.redis.gateway.connections.connection import HANDLERS, Connection, Transaction, handler
-from kvstore.redis.gateway.connections.rights import Permission
+from kvstore.redis.gateway.connections.permissions import Permission
 from kvstore.redis.gateway.resp.replies import split
 from kvstore.redis.gateway.resp.requests import OVERHEAD_BYTES, Command
 from kvstore.redis.gateway.scripts.contention import ScriptRun
 from kvstore.redis.gateway.scripts.runs import declared_keys
-from kvstore.redis.gateway.scripts.texts import LUA_COMMANDS, resolve_scripts
+from kvstore.redis.gateway.scripts.script_cache import LUA_COMMANDS, resolve_scripts
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import NO_LIST, error
@@ -109,7 +109,7 @@ class _Execution:
     def start(self) -> None:
         connection, commands = self._connection, self._store_commands
         names = {args[0].upper() for args in commands}
-        if names & LUA_COMMANDS or names & WITH_CURSOR.keys():
+        if names & LUA_COMMANDS or names & CURSOR_INDEXES.keys():
             self._run_in_sandbox()
             return
         writes = any(COMMANDS[name].writes for name in names)

@@ -19,7 +19,7 @@ from kvstore.redis.gateway.cluster.watches import Watches
 from kvstore.redis.gateway.scripts.libraries import Libraries
 from kvstore.redis.gateway.scripts.runner import Runner
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
-from kvstore.redis.gateway.scripts.texts import ScriptCache
+from kvstore.redis.gateway.scripts.script_cache import ScriptCache
 from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.shares import ADMINS, TimeShares, Usage
 
@@ -46,7 +46,7 @@ class Backend:
         self.rng = random.Random()  # noqa: S311  # for jitter, cursors and random member selection
         self.time = TimeShares(self.now, lambda *timer: asyncio.get_running_loop().call_later(*timer))
         client = connect(credentials)
-        self.own = Store(client, REDIS_ROOT, self.rng)
+        self.default_store = Store(client, REDIS_ROOT, self.rng)
         self.has_key = credentials is not None
         self._stores: dict[Credentials, Store] = {}
         self._runners: dict[Store, Runner] = {}
@@ -87,7 +87,7 @@ class Backend:
         for runner in self._runners.values():
             runner.stop()
         self.sandboxes.close()
-        for store in (self.own, *self._stores.values()):
+        for store in (self.default_store, *self._stores.values()):
             await store.client.close()
         await asyncio.sleep(0)  # let the event loop close the sandbox sockets
 

@@ -53,13 +53,13 @@ from kvstore.redis.gateway.cluster.store import (
 )
 from kvstore.redis.gateway.cluster.timing import run_metered, wait_for_turn
 from kvstore.redis.gateway.connections.backend import Backend
-from kvstore.redis.gateway.connections.rights import Permission, check_permission, is_granted
+from kvstore.redis.gateway.connections.permissions import Permission, check_permission, is_granted
 from kvstore.redis.gateway.connections.statistics import Statistics
 from kvstore.redis.gateway.resp.replies import MutedBuffer
 from kvstore.redis.gateway.resp.requests import OVERHEAD_BYTES, Command, Oversized, RequestParser, size_of
 from kvstore.redis.gateway.scripts.contention import ScriptRun
 from kvstore.redis.gateway.scripts.runs import declared_keys
-from kvstore.redis.gateway.scripts.texts import LUA_COMMANDS
+from kvstore.redis.gateway.scripts.script_cache import LUA_COMMANDS
 from kvstore.redis.internal.uploads import TOO_LARGE
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import CommandError, wrong_count
@@ -348,7 +348,9 @@ class Connection(asyncio.Protocol):
             self._has_slot = True
             self.connections.slots.add(store.caller)
         self.user = user
-        self.statistics = self.connections.statistics_for(LOCAL_ACCOUNT if store is self.backend.own else user)
+        self.statistics = self.connections.statistics_for(
+            LOCAL_ACCOUNT if store is self.backend.default_store else user
+        )
         self.statistics.logins += 1
         self.may_subscribe_until = 0.0
         self._plain_commands = self.connections.plain_commands
@@ -480,7 +482,7 @@ class Connection(asyncio.Protocol):
         therefore sent only if the client has written nothing and its own access key is missing or invalid.
         """
         if failure.startswith(NOAUTH) and (
-            self.may_have_written or (self._store is self.backend.own and self.backend.has_key)
+            self.may_have_written or (self._store is self.backend.default_store and self.backend.has_key)
         ):
             failure = loading_error("the store rejected this connection's access key [unauthenticated]")
         if self.at_eof and failure.startswith((LOADING, NOT_RUN)):
@@ -913,7 +915,7 @@ class Connections:
     def apply_default_access(self, connection: Connection) -> None:
         """Admit a local client if no password is required. Otherwise track it as unauthenticated."""
         if not self._needs_auth and is_loopback(connection.host):
-            connection.admit(self.backend.own, "default")
+            connection.admit(self.backend.default_store, "default")
         else:
             self._anonymous[connection.id] = connection
 

@@ -101,7 +101,7 @@ class _Owner(NamedTuple):
     info: bytes
     last_id: bytes
     has_counts: bool
-    members: int
+    member_count: int
 
 
 class RecordCache:
@@ -113,8 +113,8 @@ class RecordCache:
     def __init__(self, read_store: ReadStore, root: bytes) -> None:
         self._read_store = read_store
         self._root = root
-        self.members = members_of(root, b"")
-        self.prefix_bytes = len(self.members) + _ID_BYTES  # length of a table's key prefix
+        self.members_prefix = members_of(root, b"")
+        self.prefix_bytes = len(self.members_prefix) + _ID_BYTES  # length of a table's key prefix
         self.records: dict[bytes, bytes | None] = {}
         self.revisions: dict[bytes, int] = {}  # existing keys only
         self.denied: dict[Target, Denied] = {}
@@ -184,7 +184,7 @@ class RecordCache:
         by_database: dict[int, list[Target]] = {}
         for target in (*targets, *prefetch):
             key = target if isinstance(target, bytes) else target.start
-            watched = self.owner(key).key if key.startswith(self.members) else self.watched(key)
+            watched = self.owner(key).key if key.startswith(self.members_prefix) else self.watched(key)
             by_database.setdefault(watched.database, []).append(target)
         for database, remaining in by_database.items():
             limit, budget_bytes = _REQUEST_RECORDS_MAX, _PREFETCH_BYTES_MAX
@@ -217,7 +217,7 @@ class RecordCache:
         for target in targets:
             if isinstance(target, Page):
                 pages.append(target)
-            elif target.startswith(self.members):
+            elif target.startswith(self.members_prefix):
                 members.setdefault(self.owner(target).key, []).append(target)
             else:
                 keys.append(target)
@@ -251,7 +251,7 @@ class RecordCache:
 
     def _command_for(self, page: Page) -> Command:
         start, end, reverse, size = page
-        if not start.startswith(self.members):
+        if not start.startswith(self.members_prefix):
             return [b"_KEYS", self.watched(start).key, b"%d" % size]
         owner, prefix = self.owner(start).key, start[: self.prefix_bytes]
         low, high = start[len(prefix) :], end[len(prefix) :] if end.startswith(prefix) else b""
@@ -259,7 +259,7 @@ class RecordCache:
 
     def _add_page(self, page: Page, reply: list[Any]) -> None:
         start, end, reverse, size = page
-        if start.startswith(self.members):
+        if start.startswith(self.members_prefix):
             prefix = start[: self.prefix_bytes]
             keys = [prefix + suffix for suffix in reply[::2]]
             self.records.update(zip(keys, reply[1::2], strict=True))
@@ -300,7 +300,7 @@ class RecordCache:
 
     def _add_owner(self, key: bytes, stored: Stored) -> None:
         if isinstance(stored.body, Large):
-            prefix = self.members + stored.body.id
+            prefix = self.members_prefix + stored.body.id
             if prefix in self._owners:
                 self._reject_second_owner(self._owners[prefix].key)
             info = stored.info if stored.kind == Kind.LIST else b""
@@ -345,7 +345,7 @@ class Copy:
         self._cache = cache
         self._root = root
         self._internal_prefix = root + b"*"  # prefix of every record that is not a Redis key
-        self._provisional_prefix = cache.members + _PROVISIONAL_ID_PREFIX
+        self._provisional_prefix = cache.members_prefix + _PROVISIONAL_ID_PREFIX
         self._expected: dict[bytes, None] = {}
         self._fetch_counts: Counter[bytes] = Counter()  # by table prefix
         self._misses = self._pages = self._wasted_us = 0
@@ -417,7 +417,7 @@ class Copy:
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         cache, changes, is_first = self._cache, self.changes, True
-        if start.startswith(self._internal_prefix) and not start.startswith(cache.members):
+        if start.startswith(self._internal_prefix) and not start.startswith(cache.members_prefix):
             raise RequestRefused("ERR this command is not allowed in a script")
         while start < end:
             low, high = start, end
@@ -466,7 +466,7 @@ class Copy:
         """Fetch a record, or guess that it is absent."""
         cache = self._cache
         if key.startswith(self._internal_prefix):
-            if not key.startswith(cache.members) or key.startswith(self._provisional_prefix):
+            if not key.startswith(cache.members_prefix) or key.startswith(self._provisional_prefix):
                 return  # a new table, or a record that is irrelevant here, such as the settings
             owner = cache.owner(key)
             if owner.has_counts and key.startswith(NODE, cache.prefix_bytes):  # index nodes always exist
@@ -535,7 +535,7 @@ class Copy:
             # Once requests for a table have cost as much as reading all of it, prefetch the rest page by page.
             prefix = self._prefix_of(key)
             self._fetch_counts[prefix] += 1
-            if self._fetch_counts[prefix] > 2 + self._cache.owner(key).members // _RECORDS_PER_REQUEST:
+            if self._fetch_counts[prefix] > 2 + self._cache.owner(key).member_count // _RECORDS_PER_REQUEST:
                 bounds = self._cache.bounds
                 index = bisect_right(bounds, prefix)
                 start = bounds[index] if index % 2 else prefix

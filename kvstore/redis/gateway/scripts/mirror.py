@@ -195,7 +195,7 @@ class Mirror(RecordCache):
         return [[replies[0]], *replies[1:]]
 
     def _add_page(self, page: Page, reply: list[Any]) -> None:
-        if page.start.startswith(self.members):
+        if page.start.startswith(self.members_prefix):
             super()._add_page(page, reply)
             return
         self._is_raw = False  # a page of keys omits expired ones

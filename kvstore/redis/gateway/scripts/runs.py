@@ -18,8 +18,7 @@ from msgspec.structs import replace
 
 from kvstore.protocol.model import AT, WatchedKey
 from kvstore.redis.arguments.registry import COMMANDS
-from kvstore.redis.gateway.cluster.cursors import COMMANDS as WITH_CURSOR
-from kvstore.redis.gateway.cluster.cursors import UNKNOWN_CURSOR
+from kvstore.redis.gateway.cluster.cursors import CURSOR_INDEXES, UNKNOWN_CURSOR
 from kvstore.redis.gateway.cluster.store import INTERNAL_ERROR, rejection_reply
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.copy import Copy, Denied, RecordCache, StaleRead, TooLarge, WrongGuess
@@ -414,7 +413,7 @@ class _Runner:
             self._may_grow = False
         if name in _OFTEN_NO_OP and len(args) > 1 and (database, name, args[1]) in self._sent:
             reply, writes = _run_and_compare(shared, args)
-        elif name not in WITH_CURSOR or len(args) <= (cursor_index := WITH_CURSOR[name]):
+        elif name not in CURSOR_INDEXES or len(args) <= (cursor_index := CURSOR_INDEXES[name]):
             reply = run_one(shared, args)
         elif cursor := self._send_query(Query("name", [args[cursor_index]])):
             args = [*args[:cursor_index], cursor, *args[cursor_index + 1 :]]
@@ -423,10 +422,10 @@ class _Runner:
             reply = CommandError(UNKNOWN_CURSOR)
         if name in LISTING and not isinstance(reply, CommandError):
             self._listings.note(database, args, reply)
-        if name in WITH_CURSOR and isinstance(reply, list):
+        if name in CURSOR_INDEXES and isinstance(reply, list):
             reply[0] = self._send_query(Query("number", [reply[0]]))
         if isinstance(reply, (list, tuple, dict)):
-            items = reply[1] if name in WITH_CURSOR and not isinstance(reply, dict) else reply
+            items = reply[1] if name in CURSOR_INDEXES and not isinstance(reply, dict) else reply
             if len(items) >= LOOP_MIN:
                 self._copy.loops.track(items)
         if writes and not isinstance(reply, CommandError):

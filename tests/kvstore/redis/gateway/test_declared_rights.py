@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.redis.gateway.connections.connection import HANDLERS, Connection, handler
-from kvstore.redis.gateway.connections.rights import Permission
+from kvstore.redis.gateway.connections.permissions import Permission
 from tests.kvstore.redis.gateway.test_shares import Line, closed_gateway, logged_in
 from tests.kvstore.server.access.test_access import SECRET
 
@@ -90,7 +90,7 @@ async def test_a_key_with_the_name_default_does_not_reach_clients_without_a_pass
     async with closed_gateway(tmp_path) as (gateway, ops):
         await ops.access_add("default", secret=SECRET)
         local, line = Line(gateway), await logged_in(gateway, "default")
-        local._connection.admit(gateway.backend.own, "default")
+        local._connection.admit(gateway.backend.default_store, "default")
         await local.run("SET", "a", "1")
         assert await line.run("CLIENT", "KILL", "USER", "default") == 0
         assert b"cmdstat_set" not in await line.run("INFO", "commandstats")

@@ -117,7 +117,7 @@ class RedisKeysWorkload:
         if gateway in self._observed:
             return
         self._observed.add(gateway)
-        run = gateway.backend.own.run
+        run = gateway.backend.default_store.run
 
         def observed(block: model.Block, *args: Any, **options: Any) -> None:
             if options.get("on_late") and block.commands[0][0] == b"LPUSH":
@@ -128,7 +128,7 @@ class RedisKeysWorkload:
                     self._begin(-2, group, [(b"LPUSH", b"l", element)]).unknown("it is put back")
             run(block, *args, **options)
 
-        gateway.backend.own.run = observed  # type: ignore[method-assign]
+        gateway.backend.default_store.run = observed  # type: ignore[method-assign]
 
     async def _step(self, redis: RedisClient, worker: int, group: _Group, chance: Random) -> None:
         kind = chance.random()

@@ -5,31 +5,31 @@ local bad_argument, fail, relocate = errors.bad_argument, errors.fail, errors.re
 local clock, create, resume, sethook = os.clock, coroutine.create, coroutine.resume, debug.sethook
 local error, type = error, type
 
--- The hook checks the clock every INSTRUCTIONS instructions. It polls Python less often, because Python may be busy.
-local INSTRUCTIONS = 5000
+-- The hook checks the clock every few thousand instructions. It polls Python less often, because Python may be busy.
+local HOOK_INTERVAL = 5000
 local POLL_INTERVAL_S = 0.01
 
-local is_stopped, polled_at = false, 0
+local is_aborted, polled_at = false, 0
 
 local function stop()
     error('the script timed out', 0)
 end
 
 local function check()
-    if not is_stopped then
+    if not is_aborted then
         local now = clock()
         if now - polled_at < POLL_INTERVAL_S then
             return
         end
         polled_at = now
-        is_stopped = should_abort()
+        is_aborted = should_abort()
     end
-    if is_stopped then
+    if is_aborted then
         sethook(check, '', 1) -- raise again on every instruction, so that pcall cannot suppress the error
         stop()
     end
 end
-sethook(check, '', INSTRUCTIONS)
+sethook(check, '', HOOK_INTERVAL)
 
 -- Each coroutine has its own instruction counter, so none may be created or resumed after a timeout.
 local coroutines = {running = coroutine.running, status = coroutine.status, yield = coroutine.yield}
@@ -37,13 +37,13 @@ local coroutines = {running = coroutine.running, status = coroutine.status, yiel
 local function create_with_hook(body, name)
     if type(body) ~= 'function' then
         bad_argument(1, name, 'Lua function expected')
-    elseif is_stopped then
+    elseif is_aborted then
         stop()
     end
     local co = create(body)
     -- Lua never frees hook entries, so each coroutine leaks a few bytes. The runtime is replaced if they fill half of
     -- its memory.
-    sethook(co, check, '', INSTRUCTIONS)
+    sethook(co, check, '', HOOK_INTERVAL)
     return co
 end
 
@@ -52,7 +52,7 @@ function coroutines.create(body)
 end
 
 function coroutines.resume(...)
-    if is_stopped then
+    if is_aborted then
         stop()
     end
     return resume(...)

@@ -160,7 +160,7 @@ def test_an_intent_does_not_let_a_script_disturb_the_intent_for_another_key(worl
     world.loop("both", own, (b"EVAL", b"redis.call('INCR', KEYS[1]); return redis.call('INCR', 'b')", b"1", b"a"))
     world.seconds_for("both", 3)
     world.stop("set")
-    world.cluster.do(WriteIntent(other.backend.own.client, Random(1)).take([b"redis/0/b"], 1, 0))
+    world.cluster.do(WriteIntent(other.backend.default_store.client, Random(1)).take([b"redis/0/b"], 1, 0))
     assert world.seconds_for("both", 2) > HOLD_S_MIN / 2
 
 
@@ -217,7 +217,7 @@ def test_a_script_needs_no_right_to_write(world: World, script: bytes, monkeypat
     monkeypatch.setattr(tables, "SMALL_MEMBERS_MAX", 2)
     world.cluster.do(world.cluster.client(*NAMES).access_add("ops", secret=SECRET, admin=True))
     own, reader = world.gateway("ops"), world.gateway("reader")
-    world.cluster.do(own.backend.own.client.access_add("reader", secret=SECRET, read=["redis/"]))
+    world.cluster.do(own.backend.default_store.client.access_add("reader", secret=SECRET, read=["redis/"]))
     world.cluster.do(world.ask(own, (b"RPUSH", b"jobs", *[b"job"] * 400)))
     for _ in range(3):
         world.loop("push", own, PUSH)
@@ -229,7 +229,7 @@ def test_a_script_needs_no_right_to_write(world: World, script: bytes, monkeypat
 def test_a_gateway_that_stops_in_its_intent_delays_only_its_keys_and_not_for_long(world: World, pop: Command) -> None:
     own, stopped = world.gateway(), world.gateway()
     world.cluster.do(world.ask(own, (b"RPUSH", b"jobs", *[b"job"] * 9), OTHER))
-    world.cluster.do(WriteIntent(stopped.backend.own.client, Random(1)).take([b"redis/0/jobs"], 1, 0))
+    world.cluster.do(WriteIntent(stopped.backend.default_store.client, Random(1)).take([b"redis/0/jobs"], 1, 0))
     for name, command in ("pop", pop), ("push", PUSH), ("other", OTHER), ("set", (b"SET", b"a", b"1")):
         for _ in range(3):
             world.loop(name, own, command)
@@ -243,7 +243,7 @@ def test_a_gateway_that_stops_in_its_intent_delays_only_its_keys_and_not_for_lon
 def test_turns_are_taken_for_as_long_as_they_are_needed(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(contention, "_QUIET_S", 0.03)
     own = world.gateway()
-    lines = own.backend.runner_for(own.backend.own)._queues
+    lines = own.backend.runner_for(own.backend.default_store)._queues
     world.loop("push", own, PUSH)
     world.loop("pop", own, POP)
     world.cluster.until(lambda: lines._queues)
@@ -264,7 +264,9 @@ def test_an_endless_script_delays_only_the_keys_that_it_may_write_and_not_for_lo
     hangs, admin = asyncio.Event(), world.cluster.client(*NAMES)
     world.cluster.do(admin.access_add("ops", secret=SECRET, admin=True))
     own, hostile = world.gateway("ops"), world.gateway("eve", Hanging)
-    world.cluster.do(own.backend.own.client.access_add("eve", secret=SECRET, read=["redis/"], write=["redis/0/jobs"]))
+    world.cluster.do(
+        own.backend.default_store.client.access_add("eve", secret=SECRET, read=["redis/"], write=["redis/0/jobs"])
+    )
     both = (*POP[:2], b"2", b"jobs", b"other")
     world.loop("push", own, PUSH)
     world.loop("hostile", hostile, both)

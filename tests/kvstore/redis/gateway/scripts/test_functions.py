@@ -95,7 +95,7 @@ async def test_a_library_has_limited_memory(gateways: list[OwnGateway]) -> None:
     "value", [b"\xc1", pack_libraries([Library(b"l", b"\x1bLua\n\x1bLua", [Function(b"f", None, [])])])]
 )
 async def test_flush_repairs_a_damaged_record(gateways: list[OwnGateway], value: bytes) -> None:
-    await gateways[0].backend.own.client.put(REDIS_ROOT + b"*functions", value)
+    await gateways[0].backend.default_store.client.put(REDIS_ROOT + b"*functions", value)
     refused, *replies = await ask(gateways[0], CALL, FLUSH, load("return 1"), CALL)
     assert refused.startswith(("ERR the libraries are damaged", "ERR Error compiling"))
     assert replies == [b"OK", b"lib", 1]
@@ -106,8 +106,8 @@ async def test_changes_use_the_access_key_of_the_caller(gateways: list[OwnGatewa
     _, dump = await ask(gateway, load("return 1"), (b"FUNCTION", b"DUMP"))
     for method in (limited.get, limited.range, limited.put, limited.delete, limited.delete_prefix, limited.txn):
         method.side_effect = Refused("no right", code="access_denied")
-    limited.run_commands = gateway.backend.own.client.run_commands
-    gateway.backend.own = Store(limited, REDIS_ROOT, Random(1))
+    limited.run_commands = gateway.backend.default_store.client.run_commands
+    gateway.backend.default_store = Store(limited, REDIS_ROOT, Random(1))
     changes = load(""), FLUSH, (b"FUNCTION", b"DELETE", b"lib"), (b"FUNCTION", b"RESTORE", dump, b"FLUSH")
     assert await ask(gateway, *changes, (b"SCRIPT", b"FLUSH"), CALL) == ["NOPERM no right"] * 5 + [1]
 

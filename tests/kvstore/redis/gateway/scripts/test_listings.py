@@ -88,7 +88,7 @@ async def clients(tmp_path: Path) -> AsyncIterator[list[RedisClient]]:
         with ExitStack() as stack:
             yield [stack.enter_context(gateways[number % 2].connected()) for number in range(8)]
         for gateway in gateways:
-            gateway.backend.runner_for(gateway.backend.own).stop()
+            gateway.backend.runner_for(gateway.backend.default_store).stop()
 
 
 @pytest.mark.parametrize("way", ["EVAL", "FCALL", "MULTI"])

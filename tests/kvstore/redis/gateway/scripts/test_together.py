@@ -13,7 +13,7 @@ import pytest
 from kvstore.client.client import Client
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 from kvstore.protocol.model import CommandsResult
-from kvstore.redis.gateway.scripts.texts import ScriptCache
+from kvstore.redis.gateway.scripts.script_cache import ScriptCache
 from kvstore.redis.protocol import block_replies
 from tests.kvstore.redis.gateway.test_store import SilentClient
 from tests.kvstore.redis.test_state import ROOT
@@ -69,8 +69,8 @@ async def test_a_script_in_a_transaction_keeps_the_selected_database(tmp_path: P
 
 
 async def test_scripts_fill_neither_the_store_nor_the_gateway(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.scripts.texts._STORED_MAX", 2)
-    monkeypatch.setattr("kvstore.redis.gateway.scripts.texts._CACHED_BYTES_MAX", 30)
+    monkeypatch.setattr("kvstore.redis.gateway.scripts.script_cache._STORED_MAX", 2)
+    monkeypatch.setattr("kvstore.redis.gateway.scripts.script_cache._CACHED_BYTES_MAX", 30)
     async with embedded_store(tmp_path / "store") as store:
         texts = ScriptCache(store, ROOT)
         loaded = [await texts.load(b"return %d" % number) for number in range(9)]
