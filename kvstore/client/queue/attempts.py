@@ -133,7 +133,7 @@ class JobRun:
     """
 
     __slots__ = (
-        "_conflicts", "_fence", "_has_crashed", "_is_cut_off", "_mark", "_queue", "_store",
+        "_conflicts", "_fence", "_has_crashed", "_is_cancelled", "_mark", "_queue", "_store",
         "is_ended", "job", "key", "revision", "unread",
     )  # fmt: skip
 
