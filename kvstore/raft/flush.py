@@ -59,8 +59,8 @@ class StateFlush:
         "_saved_members",
         "_share",
         "_wal",
-        "began_at",
-        "is_wanted",
+        "started_at",
+        "is_requested",
         "running",
     )
 

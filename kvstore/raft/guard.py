@@ -75,7 +75,7 @@ class Deliver(Struct, frozen=True):
 
 
 class DeliverAck(Struct, frozen=True, gc=False):
-    """Deliver an acknowledgement to the engine. `is_fresh` is false for a replay, which does not prove liveness."""
+    """Deliver an acknowledgement to the engine. `is_news` is false for a replay, which does not prove liveness."""
 
     peer: str
     next_index: int

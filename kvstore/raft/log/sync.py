@@ -58,7 +58,7 @@ class LogSync:
         "_slowness",
         "_threaded",
         "_wal",
-        "began_at",
+        "started_at",
         "ended_at",
         "last_s",
         "median_s",

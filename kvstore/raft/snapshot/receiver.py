@@ -108,7 +108,7 @@ class _State(Enum):
     RECEIVING = "receiving"
     VERIFYING = "verifying"
     INSTALLING = "installing"
-    FINISHED = "over"
+    FINISHED = "finished"
 
 
 class _Transfer(Struct, eq=False):

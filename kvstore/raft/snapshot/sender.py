@@ -63,8 +63,8 @@ class _State(Enum):
     OFFERED = "offered"
     STREAMING = "streaming"
     ENDED = "ended"
-    BACKING_OFF = "pausing"
-    FINISHED = "over"
+    BACKING_OFF = "backing off"
+    FINISHED = "finished"
 
 
 class SnapshotSender:

@@ -107,7 +107,8 @@ class StreamHandler(Protocol):
 class _Link(Struct, eq=False):
     """The outgoing connection to one peer, and its reconnection state.
 
-    `addresses` are tried in turn, starting with the primary one. `is_plain` is true while falling back to plaintext.
+    `addresses` are tried in turn, starting with the primary one, and `at` is the one last dialled.
+    `is_plain` is true while falling back to plaintext.
     """
 
     name: str
