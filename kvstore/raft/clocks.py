@@ -64,7 +64,7 @@ class Clocks:
             del self._rounds[next(iter(self._rounds))]
         return round_id
 
-    def responded(self, peer: str, round_id: int, wall_ms: int, now: float) -> None:
+    def record_reply(self, peer: str, round_id: int, wall_ms: int, now: float) -> None:
         """Record a peer's wall clock reading, and update the estimate once a majority has replied."""
         readings = self._rounds.get(round_id)
         if readings is None or peer in readings:

@@ -52,9 +52,9 @@ class Elections:
         self._granted_term = 0
         self.sync_s = 0.0  # this node's sync latency; updated by the node
         self.deadline = 0.0
-        self.postpone(now)
+        self.reset_deadline(now)
 
-    def postpone(self, now: float) -> None:
+    def reset_deadline(self, now: float) -> None:
         """Restart the election timer with a new random timeout."""
         spread_s = self._max_s - self._min_s + 2 * self.sync_s
         self.deadline = now + self._min_s + 2 * self.sync_s + spread_s * self._rng.random()
@@ -68,7 +68,7 @@ class Elections:
         """Record a message from the current term's leader."""
         self.heard_at = now
         self.pre_vote_term = 0
-        self.postpone(now)
+        self.reset_deadline(now)
 
     def on_leader_disconnected(self, now: float) -> None:
         """Bring the election forward, because a broken connection suggests that the leader has died.
@@ -89,7 +89,7 @@ class Elections:
     def start_pre_vote(self, next_term: int, own_name: str, now: float) -> None:
         self.pre_vote_term = next_term
         self._pre_votes = {own_name}
-        self.postpone(now)
+        self.reset_deadline(now)
 
     def count_pre_vote(self, next_term: int, voter: str) -> set[str]:
         """Record a granted pre-vote and return all supporters so far, or an empty set if the term does not match."""

@@ -238,7 +238,7 @@ class Engine:
         self._fastest: list[Node] = []  # the voters that have acknowledged it, fastest first
         self._sent_to_all_index = 0
         self._next_broadcast_at = -math.inf  # when to send an entry to all peers again, to find the fastest
-        self._skipped: set[Node] = set()  # the peers whose appends are currently deferred
+        self._deferred_peers: set[Node] = set()  # the peers whose appends are currently deferred
         module = _load_private_module()
         overrides = {
             "createJournal": lambda _file: _create_journal(wal, members_changed),
@@ -292,13 +292,13 @@ class Engine:
         """Send missing entries or a heartbeat to each peer whose append cannot be deferred."""
         connected: set[Node] = self._core._SyncObj__connectedNodes
         last_index = self.wal.last_index
-        self._skipped = self._deferrable_peers() if last_index != self._sent_index else set()
+        self._deferred_peers = self._deferrable_peers() if last_index != self._sent_index else set()
         if last_index != self._sent_index:
             self._sent_index, self._fastest = last_index, []
-        connected -= self._skipped
+        connected -= self._deferred_peers
         self._send_to_connected()
-        if self._skipped:
-            connected |= self._skipped
+        if self._deferred_peers:
+            connected |= self._deferred_peers
             self._schedule_notice()
         else:
             self._sent_to_all_index = last_index
@@ -413,7 +413,7 @@ class Engine:
         has_newest = success and next_index > self._sent_index
         if has_newest and node in core._SyncObj__otherNodes and node not in self._fastest:
             self._fastest.append(node)
-        may_send = node in core._SyncObj__connectedNodes and node not in self._skipped
+        may_send = node in core._SyncObj__connectedNodes and node not in self._deferred_peers
         if success and may_send and next_indexes[node] <= self.wal.last_index:
             # The peer is catching up, so send its next batch without waiting for a heartbeat.
             core._SyncObj__newAppendEntriesTime = -math.inf
@@ -423,7 +423,7 @@ class Engine:
         message = {"type": "request_vote", "term": term, "last_log_index": 0, "last_log_term": -1}
         self._core._SyncObj__onMessageReceived(self._node(self.name), message)
 
-    def tell_commit(self) -> None:
+    def flush_commit_notice(self) -> None:
         """Send any deferred entries or commit notice now, because a peer needs them to serve a read."""
         if self.is_leader and self._notice_at == self.next_heartbeat:
             self._send_appends()

@@ -59,9 +59,9 @@ class StateFlush:
         "_saved_members",
         "_share",
         "_wal",
-        "started_at",
         "is_requested",
         "running",
+        "started_at",
     )
 
     def __init__(
@@ -83,8 +83,8 @@ class StateFlush:
         self._compact_to = 0  # the last flushed index, while entries below it remain to be dropped
         self._has_more_to_drop = False  # the last compaction stopped at its batch limit
         self.running = False
-        self.began_at = math.inf  # when the running flush started, in monotonic seconds
-        self.is_wanted = False  # set to flush before the threshold is reached
+        self.started_at = math.inf  # when the running flush started, in monotonic seconds
+        self.is_requested = False  # set to flush before the threshold is reached
 
     def step(self, machine: StateMachine) -> None:
         """Start a flush if one is due, and drop retained entries that peers no longer need."""
@@ -94,10 +94,10 @@ class StateFlush:
                 self._has_more_to_drop = self._wal.drop_before(needed, LOG_TAIL_BYTES)
                 if needed == self._compact_to and not self._has_more_to_drop:
                     self._compact_to = 0
-        if not self.running and (self.is_wanted or machine.flush_due(self._share)):
-            self._share = self._first_share if self.is_wanted else 1.0  # stagger again after a requested flush
-            self.is_wanted = False
-            self.running, self.began_at = True, self._env.clock.monotonic()
+        if not self.running and (self.is_requested or machine.flush_due(self._share)):
+            self._share = self._first_share if self.is_requested else 1.0  # stagger again after a requested flush
+            self.is_requested = False
+            self.running, self.started_at = True, self._env.clock.monotonic()
             applied = Checkpoint(machine.applied_index, machine.applied_term, machine.members)
             self._env.scheduler.run_in_thread(partial(self._flush, machine, applied), self._on_flush_done)
 
@@ -107,7 +107,7 @@ class StateFlush:
         return index
 
     def _on_flush_done(self, index: int, error: BaseException | None) -> None:
-        self.running, self.began_at = False, math.inf
+        self.running, self.started_at = False, math.inf
         if self._done is not None:
             self._done.set()
         elif error is not None:

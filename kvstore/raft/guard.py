@@ -180,7 +180,7 @@ class Guard:
     def set_applied_members(self, payload: bytes, node_id: str) -> None:
         """Record the applied configuration. `node_id` distinguishes this node from an earlier one of the same name."""
         self.applied_members = Configuration.decode(payload) if payload else Configuration()
-        self.was_member = self.applied_members.holds(self.name, node_id)
+        self.was_member = self.applied_members.has_member(self.name, node_id)
 
     def receive(self, peer: str, message: Message, now: float) -> list[Action]:
         """Return the actions to take for a message from `peer`."""
@@ -272,7 +272,7 @@ class Guard:
         """Return the peers that have responded in this term since the given time."""
         return {peer for peer, heard_at in self._heard_at.items() if heard_at >= since}
 
-    def acknowledged(self, peer: str) -> int:
+    def acked_index(self, peer: str) -> int:
         """Return the last index that a peer has acknowledged in this term, even if the leader has not synced it."""
         return self._acked.get(peer, 0)
 
@@ -289,7 +289,7 @@ class Guard:
         self._heard_at[peer] = now
         if not reply.success:
             if (
-                reply.next_index <= self.acknowledged(peer)
+                reply.next_index <= self.acked_index(peer)
                 and now - self._loss_suspected_at.setdefault(peer, now) > LOST_AFTER_S
             ):
                 del self._acked[peer], self._loss_suspected_at[peer]

@@ -84,7 +84,7 @@ class Integrity:
 
         def done(damage: tuple[str, str], error: BaseException | None) -> None:
             # A flush persists the result, and reveals whether the storage needs to be reopened.
-            self._flush.is_wanted |= was_suspect or bool(self._machine.damage)
+            self._flush.is_requested |= was_suspect or bool(self._machine.damage)
             self._is_running = False
             if error is None:
                 self._on_verified(*damage)

@@ -247,14 +247,14 @@ class RaftNode:
         )
         self._last_term, self._is_leading = engine.term, False
         self._members_stale = True
-        self._flush.is_wanted |= self.machine.members != self._saved_members.applied.members
+        self._flush.is_requested |= self.machine.members != self._saved_members.applied.members
 
     async def stop(self) -> None:
         """Leave consensus, fail all pending requests, and release all resources."""
         self._running = False
         self._timer.cancel()
         self._applying.cancel()
-        self._proposals.end("this node is stopping")
+        self._proposals.fail_all("this node is stopping")
         self._reads.fail_all()
         await self._snapshots.finish()
         self._transport.stop()
@@ -321,7 +321,7 @@ class RaftNode:
 
     def match_index(self, peer: str) -> int:
         """Return the last index that a peer has acknowledged. Only meaningful on the leader."""
-        return self._guard.acknowledged(peer)
+        return self._guard.acked_index(peer)
 
     def alive(self) -> set[str]:
         """Return the names of this leader and of the connected members that have recently responded to it."""
@@ -366,7 +366,7 @@ class RaftNode:
         now, sync = self._env.clock.monotonic(), self._sync
         was_stalled = sync.last_s > SYNC_STALL_S and now - sync.slow_at < SYNC_HANG_S  # expires on an idle node
         was_stalled |= self._stalls.update_alarm(now, sync.median_s, sync.ended_at)
-        is_stalled = was_stalled or now - sync.began_at > SYNC_STALL_S or self._flush_delay(now) > 1
+        is_stalled = was_stalled or now - sync.started_at > SYNC_STALL_S or self._flush_delay(now) > 1
         own_alarms = (f"{DISK_STALLED}:{self.config.name}",) * is_stalled + (REPLICAS_DIFFER,) * bool(
             self._digests.differing
         )
@@ -413,7 +413,7 @@ class RaftNode:
             self._reads.request(done)
             self._wake()
 
-    def ask_clocks(self) -> None:
+    def poll_clocks(self) -> None:
         """Poll the other voters' wall clocks. Call this regularly to keep `real_time` accurate."""
         if self._unavailable_error() is not None or self._sole_voter:
             return
@@ -471,18 +471,18 @@ class RaftNode:
     # --- called by the transport --------------------------------------------------------------------------------------
 
     def accept(self, identity: Identity) -> tuple[str, str] | None:
-        rejection = self._roster.judge(identity)
+        rejection = self._roster.check_peer(identity)
         if rejection is not None:
             self._last_rejected = identity
-        if rejection is None and self._roster.note(identity):
+        if rejection is None and self._roster.record(identity):
             self._identities_stale = True
             self._set_peers()
             self._wake()
         return rejection
 
-    def judge(self, identity: Identity) -> tuple[str, str] | None:
-        rejection = self._roster.judge(identity)
-        if rejection is None and self._members.get(identity.name) is None and not self._roster.remembers(identity.name):
+    def check_peer(self, identity: Identity) -> tuple[str, str] | None:
+        rejection = self._roster.check_peer(identity)
+        if rejection is None and self._members.get(identity.name) is None and not self._roster.has_seen(identity.name):
             return "member_unknown", "too many non-members have connected"
         return rejection
 
@@ -498,21 +498,21 @@ class RaftNode:
         # Each direction has its own connection. Starting a round on both nodes as each one opens ensures that a node
         # knows its voters' clocks before they can elect it.
         self._send_clock(name, ClockReply(self._engine.term, _CONNECTED_ROUND, 0))
-        self.ask_clocks()
+        self.poll_clocks()
         self._send_digest(name)
         self._repair_requests.reset_backoff()
-        self._replicas.up(name)
+        self._replicas.peer_up(name)
         self._wake()
 
     def peer_down(self, name: str) -> None:
-        self._replicas.down(name)
+        self._replicas.peer_down(name)
         self._reads.leader_lost(name)
         if name == self._engine.leader:
             self._elections.on_leader_disconnected(self._env.clock.monotonic())
         self._wake()
 
     def peer_drained(self, name: str) -> None:
-        self._replicas.up(name)
+        self._replicas.peer_up(name)
         self._wake()
 
     def received(self, name: str, body: bytes) -> None:
@@ -560,7 +560,7 @@ class RaftNode:
             self._fail(InternalError(f"this node is stopping because consensus reached an impossible state: {error!r}"))
         else:
             if self._identities_stale and self._engine.is_leader:
-                self._identities_stale = not self._changes.identify(self._roster.seen)
+                self._identities_stale = not self._changes.record_identities(self._roster.seen)
             self._flush.step(self.machine)
             self._set_timer()
             if self._is_leading and self._sync.median_s > VERY_SLOW_S:
@@ -572,10 +572,10 @@ class RaftNode:
         wal, sync, flush_delay = self._wal, self._sync, self._flush_delay(now)
         self._elections.sync_s = sync.recent_min_s
         self._stalls.update_alarm(now, sync.median_s, sync.ended_at)
-        if now - sync.slow_at > SYNC_HANG_S and now - sync.began_at < SYNC_STALL_S and flush_delay < 1:
+        if now - sync.slow_at > SYNC_HANG_S and now - sync.started_at < SYNC_STALL_S and flush_delay < 1:
             self._patience = 1
-        if now - sync.began_at > SYNC_HANG_S and wal.last_index - wal.durable_index > UNSYNCED_ENTRIES_MAX:
-            self._fail(DiskUnresponsive(now - sync.began_at))
+        if now - sync.started_at > SYNC_HANG_S and wal.last_index - wal.durable_index > UNSYNCED_ENTRIES_MAX:
+            self._fail(DiskUnresponsive(now - sync.started_at))
         elif self._is_leading:
             match_indexes = {
                 member.name: self.match_index(member.name) for member in self.members if member.name != self.config.name
@@ -597,7 +597,7 @@ class RaftNode:
 
     def _flush_delay(self, now: float) -> float:
         """Return the running flush's duration as a multiple of the acceptable duration."""
-        return (now - self._flush.began_at) / (FLUSH_STALL_S + SYNCS_PER_FLUSH * self._sync.last_s)
+        return (now - self._flush.started_at) / (FLUSH_STALL_S + SYNCS_PER_FLUSH * self._sync.last_s)
 
     def _check_damage(self, now: float) -> None:
         self._integrity.step(now, is_syncing=self._sync.running)
@@ -628,7 +628,7 @@ class RaftNode:
 
     def _extend_peer_timeouts(self, blocked_at: float) -> None:
         """Restart the peers' timeouts, because this node could not receive messages while a sync blocked the loop."""
-        self._elections.postpone(self._env.clock.monotonic())
+        self._elections.reset_deadline(self._env.clock.monotonic())
         for peer in self._guard.heard_since(blocked_at - self.config.election_max_ms / 1000):
             self._engine.mark_alive(peer)
 
@@ -645,9 +645,9 @@ class RaftNode:
                 self._send_clock(peer, ClockReply(self._engine.term, message.round, self._env.clock.wall_ms()))
             elif type(message) is ClockReply:
                 if message.round != _CONNECTED_ROUND:
-                    self._clocks.responded(peer, message.round, message.wall_ms, now)
+                    self._clocks.record_reply(peer, message.round, message.wall_ms, now)
                 elif peer in self._roster.voters:
-                    self.ask_clocks()
+                    self.poll_clocks()
             elif peer not in self._roster.voters and not self._roster.may_send(peer, message, self.leader):
                 self._guard.dropped["not_allowed"] += 1
                 # If the peer has been promoted since it connected, its next handshake will prove it.
@@ -703,7 +703,7 @@ class RaftNode:
             self._tick(now)
         finally:  # a tick that fails may have appended and sent some of them
             self._engine.drop_proposals()
-            self._proposals.appended(self._wal.entries[old_last_index + 1 - self._wal.first_index :])
+            self._proposals.on_appended(self._wal.entries[old_last_index + 1 - self._wal.first_index :])
 
     def _tick(self, now: float) -> None:
         """Tick the engine, unless this is a sole voter with unsynced entries, which it would commit (fault 16)."""
@@ -736,13 +736,13 @@ class RaftNode:
         self._guard.lag = Lag()
         self._stalls.role_changed()
         if not self._is_leading:
-            self._elections.postpone(now)
-            self._proposals.end("leadership was lost before the outcome was known")
+            self._elections.reset_deadline(now)
+            self._proposals.fail_all("leadership was lost before the outcome was known")
             self._reads.leadership_lost()
             self._changes.leadership_lost()
             self._replicas.leadership_lost()
         for member in self.members:
-            self._replicas.connect(member.name)
+            self._replicas.update_connected(member.name)
         self.on_leadership(self._is_leading)
 
     def _after_sync(self, now: float) -> None:
@@ -800,7 +800,7 @@ class RaftNode:
                 self._replicas.schedule_snapshot(peer)
                 return
             entries = raw["entries"]
-            raw["entries"] = self._wal.loaded(self._wal.loadable_prefix(entries))
+            raw["entries"] = self._wal.load_payloads(self._wal.loadable_prefix(entries))
             if len(raw["entries"]) < len(entries):
                 self._engine.set_next_index(peer, raw["entries"][-1][1] + 1)
                 self._replicas.pause(peer)
@@ -811,7 +811,7 @@ class RaftNode:
             message = messages.RequestVote(raw["term"], raw["last_log_index"], raw["last_log_term"], is_transfer)
             self._outbox.add(peer, message, position)
         elif kind == "response_vote":
-            self._elections.postpone(self._env.clock.monotonic())
+            self._elections.reset_deadline(self._env.clock.monotonic())
             self._outbox.add(peer, VoteReply(raw["term"]), position)
         else:
             assert kind in ("next_node_idx", "apply_command"), kind
@@ -887,7 +887,7 @@ class RaftNode:
         self._replicas.set_members(members.voters | members.learners)
         self._digests.set_members(members.voters | members.learners)
         for member in members.members:
-            self._replicas.connect(member.name)  # it may have connected before it became a member
+            self._replicas.update_connected(member.name)  # it may have connected before it became a member
         self._guard.set_applied_members(self.machine.members, self.node_id)
         self._set_peers()
 
@@ -904,7 +904,9 @@ class RaftNode:
     def _certify(self, new_config: Configuration) -> Configuration:
         if self._key is None:  # embedded store
             return self._members if new_config.members == self._members.members else new_config
-        return proofs.certify(self._members, new_config, self._roster.keys_of(new_config), self._roster.own, self._key)
+        return proofs.certify(
+            self._members, new_config, self._roster.reported_keys(new_config), self._roster.own, self._key
+        )
 
     def _on_members_applied(self) -> bool:
         """Handle an applied MEMBERS entry. Return False if it removed this node and no later entry adds it back."""
@@ -914,8 +916,8 @@ class RaftNode:
             self._refresh_roster()
             self._env.scheduler.call_soon(self._set_peers)  # after this iteration's responses are sent
             # Only the state records that this entry is committed, so flush it to survive a restart.
-            self._flush.is_wanted = bool(self._members.number)
-        if not was_member or self._guard.was_member or self._members.holds(self.config.name, self.node_id):
+            self._flush.is_requested = bool(self._members.number)
+        if not was_member or self._guard.was_member or self._members.has_member(self.config.name, self.node_id):
             return True
         self._on_removed()
         return False
@@ -959,7 +961,7 @@ class RaftNode:
         if self._repair_min_index:
             self._replace_state(peer, checkpoint, path, finish)
             return
-        busy = self._sync.running or self._flush.running or self._snapshots.taking
+        busy = self._sync.running or self._flush.running or self._snapshots.is_using_machine
         if not self._running or self._failure is not None or self._engine.is_leader or busy:
             finish(Unavailable("this node cannot accept a snapshot now", code="unavailable"))
             return
@@ -986,11 +988,11 @@ class RaftNode:
             self._installed_count += 1
             self._reads.fail_all()
             self._snapshots.cancel_all()  # a follower may be serving a repair
-            self._outbox.drop()
+            self._outbox.clear()
             self._build_engine()
             self._refresh_members()
             for member in self.members:
-                self._replicas.connect(member.name)
+                self._replicas.update_connected(member.name)
             self.on_applied()  # the snapshot may have revoked permissions, and there may be no further entry
         finish(None)
         self._outbox.add(peer, AppendReply(self._engine.term, checkpoint.index + 1, True), self._wal.position)
@@ -1042,7 +1044,7 @@ class RaftNode:
             return
         self._log.error("node is leaving consensus", code=failure.code, reason=failure.message)
         was_leader, self._failure = self._engine.is_leader, failure
-        self._proposals.end(failure.message)
+        self._proposals.fail_all(failure.message)
         self._reads.fail_all()
         self._changes.leadership_lost()
         self._replicas.leadership_lost()

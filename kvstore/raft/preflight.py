@@ -31,7 +31,7 @@ def open_checked(files: Files, data_dir: str, open_read_only: Callable[[str], M]
         try:
             machine = stack.enter_context(closing(open_read_only(path)))
         except StartupError:
-            if states.found():
+            if states.existing_path():
                 raise
         applied_index = machine.applied_index if machine else 0
         wal = Wal.open(files, f"{data_dir}/wal", node_id="", applied_index=applied_index, read_only=True)

@@ -28,7 +28,7 @@ class Proposals:
     def add(self, entry: bytes, done: ProposalCallback) -> None:
         self.queued.append((entry, done))
 
-    def appended(self, entries: Sequence[tuple[bytes, int, int]]) -> None:
+    def on_appended(self, entries: Sequence[tuple[bytes, int, int]]) -> None:
         """Match queued proposals with the `entries` that the last tick appended, and reject the rest."""
         queue, self.queued = self.queued, []
         matched = 0
@@ -38,7 +38,7 @@ class Proposals:
                 matched += 1
         _reject(queue[matched:])
 
-    def applied(self, index: int, term: int, result: Any) -> None:
+    def on_applied(self, index: int, term: int, result: Any) -> None:
         pending = self._by_index.pop(index, None)
         if pending is None:
             return
@@ -47,7 +47,7 @@ class Proposals:
         else:
             pending[1](None, OutcomeUnknown("the entry was overwritten by another leader"))
 
-    def end(self, reason: str) -> None:
+    def fail_all(self, reason: str) -> None:
         """Fail all proposals after a loss of leadership. Those already appended may still be committed."""
         queue, self.queued = self.queued, []
         by_index, self._by_index = self._by_index, {}

@@ -85,7 +85,7 @@ class ReadIndex:
         else:
             self._to_forward.append(done)
 
-    def applied(self, index: int) -> None:
+    def on_applied(self, index: int) -> None:
         """Release the reads that were waiting for the state machine to reach `index`."""
         self._applied = index
         if not self._awaiting_apply:
@@ -198,7 +198,7 @@ class ReadIndex:
             self._awaiting_apply.append((index, done))
 
     def _respond(self, peer: str, request_id: int, index: int) -> None:
-        self._engine.tell_commit()
+        self._engine.flush_commit_notice()
         self._send(peer, ReadReply(self._engine.term, request_id, index))
 
     def _send_probe(self, now: float) -> None:

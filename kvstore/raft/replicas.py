@@ -87,16 +87,16 @@ class Replicas:
         self._heartbeat_due = 0.0
         self._retry_at: dict[str, float] = {}  # when each member's failed snapshot may be retried
 
-    def connect(self, peer: str) -> None:
+    def update_connected(self, peer: str) -> None:
         """Update whether the engine may send to a peer."""
         is_ready = peer not in self._congested and peer not in self._receiving and peer not in self._need_snapshot
         self._engine.set_connected(peer, is_ready and self._transport.connected(peer))
 
-    def up(self, peer: str) -> None:
+    def peer_up(self, peer: str) -> None:
         self._congested.discard(peer)
-        self.connect(peer)
+        self.update_connected(peer)
 
-    def down(self, peer: str) -> None:
+    def peer_down(self, peer: str) -> None:
         if peer not in self._alarms:  # a peer reconnects after its repair, and should not face a backoff
             self._retry_at.pop(peer, None)
         self._congested.discard(peer)
@@ -115,7 +115,7 @@ class Replicas:
         self._env.scheduler.call_soon(self._resume, peer)
 
     def _resume(self, peer: str) -> None:
-        self.connect(peer)
+        self.update_connected(peer)
         self._wake()
 
     def schedule_snapshot(self, peer: str) -> None:
@@ -252,7 +252,7 @@ class Replicas:
                 self._retry_at[peer] = self._env.clock.monotonic() + RETRY_S
                 if error.code != "snapshot_declined" and self._engine.is_leader and self._transport.connected(peer):
                     self._raise_alarm(peer, SNAPSHOT_FAILED, str(error))
-        self.connect(peer)
+        self.update_connected(peer)
         self._wake()
 
     def set_members(self, names: Collection[str]) -> None:

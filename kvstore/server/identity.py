@@ -265,7 +265,7 @@ class DataDirectory:
             wal = Wal.open(files, f"{self.path}/wal", node_id="", read_only=True)
             if may_have_data or wal.last_index <= 1:  # a new log contains one entry
                 return wal.node_id
-        elif may_have_data or not StateDirectory(files, f"{self.path}/state").found():
+        elif may_have_data or not StateDirectory(files, f"{self.path}/state").existing_path():
             node_id = f"{rng.getrandbits(64):016x}"
             Wal.open(files, f"{self.path}/wal", node_id=node_id, segment_bytes=_FIRST_SEGMENT_BYTES).release()
             return node_id

@@ -869,7 +869,7 @@ class ServerNode:
             raise TimeoutError("a log sync is still in progress")
         failure = self._raft.failure
         assert isinstance(failure, StorageFailure)
-        check_headroom(self._env.files, self.options.data_dir, failure.room_bytes)
+        check_headroom(self._env.files, self.options.data_dir, failure.required_bytes)
 
     def _on_recovery_failed(self, error: KvError) -> None:
         """Record that the log and state cannot be reopened."""
@@ -995,7 +995,7 @@ class ServerNode:
         if self.repair is not None:
             return StateDamaged(self.repair.damage)
         if self.bootstrap is not None:
-            return Unavailable(self.bootstrap.why_waiting)
+            return Unavailable(self.bootstrap.waiting_reason)
         # During startup, the listeners open shortly before the directory is claimed.
         return starting_error() if not self._started or self._raft.failure is None else not_leader_error(self._raft)
 

@@ -35,11 +35,11 @@ class StorageFailure(Unavailable):
     default_code = "storage_failed"
 
     def __init__(self, error: BaseException) -> None:
-        self.lacks = exhausted_resource(error)
-        self.room_bytes = HEADROOM_BYTES if isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS else 0
-        if self.lacks:
+        self.missing_resource = exhausted_resource(error)
+        self.required_bytes = HEADROOM_BYTES if isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS else 0
+        if self.missing_resource:
             message = (
-                f"this node lacks {self.lacks} and cannot accept writes: {error}. Free some, and it will resume "
+                f"this node lacks {self.missing_resource} and cannot accept writes: {error}. Free some, and it will resume "
                 "automatically"
             )
         else:
@@ -54,7 +54,7 @@ class DiskUnresponsive(StorageFailure):
     """A sync is hanging. The node reopens its log once the sync returns."""
 
     def __init__(self, seconds: float) -> None:
-        self.lacks, self.room_bytes = "a responsive disk", 0
+        self.missing_resource, self.required_bytes = "a responsive disk", 0
         Unavailable.__init__(
             self,
             f"this node's disk is not responding: a sync has been blocked for {seconds:.0f} s. Check the disk; the "
@@ -67,7 +67,7 @@ class StateDamaged(StorageFailure):
 
     def __init__(self, damage: str, replacement: str = "") -> None:
         self.replacement = replacement
-        self.lacks, self.room_bytes, self.damage = "an intact state", 0, damage
+        self.missing_resource, self.required_bytes, self.damage = "an intact state", 0, damage
         Unavailable.__init__(self, f"this node has stopped serving: {damage}")
 
 

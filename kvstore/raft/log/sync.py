@@ -58,12 +58,12 @@ class LogSync:
         "_slowness",
         "_threaded",
         "_wal",
-        "started_at",
         "ended_at",
         "last_s",
         "median_s",
         "recent_min_s",
         "slow_at",
+        "started_at",
     )
 
     def __init__(
@@ -84,7 +84,7 @@ class LogSync:
         self._threaded = False
         self._running = False
         self._slowness = 0
-        self.began_at, self.slow_at = math.inf, -math.inf
+        self.started_at, self.slow_at = math.inf, -math.inf
         self.last_s = self.recent_min_s = self.median_s = self.ended_at = 0.0
         self._recent_s = deque([0.0] * 5, maxlen=5)
         self._done: asyncio.Event | None = None
@@ -138,11 +138,11 @@ class LogSync:
         work = self._wal.start_sync()
         if work is None:
             return
-        self._running, self.began_at = True, self._env.clock.monotonic()
+        self._running, self.started_at = True, self._env.clock.monotonic()
         self._env.scheduler.run_in_thread(lambda: self._timed(work), self._on_sync_done)
 
     def _on_sync_done(self, durations: tuple[float, float], error: BaseException | None) -> None:
-        self._running, self.began_at = False, math.inf
+        self._running, self.started_at = False, math.inf
         if self._done is not None:
             self._done.set()
         if error is not None:

@@ -175,7 +175,7 @@ class Wal:
         is_long = len(entries) > LOAD_BATCH_MAX and entries[0][1] < self._loaded_from
         return entries[:LOAD_BATCH_MAX] if is_long else entries
 
-    def loaded(self, entries: list[tuple[bytes, int, int]]) -> list[tuple[bytes, int, int]]:
+    def load_payloads(self, entries: list[tuple[bytes, int, int]]) -> list[tuple[bytes, int, int]]:
         """Return a contiguous run of entries with any evicted payloads read back from disk. Raises OSError."""
         if not entries or entries[0][1] >= self._loaded_from:
             return entries

@@ -104,7 +104,7 @@ class Bootstrap:
             self._transport.stop()
 
     @property
-    def why_waiting(self) -> str:
+    def waiting_reason(self) -> str:
         """An explanation for the operator of why this node is still waiting."""
         if self._conflicts:
             return self._conflicts[min(self._conflicts)]
@@ -142,7 +142,7 @@ class Bootstrap:
     # --- called by the transport --------------------------------------------------------------------------------------
 
     def accept(self, identity: Identity) -> tuple[str, str] | None:
-        rejection = self.judge(identity)
+        rejection = self.check_peer(identity)
         if rejection is None and self._node_ids.get(identity.name) != identity.node_id:
             self._node_ids[identity.name] = identity.node_id
             for name in self._peers:
@@ -151,7 +151,7 @@ class Bootstrap:
             self._conflicts.pop(identity.name, None)
         return rejection
 
-    def judge(self, identity: Identity) -> tuple[str, str] | None:
+    def check_peer(self, identity: Identity) -> tuple[str, str] | None:
         if identity.name in self._peers:
             return None
         return "member_unknown", f"{identity.name} is not an initial member of this cluster"
@@ -188,7 +188,7 @@ class Bootstrap:
 
     def _remind(self) -> None:
         self._reminder.start(6 * _REMINDER_DELAY_S, self._remind)
-        self._log.warning("no cluster yet", message=self.why_waiting)
+        self._log.warning("no cluster yet", message=self.waiting_reason)
 
 
 class _BootstrapTransport(Transport):
@@ -200,8 +200,8 @@ class _BootstrapTransport(Transport):
         super().__init__(env, identity, listen_address, bootstrap, log, frame_bytes_max=1024)  # fits an id or an error
         self._bootstrap = bootstrap
 
-    def judge(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
-        rejection = super().judge(connection, hello)
+    def check_peer(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
+        rejection = super().check_peer(connection, hello)
         if rejection is not None and rejection[0] in ("wrong_cluster", "unavailable"):
             self._bootstrap.on_cluster_mismatch(hello.identity)
         return rejection

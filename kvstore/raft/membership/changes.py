@@ -158,12 +158,12 @@ class Changes:
 
         self._change(change, done)
 
-    def identify(self, reported: dict[str, Member]) -> bool:
+    def record_identities(self, reported: dict[str, Member]) -> bool:
         """Record the node ids, keys and addresses that members reported. Return False if the caller should retry.
 
         The recorded node id later reveals whether a node has lost its disk.
         """
-        updated = self._certify(self.members.identify(reported))
+        updated = self._certify(self.members.record_identities(reported))
         if updated != self.members:
             if not self._leader.accepting or self._is_change_blocked():
                 return False

@@ -89,17 +89,17 @@ class Roster:
         committed_at: tuple[int, int],
     ) -> None:
         """Set the current and the committed configuration, each with a (term, index) at which it is in effect."""
-        members, committed = members.within(self.own.cluster_id), committed.within(self.own.cluster_id)
+        members, committed = members.for_cluster(self.own.cluster_id), committed.for_cluster(self.own.cluster_id)
         self._members, self._members_at = members, members_at
         self._committed, self._committed_at = committed, committed_at
         name, node_id = self.own.name, self.own.node_id
-        if not members.holds(name, node_id):
-            members, members_at = committed, committed_at if committed.holds(name, node_id) else _NO_POSITION
+        if not members.has_member(name, node_id):
+            members, members_at = committed, committed_at if committed.has_member(name, node_id) else _NO_POSITION
         credential = members.credential(name, node_id)
         self.own = msgspec.structs.replace(
             self.own, member_at=members_at, admissions=credential.admissions if credential else ()
         )
-        self._seen = {name: identity for name, identity in self._seen.items() if self.judge(identity) is None}
+        self._seen = {name: identity for name, identity in self._seen.items() if self.check_peer(identity) is None}
         self._update_voters()
 
     def _update_voters(self) -> None:
@@ -108,11 +108,11 @@ class Roster:
 
     # --- authorisation ------------------------------------------------------------------------------------------------
 
-    def judge(self, identity: Identity) -> tuple[str, str] | None:
+    def check_peer(self, identity: Identity) -> tuple[str, str] | None:
         """Return None if the peer may connect, or (error code, message) otherwise."""
         name, node_id = identity.name, identity.node_id
         member = self._members.get(name)
-        if (member is not None and member.node_id in ("", node_id)) or self._committed.holds(name, node_id):
+        if (member is not None and member.node_id in ("", node_id)) or self._committed.has_member(name, node_id):
             credential = self._members.credential(name, node_id) or self._committed.credential(name, node_id)
             if credential is None or (identity.key == credential.key and proofs.is_signed(identity, self.own.name)):
                 return None
@@ -164,11 +164,13 @@ class Roster:
         if self.own.member_at == _NO_POSITION:  # an initial member that never saw its id recorded
             return code == "not_a_member" and name in self._configured and self._members.is_voter(name)
         # If this node's addition is uncommitted, the entry may have been lost, and the node may join again.
-        return code == "removed_from_cluster" and (self._committed.holds(name, node_id) or self._members.is_voter(name))
+        return code == "removed_from_cluster" and (
+            self._committed.has_member(name, node_id) or self._members.is_voter(name)
+        )
 
     # --- reported identities ------------------------------------------------------------------------------------------
 
-    def note(self, identity: Identity) -> bool:
+    def record(self, identity: Identity) -> bool:
         """Record an accepted node's identity, and return whether it is new or has changed."""
         is_new = self._seen.get(identity.name) != identity
         self._seen[identity.name] = identity
@@ -178,7 +180,7 @@ class Roster:
         self._update_voters()
         return is_new
 
-    def remembers(self, name: str) -> bool:
+    def has_seen(self, name: str) -> bool:
         """Return whether a node of this name was accepted and has not been evicted since."""
         return name in self._seen
 
@@ -196,7 +198,7 @@ class Roster:
         identity = self.own if name == self.own.name else self._seen.get(name)
         return identity if identity is not None and node_id in ("", identity.node_id) else None
 
-    def keys_of(self, config: Configuration) -> dict[str, bytes]:
+    def reported_keys(self, config: Configuration) -> dict[str, bytes]:
         """Return the public keys that these members have presented, by name."""
         reported = (self._get_identity(member.name, member.node_id) for member in config.members if member.node_id)
         return {

@@ -100,7 +100,7 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
         )
         return msgspec.msgpack.encode(stored)
 
-    def within(self, cluster_id: str) -> Configuration:
+    def for_cluster(self, cluster_id: str) -> Configuration:
         """Return this configuration, stripped of its keys if a different cluster recorded them."""
         return self if self.cluster_id == cluster_id else Configuration(self.members)
 
@@ -114,7 +114,7 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
                 return member
         return None
 
-    def holds(self, name: str, node_id: str) -> bool:
+    def has_member(self, name: str, node_id: str) -> bool:
         """Return whether a member has this name and node id. Names alone can be reused."""
         member = self.get(name)
         return member is not None and member.node_id == node_id
@@ -122,7 +122,7 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
     def credential(self, name: str, node_id: str) -> Credential | None:
         """Return the credential of the member with this name and node id; None if there is none."""
         matches = (credential for credential in self.credentials if credential.name == name)
-        return next(matches, None) if self.holds(name, node_id) else None
+        return next(matches, None) if self.has_member(name, node_id) else None
 
     def is_voter(self, name: str) -> bool:
         member = self.get(name)
@@ -202,7 +202,7 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
         self._require_member(name)
         return self._require_quorum(Configuration.of(member for member in self.members if member.name != name), alive)
 
-    def identify(self, reported: dict[str, Member]) -> Configuration:
+    def record_identities(self, reported: dict[str, Member]) -> Configuration:
         """Record the addresses and node ids that members last reported. A known node id is never replaced."""
 
         def update(member: Member) -> Member:

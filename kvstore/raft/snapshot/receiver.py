@@ -211,7 +211,7 @@ class SnapshotReceiver:
     def _start(self, inbound: _InboundStream, offer: Offer) -> None:
         countdown = Countdown(self._env.scheduler.call_later)
         positions = [0] * len(offer.files)
-        transfer = self._transfer = _Transfer(inbound.peer, offer, self._directory.new(), positions, countdown)
+        transfer = self._transfer = _Transfer(inbound.peer, offer, self._directory.new_state(), positions, countdown)
         transfer.inbound = inbound
         inbound.transfer = transfer
         self._log.info("receiving a snapshot", sender=transfer.peer, index=offer.index, size_bytes=offer.size_bytes)

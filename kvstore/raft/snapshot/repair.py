@@ -210,13 +210,13 @@ class Repair:
     # --- called by the transport --------------------------------------------------------------------------------------
 
     def accept(self, identity: Identity) -> tuple[str, str] | None:
-        rejection = self.judge(identity)
-        if rejection is None and self._roster.note(identity):
+        rejection = self.check_peer(identity)
+        if rejection is None and self._roster.record(identity):
             self._transport.set_peers(self._roster.addresses(), self._roster.fallback_addresses())
         return rejection
 
-    def judge(self, identity: Identity) -> tuple[str, str] | None:
-        return self._roster.judge(identity)
+    def check_peer(self, identity: Identity) -> tuple[str, str] | None:
+        return self._roster.check_peer(identity)
 
     def _on_refused(self, peer: str, code: str) -> None:
         if self._roster.is_removed_by(peer, code):

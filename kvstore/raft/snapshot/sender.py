@@ -282,8 +282,8 @@ class SnapshotSender:
 class _Attempt:
     """The `StreamHandler` for one attempt, which keeps late events from reaching the next attempt."""
 
-    def __init__(self, sending: SnapshotSender) -> None:
-        self._sender: SnapshotSender | None = sending
+    def __init__(self, sender: SnapshotSender) -> None:
+        self._sender: SnapshotSender | None = sender
         self.connection: Connection | None = None
 
     def detach(self, error: KvError) -> None:
@@ -307,6 +307,6 @@ class _Attempt:
             self._sender.drained()
 
     def closed(self, error: KvError) -> None:
-        sending, self._sender = self._sender, None
-        if sending is not None:
-            sending.closed(error)
+        sender, self._sender = self._sender, None
+        if sender is not None:
+            sender.closed(error)

@@ -89,12 +89,12 @@ class Snapshots:
         """
         assert peer not in self._recipients, f"a snapshot is already being sent to {peer}"
         assert not self._is_stopped
-        copy = self._pending_checkpoint
-        if copy is None:
-            copy = self._pending_checkpoint = _SharedCheckpoint(self._directory.new_checkpoint())
-            self._take_checkpoint(copy)
-        copy.peers.add(peer)
-        self._recipients[peer] = _Recipient(done, copy)
+        checkpoint = self._pending_checkpoint
+        if checkpoint is None:
+            checkpoint = self._pending_checkpoint = _SharedCheckpoint(self._directory.new_checkpoint())
+            self._take_checkpoint(checkpoint)
+        checkpoint.peers.add(peer)
+        self._recipients[peer] = _Recipient(done, checkpoint)
 
     def run_in_background(
         self, work: Callable[[str, Callable[[], bool]], T], done: Callable[[T, BaseException | None], None]
@@ -124,7 +124,7 @@ class Snapshots:
         self._worker.run(run, on_done)
 
     @property
-    def taking(self) -> bool:
+    def is_using_machine(self) -> bool:
         """Whether a thread may be using the state machine now."""
         return self._worker.is_busy
 
@@ -187,28 +187,30 @@ class Snapshots:
 
     # --- taking checkpoints -------------------------------------------------------------------------------------------
 
-    def _take_checkpoint(self, copy: _SharedCheckpoint) -> None:
+    def _take_checkpoint(self, checkpoint: _SharedCheckpoint) -> None:
         snapshot_id = f"{self._env.rng.getrandbits(64):016x}"
         self._worker.run(
-            lambda: take_snapshot(self._env.files, self._machine, copy.path, snapshot_id),
-            lambda offer, error: self._on_checkpoint_written(copy, offer, error),
+            lambda: take_snapshot(self._env.files, self._machine, checkpoint.path, snapshot_id),
+            lambda offer, error: self._on_checkpoint_written(checkpoint, offer, error),
         )
 
-    def _on_checkpoint_written(self, copy: _SharedCheckpoint, offer: Offer | None, error: BaseException | None) -> None:
-        if self._pending_checkpoint is copy:
+    def _on_checkpoint_written(
+        self, checkpoint: _SharedCheckpoint, offer: Offer | None, error: BaseException | None
+    ) -> None:
+        if self._pending_checkpoint is checkpoint:
             self._pending_checkpoint = None
         if error is not None:
-            self._directory.release(copy.path)
+            self._directory.release(checkpoint.path)
             failure = _as_kv_error(error)
-            for peer in sorted(copy.peers):
+            for peer in sorted(checkpoint.peers):
                 self._report(self._recipients.pop(peer), failure)
             return
         assert offer is not None
-        copy.offer = offer
-        if not copy.peers:
-            self._remove(copy)  # all peers were cancelled
+        checkpoint.offer = offer
+        if not checkpoint.peers:
+            self._remove(checkpoint)  # all peers were cancelled
             return
-        for peer in sorted(copy.peers):
+        for peer in sorted(checkpoint.peers):
             self._start(peer, self._recipients[peer], offer)
 
     def _start(self, peer: str, recipient: _Recipient, offer: Offer) -> None:
@@ -248,22 +250,24 @@ class Snapshots:
             self._sent_count += 1
             recipient.done(None, recipient.copy.offer.checkpoint)
 
-    def _release(self, copy: _SharedCheckpoint, peer: str) -> None:
-        copy.peers.discard(peer)
-        if not copy.peers and copy.offer is not None:
-            self._remove(copy)
-        elif not copy.peers and self._pending_checkpoint is copy:
+    def _release(self, checkpoint: _SharedCheckpoint, peer: str) -> None:
+        checkpoint.peers.discard(peer)
+        if not checkpoint.peers and checkpoint.offer is not None:
+            self._remove(checkpoint)
+        elif not checkpoint.peers and self._pending_checkpoint is checkpoint:
             self._pending_checkpoint = None  # unused, so let the next peer get a fresh one
 
-    def _remove(self, copy: _SharedCheckpoint) -> None:
+    def _remove(self, checkpoint: _SharedCheckpoint) -> None:
         def on_removed(_: None, error: BaseException | None) -> None:
-            self._directory.release(copy.path)
+            self._directory.release(checkpoint.path)
             if error is not None:
                 self._log.warning(
-                    "could not remove a checkpoint; will retry at the next start", path=copy.path, error=str(error)
+                    "could not remove a checkpoint; will retry at the next start",
+                    path=checkpoint.path,
+                    error=str(error),
                 )
 
-        self._worker.run(lambda: self._env.files.remove_tree(copy.path), on_removed)
+        self._worker.run(lambda: self._env.files.remove_tree(checkpoint.path), on_removed)
 
 
 def _as_kv_error(error: BaseException) -> KvError:

@@ -61,7 +61,7 @@ class StateDirectory:
         """Return the path of the current state without writing anything."""
         return f"{self._directory}/{self._read_pointer()}"
 
-    def found(self) -> str:
+    def existing_path(self) -> str:
         """Return the path of the current state, or "" if it has not been created yet."""
         path = self.peek()
         return "" if all(map(_NON_DATA_FILE.fullmatch, self._files.list_dir(path))) else path
@@ -89,7 +89,7 @@ class StateDirectory:
             )
         return name
 
-    def new(self) -> str:
+    def new_state(self) -> str:
         """Reserve a unique path for an incoming snapshot, without creating it."""
         return self._reserve_path("state")
 

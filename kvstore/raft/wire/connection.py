@@ -127,7 +127,7 @@ def refusal_frame(code: str, message: str) -> bytes:
 class Owner(Protocol):
     """The callbacks of a connection, all of which run on the event loop."""
 
-    def judge(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
+    def check_peer(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
         """Return None to accept the peer, or (error code, message) to reject it."""
 
     def opened(self, connection: Connection) -> None:
@@ -414,11 +414,11 @@ class Connection(asyncio.Protocol):
                 assert self._stream is not None
                 self._stream.close()
         elif kind == (_Kind.WELCOME if self.dialled else _Kind.HELLO) and not self.is_open:
-            self._shake_hands(body)
+            self._handle_handshake(body)
         else:
             self._close_malformed(f"unexpected frame of kind {kind}", "malformed_frame")
 
-    def _shake_hands(self, body: bytes) -> None:
+    def _handle_handshake(self, body: bytes) -> None:
         if len(body) < _PREFIX.size or not body.startswith(MAGIC):
             self._close_malformed("not a kvstore peer handshake", "malformed_frame")
             return
@@ -435,7 +435,7 @@ class Connection(asyncio.Protocol):
         hello = self._decode(_hello_decoder, memoryview(body)[_PREFIX.size :])
         if hello is None:
             return
-        rejection = self._owner.judge(self, hello)
+        rejection = self._owner.check_peer(self, hello)
         if rejection is not None:
             self.close(error_for(*rejection), notify_peer=True)
         if self._is_closed:  # the owner may also have closed it in `check_peer`

@@ -38,11 +38,11 @@ class Outbox:
         self._heartbeats: dict[str, _PendingMessage] = {}  # each peer's empty append in this iteration
         self._last_encoded: tuple[AppendEntries, bytes] | None = None
 
-    def add(self, peer: str, message: Message, needs: int) -> None:
+    def add(self, peer: str, message: Message, required_position: int) -> None:
         """Queue a message to be sent once the log is durable up to `required_position`."""
-        self._pending.append(_PendingMessage(peer, message, None, needs))
+        self._pending.append(_PendingMessage(peer, message, None, required_position))
 
-    def add_append(self, peer: str, raw: dict[str, Any], needs: int) -> bool:
+    def add_append(self, peer: str, raw: dict[str, Any], required_position: int) -> bool:
         """Queue an append given in pysyncobj's format. Return False if the peer has reached this iteration's limit."""
         entries = raw["entries"]
         append = AppendEntries(
@@ -54,7 +54,7 @@ class Outbox:
         )
         if not entries and peer in self._iteration_bytes:
             return True  # an append with entries also serves as a heartbeat
-        pending = _PendingMessage(peer, None, append, needs)
+        pending = _PendingMessage(peer, None, append, required_position)
         self._pending.append(pending)
         if not entries:
             self._heartbeats[peer] = pending
@@ -102,7 +102,7 @@ class Outbox:
     def drop_other_terms(self, term: int) -> None:
         self._pending = [w for w in self._pending if (w.append or w.message).term == term]  # type: ignore[union-attr]
 
-    def drop(self) -> None:
+    def clear(self) -> None:
         self._pending.clear()
 
     def __len__(self) -> int:

@@ -70,7 +70,7 @@ class TransportHandler(Protocol):
         Called for both incoming and outgoing connections. May call `set_peers`.
         """
 
-    def judge(self, identity: Identity) -> tuple[str, str] | None:
+    def check_peer(self, identity: Identity) -> tuple[str, str] | None:
         """Recheck a connected peer after a possible configuration change. Must have no side effects."""
 
     def peer_up(self, name: str) -> None:
@@ -236,7 +236,7 @@ class Transport:
         for connection in list(self._connections):
             if connection.is_open:
                 assert connection.peer_identity is not None
-                rejection = self._handler.judge(connection.peer_identity)
+                rejection = self._handler.check_peer(connection.peer_identity)
                 if rejection is not None:
                     # Close a relay gracefully, so that it receives the response to the request that removed it.
                     (connection.close if connection.purpose is Purpose.RELAY else connection.abort)(
@@ -369,7 +369,7 @@ class Transport:
         self._pending_handshakes[connection] = None
         return connection
 
-    def judge(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
+    def check_peer(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
         local, remote = self.identity, hello.identity
         names = connection.certified_names
         if names is not None and remote.name not in names:

@@ -70,7 +70,7 @@ class Maintenance:
 
     def _tick(self) -> None:
         self._countdown.start(_INTERVAL_S, self._tick)
-        self._raft.ask_clocks()
+        self._raft.poll_clocks()
         if self._raft.accepting:
             self._raise_version()
             self._expire_leases()

@@ -34,12 +34,12 @@ def test_the_common_version_is_the_lowest_of_all_members() -> None:
     roster = Roster(own_identity(RaftConfig(name="a", cluster_id="c", members=members, version=3), "1"))
     roster.set_members(Configuration(members), (0, 0), Configuration(), (0, 0))
     assert roster.common_version == 0, "b was not heard"
-    roster.note(Identity("c", "b", "2"))
+    roster.record(Identity("c", "b", "2"))
     assert roster.common_version == 1, "a node that does not report its version has the first one"
-    roster.note(Identity("c", "b", "2", version=2))
-    roster.note(Identity("c", "stranger", "3"))
+    roster.record(Identity("c", "b", "2", version=2))
+    roster.record(Identity("c", "stranger", "3"))
     assert roster.common_version == 2
-    roster.note(Identity("c", "b", "2", version=9))
+    roster.record(Identity("c", "b", "2", version=9))
     assert roster.common_version == 3
 
 
@@ -47,10 +47,10 @@ def test_the_version_of_a_replaced_node_does_not_count_for_its_successor() -> No
     member = model.Member("b", "", "", "new", False)
     roster = Roster(own_identity(RaftConfig(name="a", cluster_id="c", members=(), version=3), "1"))
     roster.set_members(Configuration((member,)), (0, 0), Configuration(), (0, 0))
-    roster.note(Identity("c", "b", "old", version=3))
+    roster.record(Identity("c", "b", "old", version=3))
     assert (roster.version_of("b", "old"), roster.version_of("b", "")) == (3, 3)
     assert (roster.version_of("b", "new"), roster.common_version) == (0, 0), "the new node was not heard yet"
-    roster.note(Identity("c", "b", "new", version=2))
+    roster.record(Identity("c", "b", "new", version=2))
     assert (roster.version_of("b", "new"), roster.common_version) == (2, 2)
 
 

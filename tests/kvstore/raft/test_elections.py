@@ -16,7 +16,7 @@ def elections(draw: float = 0.5, now: float = 100.0) -> Elections:
 def test_the_deadline_lies_between_the_two_timeouts(draw: float, wait_s: float) -> None:
     one = elections(draw)
     assert one.deadline == pytest.approx(100.0 + wait_s)
-    one.postpone(200.0)
+    one.reset_deadline(200.0)
     assert one.deadline == pytest.approx(200.0 + wait_s)
 
 
@@ -24,7 +24,7 @@ def test_each_deadline_is_random() -> None:
     chance = Draws(0.0)
     one = Elections(chance, 0.5, 1.0, 100.0)
     chance.value = 0.8
-    one.postpone(100.0)
+    one.reset_deadline(100.0)
     assert one.deadline == pytest.approx(100.9)
 
 

@@ -68,7 +68,7 @@ def busy(names: str = "abc") -> tuple[Cluster, RaftNode, list[RaftNode]]:
     leader = cluster.elect()
     for _ in range(20):
         write_s(cluster, leader)
-        if skipped := [cluster.nodes[name] for name in leader._engine._skipped]:
+        if skipped := [cluster.nodes[name] for name in leader._engine._deferred_peers]:
             assert len(skipped) == len(names) // 2
             return cluster, leader, skipped
     raise AssertionError("each entry goes to all followers at once")

@@ -448,8 +448,8 @@ def test_an_append_with_entries_replaces_the_notice_of_a_commit() -> None:
 
 def test_peers_that_read_hear_of_a_commit_at_once_and_only_once() -> None:
     lone = leader_after_a_commit()
-    lone.engine.tell_commit()
-    lone.engine.tell_commit()
+    lone.engine.flush_commit_notice()
+    lone.engine.flush_commit_notice()
     assert commits_told(lone, after_s=0) == [3]
 
 

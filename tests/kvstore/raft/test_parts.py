@@ -50,10 +50,10 @@ def commit(known: Roster, at: tuple[int, int], *members: Member) -> None:
 
 def test_only_a_known_name_with_another_node_id_is_refused() -> None:
     known = roster(Member("b", "b:1", "", "id-b", True), Member("c", "c:1", "", "", True))
-    assert known.judge(identity("b", "id-b")) is None
-    assert known.judge(identity("c", "whichever")) is None  # its id is not recorded yet
-    assert known.judge(identity("d", "id-d")) is None  # may be newer than our log
-    refusal = known.judge(identity("b", "another"))
+    assert known.check_peer(identity("b", "id-b")) is None
+    assert known.check_peer(identity("c", "whichever")) is None  # its id is not recorded yet
+    assert known.check_peer(identity("d", "id-d")) is None  # may be newer than our log
+    refusal = known.check_peer(identity("b", "another"))
     assert refusal is not None
     assert refusal[0] == "node_identity_changed"
     assert "kvstore leave b" in refusal[1]
@@ -65,8 +65,8 @@ def test_a_node_that_missed_a_replacement_accepts_the_new_member() -> None:
     known = roster(Member("b", "b:1", "", "id-b", True))
     replaced = identity("b", "another", "moved:1")
     for member_at, is_let_in in (((0, 0), False), ((1, 99), False), ((2, 10), False), ((2, 11), True), ((3, 1), True)):
-        assert (known.judge(msgspec.structs.replace(replaced, member_at=member_at)) is None) == is_let_in
-    known.note(msgspec.structs.replace(replaced, member_at=(2, 11)))
+        assert (known.check_peer(msgspec.structs.replace(replaced, member_at=member_at)) is None) == is_let_in
+    known.record(msgspec.structs.replace(replaced, member_at=(2, 11)))
     assert known.addresses() == {"b": "moved:1"}  # the new node must get answers
     commit(known, (3, 12), Member("b", "b:2", "", "id-b", True))
     assert known.addresses() == {"b": "b:2"}  # the newer configuration does not have that address
@@ -75,9 +75,9 @@ def test_a_node_that_missed_a_replacement_accepts_the_new_member() -> None:
 def test_strangers_cannot_fill_the_memory() -> None:
     """Without TLS, anybody can report any name. The members and the newest strangers are still known."""
     known = roster(Member("b", "b:1", "", "id-b", True))
-    known.note(identity("b", "id-b", "moved:1"))
+    known.record(identity("b", "id-b", "moved:1"))
     for number in range(3 * UNKNOWN_MAX):
-        assert known.note(identity(f"stranger-{number}", "id"))
+        assert known.record(identity(f"stranger-{number}", "id"))
     addresses = known.addresses()
     assert len(addresses) == len(known.seen) - 1 == UNKNOWN_MAX + 1
     assert addresses["b"] == "moved:1"
@@ -95,17 +95,17 @@ def test_a_node_says_where_in_the_log_it_became_a_member() -> None:
 
 def test_a_repeated_identity_is_not_news() -> None:
     known = roster()
-    assert known.note(identity("b", "id-b"))
-    assert not known.note(identity("b", "id-b"))
-    assert known.note(identity("b", "id-b", "moved:1"))
+    assert known.record(identity("b", "id-b"))
+    assert not known.record(identity("b", "id-b"))
+    assert known.record(identity("b", "id-b", "moved:1"))
     assert known.seen["b"] == Member("b", "moved:1", "", "id-b", False)
 
 
 def test_a_node_is_dialled_at_its_last_reported_address() -> None:
     known = roster(Member("a", "a:1", "", "id-a", True), Member("b", "b:1", "", "id-b", True))
     assert known.addresses() == {"b": "b:1"}
-    known.note(identity("b", "id-b", "moved:1"))
-    known.note(identity("d", "id-d"))  # not a member yet, but it gets answers
+    known.record(identity("b", "id-b", "moved:1"))
+    known.record(identity("d", "id-d"))  # not a member yet, but it gets answers
     assert known.addresses() == {"b": "moved:1", "d": "d:1"}
     commit(known, (2, 11), Member("b", "new:1", "", "id-new", False))
     assert known.addresses()["b"] == "new:1"  # the other address came from another node
@@ -238,7 +238,7 @@ class World:
             Lines(),
             heartbeat_s=0.1,
         )
-        self.replicas.connect("b")
+        self.replicas.update_connected("b")
 
     def ask(self) -> None:
         """Do what the engine does while it regards the peer as connected."""
@@ -272,8 +272,8 @@ def test_a_declined_snapshot_raises_no_alarm_and_its_pause_ends_with_the_repair(
     world.snapshots.finish(Refused("another voter is sending one", code="snapshot_declined"), None)
     world.ask()
     assert (world.snapshots.begun, world.replicas.alarms) == (["b"], ())
-    world.replicas.down("b")
-    world.replicas.up("b")
+    world.replicas.peer_down("b")
+    world.replicas.peer_up("b")
     world.ask()
     assert world.snapshots.begun == ["b", "b"]
 
@@ -292,7 +292,7 @@ def test_a_peer_that_waits_for_its_pause_to_end_stays_due() -> None:
     world.ask()
     assert world.snapshots.begun == ["b"]
     assert world.replicas.due is not None
-    world.replicas.up("b")  # a new connection does not change that
+    world.replicas.peer_up("b")  # a new connection does not change that
     assert "b" not in world.engine.connected
 
 
@@ -349,7 +349,7 @@ def test_the_pause_of_a_removed_member_is_forgotten() -> None:
     world.replicas.set_members({"c"})
     assert world.replicas.due is None
     world.replicas.set_members({"b", "c"})
-    world.replicas.connect("b")
+    world.replicas.update_connected("b")
     world.ask()
     assert world.snapshots.begun == ["b", "b"]
 

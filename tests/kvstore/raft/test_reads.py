@@ -27,7 +27,7 @@ class View:
         self.leader = "a"
         self.commits_told = 0
 
-    def tell_commit(self) -> None:
+    def flush_commit_notice(self) -> None:
         self.commits_told += 1
 
 

@@ -110,7 +110,7 @@ def test_a_node_that_flushes_or_compacts_syncs_in_a_thread(monkeypatch: pytest.M
         return running
 
     assert not is_threaded()
-    leader._flush.is_wanted = True
+    leader._flush.is_requested = True
     cluster.until(lambda: leader._flush.running)
     assert is_threaded()
     cluster.time.advance(1.0)
@@ -126,6 +126,6 @@ def test_a_long_log_is_dropped_in_parts_without_another_flush(monkeypatch: pytes
     leader = cluster.elect()
     for number in range(20):
         cluster.commit(number)
-    leader._flush.is_wanted = True
+    leader._flush.is_requested = True
     cluster.until(lambda: leader._wal.first_index == leader.machine.applied_index)
     assert leader._wal.member_entries == []

@@ -48,7 +48,7 @@ class Cluster:
     def ask(self) -> None:
         round_id = self.clocks.start_round(self.monotonic(), self.wall_ms())
         for name in self.up:
-            self.clocks.responded(name, round_id, self.wall_ms(name), self.monotonic())
+            self.clocks.record_reply(name, round_id, self.wall_ms(name), self.monotonic())
 
     def wait(self, seconds: int) -> None:
         for _ in range(seconds):

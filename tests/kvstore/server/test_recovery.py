@@ -39,7 +39,7 @@ from tests.support.fakes.network import run
 def test_a_passing_shortage_does_not_count_as_a_broken_disk(error: Exception) -> None:
     assert exhausted_resource(error)
     failure = StorageFailure(error)
-    assert failure.lacks
+    assert failure.missing_resource
     assert failure.code == "storage_failed"
     assert "goes on by itself" in failure.message
 
@@ -47,7 +47,7 @@ def test_a_passing_shortage_does_not_count_as_a_broken_disk(error: Exception) ->
 @pytest.mark.parametrize("error", [OSError(errno.EIO, ""), OSError(errno.EROFS, ""), RuntimeError("a bug"), OSError()])
 def test_other_failures_are_not_shortages(error: Exception) -> None:
     assert not exhausted_resource(error)
-    assert not StorageFailure(error).lacks
+    assert not StorageFailure(error).missing_resource
     assert "restart the node" in StorageFailure(error).message
 
 
@@ -121,9 +121,9 @@ def test_only_a_node_that_lacked_disk_space_waits_for_space() -> None:
     """A node that stopped for another reason had worked with the present free space, and can go on with it."""
     files = CountingFiles(capacity_bytes=1)
     files.make_dirs("/data/state")
-    check_headroom(files, "/data", StorageFailure(OSError(errno.EMFILE, "")).room_bytes)
+    check_headroom(files, "/data", StorageFailure(OSError(errno.EMFILE, "")).required_bytes)
     with pytest.raises(OSError, match="No space"):
-        check_headroom(files, "/data", StorageFailure(OSError(errno.ENOSPC, "")).room_bytes)
+        check_headroom(files, "/data", StorageFailure(OSError(errno.ENOSPC, "")).required_bytes)
 
 
 @pytest.mark.parametrize("error", [OSError(errno.EMFILE, "Too many open files"), MemoryError()])
@@ -187,11 +187,11 @@ def test_a_turn_that_ran_out_of_memory_leaves_a_log_that_can_be_read(
 
 
 class Setup:
-    """A recovery. `lacks` and `refuses` decide how its `look` and `reopen` end."""
+    """A recovery. `missing_resource` and `refuses` decide how its `look` and `reopen` end."""
 
     def __init__(self) -> None:
         self.world = World()
-        self.lacks: Exception | None = None
+        self.missing_resource: Exception | None = None
         self.refuses: Exception | None = None
         self.looks = self.reopened = 0
         self.given_up: list[KvError] = []
@@ -200,8 +200,8 @@ class Setup:
 
     def _look(self) -> None:
         self.looks += 1
-        if self.lacks is not None:
-            raise self.lacks
+        if self.missing_resource is not None:
+            raise self.missing_resource
 
     async def _reopen(self) -> None:
         if self.refuses is not None:
@@ -219,12 +219,12 @@ FULL = OSError(errno.ENOSPC, "No space left on device")
 
 async def test_a_recovery_waits_for_resources_and_then_opens_the_data_once() -> None:
     setup = Setup()
-    setup.lacks = FULL
+    setup.missing_resource = FULL
     setup.recovery.begin()
     for _ in range(10):
         await setup.advance(PROBE_S)
     assert (setup.looks, setup.reopened) == (10, 0)
-    setup.lacks = None
+    setup.missing_resource = None
     await setup.advance(PROBE_S)
     await setup.advance(100 * PROBE_S)
     assert (setup.looks, setup.reopened) == (11, 1)
@@ -287,12 +287,12 @@ async def test_a_lasting_failure_is_reported_and_not_retried(error: Exception, t
 @pytest.mark.parametrize("steps", [[], [PROBE_S]])
 async def test_a_node_that_is_stopped_does_not_come_back(steps: list[float]) -> None:
     setup = Setup()
-    setup.lacks = FULL
+    setup.missing_resource = FULL
     setup.recovery.begin()
     for step in steps:
         await setup.advance(step)
     await setup.recovery.stop()
-    setup.lacks = None
+    setup.missing_resource = None
     await setup.advance(100 * PROBE_S)
     assert setup.reopened == 0
 

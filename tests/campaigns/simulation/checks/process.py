@@ -109,7 +109,7 @@ class Watch:
     def _check_log_at_start(self) -> None:
         previous_term: int | None = None
         committed, known = self.ledger.committed, self.ledger.entries
-        for payload, index, term in self.wal.loaded(self.entries):
+        for payload, index, term in self.wal.load_payloads(self.entries):
             if previous_term is None and payload == RESET_PAYLOAD:
                 # The log's first entry stands for a snapshot. This log does not hold what the entry contained.
                 self.ledger.check_applied(self.name, index, term)

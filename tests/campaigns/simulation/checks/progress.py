@@ -121,7 +121,7 @@ class Progress:
     def _members(self, configuration: Configuration) -> set[str]:
         """Return the members that are healthy now. Another node that has a member's name does not count."""
         newest_id = self._world.checks.newest_id
-        return {name for name in self._rafts if configuration.holds(name, newest_id(name))}
+        return {name for name in self._rafts if configuration.has_member(name, newest_id(name))}
 
     def _healthy_majority(self, committed: Configuration) -> tuple[str, ...]:
         """Return a group that has been healthy for `HEALTHY_S`, or none. It is a majority in the committed

@@ -479,7 +479,7 @@ class Machine:
         if self.node is None:
             return False
         raft: Any = self.node.raft
-        return not raft._flush.running and not raft._snapshots.taking
+        return not raft._flush.running and not raft._snapshots.is_using_machine
 
     def block(self, seconds: float) -> None:
         """Let no code of this machine run for some time. Called by a fault, or by a slow sync."""

@@ -572,7 +572,7 @@ def _has_not_heard_of_its_removal(machine: Machine) -> bool:
         return False
     applied = node.machine.members
     if machine.name not in member_names(node.raft.members):  # its log has the removal, but not that it is committed
-        return bool(applied) and Configuration.decode(applied).holds(machine.name, node.raft.node_id)
+        return bool(applied) and Configuration.decode(applied).has_member(machine.name, node.raft.node_id)
     return any(member.name == machine.name and member.voter for member in node.raft.members) or (
         bool(applied) and Configuration.decode(applied).get(machine.name) is not None
     )

@@ -69,7 +69,7 @@ class Intruders:
         assert member is not None
         forged = replace(_OWN_KEY.admit(cluster_id, _OWN_KEY.public, _FAR), signer=real.key)
         made = [Identity(cluster_id, "stranger", "id", member_at=(_FAR, _FAR), admissions=(forged,))]
-        if real.name != raft.config.name and raft._members.holds(member.name, member.node_id):
+        if real.name != raft.config.name and raft._members.has_member(member.name, member.node_id):
             made.append(Identity(cluster_id, member.name, member.node_id))
         return [(identity, _OWN_KEY) for identity in made]
 
@@ -81,7 +81,7 @@ class Intruders:
         found = []
         for node_id, (roster, key) in self._stolen.items():
             own = roster.own
-            is_member = ledger.is_member(own.name, node_id) or raft._members.holds(own.name, node_id)
+            is_member = ledger.is_member(own.name, node_id) or raft._members.has_member(own.name, node_id)
             if node_id in ledger.removed and not is_member and own.name != raft.config.name:
                 found.append((replace(own, member_at=(_FAR, _FAR)), key))
         return found

@@ -65,7 +65,7 @@ def state_of(machine: Machine) -> NodeState:
     status = raft.status()
     wal = raft._wal  # type: ignore[attr-defined]  # the port knows no log; the real node has one
     try:
-        entries = wal.loaded(wal.entries)
+        entries = wal.load_payloads(wal.entries)
     except OSError:  # its disk fails, so show the entries that are in memory
         entries = [entry for entry in wal.entries if isinstance(entry[0], bytes)]
     return NodeState(

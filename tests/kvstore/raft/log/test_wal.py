@@ -597,8 +597,8 @@ def test_unloaded_entries_come_from_the_disk_and_are_checked(monkeypatch: pytest
     wal.close()
     wal = Wal.open(files, "/wal", node_id="n", segment_bytes=2048, applied_index=40)
     assert [index for payload, index, _ in wal.entries if isinstance(payload, bytes)] == [5, *range(40, 60)]
-    assert wal.loaded(wal.entries) == entries
-    assert wal.loaded(wal.entries[10:12]) == entries[10:12]
+    assert wal.load_payloads(wal.entries) == entries
+    assert wal.load_payloads(wal.entries[10:12]) == entries[10:12]
     files.open(f"/wal/{min(files.list_dir('/wal'))}").write_at(200, [b"damage"])
     with pytest.raises(OSError, match="entry 1 fails its checksum"):
-        wal.loaded(wal.entries)
+        wal.load_payloads(wal.entries)

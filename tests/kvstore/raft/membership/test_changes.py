@@ -290,24 +290,24 @@ def test_a_new_node_can_be_added_before_it_was_heard(bench: Bench) -> None:
 
 def test_node_ids_are_recorded_once_they_are_known(bench: Bench) -> None:
     seen = {"b": Member("b", "b:1", "b:2", "id-b", False)}
-    bench.changes.identify(seen)
+    bench.changes.record_identities(seen)
     known = bench.take_proposal().get("b")
     assert known is not None
     assert known.node_id == "id-b"
     assert known.voter
     bench.commit()
-    bench.changes.identify(seen)
+    bench.changes.record_identities(seen)
     assert bench.leader.proposed == []
 
 
 def test_recording_a_node_id_waits_for_other_changes(bench: Bench) -> None:
     seen = {"b": Member("b", "b:1", "b:2", "id-b", False)}
     bench.changes.add_learner(NEW, Answer())
-    bench.changes.identify(seen)
+    bench.changes.record_identities(seen)
     assert len(bench.leader.proposed) == 1
     bench.leader.proposed.clear()
     bench.leader.accepting = False
-    bench.changes.identify(seen)
+    bench.changes.record_identities(seen)
     assert bench.leader.proposed == []
 
 

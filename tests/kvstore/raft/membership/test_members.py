@@ -205,17 +205,17 @@ def test_majorities_before_and_after_a_change_share_a_node(voters: str) -> None:
 
 def test_the_node_ids_and_addresses_that_members_report_are_recorded() -> None:
     members = configuration("ab", "c")
-    changed = members.identify({"a": Member("a", "new:1", "new:2", "id-a", False)})
+    changed = members.record_identities({"a": Member("a", "new:1", "new:2", "id-a", False)})
     assert changed.get("a") == Member("a", "new:1", "new:2", "id-a", True)
     assert changed.get("b") == members.get("b")
-    assert changed.identify({"a": Member("a", "", "", "id-a", False)}) == changed
+    assert changed.record_identities({"a": Member("a", "", "", "id-a", False)}) == changed
 
 
 def test_a_known_node_id_never_changes() -> None:
-    members = configuration("ab").identify({"a": Member("a", "a:1", "", "id-a", False)})
-    assert members.identify({"a": Member("a", "evil:1", "", "another", False)}) == members
+    members = configuration("ab").record_identities({"a": Member("a", "a:1", "", "id-a", False)})
+    assert members.record_identities({"a": Member("a", "evil:1", "", "another", False)}) == members
 
 
 def test_recording_node_ids_adds_no_member() -> None:
     members = configuration("ab")
-    assert members.identify({"stranger": NEW}) == members
+    assert members.record_identities({"stranger": NEW}) == members

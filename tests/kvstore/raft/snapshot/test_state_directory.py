@@ -40,7 +40,7 @@ def test_a_switch_survives_a_power_loss_once_it_has_returned() -> None:
         files, directory = fresh()
         write(files, directory.current(), b"old")
         files.sync_dir("data/state")
-        new = directory.new()
+        new = directory.new_state()
         write(files, new, b"new")
         files.stop_after = files.operation_count + steps - 1
         try:
@@ -68,7 +68,7 @@ def test_a_power_loss_does_not_undo_the_state_that_a_start_has_used() -> None:
     for steps in range(12):
         files, directory = fresh()
         write(files, directory.current(), b"old")
-        new = directory.new()
+        new = directory.new_state()
         write(files, new, b"new")
         files.stop_after = files.operation_count + steps
         with suppress(Stopped):
@@ -81,14 +81,14 @@ def test_a_power_loss_does_not_undo_the_state_that_a_start_has_used() -> None:
 
 def test_a_fresh_path_is_never_that_of_the_current_state() -> None:
     _, directory = fresh()
-    assert directory.new() == "data/state/state-1"
+    assert directory.new_state() == "data/state/state-1"
     assert directory.current() == "data/state/state-0"
 
 
 def test_paths_are_never_reused_and_states_in_use_stay() -> None:
     files, directory = fresh()
     write(files, directory.current(), b"")
-    given = [directory.new(), directory.new_checkpoint(), directory.new()]
+    given = [directory.new_state(), directory.new_checkpoint(), directory.new_state()]
     assert len(set(given)) == 3
     for path in given:
         write(files, path, b"")
@@ -99,13 +99,13 @@ def test_paths_are_never_reused_and_states_in_use_stay() -> None:
     assert set(directory.leftovers()) == {given[1], "data/state/state-0"}
     directory.remove_leftovers(directory.leftovers())
     assert files.list_dir("data/state") == sorted(["CURRENT", *(path.rpartition("/")[2] for path in given[::2])])
-    assert StateDirectory(files, "data/state").new() not in given
+    assert StateDirectory(files, "data/state").new_state() not in given
 
 
 def test_sweep_removes_all_but_the_current_state() -> None:
     files, directory = fresh()
     write(files, directory.current(), b"kept")
-    for path in (directory.new(), directory.new_checkpoint()):
+    for path in (directory.new_state(), directory.new_checkpoint()):
         write(files, path, b"left")
     files.open("data/state/CURRENT.tmp", create=True).close()
     again = StateDirectory(files, "data/state")
@@ -131,7 +131,7 @@ def test_a_flipped_bit_in_the_pointer_is_refused_and_nothing_is_removed() -> Non
 def test_a_missing_state_is_not_replaced_by_an_empty_one() -> None:
     files, directory = fresh()
     write(files, directory.current(), b"")
-    write(files, directory.new(), b"")
+    write(files, directory.new_state(), b"")
     files.remove_tree("data/state/state-0")
     with pytest.raises(StartupError, match="state-0, but there is only"):
         StateDirectory(files, "data/state").sweep()
@@ -141,12 +141,12 @@ def test_a_missing_state_is_not_replaced_by_an_empty_one() -> None:
 def test_a_missing_pointer_is_not_replaced_if_there_is_another_state() -> None:
     files, directory = fresh()
     write(files, directory.current(), b"")
-    new = directory.new()
+    new = directory.new_state()
     write(files, new, b"")
     directory.switch(new)
     directory.sweep()
     files.remove("data/state/CURRENT")
-    for look in (StateDirectory.current, StateDirectory.found):
+    for look in (StateDirectory.current, StateDirectory.existing_path):
         with pytest.raises(StartupError, match="state-0, but there is only"):
             look(StateDirectory(files, "data/state"))
     assert files.list_dir("data/state") == ["state-1"]
@@ -154,20 +154,20 @@ def test_a_missing_pointer_is_not_replaced_if_there_is_another_state() -> None:
 
 def test_reading_the_current_state_creates_nothing() -> None:
     files = FaultyFiles()
-    assert StateDirectory(files, "data/state").found() == ""
+    assert StateDirectory(files, "data/state").existing_path() == ""
     assert not files.exists("data/state")
     directory = StateDirectory(files, "data/state")
     path = directory.current()
-    assert directory.found() == ""
+    assert directory.existing_path() == ""
     assert files.list_dir("data/state") == ["CURRENT"]
     write(files, path, b"")
-    assert directory.found() == path
+    assert directory.existing_path() == path
 
 
 def test_a_switch_that_fails_keeps_both_until_the_next_start() -> None:
     files, directory = fresh()
     write(files, directory.current(), b"old")
-    new = directory.new()
+    new = directory.new_state()
     write(files, new, b"new")
     files.fail_sync()
     with pytest.raises(OSError, match="Errno 5"):

@@ -162,6 +162,6 @@ def test_dropped_messages_are_not_sent() -> None:
     sent = Sent()
     sent.outbox.add("a", VoteReply(4), 0)
     sent.outbox.add_append("a", engine_append(7), 0)
-    sent.outbox.drop()
+    sent.outbox.clear()
     sent.outbox.send_ready(0)
     assert sent.bodies == []
