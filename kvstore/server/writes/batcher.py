@@ -94,7 +94,7 @@ def _queue_id(request: model.Mutation, account: int) -> int:
 class _Entry:
     """A batch of requests and their waiting clients. `decoded` and `allowed_by` may be incomplete."""
 
-    __slots__ = ("allowed_by", "began", "decoded", "items", "operations", "size_bytes", "waiters")
+    __slots__ = ("allowed_by", "created_at", "decoded", "items", "operations", "size_bytes", "waiters")
 
     def __init__(self, created_at: float) -> None:
         self.created_at = created_at

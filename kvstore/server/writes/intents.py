@@ -73,7 +73,7 @@ _RequestId = tuple[int, int, int]  # (actor, session, intent number or write seq
 class _Waiter:
     """A blocked intent or write. `resume` is called once the intents that block it are released."""
 
-    __slots__ = ("foreign", "go", "is_intent", "waits_for")
+    __slots__ = ("blockers", "foreign_blockers", "is_intent", "resume")
 
     def __init__(self, resume: Callable[[], None], *, is_intent: bool) -> None:
         self.resume = resume
