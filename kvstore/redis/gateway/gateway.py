@@ -146,11 +146,8 @@ class Gateway:
         while True:
             await asyncio.sleep(_CHECK_KEYS_S)
             stores = self.connections.stores() - {self.backend.default_store}
-            revoked = {
-                store
-                for store, is_revoked in zip(stores, await asyncio.gather(*map(_is_revoked, stores)), strict=True)
-                if is_revoked
-            }
+            results = await asyncio.gather(*map(_is_revoked, stores))
+            revoked = {store for store, is_revoked in zip(stores, results, strict=True) if is_revoked}
             for connection in tuple(self.connections.by_id.values()) if revoked else ():
                 if connection.is_authenticated and connection.store in revoked:
                     connection.abort()

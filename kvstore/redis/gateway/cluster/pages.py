@@ -111,7 +111,8 @@ class PagedReader:
             _, size, rest = reply.split(b"\r\n", 2)
             cursor, (count, part) = rest[: int(size[1:])], _parse_page(rest[int(size[1:]) + 2 :])
             if name in (b"HKEYS", b"HVALS"):
-                count, part = count // 2, b"".join(split(part)[name == b"HVALS" :: 2])
+                first = 1 if name == b"HVALS" else 0
+                count, part = count // 2, b"".join(split(part)[first::2])
             yield count, part
 
     async def _range(self, name: bytes, args: Command) -> AsyncIterator[Page]:

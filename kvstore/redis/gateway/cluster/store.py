@@ -214,9 +214,8 @@ class Store:
             else:
                 pending.on_reply(block_replies.TOO_LARGE, 0)
         elif is_alone and failure.code == "range_too_large" and not pending.needs_log:
-            pending.on_reply(
-                block_replies.TOO_LARGE, 0
-            )  # concurrent writes forced the read to scan too many old versions
+            # Concurrent writes forced the read to scan too many old versions.
+            pending.on_reply(block_replies.TOO_LARGE, 0)
         elif is_alone:
             pending.on_reply(block_replies.REFUSED + error_reply(failure)[1:].rstrip(), 0)
         else:  # nothing ran, and another block may be at fault, so retry this one alone
@@ -343,11 +342,8 @@ class _Lane:
             timeout_s = min([pending.until for pending in batch]) - now
             try:
                 if self._intent is None:
-                    on_late = (
-                        partial(_deliver_late_replies, batch)
-                        if self._writes and any(pending.on_late for pending in batch)
-                        else None
-                    )
+                    has_late_callback = self._writes and any(pending.on_late for pending in batch)
+                    on_late = partial(_deliver_late_replies, batch) if has_late_callback else None
                     future = store.client.run_commands(request, writes=self._writes, timeout=timeout_s, on_late=on_late)
                 else:
                     future = (self._intent.commit if self._writes else self._intent.read)(request, timeout_s)

@@ -827,7 +827,7 @@ class Connection(asyncio.Protocol):
         """Release the slot and memory charged to the connection's current identity."""
         usage, _, caller = self._pool
         usage.add(caller, -self._counted_bytes)
-        self.connections.slots.add(caller, -self._has_slot)
+        self.connections.slots.add(caller, -1 if self._has_slot else 0)
         self._counted_bytes, self._has_slot = 0, False
 
     def _update_reading(self, *, is_throttled: bool = False) -> None:
@@ -838,11 +838,9 @@ class Connection(asyncio.Protocol):
         # Keep reading from a busy authenticated client, which may not read any reply until it has sent its whole
         # pipeline. A blocked client is exempt from `QUEUE_MAX`, because reading is the only way to detect that it has
         # closed.
-        should_read = (
-            len(self._queue) < QUEUE_MAX or self.cancel_wait is not None
-        ) and self._queued_bytes < QUEUE_BYTES_MAX
-        should_read = should_read and (self._store is not None or not (self._is_writing_paused or self.is_busy))
-        should_read = should_read and not is_throttled
+        has_capacity = len(self._queue) < QUEUE_MAX or self.cancel_wait is not None
+        may_send = self._store is not None or not (self._is_writing_paused or self.is_busy)
+        should_read = has_capacity and self._queued_bytes < QUEUE_BYTES_MAX and may_send and not is_throttled
         if should_read and self._parser.has_more:
             should_read = False
             if not self._is_feed_scheduled:

@@ -315,7 +315,8 @@ class RecordCache:
             low, high = bisect_left(sorted_keys, start), bisect_left(sorted_keys, end)
             sorted_keys[low:high] = sorted({*sorted_keys[low:high], *keys} if low < high else keys)
             low, high = bisect_left(bounds, start), bisect_right(bounds, end)
-            bounds[low:high] = [start][low % 2 :] + [end][high % 2 :]
+            # An odd index lies inside a cached range, whose existing bound is kept.
+            bounds[low:high] = ([] if low % 2 else [start]) + ([] if high % 2 else [end])
 
 
 def _is_nonempty(target: Target) -> bool:
@@ -501,11 +502,9 @@ class Copy:
 
     def _prefix_of(self, key: bytes) -> bytes:
         """Return the prefix of the table or database that contains a record."""
-        return key[
-            : self._cache.prefix_bytes
-            if key.startswith(self._internal_prefix)
-            else key.index(b"/", len(self._root)) + 1
-        ]
+        if key.startswith(self._internal_prefix):
+            return key[: self._cache.prefix_bytes]
+        return key[: key.index(b"/", len(self._root)) + 1]
 
     def _page_size(self, key: bytes) -> int:
         return self._cache.page_sizes.get(self._prefix_of(key), _PAGE_MIN)

@@ -466,7 +466,7 @@ def _deny_access(*args: object) -> NoReturn:
     raise AttributeError("scripts cannot access Python attributes")
 
 
-# --- bytecode patching ---
+# --- bytecode patching ------------------------------------------------------------------------------------------------
 # `return redis.call(...)` is a tail call. In Redis the callee is a C function, so Lua keeps the caller's frame and
 # errors can report its line. Here the callee is written in Lua and the frame would be lost, so tail calls are rewritten
 # as ordinary calls. As a result, tail recursion is limited to a depth of about 20,000.

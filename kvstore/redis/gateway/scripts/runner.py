@@ -55,7 +55,7 @@ from kvstore.redis.gateway.cluster.timing import wait_for_turn
 from kvstore.redis.gateway.scripts.contention import Batch, RunQueue, RunQueues, ScriptRun
 from kvstore.redis.gateway.scripts.libraries import Libraries, Library
 from kvstore.redis.gateway.scripts.lua_values import to_str
-from kvstore.redis.gateway.scripts.runs import Check, Checked, Done, Failed, MoreParts, Outcome, Query, Run, Task
+from kvstore.redis.gateway.scripts.runs import Check, Checked, Done, Failed, MoreParts, Outcome, Query, Run, Stale, Task
 from kvstore.redis.gateway.scripts.sandbox import BATCH_TIMEOUT_S, Sandboxes
 from kvstore.redis.internal import effects
 from kvstore.redis.protocol import block_replies
@@ -243,33 +243,43 @@ class Runner:
         is_rejected = reply == block_replies.TOO_LARGE or reply.startswith(block_replies.REFUSED)
         is_stuck = is_rejected or (reply == block_replies.CHANGED and lost_s is not None)
         is_read_only = not (isinstance(result, Done) and result.writes)
-        if is_stuck and is_read_only and not any(run.watched for run in runs):
-            parts = [part for run in runs for part in run.parts]
-            limit_s = limit_s if len(parts) == 1 else BATCH_TIMEOUT_S
-            snapshot_result, snapshot_revision = await self._run_on_snapshot(
-                Run(task.root, task.seed, parts, is_snapshot=True), until, limit_s
-            )
-            if isinstance(snapshot_result, Done) and not snapshot_result.writes:
-                result, reply, revision = snapshot_result, b"", snapshot_revision
+        if is_stuck and is_read_only and (rerun := await self._rerun_on_snapshot(task, runs, until, limit_s)):
+            result, revision = rerun
+            reply = b""
         if reply == block_replies.CHANGED or reply.startswith(block_replies.DEFERRED):
             for run in runs:
                 run.lost_s = loop.time() - started_at
-            is_changed = reply == block_replies.CHANGED
-            watched = (
-                self._effects_read_set(result.effects)
-                if isinstance(result, Done) and result.effects
-                else result.watched
-            )
-            keys = (
-                await self._find_changed(watched, until) if is_changed else [reply.removeprefix(block_replies.DEFERRED)]
-            )
-            self._queues.record_conflict(queue, runs, keys)
+            self._queues.record_conflict(queue, runs, await self._conflicting_keys(result, reply, until))
             # A listed range may change during every attempt, so keep its script from holding up the others.
             is_listing = is_stuck and isinstance(result, Done) and bool(result.listed)
             if is_listing:
                 _split_batch(runs)
             self._requeue(await self._abort_stale_transactions(runs), at_end=is_listing)
-        elif reply[:1].isalpha():  # rejected without any change
+        else:
+            self._finish_batch(runs, result, reply, revision)
+
+    async def _rerun_on_snapshot(
+        self, task: Run, runs: list[ScriptRun], until: float, limit_s: float
+    ) -> tuple[Done, int] | None:
+        """Rerun a batch on a snapshot. Return its result and revision, or None if it uses WATCH, fails or writes."""
+        if any(run.watched for run in runs):
+            return None
+        parts = [part for run in runs for part in run.parts]
+        task = Run(task.root, task.seed, parts, is_snapshot=True)
+        outcome, revision = await self._run_on_snapshot(task, until, limit_s if len(parts) == 1 else BATCH_TIMEOUT_S)
+        return (outcome, revision) if isinstance(outcome, Done) and not outcome.writes else None
+
+    async def _conflicting_keys(self, result: Done | Stale, reply: bytes, until: float) -> list[bytes]:
+        """Return the record keys that kept a batch from committing, as far as they can be determined."""
+        if reply != block_replies.CHANGED:
+            return [reply.removeprefix(block_replies.DEFERRED)]
+        if isinstance(result, Done) and result.effects:
+            return await self._find_changed(self._effects_read_set(result.effects), until)
+        return await self._find_changed(result.watched, until)
+
+    def _finish_batch(self, runs: list[ScriptRun], result: Done | Stale, reply: bytes, revision: int) -> None:
+        """Handle the store's reply to a batch that did not conflict."""
+        if reply[:1].isalpha():  # rejected without any change
             self._fail(runs, rejection_reply(reply), revision)
         elif revision == NO_REVISION:
             for run in runs:
@@ -380,11 +390,9 @@ class Runner:
         except KvError as failure:
             return Failed(error_reply(failure))
         # If most of the time was spent waiting, the script is not at fault and the client may retry.
-        return (
-            Failed(_TIMED_OUT)
-            if isinstance(outcome, Failed) and outcome.is_late and remaining_s < limit_s / 2
-            else outcome
-        )
+        if isinstance(outcome, Failed) and outcome.is_late and remaining_s < limit_s / 2:
+            return Failed(_TIMED_OUT)
+        return outcome
 
     async def _handle_query(
         self, query: Query, until: float, source: _Source, batch: Batch | None

@@ -58,7 +58,8 @@ function floats.write(value, size)
     if size == 4 then
         return write_uint(sign * 2 ^ 31 + exponent * 2 ^ 23 + fraction, 4)
     end
-    return write_uint(sign * 2 ^ 31 + exponent * 2 ^ 20 + floor(fraction / 2 ^ 32), 4) .. write_uint(fraction % 2 ^ 32, 4)
+    return write_uint(sign * 2 ^ 31 + exponent * 2 ^ 20 + floor(fraction / 2 ^ 32), 4)
+        .. write_uint(fraction % 2 ^ 32, 4)
 end
 
 -- Decode the unsigned integer of `size` bytes at `pos`.
