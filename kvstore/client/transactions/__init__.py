@@ -1,1 +1,1 @@
-"""Optimistic transactions. Begin with `transaction.py`; `intents.py` retries them with write intents."""
+"""Optimistic transactions (`transaction.py`), and retries under write intents (`intents.py`)."""

@@ -1,11 +1,11 @@
-"""Retries a transaction after a conflict, under a write intent. Gateways use write intents for their scripts too.
+"""Retries conflicting transactions under a write intent. Gateways also use write intents for scripts.
 
-The first attempt is purely optimistic. After a conflict, the client sends the leader the keys that the failed commit
-read and wrote, and waits for a *write intent* on them. While it holds the intent, other writes of these keys wait, so
-the next attempt commits. `server/writes/intents.py` has the rules, and the conflicts that an intent cannot prevent.
+The first attempt is purely optimistic. After a conflict, the client sends the leader the failed commit's read and write
+sets, and waits for a *write intent* on them. Other writes to those keys block while the intent is held, so the next
+attempt commits. See `server/writes/intents.py` for the rules, and for the conflicts that an intent cannot prevent.
 
-If an attempt fails despite an intent, the client also backs off for a random time. If an attempt took longer than an
-intent may last, the client only backs off, because an intent would block other writers for nothing.
+If an attempt fails despite an intent, the client also backs off for a random time. If it took longer than an intent can
+be held, the client only backs off, because an intent would block other writers to no effect.
 """
 
 from __future__ import annotations
@@ -53,18 +53,19 @@ from kvstore.protocol.model import (
     TxnResult,
 )
 
-# An intent may last this long, plus twice the time of the last attempt. Others wait so long for a client that hangs.
+# An intent expires after this time plus twice the last attempt's duration, which bounds how long a hung client can
+# block others.
 HOLD_S_MIN = 0.5
-# The leader responds to an `IntentBegin` when its wait is over. The client waits this much longer for that response.
+# Extra time for the response to an `IntentBegin` to arrive after the leader's own wait has ended.
 _RESPONSE_S = 1.0
-# The bytes of the keys in each of the three lists of an `IntentBegin`. The last quarter is for their lengths.
+# Each of the three key lists in an `IntentBegin` gets a quarter of its size. The rest is for length prefixes.
 _LIST_BYTES_MAX = INTENT_BYTES_MAX // 4
-# The requests of one `WriteIntent`. They have room for 10,000 short keys, and fill about half of an access key's share.
+# Requests per `WriteIntent`. This is enough for 10,000 short keys, and uses about half of an access key's allowance.
 _PARTS_MAX = 40
 
 
 class IntentCalls(Protocol):
-    """The calls of the client that the attempts use."""
+    """The subset of `Client` that this module uses."""
 
     around_request: Callable[[object], AbstractContextManager[object]] | None
 
@@ -80,8 +81,11 @@ class IntentCalls(Protocol):
 
 
 class Attempts:
-    """Call `begin` for each attempt, and `wait_for_retry` after each conflict. At the end, call `release_intent` if
-    `has_intent`. Only `begin` may be called outside the client's event loop."""
+    """The retry state of one `run_transaction` call.
+
+    Call `start_attempt` for each attempt, `wait_for_retry` after each conflict, and finally `release_intent` if
+    `has_intent`. Only `start_attempt` may be called outside the client's event loop.
+    """
 
     __slots__ = ("_began", "_client", "_failed", "_intent", "_left", "_made", "_timeout", "_took_s", "_wait_s")
 
@@ -91,35 +95,35 @@ class Attempts:
             raise ValueError("attempts must be at least 1")
         self._client = client
         self._timeout = timeout
-        self._wait_s = client._timeout(timeout)  # what is left of it
+        self._wait_s = client._timeout(timeout)
         self._left, self._made = attempts, 0
-        self._began: float | None = None  # when this attempt first read
+        self._began: float | None = None
         self._took_s = 0.0
-        self._failed: Txn | None = None  # the last commit whose conditions did not hold
+        self._failed: Txn | None = None  # the last commit whose conditions failed
         self._intent: IntentBegin | None = None
 
     @property
     def has_intent(self) -> bool:
-        """True while the leader may think that this transaction holds an intent, or waits for one."""
+        """True while the leader may consider this transaction to be holding or waiting for an intent."""
         return self._intent is not None
 
     def begin(self) -> Transaction:
-        """Return the next attempt."""
+        """Return the transaction for the next attempt."""
         self._left -= 1
         self._made += 1
         self._began = None
         return Transaction(self._read, self._commit, self._timeout)
 
     async def wait_for_retry(self, refusal: Refused) -> None:
-        """Return when the next attempt may begin. `refusal` is what the last one raised.
+        """Wait until the next attempt may start, after the previous one raised `error`.
 
-        Raises `Conflict` if no attempt or no time is left, and `Unavailable` if the leader cannot be reached.
+        Raises `Conflict` if attempts or time have run out, and `Unavailable` if the leader is unreachable.
         """
         self.release_intent()
         if not self._left:
             if not isinstance(refusal, Conflict):
                 raise refusal
-            raise await self._gave_up(f"other writers were faster in each of {self._made} attempts")
+            raise await self._gave_up(f"all {self._made} attempts conflicted with other writers")
         loop = self._client._loop_state().loop
         until = loop.time() + self._wait_s
         is_too_slow = self._took_s * 1000 > HOLD_MS_MAX
@@ -129,11 +133,13 @@ class Attempts:
             return
         while self._failed is not None and not await self._acquire_intent(self._failed, until - loop.time()):
             if loop.time() >= until:
-                raise await self._gave_up(f"it got no write intent within {self._client._timeout(self._timeout):g} s")
+                raise await self._gave_up(
+                    f"no write intent was granted within {self._client._timeout(self._timeout):g} s"
+                )
         self._wait_s = until - loop.time()
 
     def release_intent(self, commit: WriteCall | None = None) -> None:
-        """Tell the leader to release the intent, and let `commit` go first. Does not wait for the response."""
+        """Release the intent, letting `commit` go ahead of the blocked writes. Does not wait for the response."""
         intent, self._intent = self._intent, None
         if intent is not None:
             _end(self._client, intent, commit)
@@ -159,7 +165,7 @@ class Attempts:
         return result
 
     async def _acquire_intent(self, failed: Txn, wait_s: float) -> bool:
-        """Wait for an intent. Returns False if the time is over, or if the leader has dropped the request."""
+        """Wait for an intent. Returns False on timeout, or if the leader dropped the request."""
         if wait_s <= 0:
             return False
         state = self._client._loop_state()
@@ -187,31 +193,31 @@ class Attempts:
         assert self._failed is not None
         return Conflict(
             f"this transaction wrote nothing, because {why}: try again later, allow more time or attempts, or change "
-            "the key with `add`, which has no conflicts",
+            "the key with `add`, which never conflicts",
             key=await changed_key(self._client, self._failed.compare, self._timeout),
         )
 
 
 class WriteIntent:
-    """A gateway's write intent on the records of its scripts. Call `commit` or `end` in any case.
+    """A gateway's write intent on the records that its scripts use. Always finish with `commit` or `release`.
 
-    An intent only makes a commit likely. So if the leader gives none, no method raises. The caller goes on without one,
-    and its next request meets the same failure. `took_s` is how long the last attempt took.
+    An intent is only an optimisation, so failing to acquire one never raises. The caller continues without it, and its
+    next request surfaces any underlying error. `duration_s` is the duration of the previous attempt.
     """
 
     def __init__(self, client: IntentCalls, chance: Random, was_needed: Callable[[], object] = lambda: None) -> None:
-        """`was_needed` is called after each intent during which others wanted to write its keys."""
+        """Create an intent. `on_contended` is called on release if others tried to write its keys."""
         self._was_needed = was_needed
         self._client = client
         self._chance = chance
         self._parts: list[IntentBegin] = []
         self.keys: set[bytes] = set()
-        """The records whose writes wait."""
+        """The keys that the intent protects."""
 
     async def take(self, keys: Iterable[bytes], wait_s: float, took_s: float) -> None:
-        """Wait for an intent to read and write the first keys, as many as fit into a request.
+        """Wait for a read-write intent on as many of `keys` as fit in one request.
 
-        The writes before the intent may still be under way. Only `read` waits for them.
+        Earlier writes may still be in flight, and only `read` waits for them.
         """
         loop = self._client._loop_state().loop
         some, until = _first(keys, INTENT_KEYS_MAX), loop.time() + wait_s
@@ -220,7 +226,7 @@ class WriteIntent:
                 return
 
     async def guard(self, keys: Iterable[bytes], took_s: float) -> bool:
-        """Let the writes of further keys wait as well. Returns True if there were new ones among them."""
+        """Extend the intent to more keys. Returns True if any were added."""
         left, parts = [key for key in keys if key not in self.keys], list[tuple[bytes, ...]]()
         while left and len(self._parts) + len(parts) < _PARTS_MAX:
             parts.append(_first(left, INTENT_KEYS_MAX))
@@ -228,15 +234,16 @@ class WriteIntent:
         return any(await asyncio.gather(*[self._ask(part, (), 0, took_s) for part in parts]))
 
     def read(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
-        """Send a read that the leader serves without asking a majority. Raises what `Client.run_commands` raises.
+        """Send a read that the leader serves without a quorum. Errors are as for `Client.run_commands`.
 
-        If the leader was replaced since the intent began, the response may be stale. So check its revisions afterwards.
+        The response may be stale if the leader has changed since granting the intent, so validate its revisions
+        afterwards.
         """
         call = self._client._submit_read(request, codec.ReadLevel.LOCAL, 0, timeout_s, Route.ANY)
         return cast("asyncio.Future[CommandsResult]", call.future)
 
     def commit(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
-        """Send a write ahead of all that wait, and release the intent. Raises like `Client.run_commands`."""
+        """Send a write ahead of the blocked ones, and release the intent. Errors are as for `Client.run_commands`."""
         call = self._client._submit_write(request, timeout_s)
         self.end(call)
         return cast("asyncio.Future[CommandsResult]", call.future)
@@ -250,9 +257,9 @@ class WriteIntent:
     async def _ask(
         self, reads: tuple[bytes, ...], writes: tuple[bytes, ...], wait_s: float, took_s: float
     ) -> bool | None:
-        """Return whether the intent has begun, or None if the leader has not said so."""
+        """Return whether the intent was granted, or None if the request failed."""
         session = self._client._loop_state().sessions.id
-        # Gateways that have not written yet all have the session 0.
+        # The number is random because all gateways that have not written yet share session 0.
         number, wait_ms = self._chance.getrandbits(62), ceil(wait_s * 1000)
         part = IntentBegin(session, number, reads, (), writes, wait_ms, _hold_ms(took_s), early=bool(writes))
         self._parts.append(part)
@@ -294,11 +301,11 @@ def _end(
 
 
 async def changed_key(client: IntentCalls, compares: Sequence[Compare], timeout: float | None) -> bytes | None:
-    """Return the key of a condition that does not hold, or the start of its range. None if it cannot be found."""
+    """Return the key or range start of a failing condition, or None if it cannot be determined."""
     if len({compare.key for compare in compares}) == 1:
         return compares[0].key
-    size = TXN_OPERATIONS_MAX // 2  # each condition stands in a transaction of its own
-    with suppress(KvError):  # the caller has to get the conflict, not this error
+    size = TXN_OPERATIONS_MAX // 2  # each condition is wrapped in its own nested transaction
+    with suppress(KvError):  # must not mask the conflict
         for at in range(0, len(compares), size):
             asked = compares[at : at + size]
             response = await client.txn(success=[Txn((compare,)) for compare in asked], timeout=timeout)
@@ -309,6 +316,6 @@ async def changed_key(client: IntentCalls, compares: Sequence[Compare], timeout:
 
 
 def _first(keys: Iterable[bytes], count: int, size: Callable[[bytes], int] = len) -> tuple[bytes, ...]:
-    """Return as many of the first keys as fit into one list of an `IntentBegin`."""
+    """Return as many leading keys as fit in one list of an `IntentBegin`."""
     some = list(islice(keys, count))
     return tuple(key for key, total in zip(some, accumulate(map(size, some)), strict=True) if total <= _LIST_BYTES_MAX)

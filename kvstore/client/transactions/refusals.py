@@ -1,11 +1,11 @@
-"""Finds the key that a refusal is about. The store names only the place of the operation in its request."""
+"""Maps a `Refused` error to the key that caused it. The store reports only the operation's index in the request."""
 
 from __future__ import annotations
 
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Add, Append, Delete, Put, Range, Txn
 
-# The codes that are about one key, and the operations that can cause each.
+# Error codes that concern a single key, and the operations that can cause them.
 _CAUSES: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("out_of_range", "not_a_number", "overflow"), (Add,)),
     **dict.fromkeys(("lease_not_found", "lease_full", "record_exists"), (Put, Append)),
@@ -16,9 +16,9 @@ _CAUSES: dict[str, tuple[type, ...]] = {
 
 
 def refused_key(request: object, refusal: Refused) -> bytes | None:
-    """Return the key, the prefix or the start of the range of the refused operation.
+    """Return the key, prefix or range start of the rejected operation.
 
-    Returns None if the refusal is not about one, or if both branches of a transaction have an operation that fits.
+    Returns None if the error does not concern a key, or if the key is ambiguous between a transaction's two branches.
     """
     found = [request]
     for at in refusal.operation:

@@ -1,25 +1,22 @@
-"""Optimistic transactions: read from an MVCC snapshot, buffer the writes, and commit one `Txn` that checks the reads.
+"""Optimistic transactions: read from an MVCC snapshot, buffer the writes, and commit one `Txn` that validates the
+reads.
 
-Rules
+- The first read is linearizable, and fixes the snapshot revision R for all later reads.
+- Reads see the transaction's own writes, except appends, whose keys are assigned on commit.
+- The commit checks that the read set is unchanged since R. Each key must still have the same `mod_revision` (0 if
+  absent). Each range must contain the same number of records and none newer than R, which detects inserts, updates and
+  deletes, and so prevents phantoms. A range read with a limit is validated only as far as it was read.
+- Committed transactions are therefore strictly serializable, in commit order.
+- A read-only transaction needs no commit, because all its reads come from one linearizable snapshot.
+- No writes are sent before the commit, so an abandoned transaction leaves no trace.
 
-- The first read is linearizable. It fixes R, the revision of the transaction. Every later read is at R.
-- Reads see the transaction's own writes, except for its appends: they get their keys at the commit.
-- The commit is one `Txn`. Its conditions check that nothing that was read has changed since R. A key must still have
-  the `mod_revision` that was read (0 if it was absent). In a range, no record may be newer than R, and there must be as
-  many records as before. So a record that appeared, changed or was deleted is always noticed, and there are no
-  phantoms. A range that was read up to a limit is checked only up to there.
-- This makes committed transactions strictly serializable: they take effect at their commit.
-- A transaction that only reads needs no commit. All its reads are of one revision, and the first was linearizable.
-- Nothing is sent before the commit, so an abandoned transaction leaves no trace.
+This is backward validation, as in Kung and Robinson, "On Optimistic Methods for Concurrency Control" (1981). Validation
+is atomic with the writes, as in FoundationDB's resolvers.
 
-The scheme is backward validation, as in Kung and Robinson, "On Optimistic Methods for Concurrency Control" (1981). The
-check is in the same atomic step as the writes, as in FoundationDB's resolvers.
-
-Cost: one condition for each key that was read, two for each range, and one operation for each key that is written.
-There may be 1,024 in all. The server reads each checked range twice, and a request may read only `model.SCANNED_MAX`
-records. So the ranges of a transaction may hold 50,000 records or 32 MiB in all. Above that, the commit is refused with
-`range_too_large`. For a counter that many clients change, use `add` on a key that the transaction does not read. Such
-an `add` needs no condition and has no conflicts.
+A commit uses one condition per key read, two per range, and one operation per key written, up to 1,024 in total. The
+server scans each range twice, within the `model.SCANNED_MAX` limit, so ranges totalling more than 50,000 records or 32
+MiB fail with `range_too_large`. For a contended counter, use `add` without reading the key, which needs no condition
+and never conflicts.
 """
 
 from __future__ import annotations
@@ -72,7 +69,7 @@ FindChanged = Callable[[list[Compare], "float | None"], Awaitable["bytes | None"
 
 
 class _RangeSeen(NamedTuple):
-    """A part of the key space that was read, and how many records it held at R."""
+    """A range that was read, and its record count in the snapshot."""
 
     start: bytes
     end: bytes
@@ -106,25 +103,25 @@ class Transaction(AsyncOnlyContext):
     def __init__(
         self, read: Read, commit: Commit, timeout: float | None, find_changed: FindChanged | None = None
     ) -> None:
-        """`find_changed` finds the key that a `Conflict` names."""
+        """Create a transaction. `find_changed` identifies the key to report in a `Conflict`."""
         self._find_changed = find_changed
         self._read = read
-        self._read_error: KvError | None = None  # of the last read that has failed
+        self._read_error: KvError | None = None  # from the most recent failed read
         self._commit = commit
         self._timeout = timeout
         self._snapshot: int | None = None
         self._state = "new"
-        self._points: dict[bytes, Record | None] = {}  # keys that were read one by one; the commit compares them
-        self._covered: dict[bytes, Record] = {}  # records from ranges that were read; the commit compares the ranges
+        self._points: dict[bytes, Record | None] = {}  # validated key by key
+        self._covered: dict[bytes, Record] = {}  # validated through their ranges
         self._ranges: list[_RangeSeen] = []
-        self._conditions: tuple[Compare, ...] = ()  # further ones for the commit: a worker still has its job
+        self._conditions: tuple[Compare, ...] = ()  # extra commit conditions, such as a worker's fence
         self._writes: dict[bytes, Put | Add | Delete] = {}
         self._appends: list[Append] = []
         self.conflicted = False
         """True if the commit failed because of a conflict with another client. A retry may succeed."""
         self.result: TxnResult | None = None
-        """The response to the commit, with one result for each key that was written, in the order of the first writes.
-        The results of the appends follow. None before the commit, and if nothing was written."""
+        """The commit response: one result per written key, in order of first write, followed by those of the appends.
+        None before the commit, or if nothing was written."""
 
     @property
     def revision(self) -> int | None:
@@ -162,9 +159,9 @@ class Transaction(AsyncOnlyContext):
         wanted = encode_keys("keys", keys)
         found: list[Record | None] = []
         while len(found) < len(wanted):
-            at_once = 1 if self._snapshot is None else TXN_OPERATIONS_MAX  # the first read decides R
+            at_once = 1 if self._snapshot is None else TXN_OPERATIONS_MAX  # the first read fixes the snapshot
             reads = map(self.get, wanted[len(found) : len(found) + at_once])
-            for record in await asyncio.gather(*reads, return_exceptions=True):  # no read goes on after an error
+            for record in await asyncio.gather(*reads, return_exceptions=True):  # leave no read running after an error
                 if isinstance(record, BaseException):
                     raise record
                 found.append(record)
@@ -202,20 +199,20 @@ class Transaction(AsyncOnlyContext):
             merged = [replace(record, value=b"") for record in merged]
         return RangeResult(self._snapshot or 0, tuple(merged), len(merged), more)
 
-    # --- writes: kept here until the commit ---------------------------------------------------------------------------
+    # --- buffered writes ----------------------------------------------------------------------------------------------
 
     def put(self, key: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
-        """Set `key` to `value` at the commit. See `Client.put` for `ttl` and `lease`."""
+        """Set `key` to `value` on commit. See `Client.put` for `ttl` and `lease`."""
         self._check_open()
         self._write(Put(key, value, resolve_lease(lease, ttl)))
 
     def delete(self, key: Key) -> None:
-        """Delete one key at the commit. A missing key is ignored."""
+        """Delete one key on commit. A missing key is ignored."""
         self._check_open()
         self._write(Delete(key))
 
     async def delete_range(self, start: Key | None = None, end: Key | None = None, *, prefix: Key | None = None) -> int:
-        """Delete every key of a range or prefix at the commit. Returns how many keys there are.
+        """Delete every key in a range or prefix on commit. Returns the number of keys.
 
         The keys are read now, and the commit checks the range. Each key counts as one operation. An empty prefix
         raises `ValueError`.
@@ -228,11 +225,10 @@ class Transaction(AsyncOnlyContext):
         return found.count
 
     def add(self, key: Key, delta: int, *, min: int | None = None, max: int | None = None) -> None:
-        """Add `delta` to the number at `key` at the commit. A missing key counts as 0. See `Client.add`.
+        """Add `delta` to the number at `key` on commit. A missing key counts as 0. See `Client.add`.
 
-        If the transaction has not read the key, this never conflicts with other clients. The store then checks `min`
-        and `max` at the commit, which raises `Refused` with the code `out_of_range`. If the transaction has read the
-        key, the sum is checked at once.
+        If the transaction has not read the key, this never conflicts, and the commit raises `Refused` with the code
+        `out_of_range` if the sum violates `min` or `max`. If it has read the key, the bounds are checked immediately.
         """
         self._check_open()
         key = key_bytes(key)
@@ -256,7 +252,7 @@ class Transaction(AsyncOnlyContext):
             self._write(added)
 
     def append(self, prefix: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
-        """Create a record at the commit, whose key is `prefix` and the revision of the commit. See `Client.append`.
+        """Create a record on commit, keyed by `prefix` followed by the commit's revision. See `Client.append`.
 
         This never conflicts with other clients. The reads of this transaction do not see the record. After the commit,
         its key is in `result`.
@@ -265,11 +261,11 @@ class Transaction(AsyncOnlyContext):
         self._check_room()
         self._appends.append(Append(prefix, value, resolve_lease(lease, ttl)))
 
-    # --- life ---------------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Transaction:
         if self._state != "new":
-            raise ValueError("a transaction can be used only once; make a new one")
+            raise ValueError("a transaction can be used only once; create a new one")
         self._state = "open"
         return self
 
@@ -290,21 +286,21 @@ class Transaction(AsyncOnlyContext):
         writes: tuple[Operation, ...] = (*self._writes.values(), *self._appends)
         if len(compares) + len(writes) > TXN_OPERATIONS_MAX:
             raise Refused(
-                f"this transaction has {len(writes)} writes and {len(compares)} checks of what it read; the limit is "
-                f"{TXN_OPERATIONS_MAX} in all: split the transaction",
+                f"this transaction has {len(writes)} writes and {len(compares)} read checks, but the limit is "
+                f"{TXN_OPERATIONS_MAX} in total: split the transaction",
                 code="too_many_operations",
             )
         result = await self._commit(Txn(tuple(compares), writes), self._timeout)
         if not result.succeeded:
             self.conflicted = True
             raise Conflict(
-                "another client has changed something that this transaction read, so nothing was written: run it again "
-                "(run_transaction does that by itself)",
+                "another client changed data that this transaction read, so nothing was written: retry it "
+                "(run_transaction does so automatically)",
                 key=await self._find_changed(compares, self._timeout) if self._find_changed else None,
             )
         self.result = result
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _check_open(self) -> None:
         if self._state != "open":
@@ -319,7 +315,7 @@ class Transaction(AsyncOnlyContext):
     def _check_room(self) -> None:
         if len(self._writes) + len(self._appends) == TXN_OPERATIONS_MAX:
             raise Refused(
-                f"a transaction writes at most {TXN_OPERATIONS_MAX} keys: split it", code="too_many_operations"
+                f"a transaction can write at most {TXN_OPERATIONS_MAX} keys: split it", code="too_many_operations"
             )
 
     def _is_used(self) -> bool:
@@ -329,7 +325,7 @@ class Transaction(AsyncOnlyContext):
         return key in self._points or key in self._covered
 
     def _known(self, key: bytes) -> Record | None:
-        """Return the record at R if the transaction has read it."""
+        """Return the snapshot's record if the transaction has already read it."""
         return self._points.get(key) or self._covered.get(key)
 
     def _replaced(self, key: bytes) -> Record | None:
@@ -337,7 +333,7 @@ class Transaction(AsyncOnlyContext):
         return None if key in self._writes else self._known(key)
 
     async def _base(self, key: bytes) -> Record | None:
-        """Return the record of a key at R. From then on, the commit compares it."""
+        """Read a key from the snapshot, and add it to the read set."""
         if self._is_known(key):
             return self._known(key)
         found = await self._fetch(Range(key))
@@ -346,9 +342,9 @@ class Transaction(AsyncOnlyContext):
         return record
 
     async def _fetch(self, request: Range) -> RangeResult:
-        """Read at R. The first read decides R."""
+        """Read from the snapshot, which the first read establishes."""
         if self._snapshot == 0:
-            # The store was empty at R. In a request, revision 0 would mean the newest one.
+            # The snapshot is empty. In a request, revision 0 would mean the latest revision.
             return RangeResult(0, (), 0)
         revision = self._snapshot or 0
         at = Range(request.start, request.end, request.limit, revision, request.keys_only, False, request.reverse)
@@ -356,7 +352,7 @@ class Transaction(AsyncOnlyContext):
             found = await self._read(at, self._timeout)
         except KvError as error:
             self._read_error = error
-            # The store forgot R while the transaction ran. A new attempt may succeed, as after a conflict.
+            # Treat a compacted snapshot as a conflict, because a new attempt may succeed.
             self.conflicted = revision > 0 and error.code == "revision_compacted"
             raise
         if self._snapshot is None:
@@ -366,12 +362,11 @@ class Transaction(AsyncOnlyContext):
     async def _read_range(
         self, start: bytes, end: bytes, limit: int, keys_only: bool, reverse: bool
     ) -> tuple[list[Record], bytes, bytes, bool]:
-        """Read records of a range at R, and note the part that the commit has to check.
+        """Read a range from the snapshot, and add the scanned part to the read set.
 
-        The result has enough records that `limit` are left after the transaction's own deletions. With the records come
-        the start and end of the part that was read, and whether the range has more.
+        Returns the records, the start and end of the scanned part, and whether more records remain.
         """
-        # The transaction's own deletions hide records, so read as many more.
+        # Read extra records to make up for those hidden by the transaction's own deletes.
         hidden = sum(1 for write in self._writes.values() if isinstance(write, Delete)) if limit else 0
         wanted = limit + hidden if limit else 0
         records: list[Record] = []
@@ -398,7 +393,7 @@ class Transaction(AsyncOnlyContext):
         return records, start, end, more
 
     def _merged(self, base: list[Record], start: bytes, end: bytes, keys_only: bool, reverse: bool) -> list[Record]:
-        """Return `base`, the records of `[start, end)` at R, with the transaction's own writes in that range."""
+        """Apply the buffered writes in `[start, end)` to `base`, the snapshot's records for that range."""
         if not self._writes:
             return base
         by_key = {record.key: record for record in base}
@@ -411,34 +406,34 @@ class Transaction(AsyncOnlyContext):
                 by_key[key] = _as_written(write, by_key.get(key))
             else:
                 old = by_key.get(key)
-                # With keys_only the value was not read, and nobody needs the sum.
+                # With `keys_only`, the value was not read and the sum is not needed.
                 by_key[key] = old if old is not None and keys_only else _as_added(write, old)
         return [by_key[key] for key in sorted(by_key, reverse=reverse)]
 
 
-# The client and the transaction whose function runs. Tasks that the function starts inherit it.
+# The client and transaction whose body is running. Tasks started by the body inherit it.
 _running: ContextVar[tuple[object, Transaction] | None] = ContextVar("transaction", default=None)
 
 
 @contextmanager
 def in_function(client: object, txn: Transaction) -> Iterator[None]:
-    """Mark a block as the function of a transaction, for `check_not_in_transaction`."""
+    """Mark a block as a transaction body, for `check_not_in_transaction`."""
     token = _running.set((client, txn))
     try:
         yield
     finally:
-        with suppress(ValueError):  # the garbage collector has closed a coroutine, in another context
+        with suppress(ValueError):  # the garbage collector may close a coroutine in another context
             _running.reset(token)
 
 
 def check_not_in_transaction(client: object) -> None:
-    """Raise `RuntimeError` if the function of one of this client's transactions is the caller."""
+    """Raise `RuntimeError` if called from the body of one of this client's transactions."""
     running = _running.get()
     if running is not None and running[0] is client and running[1]._state == "open":
         raise RuntimeError(
-            "this call is in the function of a transaction, but would be no part of it, and would take effect again in "
-            "each attempt: write with `txn` or `.within(txn)`, and pass `txn` to other functions. If you mean to write "
-            "outside the transaction, use `kv.txn`"
+            "this call would bypass the enclosing transaction, and be repeated on every retry: write with `txn` or "
+            "`.within(txn)`, and pass `txn` to other functions. To write outside the transaction deliberately, use "
+            "`kv.txn`"
         )
 
 

@@ -1,4 +1,5 @@
-"""Gets a request to the right node, and its response back. Begin with `call.py`, which retries a request.
+"""Request routing and delivery.
 
-`pool.py` has the connections and finds the leader. `session.py` makes the retry of a write idempotent.
+`call.py` retries requests, `pool.py` manages connections and leader discovery, and `session.py` makes retried writes
+idempotent.
 """

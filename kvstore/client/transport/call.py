@@ -1,20 +1,20 @@
 """A call: one request, retried until its response arrives or its deadline passes.
 
-Each transmission of the request is an *attempt*. Its result decides what happens next:
+Each transmission of the request is an *attempt*, whose result determines the next step:
 
-| result of the attempt | did it take effect? | the call then |
+| result of the attempt | applied? | next step |
 |---|---|---|
-| a response or a refusal | as the response says | completes |
-| `not_leader`, `overloaded`, `storage_failed`, `shutting_down` … | no | retries |
-| `outcome_unknown`, or a lost connection | unknown | retries. The session makes this idempotent for writes |
-| `session_expired` | no | gets a new session, unless the outcome of an earlier attempt is unknown |
+| a result or a rejection | as reported | complete the call |
+| `not_leader`, `overloaded`, `storage_failed`, `shutting_down` … | no | retry |
+| `outcome_unknown`, or a lost connection | unknown | retry. The session makes this idempotent for writes |
+| `session_expired` | no | retry in a new session, unless an earlier attempt's outcome is unknown |
 
-A write keeps its session and its sequence number through all attempts, so the store applies it at most once. At the
-deadline, a write raises `OutcomeUnknown` if any attempt may have taken effect. Every other call raises `Unavailable`.
-The code of that error is the last reason that a node gave (`storage_failed`, `no_leader` …) to this call, to the call
-that opens its session, or to the pool. If there was no reason, or a newer attempt is in flight, the code is `timeout`.
+A write keeps its session and sequence number across attempts, so the store applies it at most once. At the deadline, a
+write raises `OutcomeUnknown` if any attempt may have taken effect. All other calls raise `Unavailable`, with the last
+error code (`storage_failed`, `no_leader` …) reported to the call, to the call opening its session, or to the pool. The
+code is `timeout` if there is none, or if a newer attempt is in flight.
 
-A call has one future, which the caller awaits, and no task. Attempts, backoff and the deadline are callbacks.
+A call uses a single future and no task. Attempts, backoff and the deadline are driven by callbacks.
 """
 
 from __future__ import annotations
@@ -42,15 +42,15 @@ from kvstore.protocol.errors import (
 from kvstore.protocol.model import ErrorResult
 from kvstore.system.timing.backoff import backoff_s
 
-# The first retry comes when a busy leader has about finished its batch. The longest wait keeps the load of refused
-# clients low, and they still notice a recovery within half a second.
+# The minimum is roughly the time a busy leader needs for one batch. The maximum keeps the retry load low, while clients
+# still notice a recovery within half a second.
 BACKOFF_MIN_S, BACKOFF_MAX_S = 0.010, 0.500
-# Reads of one client in flight. They keep any node busy. (A session limits the number of writes.)
+# In-flight reads per client, enough to saturate any node. Writes are limited by the session.
 READS_MAX = 16_384
 
 
 class Call:
-    """Base of all calls. It receives frames, and it can wait in the pool for a connection."""
+    """Base class for calls. Implements the `Receiver` and `Waiter` protocols."""
 
     __slots__ = (
         "_dispatcher",
@@ -77,46 +77,44 @@ class Call:
         self._over = False
         self._timer: asyncio.TimerHandle | None = None
         self.address = ""
-        """The node that has to serve the call. If it is empty, `route` says which nodes may."""
+        """The node that must serve the call. If empty, `route` selects one."""
         self.attempts = 0
         self.deadline = deadline
         self.future: asyncio.Future[object] = loop.create_future()
         self.is_waiting = False
         self.outcome_unknown = False
-        """True if an attempt has ended that may have taken effect."""
+        """True if a previous attempt may have taken effect."""
         self.last_code = ""
-        """The code with which a node refused the last attempt. Empty if there was none, or its outcome is unknown."""
+        """The error code of the last attempt. Empty if there was none, or if its outcome is unknown."""
         self.last_error = ""
         self.route = route
         self.slot = 0
 
-    # --- different for each kind of call ------------------------------------------------------------------------------
+    # --- subclass hooks -----------------------------------------------------------------------------------------------
 
     def frame(self, frame_id: int) -> ClientFrame:
         raise NotImplementedError
 
     def refused(self, code: str, message: str, operation: tuple[int, ...]) -> None:
-        """The store has refused the request for good."""
+        """Handle a definitive rejection by the store."""
         self.fail(error_for(code, message, operation))
 
     def lost(self) -> None:
-        """The outcome of an attempt is unknown."""
+        """Handle an attempt whose outcome is unknown."""
         self._dispatcher.again(self)
 
     def storage_failed(self, link: Link, pool: Pool) -> bool:
-        """Note that a node's storage has failed the attempt. Return whether no other node is left to try."""
+        """Record a storage failure on `link`, and return True if no other node is left to try."""
         return False
 
     def released(self) -> None:
-        """The call has ended, with a result or without."""
+        """Clean up after the call has ended, successfully or not."""
 
     def on_new_cluster(self) -> None:
-        """Another cluster has taken the place of the one that the call was for. No attempt is in flight at that
-        moment."""
+        """Handle the replacement of the cluster. No attempt is in flight at this point."""
 
     def late(self, what: str, code: str) -> KvError:
-        """Return the error for a call that ends without a response, because of its deadline or because the client
-        closes."""
+        """Return the error for a call that ends without a response, on timeout or when the client closes."""
         return Unavailable(self._message(what), code=code)
 
     # --- for callers and the dispatcher -------------------------------------------------------------------------------
@@ -125,7 +123,7 @@ class Call:
         return pool.at(self.address) if self.address else pool.choose(self.route)
 
     def needs_relay(self, pool: Pool, link: Link) -> bool:
-        """Return whether the node at this link has to pass the request on to another one."""
+        """Return whether the node at `link` must forward the request to another node."""
         if self.address:
             return link.address != self.address
         return self.route is Route.LEADER and not pool.leads(link)
@@ -148,7 +146,7 @@ class Call:
         self.fail(self.late("no response in time", self.reason().code or "timeout"))
 
     def drop(self) -> None:
-        """The caller no longer waits for the response."""
+        """Abandon the call, because the caller has stopped waiting."""
         self._release()
         self.future.cancel()
 
@@ -166,7 +164,7 @@ class Call:
         self._dispatcher.attempt(self)
 
     def rest(self) -> None:
-        """Make no attempt until `wake` or `Dispatcher.attempt` is called."""
+        """Suspend attempts until `wake` or `Dispatcher.attempt` is called."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -175,7 +173,7 @@ class Call:
             self._dispatcher.remove_waiter(self)
 
     def refuse(self, error: KvError) -> None:
-        # Each caller gets its own error object. If many tasks raised the same one, their tracebacks would mix.
+        # Copy the error, because raising one instance in several tasks would mix their tracebacks.
         self.fail(error_for(error.code, error.message))
 
     def _release(self) -> None:
@@ -191,7 +189,7 @@ class Call:
         self.released()
 
     def reason(self) -> Reason:
-        """Return why the call is not done yet, as far as the client knows."""
+        """Return the best known explanation for why the call is still pending."""
         if self.last_error:
             return Reason("" if self.under_way else self.last_code, self.last_error)
         if self._link is not None:
@@ -215,11 +213,11 @@ class Call:
         if type(frame) is Answer:
             try:
                 result = codec.decode_result(frame.result)
-            except Refused as error:  # the node did something, but the response cannot be read
+            except Refused as error:  # undecodable response, so the outcome is unknown
                 self.last_code, self.last_error = "", str(error)
                 self.outcome_unknown = True
                 if link is not None:
-                    link.close(f"it sent a response that cannot be read: {error}")
+                    link.close(f"the node sent an undecodable response: {error}")
                 self.lost()
                 return
             if type(result) is not ErrorResult:
@@ -252,7 +250,7 @@ class Call:
 
 
 class ReadCall(Call):
-    """A read. It changes nothing, so it can be retried at any node."""
+    """A read, which is safe to retry on any node."""
 
     __slots__ = ("_level", "_min_revision", "_request", "_unreadable_at")
 
@@ -267,13 +265,12 @@ class ReadCall(Call):
         route: Route,
         address: str = "",
     ) -> None:
-        """`address` is the node to ask. If it is empty, any node may respond."""
         super().__init__(dispatcher, loop, deadline, route)
         self.address = address
         self._request = request
         self._level = level
         self._min_revision = min_revision
-        self._unreadable_at: tuple[Link, ...] = ()  # the nodes whose storage has failed this read
+        self._unreadable_at: tuple[Link, ...] = ()  # nodes that returned `storage_failed` for this read
 
     def choose(self, pool: Pool) -> Link | None:
         if self.address:
@@ -291,7 +288,7 @@ class ReadCall(Call):
         self._dispatcher.read_done()
 
     def on_new_cluster(self) -> None:
-        # The new cluster counts revisions of its own, and checks itself whether it has the requested one.
+        # The old cluster's revisions are meaningless now. The new cluster validates any requested revision itself.
         self._min_revision = 0
 
     def frame(self, frame_id: int) -> ClientFrame:
@@ -299,7 +296,7 @@ class ReadCall(Call):
 
 
 class IntentCall(ReadCall):
-    """A request that begins or ends a write intent. Like a read, it changes no record, so it can be retried."""
+    """A request to acquire or release a write intent. It modifies no records, so it is safe to retry."""
 
     __slots__ = ()
 
@@ -308,8 +305,11 @@ class IntentCall(ReadCall):
 
 
 class AdminCall(Call):
-    """A request for a status, or a change of the cluster. A status request is retried until it gets a response. A
-    change has no session that would make a retry safe, so it fails as soon as the outcome of an attempt is unknown."""
+    """A status request or a change to the cluster.
+
+    Status requests are always retried. Changes have no session to deduplicate them, so they fail as soon as an
+    attempt's outcome is unknown.
+    """
 
     __slots__ = ("_make_frame",)
 
@@ -338,13 +338,13 @@ class AdminCall(Call):
 
     def late(self, what: str, code: str) -> KvError:
         if self.route is Route.LEADER and (self.outcome_unknown or self.under_way):
-            what = f"{what}; the change may have taken effect, so look at the members before you try again"
+            what = f"{what}; the change may have taken effect, so check the member list before retrying"
             return OutcomeUnknown(self._message(what))
         return super().late(what, code)
 
 
 class Dispatcher:
-    """Sends calls, retries them, and ends them at their deadline."""
+    """Sends and retries calls, and enforces their deadlines."""
 
     __slots__ = ("_chance", "_deadlines", "_loop", "_next_id", "_pool", "_reads")
 
@@ -374,7 +374,7 @@ class Dispatcher:
         """Send a read. Raises `Unavailable` (`overloaded`) if too many reads are in flight."""
         if self._reads >= READS_MAX:
             raise Unavailable(
-                f"{READS_MAX} reads of this client are in flight; send fewer at a time", code="overloaded"
+                f"this client already has {READS_MAX} reads in flight; send fewer at a time", code="overloaded"
             )
         self._reads += 1
         self.submit(call)
@@ -387,11 +387,11 @@ class Dispatcher:
         self.attempt(call)
 
     def hold(self, call: Call) -> None:
-        """Only watch the deadline of a call. The session decides when it is sent."""
+        """Enforce a call's deadline without sending it. The session decides when to send."""
         self._deadlines.add(call)
 
     def attempt(self, call: Call) -> None:
-        """Send the call over a connection that is ready. Without one, the call waits in the pool."""
+        """Send the call on a ready connection, or queue it in the pool if there is none."""
         link = call.choose(self._pool)
         channel = link.channel if link is not None else None
         if link is None or channel is None:
@@ -406,7 +406,7 @@ class Dispatcher:
         channel.send(frame, call)
 
     def unavailable(self, call: Call, link: Link | None, code: str, message: str, hint: str) -> None:
-        """An attempt took no effect. Make another one, perhaps later."""
+        """Handle an attempt that had no effect, usually by retrying."""
         if not call.address:
             self._pool.failed(link, code, hint)
         has_tried_all = code == "storage_failed" and link is not None and call.storage_failed(link, self._pool)
@@ -415,18 +415,17 @@ class Dispatcher:
         elif code == "transfer_failed":
             call.fail(error_for(code, message))  # the operator decides whether to try again
         elif code == "not_leader" and hint and call.attempts == 1:
-            self.attempt(call)  # a first redirection is normal, so there is no wait
+            self.attempt(call)  # the first redirect is routine, so skip the backoff
         else:
             self.again(call)
 
     def again(self, call: Call) -> None:
-        """Make another attempt after a random wait, which may be longer after each attempt (backoff with full
-        jitter)."""
+        """Schedule another attempt, using exponential backoff with full jitter."""
         pause_s = backoff_s(call.attempts - 1, BACKOFF_MIN_S, BACKOFF_MAX_S, self._chance.random())
         call.wait(self._loop.call_later(pause_s, call.wake))
 
     def calls(self) -> list[Call]:
-        """Return all calls that have not ended."""
+        """Return all pending calls."""
         return [call for call in self._deadlines.items() if isinstance(call, Call)]
 
     def remove_waiter(self, call: Call) -> None:
@@ -436,7 +435,7 @@ class Dispatcher:
         self._deadlines.remove(call)
 
     def close(self) -> None:
-        """End every call that has not ended."""
+        """Fail all pending calls."""
         for call in self._deadlines.close():
             assert isinstance(call, Call)
             call.fail(call.late("this client was closed", "closed"))

@@ -1,18 +1,16 @@
-"""The interface between the client and a node, and its implementation over TCP.
+"""The interface between the client and a node, and its TCP implementation.
 
-A `Connector` opens channels. A `Channel` carries frames to one node, and the responses back. An embedded store and the
-simulated network have a `Connector` of their own, so the layers above know nothing of sockets. The order of events is
-fixed:
+A `Connector` opens channels, and a `Channel` exchanges frames with one node. Embedded stores and the simulated network
+provide their own connectors, so higher layers never deal with sockets. Every implementation must guarantee that:
 
-- Each `connect` ends with exactly one `on_failed`, or with one `on_open` that is followed by exactly one `on_closed`.
-  This also holds if something unforeseen fails: the address is not tried again before the end is reported.
-- Each frame that was sent ends with exactly one call of its receiver, `on_frame` or `on_lost`, unless it was forgotten
-  first. Only a `Watch` gets many frames.
-- `on_closed` comes before the `on_lost` of the frames that still had no response. So a receiver that wants to send
-  again does not get the closed channel.
-- A receiver is never called before `send` returns. So a response cannot come before the sender has made its notes.
+- Each `connect` results in exactly one `on_failed`, or one `on_open` followed by exactly one `on_closed`. This applies
+  even to unexpected errors, because the address is not retried until then.
+- Each sent frame results in exactly one `on_frame` or `on_lost`, unless `forget` is called first. Only a `Watch`
+  receives multiple frames.
+- `on_closed` precedes `on_lost` for unanswered frames, so a receiver that retries never gets the closed channel.
+- A receiver is never called before `send` returns, so the sender can finish its bookkeeping first.
 
-`frames.py` handles the bytes of a TCP connection, and `tls.py` encrypts them.
+`frames.py` implements framing over TCP, and `tls.py` adds encryption.
 """
 
 from __future__ import annotations
@@ -30,53 +28,52 @@ from kvstore.protocol.codec import ClientFrame
 from kvstore.protocol.errors import KvError
 from kvstore.system.dialling import Dialler
 
-# On a network fit for a cluster, connecting takes a few round trips. A dead address must not delay calls for longer.
-# The look-up of a name has no limit here: only a call's own timeout ends that wait.
+# Connecting takes a few round trips, and a dead address should not delay calls much longer. DNS resolution is excluded,
+# and is bounded only by each call's own timeout.
 CONNECT_TIMEOUT_S = 1.0
-# The loop reports the end of an aborted connection in its next iteration. A longer wait would be a fault of the loop.
+# Only a safeguard, because the loop reports an aborted connection in its next iteration.
 CLOSE_TIMEOUT_S = 1.0
 
 
 class Channel(Protocol):
-    """An open connection to one node. The sender chooses the frame ids. No two frames that wait for a response have the
-    same id."""
+    """An open connection to one node. The sender assigns frame ids, which must be unique among pending frames."""
 
     def send(self, frame: ClientFrame, receiver: Receiver) -> None:
-        """Send a frame. Its response, or the end of the channel, goes to `receiver`."""
+        """Send a frame. `receiver` gets the response, or is notified if the channel closes first."""
 
     def tell(self, frame: ClientFrame) -> None:
-        """Send a frame that has no response."""
+        """Send a frame that expects no response."""
 
     def forget(self, frame_id: int) -> None:
-        """Drop the response to this frame when it comes."""
+        """Discard any future response to this frame."""
 
     @property
     def silent(self) -> bool:
-        """True if the node owes responses and has sent nothing for a while."""
+        """True if responses are outstanding and the node has sent nothing recently."""
 
     def close(self, reason: str) -> None:
-        """Close the channel at once. Frames that wait for a response are lost."""
+        """Close the channel immediately. Pending frames are reported as lost."""
 
 
 class ConnectionEvents(Protocol):
     def on_open(self, channel: Channel) -> None: ...
 
     def on_failed(self, reason: str, code: str = "") -> None:
-        """`code` is the code of an error of TLS, or empty."""
+        """Handle a failure to connect. `code` is set only for TLS errors."""
 
     def on_silent(self) -> None:
-        """The node owes responses and has sent nothing for a while. This is repeated as long as it lasts."""
+        """Handle a node that is silent with responses outstanding. Called repeatedly while that lasts."""
 
     def on_closed(self, reason: str, code: str) -> None:
-        """`code` is the reason that the node gave, or empty."""
+        """Handle a closed connection. `code` is the error code, if any."""
 
 
 class Connector(Protocol):
     def connect(self, address: str, events: ConnectionEvents) -> None:
-        """Begin to open a channel. The connector limits how long that may take."""
+        """Start opening a channel. The connector enforces its own timeout."""
 
     async def close(self) -> None:
-        """Stop opening channels, without further events, and wait a limited time for those that are closing."""
+        """Cancel pending connections without emitting events, and wait briefly for channels to close."""
 
 
 class TcpConnector:
@@ -119,9 +116,9 @@ class TcpConnector:
 
         def ended(task: asyncio.Task[None]) -> None:
             self._opening.discard(task)
-            # Other code may also cancel it, such as a program that ends all tasks.
+            # The task may be cancelled externally, for example by a program that cancels all tasks.
             error = asyncio.CancelledError() if task.cancelled() else task.exception()
-            # If the connection had opened before the task failed, `lost` reports its end.
+            # Once the connection has opened, `on_disconnected` reports any failure.
             if error is not None and not opened and not self._closing:
                 if isinstance(error, KvError):
                     events.on_failed(error.message, error.code)
@@ -131,7 +128,6 @@ class TcpConnector:
         def protocol() -> ClientProtocol:
             return ClientProtocol(self._loop, self._next_id, made, lost, events.on_silent, self._silence_s)
 
-        # There is a task for each connection, but not for each request.
         task = self._loop.create_task(self._connect(address, protocol))
         self._opening.add(task)
         task.add_done_callback(ended)
@@ -147,10 +143,10 @@ class TcpConnector:
         if isinstance(error, TimeoutError):
             return f"{address} did not accept a connection within {self._connect_timeout_s} s"
         if isinstance(error, ConnectionRefusedError):
-            return f"nothing listens at {address}"
+            return f"nothing is listening at {address}"
         reason = str(error) or type(error).__name__
         if isinstance(error, OSError) and error.strerror:
-            # asyncio's own text names the address, and not the reason.
+            # asyncio's message repeats the address but omits the cause.
             is_without_reason = error.strerror.startswith("Connect call failed")
             reason = os.strerror(error.errno or 0) if is_without_reason else error.strerror
         return f"cannot connect to {address}: {reason}"

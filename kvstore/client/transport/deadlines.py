@@ -1,11 +1,10 @@
-"""Deadlines of many calls, with a single timer.
+"""A timer wheel that tracks the deadlines of many calls with a single timer.
 
-This is a timer wheel with slots of 1/128 s. Adding or removing a deadline costs one dictionary operation. A timer of
-the loop for each call would cost a heap operation and an object. A deadline never expires early, and at most one slot
-late.
+Slots are 1/128 s wide. Adding or removing a deadline costs one dictionary operation, whereas an event loop timer per
+call would cost a heap operation and an allocation. Deadlines never fire early, and fire at most one slot late.
 
-See Varghese and Lauck, "Hashed and Hierarchical Timing Wheels" (1987), scheme 6. There is no wrap-around here: slots
-are made when they are needed, and a heap holds their numbers.
+See Varghese and Lauck, "Hashed and Hierarchical Timing Wheels" (1987), scheme 6. This wheel does not wrap around: slots
+are created on demand, and their numbers are kept in a heap.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ class Deadlines:
         self._timer_slot = 0
 
     def add(self, item: Expiring) -> None:
-        """Call `item.expire()` at `item.deadline` (the loop's time), unless the item is removed before."""
+        """Call `item.expire()` at `item.deadline` (in loop time), unless the item is removed first."""
         slot = math.ceil(item.deadline * SLOTS_PER_S)
         item.slot = slot
         items = self._slots.get(slot)
@@ -75,17 +74,16 @@ class Deadlines:
 
     def _fire(self) -> None:
         self._timer = None
-        # The loop may call a timer early, by the resolution of its clock. So the slot's number decides, and no slot is
-        # skipped.
+        # The timer may fire early by up to the clock's resolution, so always include the slot it was set for.
         now_slot = max(self._timer_slot, int(self._loop.time() * SLOTS_PER_S))
         due: list[Expiring] = []
         while self._due and self._due[0] <= now_slot:
             due.extend(self._slots.pop(heappop(self._due)))
-        # An empty slot must not wake the loop.
+        # Discard leading empty slots to avoid needless wakeups.
         while self._due and not self._slots[self._due[0]]:
             del self._slots[heappop(self._due)]
         for item in due:
             item.expire()
-        # An expired item may have added a deadline, and set the timer for it.
+        # Re-arm even if an `expire` callback has set the timer, because that may be for a later slot.
         if self._due:
             self._arm(self._due[0])

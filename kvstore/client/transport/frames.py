@@ -1,14 +1,13 @@
-"""Frames over one TCP connection. Each response goes to the receiver of the frame with the same id.
+"""Multiplexes frames over one TCP connection, matching responses to receivers by frame id.
 
-A response is a callback: a request needs no task and no future here. All frames that are sent in one iteration of the
-loop leave in one write. If the transport is full, they wait here. `session.py` and `call.py` limit their number.
+Responses are delivered through callbacks, with no task or future per request. Frames sent in the same loop iteration
+are coalesced into one write, and are buffered here under backpressure. `session.py` and `call.py` limit their number.
 
-If a node owes responses and sends nothing, it gets a probe, and the pool is told. (The pool may know of a new leader,
-and close this connection.) After `SILENCE_S` without a byte the connection is closed. So a stopped process or a cut
-cable does not cost a call its whole timeout.
+A node that goes silent with responses outstanding is probed and reported to the pool, which may close the connection
+early if it knows of a new leader. Otherwise the connection is closed after `SILENCE_S`, so that a frozen process or a
+network partition does not consume a call's entire timeout.
 
-The design follows `asyncpg.protocol`: the protocol object is the connection, and callers use it without a task in
-between.
+As in `asyncpg.protocol`, the protocol object is the connection, and callers use it directly.
 """
 
 from __future__ import annotations
@@ -22,17 +21,17 @@ from kvstore.protocol import codec
 from kvstore.protocol.codec import ClientFrame, Failure, ServerFrame, StatusRequest
 from kvstore.protocol.errors import KvError, Refused
 
-# A node that owes responses may send nothing for this long. A node responds within milliseconds; two seconds cover
-# a long pause of its disk or its interpreter. If clients gave up earlier, an overloaded node would do its work twice.
+# Nodes normally respond within milliseconds, and two seconds allow for a long disk or interpreter stall. Giving up
+# sooner would make an overloaded node repeat its work.
 SILENCE_S = 2.0
-# The connection is checked this often within that time. The first check that finds it silent sends a probe.
+# Liveness checks per `SILENCE_S`. The first one to detect silence sends a probe.
 SILENT_POLLS_MAX = 8
-# If only watches are open, the node owes nothing. Then it gets a probe after this many silent checks: once a second.
+# A connection that carries only watches is probed after this many quiet checks, or once a second.
 IDLE_POLLS_MAX = 4
 
 
 class _SignOfLife:
-    """The receiver of the probe. It ignores the response: any frame at all shows that the node is alive."""
+    """Discards probe responses, because any incoming data proves that the node is alive."""
 
     def on_frame(self, frame: ServerFrame) -> None: ...
 
@@ -43,7 +42,7 @@ _SIGN_OF_LIFE = _SignOfLife()
 
 
 class ClientProtocol(asyncio.Protocol):
-    """One open TCP connection; a `connection.Channel`."""
+    """A `Channel` over one TCP connection."""
 
     def __init__(
         self,
@@ -79,7 +78,7 @@ class ClientProtocol(asyncio.Protocol):
 
     def send(self, frame: ClientFrame, receiver: Receiver) -> None:
         if self._transport is None or self._reason:
-            # The connection has ended, and the pool does not know yet. Nothing was sent, but "lost" is never wrong.
+            # The pool does not know yet that the connection has closed. Reporting an unsent frame as lost is safe.
             self._loop.call_soon(receiver.on_lost)
             return
         self._receivers.add(frame, receiver)
@@ -130,7 +129,7 @@ class ClientProtocol(asyncio.Protocol):
                 frame = decode(body)
                 if not deliver(frame) and frame.id == 0 and type(frame) is Failure:
                     self._code = frame.code
-                    self.close(f"the node said: {frame.message}")
+                    self.close(f"the node reported: {frame.message}")
                     return
         except Refused as error:
             self.close(f"the node does not speak this protocol: {error}")
@@ -154,11 +153,11 @@ class ClientProtocol(asyncio.Protocol):
         self._writable = True
         self._flush()
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _flush(self) -> None:
         self._flush_scheduled = False
-        # A closed transport of uvloop raises on a write, also before it has called `connection_lost`.
+        # uvloop raises on writes to a closed transport, even before it calls `connection_lost`.
         if not self._writable or not self._out or self._transport is None or self._transport.is_closing():
             return
         data = self._out[0] if len(self._out) == 1 else b"".join(self._out)
@@ -173,15 +172,15 @@ class ClientProtocol(asyncio.Protocol):
             self._watch = None
             return
         unsent_bytes = self._transport.get_write_buffer_size()
-        # It is also a sign of life if bytes that waited have left: a large request on a slow line does not mean that
-        # the peer is dead. Only bytes that already waited at the last check count. The system accepts new ones, such as
-        # our probe, at once.
+        # A draining write buffer also proves liveness, which matters for large requests on slow links. Only bytes
+        # queued at the previous check count, because the kernel accepts small new writes, such as our probe,
+        # immediately.
         waited_bytes, self._unsent_bytes = self._unsent_bytes, unsent_bytes
         written_bytes, self._written_bytes = self._written_bytes, 0
         if self._heard or (waited_bytes and unsent_bytes < waited_bytes + written_bytes):
             self._silent_polls = self._idle_polls = 0
         elif not receivers.calls:
-            # The node owes nothing to watches. After a probe it owes a response, and the next checks count.
+            # Silence is normal for watches, so send a probe that requires a response.
             self._idle_polls += 1
             if self._idle_polls >= IDLE_POLLS_MAX:
                 self._idle_polls = 0

@@ -1,7 +1,7 @@
-"""The parts of a client that belong to one event loop: connections, the session, and the calls and watches under way.
+"""A client's per-loop state: its connections, session, and pending calls and watches.
 
-Nothing here may be touched from another loop. So a client has one `LoopState` for each loop that uses it. The first
-call on a loop makes it. It is closed with the client, or when its loop ends.
+None of this may be used from another loop, so a client keeps one `LoopState` per event loop. It is created on first
+use, and closed with the client or when the loop shuts down.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvstore.client.transport.tls import ClientTls
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol.errors import Unavailable
 
-# Enough for a healthy store. If the session cannot be closed in this time, the store ends it later.
+# Enough for a healthy store. A session that is not closed in time expires on its own.
 CLOSE_TIMEOUT_S = 1.0
 
 
@@ -49,13 +49,15 @@ class LoopState:
         chance: random.Random | None,
         joined: Callable[[str], bool],
     ) -> None:
-        """Make the parts, without connecting. `joined(cluster_id)` is called when a cluster has been found, and returns
-        True if the client used another one before. Without a `connector` the client uses TCP, and closes when the loop
-        ends."""
+        """Create the state without connecting.
+
+        `on_cluster_found(cluster_id)` must return True if the client previously used a different cluster. Without a
+        `connector`, the state uses TCP and closes itself when the loop shuts down.
+        """
         next_id = itertools.count(1).__next__
         self.loop = loop
-        # Each loop has its own: processes that were forked from one parent must not all wait for the same time.
-        self.chance = chance if chance is not None else random.Random()  # noqa: S311  # for pauses
+        # Seed a generator per loop, so that forked processes do not back off in lockstep.
+        self.chance = chance if chance is not None else random.Random()  # noqa: S311  # jitter only
         self.deadlines = Deadlines(loop)
         self.pool = Pool(
             loop,
@@ -76,10 +78,9 @@ class LoopState:
         self._end_of_loop = at_end_of_loop(self._close) if connector is None else None
 
     async def close(self) -> None:
-        """Close the session and all connections. May be called twice.
+        """Close the session and all connections. Safe to call twice.
 
-        A call that still waits for its response ends with `Unavailable` (`closed`), or with `OutcomeUnknown` if a node
-        may have received it.
+        Pending calls fail with `Unavailable` (`closed`), or with `OutcomeUnknown` if they may have taken effect.
         """
         if self._end_of_loop is not None:
             await self._end_of_loop.aclose()
@@ -99,24 +100,24 @@ class LoopState:
             await self.pool.close()
 
     def _joined(self, cluster_id: str, is_another: bool) -> None:
-        # Either this loop used another cluster before, or another loop of this client did. Calls and watches here may
-        # rely on what that cluster said.
+        # If this loop or any other loop of the client used a different cluster before, pending calls and watches may
+        # depend on that cluster's state.
         if not self._client_joined(cluster_id) and not is_another:
             return
         self.sessions.forget()
-        for call in reversed(self.dispatcher.calls()):  # reversed, because each of them goes to the front of the line
+        for call in reversed(self.dispatcher.calls()):  # preserves order, as each is requeued at the front
             call.on_new_cluster()
         for stream in tuple(self.streams):
             stream.on_new_cluster()
 
 
 def at_end_of_loop(work: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, None]:
-    """Have the running loop await `work()` when it ends. Returns a generator to keep. Its `aclose()` does the work at
-    once.
+    """Await `work()` when the running loop shuts down.
 
-    A loop that ends closes the async generators that were started on it. `asyncio.run`, `asyncio.Runner`, uvloop, anyio
-    and pytest-asyncio all see to that. So a generator that waits at its `yield` learns of the end while calls still
-    work.
+    Keep a reference to the returned generator, whose `aclose()` runs the work early.
+
+    This relies on `asyncio.run`, `asyncio.Runner`, uvloop, AnyIO and pytest-asyncio all closing suspended async
+    generators at shutdown, while the loop is still usable.
     """
 
     async def waiting() -> AsyncGenerator[None, None]:
@@ -126,6 +127,6 @@ def at_end_of_loop(work: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, 
             await work()
 
     generator = waiting()
-    with suppress(StopIteration):  # it has reached its `yield`
+    with suppress(StopIteration):  # advance to the `yield`
         generator.__anext__().send(None)
     return generator

@@ -1,34 +1,31 @@
-"""The connections of a client to the nodes of a cluster, and which of the nodes leads.
+"""Connection pooling and leader discovery.
 
-A *link* is what the client knows about one address, and the connection to it if there is one. A call that finds no
-connected node waits in the pool until a node is connected.
+A *link* is the client's state for one address, including its connection, if any. Calls wait in the pool until a
+suitable link is ready.
 
-Rules
-
-- Links open when a call needs a node: the leader's if the leader is known, otherwise all at once. So after a failover
-  the connections are there already.
-- The client learns who leads from the handshake (`Welcome`), from `not_leader` responses and from statuses. A node that
-  says that it leads itself, or a status of a newer term, counts more than what one node says about another. The latter
-  never replaces a leader whose link works.
-- Waiting calls send nothing. Small status requests look for the leader instead. So an outage does not load the cluster
-  with copies of requests. When a link is ready, all waiting calls wake up.
-- Watches and local reads go to one node, the *replica*. It is the leader only if no other node is connected, or if the
-  last replica has just failed.
-- A link that failed is not tried again before a wait. A node of another cluster or of another protocol version is not
-  used. If that is so for all nodes, or if a node refuses the access key, waiting calls fail at once. Later calls try
-  again, because somebody may have started the right cluster, upgraded the node, or created the key.
+- Links open on demand: only the leader's if it is known, otherwise all of them concurrently, which leaves connections
+  ready for a later failover.
+- The leader is learned from the handshake (`Welcome`), `not_leader` responses and status probes. A node's own claim to
+  leadership, or a status from a newer term, outranks a second-hand hint. A hint never replaces a leader whose link is
+  working.
+- Waiting calls send nothing, and small status probes locate the leader instead, so an outage does not flood the cluster
+  with retries. All waiting calls wake up when a link becomes ready.
+- Watches and local reads go to one node, the *replica*. The leader is chosen only if no other node is connected, or if
+  the previous replica has just failed.
+- A failed link backs off before reconnecting. Nodes with a different cluster id or protocol version are not used. If
+  that rules out every node, or if a node rejects the access key, waiting calls fail immediately. Later calls try again,
+  in case an operator has fixed the problem.
 - Without a `cluster_id`, the client uses the first cluster that responds. Another cluster, such as a restored one,
-  takes its place if it responds at a given endpoint that the first cluster also used, while no node of the first is
-  connected. So a foreign node among the endpoints is never used, and the client does not change to and fro while a
-  cluster is restored node by node. An address that was only learned does not count: when a node has moved, its old
-  address may go to any other cluster.
-- With a `cluster_file`, a cluster must also be the remembered one, or name it as an ancestor in its status.
-- The client learns the nodes of the cluster, and forgets them when they leave it. It never forgets the given endpoints.
-- If the leader's address does not respond within `RELAY_AFTER_S`, requests for the leader go to another node. That node
-  is then a *relay*: it passes them on. The client tries the direct way again every `DIRECT_EVERY_S`. Only a node whose
-  newest status says that it `relays` is a relay. When the client has lost its leader, it first asks again.
-- An address that no member advertises may be that of a load balancer, which leads to another node at each connection.
-  If the node behind it knows no leader for `REDIAL_AFTER_S`, and calls need one, the client connects again.
+  replaces it only by responding at a configured endpoint that the first cluster used, while no node of the first is
+  connected. This excludes stray nodes, and prevents flapping during a node-by-node restore. Discovered addresses do not
+  qualify, because they may be reassigned to an unrelated cluster.
+- With a `cluster_file`, a cluster must also be the pinned one, or list it as an ancestor in its status.
+- Members are discovered automatically, and forgotten when they leave. Configured endpoints are never forgotten.
+- If the leader cannot be reached within `RELAY_AFTER_S`, its requests are forwarded by another node, the *relay*, and a
+  direct connection is retried every `DIRECT_RETRY_S`. A node qualifies only if its latest status has `relays` set, and
+  statuses are refreshed after losing the leader.
+- An address that no member advertises may be a load balancer. If the node behind it has no leader for `REDIAL_AFTER_S`
+  while calls need one, the client reconnects in the hope of reaching a different node.
 """
 
 from __future__ import annotations
@@ -60,48 +57,46 @@ from kvstore.system.timing.backoff import backoff_s
 from kvstore.system.timing.countdown import Countdown
 from kvstore.system.tls.certificates import POLL_S
 
-# A node responds to the handshake at once. A process that accepts the connection and stays silent is stopped, or not a
-# node.
+# Nodes answer the handshake immediately, so a silent peer is either frozen or not a node.
 HANDSHAKE_TIMEOUT_S = 1.0
-# Waits before reconnecting. The first is short, because restarts and elections are. The last makes a dead node cost
-# almost nothing.
+# Reconnection backoff. The minimum suits quick restarts and elections, and the maximum makes dead nodes cheap.
 LINK_BACKOFF_MIN_S, LINK_BACKOFF_MAX_S = 0.02, 0.5
-# Waits between two searches for the leader. An election takes half a second and more, so ten searches a second find the
-# new leader soon enough. A thousand clients that search cost a node a few per cent of a core.
+# The interval between leader probes. Elections take at least half a second, so ten probes a second are enough. A
+# thousand probing clients cost a node a few per cent of a core.
 PROBE_MIN_S, PROBE_MAX_S = 0.02, 0.1
-# Longer than a connection over a continent takes, with TLS. Shorter than a person notices.
+# Longer than a cross-continent TLS connection takes, but too short for users to notice.
 RELAY_AFTER_S = 0.3
-# Longer than most elections. A healthy node knows the new leader by then.
+# Longer than most elections, so a healthy node knows the new leader by then.
 REDIAL_AFTER_S = 1.5
-# Through a relay, a request takes one more round trip. So there is no hurry to leave it.
+# A relay adds only one round trip, so switching back is not urgent.
 DIRECT_EVERY_S = 5.0
-# After a replica has failed, the leader may take its place for this long. Perhaps no other node can serve.
+# How long the leader may stand in for a failed replica, in case no other node can serve reads.
 LEADER_AS_REPLICA_S = 5.0
 
 
 class Route(IntEnum):
     """The nodes that may serve a request."""
 
-    LEADER = 0  # only the leader can do it
-    ANY = 1  # any node can; the leader needs no other node for it
-    REPLICA = 2  # any node can, but better not the leader, which has the most to do
+    LEADER = 0  # only the leader
+    ANY = 1  # prefer the leader, which saves a hop
+    REPLICA = 2  # prefer a follower, to offload the leader
 
 
 class Reason(NamedTuple):
-    """Why a request is not done yet. `code` is the reason that a node gave, or empty."""
+    """Why a request is still pending. `code` is the error code reported by a node, if any."""
 
     code: str
     text: str
 
 
 class Waiter(Protocol):
-    """A call, or a watch, that waits for a connected node."""
+    """A call or watch that is waiting for a connection."""
 
     def wake(self) -> None:
-        """A node may be connected now."""
+        """Try again, because a link may now be ready."""
 
     def refuse(self, error: KvError) -> None:
-        """No node can be used."""
+        """Fail with `error`, because no node is usable."""
 
 
 class LinkState(IntEnum):
@@ -111,8 +106,7 @@ class LinkState(IntEnum):
 
 
 class Link:
-    """One address of a node. It is idle, opening or ready. The link receives the responses to its own handshake and
-    probes."""
+    """The connection state for one address. It also acts as the receiver for its own handshake and probes."""
 
     __slots__ = (
         "_failures",
@@ -143,9 +137,9 @@ class Link:
         self._failures = 0
         self._handshaking = Countdown(pool.loop.call_later)
         self._renewing = Countdown(pool.loop.call_later)
-        self._is_refused = False  # the handshake that is ending was refused
+        self._is_refused = False
         self._opening_since = 0.0
-        self._welcome: Welcome | None = None  # while the handshake waits for the ancestors of the cluster
+        self._welcome: Welcome | None = None  # kept while the handshake fetches the cluster's ancestors
         self.address = address
         self.given = given
         self.name = ""
@@ -156,38 +150,37 @@ class Link:
         self.refusal: KvError | None = None
         self.last_error = ""
         self.why_no_leader: Reason | None = None
-        """Why this node knows no leader that can write, by its newest status. A failed disk is also a reason. None if
-        it knows one, or has sent no status yet."""
+        """Why this node's latest status shows no usable leader, which includes disk failures. None if it shows one, or
+        if there is no status yet."""
         self.probing = False
         self.relays = False
-        """True if there is a connection, and this node can pass requests on to the leader."""
+        """True if this node is connected and can forward requests to the leader."""
         self.useless_since = math.inf
-        """Since when this node says that it can do nothing with requests for the leader."""
+        """When this node started reporting that it neither leads nor relays."""
         self.was_ours = False
-        """True if a node of our cluster has responded at this address, or has named it as the address of a member."""
+        """True if a node of our cluster has responded at this address, or listed it as a member's address."""
 
     @property
     def why_not_ready(self) -> str:
-        """Why there is no connection, for a message to people. May be empty."""
+        """A human-readable explanation of why there is no connection. May be empty."""
         if self.state is LinkState.OPENING and not self._handshaking.runs:
             return f"still connecting to {self.address}{f' ({self.last_error})' if self.last_error else ''}"
         return self.last_error
 
     def opens_soon(self, now: float) -> bool:
-        """Return whether to wait for this link for a moment, instead of using a relay."""
+        """Return whether this link is worth waiting for, rather than using a relay."""
         return self.state is LinkState.OPENING and not self._failures and now - self._opening_since < RELAY_AFTER_S
 
     def open(self, now: float) -> bool:
-        """Begin to open the connection, unless the link has to wait. Returns True if the connection is opening or
-        ready."""
+        """Start connecting unless the link is backing off. Returns True if it is opening or ready."""
         if self.state is not LinkState.IDLE:
             return True
         if now < self.retry_at:
             return False
         key = self._pool.credentials
         if key is not None and not key.may_travel_to(self.address):
-            why = "the secret of the access key would travel there unencrypted: add ?ca=ca.pem to the URL, or "
-            self._refused("tls_required", f"{why}?insecure=yes if nobody else can read this network")
+            why = "the access key's secret would be sent unencrypted: add ?ca=ca.pem to the URL, or "
+            self._refused("tls_required", f"{why}?insecure=yes if the network is trusted")
             self._end(self.last_error)
             return False
         self.state = LinkState.OPENING
@@ -206,14 +199,14 @@ class Link:
         if self._pool.closed:
             channel.close("closed by this client")
             return
-        self._handshaking.start(HANDSHAKE_TIMEOUT_S, self.close, "the node accepted the connection and did not respond")
+        self._handshaking.start(HANDSHAKE_TIMEOUT_S, self.close, "the node accepted the connection but did not respond")
         key = self._pool.credentials
         if key is not None and key.file is not None:
             self._renewing.start(POLL_S, self._follow, key, key.newest_secret)
         channel.send(self._pool.hello(), self)
 
     def _follow(self, key: Credentials, shown: str) -> None:
-        """Connect again when the file has a new secret. So no request fails when the old one expires."""
+        """Reconnect when the secret file changes, so that no request fails when the old secret expires."""
         if key.newest_secret == shown:
             self._renewing.start(POLL_S, self._follow, key, shown)
         else:
@@ -278,10 +271,10 @@ class Link:
             self.close(f"the node sent an unexpected response, {type(frame).__name__}")
 
     def on_lost(self) -> None:
-        """Nothing to do: `on_closed` reports the end of the connection."""
+        """Do nothing, because `on_closed` handles the lost connection."""
 
     def _refused(self, code: str, message: str) -> None:
-        """The node has refused the handshake. Remember it if the next handshake would also be refused."""
+        """Record a handshake rejection if a retry would fail in the same way."""
         if code in HANDSHAKE_CODES:
             self._is_refused = True
             self.refusal = error_for(code, f"{self.address}: {message}")
@@ -317,8 +310,11 @@ class Pool:
         next_id: Callable[[], int],
         joined: Callable[[str, bool], None],
     ) -> None:
-        """`cluster_id` is the only cluster to use, or empty. `credentials` are the client's access key. `joined(id,
-        is_another)` is called when a cluster is found, and again when another one has taken its place."""
+        """Create a pool, restricted to `cluster_id` if that is set.
+
+        `on_cluster_found(cluster_id, is_replacement)` is called for the first cluster found, and for each that replaces
+        it.
+        """
         self.loop = loop
         self.connector = connector
         self.wanted_cluster_id = cluster_id
@@ -335,8 +331,8 @@ class Pool:
         self._replica: Link | None = None
         self._spares_leader_from = 0.0
         self._relay: Link | None = None
-        self._direct_from = 0.0  # when to try the direct way again, while a relay is used
-        self._advertised: set[str] = set()  # the addresses of the members, as they know them
+        self._direct_from = 0.0  # while relaying, when to next try the leader directly
+        self._advertised: set[str] = set()  # the members' advertised client addresses
         self._turn = chance.randrange(1 << 16)
         self._waiters: dict[Waiter, None] = {}
         self._probing = Countdown(loop.call_later)
@@ -345,8 +341,10 @@ class Pool:
     # --- for calls ----------------------------------------------------------------------------------------------------
 
     def choose(self, route: Route) -> Link | None:
-        """Return a ready link for a request. It may be a relay if the request is for the leader (see `leads`). If there
-        is none, begin to look for one and return None. The caller then waits."""
+        """Return a ready link for `route`, or start connecting and return None.
+
+        A request for the leader may be given a relay (see `is_leader`).
+        """
         leader = self._leader
         if route is not Route.REPLICA:
             if leader is not None and leader.state is LinkState.READY:
@@ -371,8 +369,10 @@ class Pool:
         return None
 
     def at(self, address: str) -> Link | None:
-        """Return the link to one address if it is ready, or a relay if the address of a member cannot be reached.
-        Otherwise begin to open the link and return None. The caller then waits."""
+        """Return the link to `address` if it is ready, or a relay if it belongs to an unreachable member.
+
+        Otherwise start connecting and return None.
+        """
         link = self._links.get(address)
         if link is None:
             split_address(address)
@@ -384,7 +384,7 @@ class Pool:
         return self._any_relay() if link.was_ours and not link.opens_soon(now) else None
 
     def avoiding(self, failed: tuple[Link, ...]) -> Link | None:
-        """Return a ready link, which is one of `failed` only if there is no other. Start opening all links."""
+        """Start opening all links, and return a ready one, preferring those not in `failed`."""
         for link in tuple(self._links.values()):
             link.open(self.loop.time())
         others = [link for link in self._links.values() if link.state is LinkState.READY and link not in failed]
@@ -394,7 +394,6 @@ class Pool:
         return all(link in links for link in self._links.values())
 
     def leads(self, link: Link) -> bool:
-        """Return whether requests for the leader go to this link directly."""
         return link is self._leader
 
     def add_waiter(self, call: Waiter) -> None:
@@ -408,11 +407,11 @@ class Pool:
         self._waiters.pop(call, None)
 
     def failed(self, link: Link | None, code: str, hint: str) -> None:
-        """Note that a node could not take a request."""
+        """Update the routing state after a node failed to serve a request."""
         if link is None:
             return
         if link is self._replica:
-            self._replica = None  # another node may be newer, or less busy
+            self._replica = None  # another node may be more up to date or less busy
             self._spares_leader_from = self.loop.time() + LEADER_AS_REPLICA_S
         if link is self._leader and code in ("not_leader", "no_leader", "shutting_down", "storage_failed"):
             self._leader = None
@@ -432,13 +431,15 @@ class Pool:
 
     @property
     def last_error(self) -> str:
-        """Why the other links are not ready, for a message to people."""
+        """A human-readable summary of why links are not ready."""
         return "; ".join(filter(None, (link.why_not_ready for link in self._links.values())))
 
     def why_waiting(self, route: Route) -> Reason:
-        """Return why no node can be used. Waiting calls send nothing, so they have no responses that could tell. If a
-        call needs the leader, the statuses of the nodes say why there is none. A failed disk comes first, because
-        somebody can repair it."""
+        """Explain why no node is available for `route`.
+
+        Waiting calls receive no responses, so a missing leader is explained from the nodes' statuses. Disk failures are
+        listed first, because an operator can act on them.
+        """
         if route is not Route.LEADER or self._leader is not None:
             return Reason("", self.last_error)
         told = [link.why_no_leader for link in self._links.values() if link.why_no_leader is not None]
@@ -447,7 +448,7 @@ class Pool:
         return Reason(code, "; ".join(filter(None, (*(reason.text for reason in told), self.last_error))))
 
     def seek(self) -> None:
-        """Begin to open the leader's link, or all links if the leader is not known."""
+        """Start connecting to the leader, or to all nodes if the leader is unknown."""
         now = self.loop.time()
         if self._leader is not None and self._leader.open(now):
             return
@@ -470,8 +471,10 @@ class Pool:
         return Hello(self.next_id(), codec.PROTOCOL_VERSION, self.wanted_cluster_id, key.name, key.newest_secret)
 
     def admit(self, cluster_id: str, ancestors: tuple[str, ...], may_replace: bool) -> str:
-        """Return why a node of this cluster must not be used. Empty if it may. `may_replace`: the node responded at a
-        given endpoint that the current cluster also used, so its cluster may take the place of the current one."""
+        """Accept a node's cluster and return an empty string, or return the reason for rejecting it.
+
+        `may_replace` is true if the node responded at a configured endpoint that the current cluster used.
+        """
         file = self.cluster_file
         if file is not None and (objection := file.objection(cluster_id, ancestors)):
             return objection
@@ -479,7 +482,7 @@ class Pool:
         if is_another:
             if self.wanted_cluster_id or not may_replace or self._any_ready() is not None:
                 return f"this node belongs to cluster {cluster_id}, not to {self.cluster_id}"
-            self._leader, self._leader_term = None, 0  # the new cluster has terms of its own
+            self._leader, self._leader_term = None, 0  # terms are not comparable across clusters
         if file is not None:
             file.remember(cluster_id)
         if cluster_id != self.cluster_id:
@@ -490,7 +493,7 @@ class Pool:
     def link_ready(self, link: Link, welcome: Welcome) -> None:
         if welcome.leader_client_address:
             self._hearsay(welcome.leader_client_address)
-        self._probe(link)  # the status names the other members, and the leader with its term
+        self._probe(link)  # learn the members, the leader and its term
         self._wake()
 
     def link_ended(self, link: Link, was_ready: bool) -> None:
@@ -508,8 +511,7 @@ class Pool:
             self._refuse_if_hopeless()
 
     def link_silent(self, link: Link) -> None:
-        """A node owes responses and is silent. If it led, the others may follow a new leader by now. So ask them all,
-        including those that were not connected yet."""
+        """Connect to and probe all nodes, because the silent node may have been replaced as leader."""
         self._leave_if_silent(link)
         now = self.loop.time()
         for other in tuple(self._links.values()):
@@ -524,10 +526,10 @@ class Pool:
         self._learn_members(link, status)
         self._offer_relay()
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _learn_members(self, link: Link, status: NodeStatus) -> None:
-        """Learn from a status who the members are, and which of them leads."""
+        """Update the member list and the leader from a status."""
         members = {member.client_address for member in status.members if member.client_address}
         for address in members:
             if address not in self._links and len(self._links) < ENDPOINTS_MAX:
@@ -535,7 +537,7 @@ class Pool:
             if address in self._links:
                 self._links[address].was_ours = True
         if status.term < self._leader_term:
-            return  # the status is old: a node that lost its disk may know only the first members
+            return  # stale: a node that lost its disk may know only the initial members
         if members:
             self._advertised = members
             for address, other in tuple(self._links.items()):
@@ -543,7 +545,7 @@ class Pool:
                     del self._links[address]
         leads = link if status.role == "leader" else self._links.get(status.leader_client_address)
         if leads is not None and leads.state is LinkState.READY and leads.name != status.leader:
-            leads = None  # from here, the leader's address leads to another node, as through a tunnel
+            leads = None  # for this client the address reaches a different node, for example through a tunnel
         if leads is None or leads is self._leader:
             self._leader_term = status.term if leads is not None else self._leader_term
             return
@@ -559,18 +561,17 @@ class Pool:
         return self._leader is not None and self._leader.state is not LinkState.IDLE
 
     def _leave_if_silent(self, link: Link) -> None:
-        """Close the link to a silent node that leads no more. Its calls then go to the new leader, and need not wait
-        for the time after which a silent node is given up."""
+        """Close the link to a silent former leader, so that its calls fail over without waiting for `SILENCE_S`."""
         if link.deposed and link.channel is not None and link.channel.silent:
-            link.close("the node is silent, and another one leads")
+            link.close("the node is unresponsive and no longer the leader")
 
     def _leave_if_useless(self, link: Link) -> None:
         may_lead_elsewhere = len(self._advertised) > 1 and link.address not in self._advertised
         if may_lead_elsewhere and self.loop.time() - link.useless_since > REDIAL_AFTER_S:
-            link.close("this address may also lead to another node, which knows the leader")
+            link.close("reconnecting in case this address balances to a node that knows the leader")
 
     def _hearsay(self, address: str) -> None:
-        """A node says that another one, at `address`, leads."""
+        """Follow a second-hand report that the leader is at `address`, unless the current leader's link works."""
         if self._leader_works():
             return
         link = self._links.get(address)
@@ -581,8 +582,7 @@ class Pool:
         self._follow(link)
 
     def _follow(self, link: Link) -> None:
-        # Followers name a dead leader until their election timeout ends. So do not follow a link that has to wait
-        # before its next attempt.
+        # Followers keep reporting a dead leader until their election timeout, so ignore a link that is backing off.
         if not link.open(self.loop.time()):
             return
         self._leader = link
@@ -591,7 +591,7 @@ class Pool:
             self._wake()
 
     def _leader_lost(self) -> None:
-        """Ask all connected nodes who leads now, and which of them are relays."""
+        """Probe all connected nodes for the new leader and for relays."""
         self._forget_relays()
         self._probe_all()
 
@@ -601,8 +601,7 @@ class Pool:
             link.relays = False
 
     def _find_relay(self) -> Link | None:
-        """Return a node that passes requests on to the leader. None if there is none, or if the leader's own link opens
-        soon."""
+        """Return a relay, or None if there is none or the leader's link should be ready soon."""
         if self._leader is not None and self._leader.opens_soon(self.loop.time()):
             return None
         if self._relay is None or not self._relay.relays:
@@ -617,7 +616,7 @@ class Pool:
             self._wake()
 
     def _try_direct_way(self) -> None:
-        """Now and then, ask the relay who leads. The client then tries to connect to that node."""
+        """Periodically probe for the leader while relaying, which triggers a direct connection attempt."""
         now = self.loop.time()
         if now >= self._direct_from:
             self._direct_from = now + DIRECT_EVERY_S
@@ -627,7 +626,7 @@ class Pool:
         return self._next_of([link for link in self._links.values() if link.state is LinkState.READY])
 
     def _any_follower(self) -> Link | None:
-        """Return a ready link other than the leader's. Begin to open those to the given endpoints, for next time."""
+        """Return a ready link other than the leader's, and start opening the configured endpoints for next time."""
         others, now = [link for link in self._links.values() if link is not self._leader], self.loop.time()
         for link in others:
             if link.given:
@@ -649,8 +648,8 @@ class Pool:
 
     def _refuse_if_hopeless(self) -> None:
         refusals = [link.refusal for link in self._links.values() if link.state is LinkState.IDLE]
-        # A node asks the leader before it refuses an access key, and revocations are replicated. So the others would
-        # say the same.
+        # One authentication failure is conclusive, because nodes consult the leader before rejecting an access key, and
+        # revocations are replicated.
         error = next((one for one in refusals if one and one.code in ("unauthenticated", "certificate_revoked")), None)
         if error is not None and self._any_ready() is not None:
             error = None
@@ -667,7 +666,7 @@ class Pool:
         self._probing.start(wait_s, self._look)
 
     def _look(self) -> None:
-        """While calls wait: ask every connected node who leads, and try to connect to the others."""
+        """Probe connected nodes and connect to the rest, repeating for as long as calls are waiting."""
         if not self._waiters or self.closed:
             return
         self._probe_wait_s = min(PROBE_MAX_S, self._probe_wait_s * 1.5)
@@ -676,7 +675,7 @@ class Pool:
             link.open(now)
             self._leave_if_useless(link)
         self._probe_all()
-        self._offer_relay()  # perhaps the leader's link did not open as soon as hoped
+        self._offer_relay()  # the leader's link may be taking too long to open
         self._arm_probe()
 
     def _probe_all(self) -> None:
@@ -696,6 +695,6 @@ def _why_no_leader(address: str, status: NodeStatus) -> Reason | None:
     if status.role != "leader" and not status.leader:
         return Reason(
             "no_leader",
-            f"{address}: {status.name} knows no leader; check that a majority of the nodes runs [no_leader]",
+            f"{address}: {status.name} has no leader; check that a majority of the nodes are running [no_leader]",
         )
     return None

@@ -1,4 +1,4 @@
-"""The receivers of the frames that arrive on one channel. A call gets a single frame, a watch gets many."""
+"""Routes a channel's incoming frames to their receivers. A call receives one frame, and a watch receives many."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from kvstore.protocol.codec import ClientFrame, ServerFrame, Watch, WatchEvents,
 
 
 class Receiver(Protocol):
-    """Receives the response to one frame. The receiver of a `Watch` receives everything that follows from it."""
+    """Receives the response to one frame, or the whole stream of responses to a `Watch`."""
 
     def on_frame(self, frame: ServerFrame) -> None: ...
 
     def on_lost(self) -> None:
-        """The channel has closed. Nobody knows whether the node received the frame."""
+        """Handle the loss of the channel. The node may or may not have received the frame."""
 
 
 class Receivers:
@@ -34,7 +34,7 @@ class Receivers:
             self.watches.pop(frame_id, None)
 
     def deliver(self, frame: ServerFrame) -> bool:
-        """Give a frame to its receiver. Returns False if no receiver waits for it."""
+        """Pass a frame to its receiver. Returns False if there is none."""
         receiver = self.calls.pop(frame.id, None)
         if receiver is None and self.watches:
             if type(frame) is WatchProgress:
@@ -49,7 +49,7 @@ class Receivers:
         return True
 
     def lose(self) -> None:
-        """Tell all receivers that the channel has closed."""
+        """Notify all receivers that the channel has closed."""
         receivers = [*self.calls.values(), *self.watches.values()]
         self.calls, self.watches = {}, {}
         for receiver in receivers:

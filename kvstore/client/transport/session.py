@@ -1,19 +1,18 @@
-"""A session numbers the writes of a client, so that retries are idempotent.
+"""Sessions assign sequence numbers to writes, which makes retries idempotent.
 
-Rules
+- A session is opened before the first write, renewed while idle, and closed with the client. Writes are numbered from
+  1, in the order in which they are first sent.
+- `acked_below` is the lowest sequence number whose call is still pending. A call that times out or is cancelled also
+  counts as ended, except that a `LateResultCall` outlives its deadline. Lower numbers are never resent, so the store
+  may discard their responses, and must not execute delayed duplicates of them.
+- At most `WINDOW` numbers lie between `acked_below` and the next one, and their requests are limited to
+  `IN_FLIGHT_BYTES_MAX`. Further writes are queued, or rejected with `overloaded` if the queue is full.
+- Lease keep-alives bypass the queue, using `KEEP_ALIVE_SLOTS` numbers reserved beyond the window. Otherwise a program
+  that overloads its cluster would lose its leases.
+- When a session expires, a write whose outcome is unknown is never resent in a new session. See `call.py`.
 
-- A session is opened before the first write and closed with the client. If there are no writes, it is renewed. Each
-  write gets the next number, from 1, in the order in which the writes are first sent.
-- `acked_below` is the lowest number whose call has not ended. A call also ends if its caller gives up, because of the
-  deadline or a cancellation. The client never sends such a number again. So the store may forget the response. It must
-  not execute a late copy of that request after it has seen the higher `acked_below`. Only a `FollowedCall` ends later.
-- At most `WINDOW` numbers are between `acked_below` and the next number, and their requests have at most
-  `UNANSWERED_BYTES_MAX` bytes. Further writes wait in line. If the line is full, they are refused with `overloaded`.
-- The keep-alive of a lease does not wait in line. Otherwise a program that writes more than its cluster can take would
-  lose its leases. `KEEP_ALIVE_SLOTS` numbers beyond the window are reserved for keep-alives.
-- If a session has expired, a write whose outcome is unknown is never sent in a new session: see `call.py`.
-
-After RIFL, "Implementing Linearizability at Large Scale and Low Latency" (SOSP 2015), and Ongaro's thesis, section 6.3.
+Based on RIFL, "Implementing Linearizability at Large Scale and Low Latency" (SOSP 2015), and section 6.3 of Ongaro's
+thesis.
 """
 
 from __future__ import annotations
@@ -34,21 +33,20 @@ from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Unav
 from kvstore.protocol.model import RESPONSES_MAX, CloseSession, KeepSession, OpenSession, SessionResult
 from kvstore.system.timing.countdown import Countdown
 
-# `KEEP_ALIVE_SLOTS` and `WINDOW` share the responses that the store keeps for a session. `KEEP_ALIVE_SLOTS` is enough
-# for a few keep-alives of each of some tens of leases, while the oldest request is being retried.
+# These two share the store's per-session response cache. The reserve lets a few dozen leases renew a few times each
+# while the oldest request is being retried.
 KEEP_ALIVE_SLOTS = 64
 WINDOW = RESPONSES_MAX - KEEP_ALIVE_SLOTS
-# Twenty of the largest requests, or a full window of 32 KiB each. That keeps any node busy, and fits into memory.
+# Twenty maximum-size requests, or a full window at 32 KiB each: enough to saturate a node with modest memory use.
 UNANSWERED_BYTES_MAX = 32 * 1024 * 1024
-# Writes that may wait behind a full window. Sixteen windows are more than a second's work. A longer line helps nobody.
+# Sixteen windows are more than a second's work, so a longer queue would only add latency.
 QUEUED_MAX = 16 * WINDOW
-# A session expires after 60 s without a request, so three renewals in a row would have to get lost. If a session's time
-# is shorter, it is renewed more often.
+# Sessions expire after 60 s of inactivity, which takes three lost renewals in a row. Shorter TTLs renew more often.
 RENEW_EVERY_S = 20.0
-# After an outage of this length, the session may have expired, and with it the response.
+# After an outage this long, the session and its cached response may have expired.
 FOLLOWED_S = 60.0
 
-# The leader gives these refusals by itself, for what holds at that moment. They say nothing about an earlier attempt.
+# The leader returns these errors without going through the log, so they say nothing about earlier attempts.
 _REFUSED_BEFORE_THE_LOG = frozenset({"unauthenticated", "access_denied", "quota_exceeded"})
 
 _OPEN = codec.encode_request(OpenSession())
@@ -57,7 +55,7 @@ _KEEP = codec.encode_request(KeepSession())
 
 
 class Session:
-    """The id and the numbers of one session."""
+    """The id and sequence numbers of one session."""
 
     __slots__ = ("_over", "acked_below", "id", "next_seq", "used")
 
@@ -76,8 +74,10 @@ class Session:
         return seq
 
     def over(self, seq: int) -> None:
-        """Note that no call waits for this number any more. Amortised O(1)."""
-        assert self.acked_below <= seq < self.next_seq, "each number ends once, after it was taken"
+        """Mark a sequence number as ended, and advance `acked_below`. Amortised O(1)."""
+        assert self.acked_below <= seq < self.next_seq, (
+            "a sequence number must be allocated, and acknowledged only once"
+        )
         if seq != self.acked_below:
             self._over.add(seq)
             return
@@ -89,8 +89,10 @@ class Session:
 
 
 class WriteCall(Call):
-    """A write. `session` is None until the write gets its number. An `OpenSession` request never has one: if it is
-    retried, the store opens a second session, which nobody uses and which expires."""
+    """A write. `session` is None until the write is assigned a sequence number.
+
+    `OpenSession` requests never get one. Retrying them may open an extra session, which expires unused.
+    """
 
     __slots__ = ("_sessions", "request", "seq", "session")
 
@@ -112,8 +114,7 @@ class WriteCall(Call):
         session = self.session
         if session is None:
             return Write(frame_id, 0, 0, 0, Raw(self.request))
-        # A retried request also has the newest `acked_below`. It is at most the request's own number, which is
-        # in flight.
+        # Retries carry the latest `acked_below`, which cannot exceed `seq` while this call is pending.
         return Write(frame_id, session.id, self.seq, session.acked_below, Raw(self.request))
 
     def refused(self, code: str, message: str, operation: tuple[int, ...]) -> None:
@@ -121,15 +122,15 @@ class WriteCall(Call):
         if session is not None and code == "session_expired":
             self._sessions.expired(session)
             if self.outcome_unknown:
-                self.fail(OutcomeUnknown(self._message("the client's session expired before a response came")))
+                self.fail(OutcomeUnknown(self._message("the client's session expired before a response arrived")))
             else:
                 self._sessions.readmit(self)
         elif session is not None and code == "session_full":
-            # The store keeps responses that this client has received by now. The next frame says so, and makes room.
+            # The retry carries a newer `acked_below`, which frees space in the store's response cache.
             self.last_code, self.last_error = "", f"{message} [{code}]"
             self._dispatcher.again(self)
         elif code == "stale_sequence":
-            self.fail(OutcomeUnknown(self._message("the store has forgotten the response")))
+            self.fail(OutcomeUnknown(self._message("the store has already discarded the response")))
         elif code in _REFUSED_BEFORE_THE_LOG and self.outcome_unknown:
             self.refuse(error_for(code, message))
         else:
@@ -138,7 +139,7 @@ class WriteCall(Call):
     def refuse(self, error: KvError) -> None:
         if self.outcome_unknown:
             # An earlier attempt may have taken effect, for example before the client's access key was removed.
-            self.fail(OutcomeUnknown(f"{error}; the write may have taken effect before, at most once"))
+            self.fail(OutcomeUnknown(f"{error}; an earlier attempt at this write may have taken effect, at most once"))
         else:
             super().refuse(error)
 
@@ -148,7 +149,7 @@ class WriteCall(Call):
         return super().late(what, code)
 
     def _why_not_sent(self) -> Reason:
-        # The call waits for a session. So it waits for the same reason as the call that opens the session.
+        # A call that is waiting for a session is blocked for the same reason as the call that opens it.
         opening = self._sessions.opening if self.session is None else None
         if opening is not None and opening is not self:
             return opening.reason()
@@ -158,12 +159,12 @@ class WriteCall(Call):
         self._sessions.over(self)
 
     def on_new_cluster(self) -> None:
-        # The new cluster has its own sessions. The old session's number may belong to another client there.
+        # In the new cluster, the old session id may belong to another client.
         if self.session is None:
-            return  # it opens a session, or waits for one
+            return  # still opening or waiting for a session
         if self.outcome_unknown:
             self.fail(
-                OutcomeUnknown(self._message("another cluster has taken the place of the one that received this write"))
+                OutcomeUnknown(self._message("the cluster that received this write was replaced by another cluster"))
             )
         else:
             self.rest()
@@ -171,12 +172,11 @@ class WriteCall(Call):
 
 
 class FollowedCall(WriteCall):
-    """A write whose caller wants to learn the outcome even after the deadline.
+    """A write that determines its outcome even after the deadline.
 
-    If the outcome is unknown at its deadline, the caller gets `OutcomeUnknown` as usual. But the call goes on with
-    `nothing`, a request without any effect, under the same number. If the write has taken effect, the store returns the
-    same response. Otherwise `nothing` uses the number up, so the write can never take effect. `on_late` gets either
-    response. It gets none if the store does not respond within `FOLLOWED_S`.
+    The caller gets `OutcomeUnknown` as usual, but the call keeps retrying with `noop` under the same sequence number.
+    If the write was applied, the store returns its cached response. Otherwise the no-op consumes the number, so the
+    write can never be applied. `on_late` receives either response, provided it arrives within `LATE_RESULT_TIMEOUT_S`.
     """
 
     __slots__ = ("_is_late", "_nothing", "_on_late")
@@ -218,7 +218,7 @@ class FollowedCall(WriteCall):
 
 
 class Sessions:
-    """Numbers the writes of a client, and keeps a session open for them."""
+    """Sequences a client's writes, and keeps a session open for them."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, dispatcher: Dispatcher, timeout_s: float) -> None:
         self._loop = loop
@@ -226,7 +226,7 @@ class Sessions:
         self._timeout_s = timeout_s
         self._session: Session | None = None
         self.opening: WriteCall | None = None
-        """The call that opens a session for the writes in line. None if no session is being opened."""
+        """The pending `OpenSession` call, if any."""
         self._line: OrderedDict[WriteCall, None] = OrderedDict()
         self._in_flight_bytes = 0
         self._renew_every_s = RENEW_EVERY_S
@@ -239,8 +239,7 @@ class Sessions:
         return 0 if self._session is None else self._session.id
 
     def submit(self, call: WriteCall) -> None:
-        """Number a write and send it, or let it wait in line. Raises `Unavailable` (`overloaded`) if the line is
-        full."""
+        """Send or queue a write. Raises `Unavailable` (`overloaded`) if the queue is full."""
         session = self._session
         if session is not None and ((not self._line and self._has_room(session)) or self._may_overtake(session, call)):
             self._dispatcher.hold(call)
@@ -248,7 +247,7 @@ class Sessions:
             return
         if len(self._line) >= QUEUED_MAX:
             raise Unavailable(
-                f"{QUEUED_MAX} writes of this client wait behind {WINDOW} in flight; send fewer at a time",
+                f"this client already has {QUEUED_MAX} writes queued behind {WINDOW} in flight; send fewer at a time",
                 code="overloaded",
             )
         self._dispatcher.hold(call)
@@ -257,7 +256,7 @@ class Sessions:
             self._open()
 
     def over(self, call: WriteCall) -> None:
-        """A call has ended, with a result or without."""
+        """Release the sequence number or queue entry of a call that has ended."""
         session = call.session
         if session is None:
             self._line.pop(call, None)
@@ -268,17 +267,17 @@ class Sessions:
             self._advance()
 
     def expired(self, session: Session) -> None:
-        """A session has expired. Writes that are not sent yet get a new one."""
+        """Discard an expired session, so that unsent writes get a new one."""
         if session is self._session:
             self._session = None
 
     def forget(self) -> None:
-        """Forget the session, because another cluster has taken the place of the one that knew it."""
+        """Discard the session after the cluster has been replaced."""
         self._session = None
 
     def readmit(self, call: WriteCall) -> None:
-        """Put a call at the front of the line for a new session. The call took no effect, and its session is gone."""
-        assert not call.outcome_unknown, "a write with an unknown outcome is never sent in another session"
+        """Put a call that had no effect at the front of the queue, to be sent in a new session."""
+        assert not call.outcome_unknown, "a write with an unknown outcome must not be resent in another session"
         self._in_flight_bytes -= len(call.request)
         call.session, call.seq = None, 0
         self._line[call] = None
@@ -289,8 +288,7 @@ class Sessions:
             self._advance()
 
     async def close(self, timeout_s: float) -> None:
-        """Close the session if the leader can be reached within `timeout_s`. Otherwise it expires after its time
-        to live."""
+        """Close the session if the leader responds within `timeout_s`. Otherwise leave it to expire."""
         self._closed = True
         self._renewing.stop()
         session, self._session = self._session, None
@@ -300,9 +298,9 @@ class Sessions:
         call.future.add_done_callback(_retrieve)
         self._dispatcher.hold(call)
         self._admit(session, call)
-        await asyncio.wait((call.future,))  # it ends at its own deadline at the latest
+        await asyncio.wait((call.future,))  # bounded by the call's deadline
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _has_room(self, session: Session) -> bool:
         return session.next_seq - session.acked_below < WINDOW and self._in_flight_bytes < UNANSWERED_BYTES_MAX
@@ -319,14 +317,14 @@ class Sessions:
         self._dispatcher.attempt(call)
 
     def _advance(self) -> None:
-        """Send the writes in line, as far as there is room."""
+        """Send queued writes while the window has room."""
         session = self._session
         if session is None:
             return
         now = self._loop.time()
         while self._line and self._has_room(session):
             call, _ = self._line.popitem(last=False)
-            if call.deadline > now:  # otherwise it is about to end at its deadline
+            if call.deadline > now:  # otherwise it is about to time out
                 self._admit(session, call)
 
     def _open(self) -> None:
@@ -353,11 +351,11 @@ class Sessions:
                 return
             error = InternalError(f"the server responded with {type(result).__name__} to OpenSession")
         if isinstance(error, Unavailable):
-            # The opening ended at its deadline. The writes in line have later deadlines of their own, so try again.
+            # Opening the session timed out, but queued writes may have later deadlines.
             if self._line:
                 self._open()
             return
-        assert isinstance(error, KvError), "an opening ends with a response or at its deadline"
+        assert isinstance(error, KvError), "opening a session must end with a result or a KvError"
         waiting, self._line = self._line, OrderedDict()
         for call in waiting:
             call.fail(error_for(error.code, error.message))
@@ -368,7 +366,7 @@ class Sessions:
             return
         if not session.used:
             call = WriteCall(self._dispatcher, self._loop, self._loop.time() + self._renew_every_s, _KEEP, self)
-            # If it fails, the session may expire. The next write finds that out, and gets a new one.
+            # If this fails and the session expires, the next write opens a new one.
             call.future.add_done_callback(_retrieve)
             self.submit(call)
         session.used = False
@@ -376,6 +374,6 @@ class Sessions:
 
 
 def _retrieve(future: asyncio.Future[object]) -> None:
-    """Take the error of a call that nobody awaits. Otherwise the loop would report it as forgotten."""
+    """Retrieve a background call's exception, so that asyncio does not log it."""
     if not future.cancelled():
         future.exception()

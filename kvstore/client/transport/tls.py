@@ -1,4 +1,4 @@
-"""TLS for the connections of a client. `TcpConnector` uses it if the client knows a CA."""
+"""TLS for client connections. `TcpConnector` uses it when a CA is configured."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ _log = logging.getLogger("kvstore")
 
 
 class ClientTls:
-    """The certificates of a client. Any number of event loops can share them."""
+    """A client's TLS configuration, which can be shared between event loops."""
 
     def __init__(self, files: CertificateFiles, server_name: str = "") -> None:
-        """`server_name` is the name that the nodes' certificates must have, instead of the host that is dialled.
+        """Load the certificates. `server_name` overrides the host name expected in the nodes' certificates.
 
-        Raises `StartupError`: `certificate_unusable`, `key_mismatch` or `file_not_private`.
+        Raises `StartupError` with the code `certificate_unusable`, `key_mismatch` or `file_not_private`.
         """
         self._files = files
         self._server_name = server_name
@@ -42,10 +42,10 @@ class ClientTls:
     async def connect(
         self, dialler: Dialler, factory: Callable[[], asyncio.Protocol], host: str, port: int, timeout_s: float
     ) -> None:
-        """Do the same as `dialler.connect`, and wait for the end of the handshake. Also raises `KvError`."""
+        """Connect like `dialler.connect`, then complete the TLS handshake. Raises `KvError` if that fails."""
         loop = asyncio.get_running_loop()
         over: asyncio.Future[KvError | None] = loop.create_future()
-        # A certificate has neither the zone of an IPv6 address nor the dot at the end of a name.
+        # Certificates contain neither IPv6 zone ids nor trailing dots.
         name = self._server_name or host.partition("%")[0].removesuffix(".")
         stream: TlsStream
 
@@ -70,14 +70,14 @@ class ClientTls:
 
 
 def tls_of(cluster: Cluster) -> ClientTls | None:
-    """Return the TLS for a cluster, or None if it has no CA. Raises `ValueError`, and the errors of `ClientTls`."""
+    """Return a cluster's TLS configuration, or None if it has no CA. Raises `ValueError` or `StartupError`."""
     files = certificate_files(cluster.ca, cluster.certificate, cluster.key)
     if files is None:
         if cluster.server_name:
-            raise ValueError("server_name is the name in a certificate: also give the CA that has signed it")
+            raise ValueError("server_name requires TLS: also pass the CA that signed the nodes' certificates")
         return None
     return ClientTls(files, cluster.server_name)
 
 
 def _not_renewed(error: KvError) -> None:
-    _log.error("%s. Until then, this client uses the old certificate", error)
+    _log.error("%s. In the meantime, this client uses the old certificate", error)

@@ -1,14 +1,13 @@
-"""Where a cluster is: the text that `kvstore.connect`, every command and every service takes as its endpoints.
+"""Parses the connection strings accepted by `kvstore.connect`, the commands and the services.
 
-    10.0.0.1:7421,10.0.0.2:7421                                  only addresses
-    kvstore://shop:SECRET@10.0.0.1:7421,10.0.0.2:7421?ca=ca.pem  with an access key, and with TLS
-    kvstore://shop@10.0.0.1:7421?ca=ca.pem&secret_file=FILE      the secret of the access key is in a file
-    kvstore://10.0.0.1:7421?ca=ca.pem&secret_file=FILE           the file has NAME:SECRET
-    kvstore://10.0.0.1:7421?ca=ca.pem&certificate=shop.pem       with a client certificate. Its key is in shop.key
+    10.0.0.1:7421,10.0.0.2:7421                                  addresses only
+    kvstore://shop:SECRET@10.0.0.1:7421,10.0.0.2:7421?ca=ca.pem  an access key and TLS
+    kvstore://shop@10.0.0.1:7421?ca=ca.pem&secret_file=FILE      the file contains the secret
+    kvstore://10.0.0.1:7421?ca=ca.pem&secret_file=FILE           the file contains NAME:SECRET
+    kvstore://10.0.0.1:7421?ca=ca.pem&certificate=shop.pem       a client certificate, with its key in shop.key
 
-A parameter is a name in `_PARAMETERS`. No error repeats the text, except for a single address or the name of a
-parameter: the rest may hold a secret. A secret on the command line is refused, because every user of the machine can
-read it there.
+The string may contain a secret, so errors quote at most a single address or parameter name. Secrets passed on the
+command line are rejected, because every user of the machine can read them.
 """
 
 from __future__ import annotations
@@ -30,20 +29,19 @@ from kvstore.system.files.private import read_private
 from kvstore.system.tls.certificates import Reloader
 
 SCHEME = "kvstore://"
-# The environment variables that hold the text, in the order in which they count.
+# Environment variables for the connection string, in order of precedence.
 VARIABLES = ("KVSTORE_URL", "KVSTORE_ENDPOINTS")
-# A cluster has a few nodes. A longer list is a mistake, or an attempt to make this process connect to many strangers.
+# Clusters are small, so a longer list is either a mistake or an attempt to make us connect to many unrelated hosts.
 ENDPOINTS_MAX = 64
-# The parameters that a URL may have: fields of `Cluster`, the file with the secret of the access key, and whether that
-# may travel unencrypted.
+# Supported query parameters. All but `secret_file` and `insecure` are fields of `Cluster`.
 _PARAMETERS = frozenset({"ca", "certificate", "key", "server_name", "cluster_file", "secret_file", "insecure"})
 
 
 class Credentials(Struct, frozen=True):
-    """The name of an access key, and the secret that proves it.
+    """An access key's name and secret.
 
-    With `stays_here`, the secret must not leave this machine, because the connections are not encrypted. If the
-    secret comes from a file, `file` has what is there now.
+    `loopback_only` keeps the secret on this machine when connections are unencrypted. If the secret comes from a file,
+    `file` tracks its current contents.
     """
 
     name: str
@@ -53,29 +51,29 @@ class Credentials(Struct, frozen=True):
 
     @property
     def newest_secret(self) -> str:
-        """The secret that is in the file now. The one of a second ago may have expired already."""
+        """The current secret. The file is checked on every access, because a cached secret may have just expired."""
         return self.secret if self.file is None else self.file.get(check_now=True)
 
     def may_travel_to(self, address: str) -> bool:
-        """Return whether the secret may be shown to the node at this address. `address` may be malformed."""
+        """Return whether the secret may be sent to `address`, which need not be well formed."""
         return not self.stays_here or is_loopback(address.rpartition(":")[0].strip("[]"))
 
     def __repr__(self) -> str:
         return f"Credentials({self.name!r}, '…')"
 
     def __rich_repr__(self) -> list[tuple[str, Any]]:
-        """Rich shows local variables in tracebacks, and does not use `__repr__` for that."""
+        """Hide the secret from Rich, which bypasses `__repr__` when it shows local variables in tracebacks."""
         return [("name", self.name), ("secret", "…")]
 
 
 class Cluster(Struct, frozen=True, kw_only=True):
-    """All that a client needs to find its cluster.
+    """The connection settings for a cluster.
 
-    - `addresses`: those of the nodes for clients, each once.
-    - `ca`, `certificate`, `key`: PEM files. With a `ca`, the connections use TLS.
-    - `server_name`: the name that the nodes' certificates must have, if it is not the host in the address.
-    - `cluster_file`: the file in which the client remembers the id of its cluster.
-    - `credentials`: the access key of the client, if it has one.
+    - `addresses`: the nodes' client addresses, without duplicates.
+    - `ca`, `certificate`, `key`: paths of PEM files. Setting `ca` enables TLS.
+    - `server_name`: the name expected in the nodes' certificates, if it differs from the host.
+    - `cluster_file`: the file that pins the cluster id.
+    - `credentials`: the client's access key, if any.
     """
 
     addresses: tuple[str, ...]
@@ -87,16 +85,16 @@ class Cluster(Struct, frozen=True, kw_only=True):
     credentials: Credentials | None = None
 
     def url(self, credentials: Credentials) -> str:
-        """Return the URL of the same cluster for another client. It holds the secret of that client."""
+        """Return a URL for connecting to this cluster with `credentials`. The URL contains the secret."""
         shared = {name: value for name in ("ca", "server_name") if (value := getattr(self, name))}
         query = f"?{urlencode(shared, safe='/')}" if shared else ""
         return f"{SCHEME}{credentials.name}:{credentials.secret}@{','.join(self.addresses)}{query}"
 
 
 def parse_cluster(text: str | None, **more: str) -> Cluster:
-    """Return what the text says. Without a text, take it from the environment. Raises `ValueError`.
+    """Parse a connection string, or read it from the environment if `text` is None.
 
-    `more` are fields of `Cluster`. If one is not empty, it replaces that of the text.
+    Non-empty `overrides` replace the corresponding `Cluster` fields. Raises `ValueError` if the string is invalid.
     """
     if text is None:
         text = next(filter(None, map(os.environ.get, VARIABLES)), "")
@@ -111,8 +109,10 @@ def parse_cluster(text: str | None, **more: str) -> Cluster:
     name, _, hosts = place.rpartition("@")
     try:
         addresses = _addresses(hosts.removesuffix("/"))
-    except ValueError:  # its text may repeat a secret, if that has a ? or if the addresses were forgotten
-        raise ValueError(f"write the URL as {SCHEME}host:port,host:port, or as {SCHEME}NAME:SECRET@host:port") from None
+    except ValueError:  # its message could leak a secret that contains "?" or is not followed by an address
+        raise ValueError(
+            f"invalid URL: expected {SCHEME}host:port,host:port or {SCHEME}NAME:SECRET@host:port"
+        ) from None
     parameters = {**_parameters(query), **given}
     may_travel = parameters.pop("insecure", "") == "yes" or bool(parameters.get("ca"))
     credentials = _credentials(name, parameters.pop("secret_file", ""), may_travel)
@@ -121,23 +121,24 @@ def parse_cluster(text: str | None, **more: str) -> Cluster:
 
 def _addresses(text: str) -> tuple[str, ...]:
     if "@" in text or "://" in text:
-        raise ValueError(f"write host:port, with commas between several, or a URL: {SCHEME}host:port,host:port")
+        raise ValueError(
+            f"invalid endpoints: expected a comma-separated list of host:port, or a URL: {SCHEME}host:port,host:port"
+        )
     addresses = tuple(dict.fromkeys(part.strip() for part in text.split(",") if part.strip()))
     if not addresses:
-        raise ValueError(f"no endpoints: pass host:port, with commas between several, or set {' or '.join(VARIABLES)}")
+        raise ValueError(f"no endpoints: pass a comma-separated list of host:port, or set {' or '.join(VARIABLES)}")
     if len(addresses) > ENDPOINTS_MAX:
-        raise ValueError(f"{len(addresses)} endpoints are too many; the limit is {ENDPOINTS_MAX}")
+        raise ValueError(f"too many endpoints ({len(addresses)}); the limit is {ENDPOINTS_MAX}")
     for address in addresses:
         try:
             split_address(address)
-        except ValueError as error:  # somebody may have written NAME:SECRET
+        except ValueError as error:  # the address may be a misplaced NAME:SECRET
             raise ValueError(redact_secrets(str(error))) from None
     return addresses
 
 
 def _credentials(text: str, secret_file: str, may_travel: bool) -> Credentials | None:
-    """Return the name and the secret in `name:secret`, or the name in `text` and the secret in a file. The file may
-    also have both."""
+    """Build credentials from `userinfo` (`name:secret`, `name` or empty) and an optional secret file."""
     name, colon, secret = text.partition(":")
     if not text and not secret_file:
         return None
@@ -145,12 +146,12 @@ def _credentials(text: str, secret_file: str, may_travel: bool) -> Credentials |
     if path:
         name, secret = _read_key(path, name)
     if not is_node_name(name) or bool(colon) == bool(secret_file):
-        raise ValueError(f"write the access key as {SCHEME}NAME:SECRET@…, or as {SCHEME}NAME@…?secret_file=PATH")
+        raise ValueError(f"specify the access key as {SCHEME}NAME:SECRET@… or {SCHEME}NAME@…?secret_file=PATH")
     if colon and any(secret and secret in argument for argument in sys.argv):
         raise ValueError(
-            "the secret of the access key is on the command line, where every user of this machine can read it: put "
-            f"the URL into the environment variable {VARIABLES[0]}, or the secret into a file (?secret_file=PATH). "
-            "If others may have read it, replace it: `kvstore access rotate`"
+            "the access key's secret is on the command line, where every user of this machine can read it: put the "
+            f"URL in the environment variable {VARIABLES[0]}, or the secret in a file (?secret_file=PATH). If it may "
+            "have been exposed, replace it with `kvstore access rotate`"
         )
     check_secret(secret)
 
@@ -158,25 +159,27 @@ def _credentials(text: str, secret_file: str, may_travel: bool) -> Credentials |
         try:
             return check_secret(_read_key(path, name)[1])
         except ValueError as error:
-            raise StartupError(f"{path} has no secret that can be used: {error}") from None
+            raise StartupError(f"{path} contains no valid secret: {error}") from None
 
     file = Reloader((path,), read_again, _not_renewed) if os.path.isfile(path) else None  # a pipe can be read only once
     return Credentials(name, secret, not may_travel, file)
 
 
 def _read_key(path: str, name: str) -> tuple[str, str]:
-    """Return the name and the secret in a file. `name` is that of the URL, or empty. Raises `ValueError`, and
-    `StartupError(file_not_private)`."""
+    """Read an access key's name and secret from a file. `name` is the name in the URL, if any.
+
+    Raises `ValueError` or `StartupError` (`file_not_private`).
+    """
     written, _, secret = read_private(path).rpartition(":")
-    if written and not is_node_name(written):  # such as the whole line that `kvstore access add` has printed
-        raise ValueError("the secret_file needs one line with NAME:SECRET, and nothing else of the URL")
+    if written and not is_node_name(written):  # for example, the whole URL printed by `kvstore access add`
+        raise ValueError("secret_file must contain one line with NAME:SECRET, without the rest of the URL")
     if name and written not in ("", name):
-        raise ValueError("the URL names another access key than its secret_file: leave out the name in the URL")
+        raise ValueError("the URL and its secret_file name different access keys: omit the name from the URL")
     return name or written, secret
 
 
 def _not_renewed(error: KvError) -> None:
-    logging.getLogger("kvstore").error("%s. Until then, this client uses the old secret", error)
+    logging.getLogger("kvstore").error("%s. In the meantime, this client uses the old secret", error)
 
 
 def _parameters(query: str) -> dict[str, str]:
@@ -184,9 +187,9 @@ def _parameters(query: str) -> dict[str, str]:
     for name, value in parse_qsl(query, keep_blank_values=True):
         if name not in _PARAMETERS:
             known = ", ".join(sorted(_PARAMETERS)) or "none"
-            shown = "…" if "@" in name else redact_secrets(name)[:32]  # a secret may have a ?
-            raise ValueError(f"the URL has an unknown parameter {shown!r}; those that it may have: {known}")
+            shown = "…" if "@" in name else redact_secrets(name)[:32]  # a secret may contain "?"
+            raise ValueError(f"the URL has an unknown parameter {shown!r}; supported parameters: {known}")
         if name in found or not value:
-            raise ValueError(f"the URL needs one value for its parameter {name}")
+            raise ValueError(f"the URL parameter {name} must have exactly one value")
         found[name] = value
     return found
