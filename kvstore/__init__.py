@@ -38,7 +38,7 @@ from kvstore.client.sync import (
     SyncWatch,
 )
 from kvstore.client.transactions.transaction import Transaction
-from kvstore.client.transport.tls import tls_of
+from kvstore.client.transport.tls import create_client_tls
 from kvstore.client.transport.url import parse_cluster
 from kvstore.embedded import open_embedded, open_embedded_sync
 from kvstore.protocol import defaults
@@ -227,7 +227,7 @@ def connect(
         cluster_id=cluster_id,
         cluster_file=cluster.cluster_file,
         credentials=cluster.credentials,
-        tls=tls_of(cluster),
+        tls=create_client_tls(cluster),
     )
 
 

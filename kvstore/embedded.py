@@ -26,7 +26,7 @@ from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.loop_thread import wait_for_dropped_clients
 from kvstore.client.sync import DualClient, SyncClient
 from kvstore.client.transport.connection import ConnectionEvents
-from kvstore.client.transport.loop_state import LoopState, at_end_of_loop
+from kvstore.client.transport.loop_state import LoopState, at_loop_shutdown
 from kvstore.client.transport.receivers import Receiver, Receivers
 from kvstore.protocol import defaults
 from kvstore.protocol.codec import ClientFrame, RawWatchEvents, SentFrame, ServerFrame, WatchEvents, decode_events
@@ -209,7 +209,7 @@ class EmbeddedClient(DualClient):
             raise
         self._owner_loop = store.loop
         if self._shutdown_hook is None:  # two tasks may start the client concurrently
-            self._shutdown_hook = at_end_of_loop(lambda: self._close_store(store))
+            self._shutdown_hook = at_loop_shutdown(lambda: self._close_store(store))
 
     async def _start_node(self) -> tuple[ServerNode, LoopScheduler]:
         import ctypes  # noqa: F401  # preload, because importing in a fork handler is unsafe
@@ -353,9 +353,9 @@ class EmbeddedChannel:
             self._loop.call_soon(receiver.on_lost)
             return
         self._receivers.add(frame, receiver)
-        self.tell(frame)
+        self.send_one_way(frame)
 
-    def tell(self, frame: ClientFrame) -> None:
+    def send_one_way(self, frame: ClientFrame) -> None:
         if not self._closed:
             self._sending = True
             self._node.handle(frame, self._reply, self)
@@ -406,7 +406,7 @@ class EmbeddedChannel:
         self._on_closed(self)
         self._node.gone(self)
         self._events.on_closed(reason, "")
-        self._receivers.lose()
+        self._receivers.notify_lost()
 
 
 class LibraryLog:

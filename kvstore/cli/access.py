@@ -33,7 +33,7 @@ from kvstore.cli.shared.text import (
     to_key,
 )
 from kvstore.client.client import Client
-from kvstore.client.transport.url import VARIABLES, Cluster, Credentials, parse_cluster
+from kvstore.client.transport.url import URL_VARIABLES, Cluster, Credentials, parse_cluster
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import ANYBODY, LEASE_TTL_MS_MAX, AccessKey
 from kvstore.protocol.secret import hash_secret, new_secret
@@ -202,7 +202,7 @@ async def _confirm_secret(
 
 def _show_secret(cluster: Cluster, name: str, secret: str, output: str) -> None:
     url = cluster.url(Credentials(name, secret))
-    print_result(output, {"name": name, "secret": secret, "url": url}, f"{VARIABLES[0]}={url}")
+    print_result(output, {"name": name, "secret": secret, "url": url}, f"{URL_VARIABLES[0]}={url}")
     check_output(needs_reader=True, advice=f"The new secret for {name} is lost: see `kvstore access --help`.")
 
 

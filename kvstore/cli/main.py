@@ -29,7 +29,7 @@ from kvstore.cli.shared.text import (
     check_output,
     echo,
 )
-from kvstore.client.transport.url import VARIABLES
+from kvstore.client.transport.url import URL_VARIABLES
 from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Refused, StartupError, Unavailable
 from kvstore.system.installed import missing_dependency_error, version
 from kvstore.system.shortage import is_io_error
@@ -56,7 +56,7 @@ _ADVICE_BY_CODE = {
     "waits until the lock is free.",
     "lock_lost": "If the command had started, it was terminated. Check what it did before running it again.",
     "transfer_failed": "Nothing changed. Check the nodes with `kvstore status`, then try again or choose another node.",
-    "unauthenticated": f"Nothing changed. Set {VARIABLES[0]} to the URL of a valid access key: see `kvstore access "
+    "unauthenticated": f"Nothing changed. Set {URL_VARIABLES[0]} to the URL of a valid access key: see `kvstore access "
     "--help`.",
     "access_denied": "Nothing changed. An admin can grant access with `kvstore access change`. It replaces all of "
     "the key's permissions, so list the existing ones too.",
@@ -64,7 +64,7 @@ _ADVICE_BY_CODE = {
     "member's version.",
 }
 _ADVICE_BY_CLASS = {
-    Unavailable: f"Nothing changed. Check that the nodes are running and listed in {VARIABLES[0]} or --endpoints. "
+    Unavailable: f"Nothing changed. Check that the nodes are running and listed in {URL_VARIABLES[0]} or --endpoints. "
     "`kvstore status` shows which ones respond. Then try again, or increase --timeout.",
     OutcomeUnknown: "The change may have taken effect. Check before you retry.",
     InternalError: "This is a bug in kvstore. Please report it, and include the node logs.",

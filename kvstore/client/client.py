@@ -52,15 +52,15 @@ from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
 from kvstore.client.queue.typed import QueueLayout, TypedQueue
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
 from kvstore.client.tracing import Traceable, Tracing
-from kvstore.client.transactions.intents import Attempts, changed_key
-from kvstore.client.transactions.refusals import refused_key
-from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction, in_function
+from kvstore.client.transactions.intents import RetryState, find_changed_key
+from kvstore.client.transactions.refusals import find_rejected_key
+from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction, transaction_scope
 from kvstore.client.transport.call import AdminCall, Call, ReadCall
 from kvstore.client.transport.cluster_file import ClusterFile
 from kvstore.client.transport.connection import Connector
 from kvstore.client.transport.loop_state import CLOSE_TIMEOUT_S, LoopState
 from kvstore.client.transport.pool import Route
-from kvstore.client.transport.session import FollowedCall, WriteCall
+from kvstore.client.transport.session import LateResultCall, WriteCall
 from kvstore.client.transport.tls import ClientTls
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol import codec, defaults, limits, model
@@ -186,7 +186,7 @@ class Client(Traceable):
     ) -> None:
         """Create a client without connecting.
 
-        `credentials` holds the access key, and `tls` enables encryption. `connector` and `chance` (the source of
+        `credentials` holds the access key, and `tls` enables encryption. `connector` and `rng` (the source of
         backoff jitter) are for embedded stores and tests.
         """
         self._endpoints = tuple(endpoints)
@@ -196,7 +196,7 @@ class Client(Traceable):
         self._credentials = credentials
         self._connector = connector
         self._tls = tls
-        self._chance = chance
+        self._rng = chance
         self._last_cluster_id = ""
         self._revision = 0
         self._closed = False
@@ -212,7 +212,7 @@ class Client(Traceable):
         used again, which `async with` and `with` do automatically.
         """
         self._closed = False
-        self._loop_state().pool.seek()
+        self._loop_state().pool.start_connecting()
 
     async def close(self) -> None:
         """Close the session and all connections. Closing a closed client does nothing.
@@ -914,7 +914,7 @@ class Client(Traceable):
         options = WatchOptions(
             start, end, from_revision, bool(prev), bool(puts), bool(deletes), bool(future), fingerprint
         )
-        stream = Stream(state.loop, state.pool, state.chance, options, self._timeout(timeout), state.streams.pop)
+        stream = Stream(state.loop, state.pool, state.rng, options, self._timeout(timeout), state.streams.pop)
         state.streams[stream] = None
         stream.begin()
         return Watch(stream, marks)
@@ -934,7 +934,7 @@ class Client(Traceable):
         another client has changed something that was read, nothing is written, and the block raises `Conflict`. An
         exception in the block also writes nothing. `timeout` applies to each read and to the commit.
         """
-        return Transaction(self._transaction_read, self._transaction_commit, timeout, partial(changed_key, self))
+        return Transaction(self._transaction_read, self._transaction_commit, timeout, partial(find_changed_key, self))
 
     async def run_transaction(
         self,
@@ -965,13 +965,13 @@ class Client(Traceable):
         a retry, if the commit may or may not have taken effect.
         """
         check_not_in_transaction(self)
-        retries = Attempts(self, attempts, timeout)
+        retries = RetryState(self, attempts, timeout)
         try:
             while True:
                 txn = retries.begin()
                 try:
                     async with txn:
-                        with in_function(self, txn):
+                        with transaction_scope(self, txn):
                             result = body(txn)
                             check_callback_result("body", result, awaited=True)
                             return await result
@@ -989,7 +989,7 @@ class Client(Traceable):
 
         The wait is random, and grows exponentially with `attempt`, up to 0.25 seconds.
         """
-        jitter = self._loop_state().chance.random()
+        jitter = self._loop_state().rng.random()
         await asyncio.sleep(backoff_s(attempt, TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S, jitter))
 
     # --- the cluster --------------------------------------------------------------------------------------------------
@@ -1320,7 +1320,7 @@ class Client(Traceable):
             limits.check_mutation(request, len(body))
             state = self._loop_state()
             deadline = state.loop.time() + self._timeout(timeout)
-            call = FollowedCall(state.dispatcher, state.loop, deadline, body, state.sessions, noop, on_late)
+            call = LateResultCall(state.dispatcher, state.loop, deadline, body, state.sessions, noop, on_late)
             state.sessions.submit(call)
         elif writes:
             call = self._submit_write(request, timeout)
@@ -1336,7 +1336,7 @@ class Client(Traceable):
             call.drop()
             raise
         except Refused as error:
-            error.key = refused_key(request, error)
+            error.key = find_rejected_key(request, error)
             raise
         revision: int = getattr(result, "revision", 0)
         if revision > self._revision:
@@ -1352,7 +1352,7 @@ class Client(Traceable):
             state.loop,
             state.loop.time() + self._timeout(timeout),
             lambda id: codec.StatusRequest(id, digest),
-            changes=False,
+            is_change=False,
             address=address,
         )
         state.dispatcher.submit(call)
@@ -1361,7 +1361,7 @@ class Client(Traceable):
     async def _admin(self, make_frame: Callable[[int], codec.ClientFrame], timeout: float | None) -> tuple[Member, ...]:
         state = self._loop_state()
         loop = state.loop
-        call = AdminCall(state.dispatcher, loop, loop.time() + self._timeout(timeout), make_frame, changes=True)
+        call = AdminCall(state.dispatcher, loop, loop.time() + self._timeout(timeout), make_frame, is_change=True)
         state.dispatcher.submit(call)
         return expect(await self._await_result(call), codec.AdminAnswer).members
 
@@ -1399,13 +1399,13 @@ class Client(Traceable):
                 credentials=self._credentials,
                 connector=self._connector,
                 tls=self._tls,
-                chance=self._chance,
-                joined=self._joined,
+                rng=self._rng,
+                on_cluster_found=self._on_cluster_found,
             )
         self._state = state
         return state
 
-    def _joined(self, cluster_id: str) -> bool:
+    def _on_cluster_found(self, cluster_id: str) -> bool:
         """Record the connected cluster, and return True if it replaced a different one.
 
         Revisions seen in the previous cluster are meaningless in the new one, and are discarded.

@@ -54,8 +54,8 @@ from kvstore.client.queue.typed import (
 )
 from kvstore.client.queue.worker import LEASE_S, STOP_S
 from kvstore.client.tracing import Traceable, Tracing
-from kvstore.client.transactions.intents import Attempts
-from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction, in_function
+from kvstore.client.transactions.intents import RetryState
+from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction, transaction_scope
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value
 from kvstore.protocol.model import Event, Fingerprint, Put, Record, TxnResult
@@ -505,7 +505,7 @@ class SyncClient(Traceable):
         """
         thread = self._thread()
         check_not_in_transaction(thread.client)
-        retries = Attempts(thread.client, attempts, timeout)
+        retries = RetryState(thread.client, attempts, timeout)
 
         async def release_intent() -> None:
             retries.release_intent()
@@ -515,7 +515,7 @@ class SyncClient(Traceable):
                 attempt = retries.begin()
                 txn = SyncTransaction(thread, attempt)
                 try:
-                    with txn, in_function(thread.client, attempt):
+                    with txn, transaction_scope(thread.client, attempt):
                         result = body(txn)
                         # If the body has used the transaction, it has run, and a generator is just its result.
                         if not (inspect.isgenerator(result) and attempt._is_used()):

@@ -19,7 +19,7 @@ from cachetools import TTLCache
 from msgspec.structs import replace
 
 from kvstore.client.client import Client
-from kvstore.client.transport.tls import tls_of
+from kvstore.client.transport.tls import create_client_tls
 from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.console.monitor import Monitor
 from kvstore.protocol.errors import Refused, Unavailable
@@ -68,8 +68,8 @@ class Sessions:
 
     def __init__(self, cluster: Cluster, *, share_certificate: bool = False, insecure: bool = False) -> None:
         self._cluster = cluster
-        self._tls = tls_of(replace(cluster, certificate="", key=""))
-        self._guest_tls = tls_of(cluster) if share_certificate else self._tls
+        self._tls = create_client_tls(replace(cluster, certificate="", key=""))
+        self._guest_tls = create_client_tls(cluster) if share_certificate else self._tls
         self._loopback_only = not (cluster.ca or insecure)
         self._sessions: dict[bytes, Session] = {}  # keyed by token hash, oldest first
         self._attempts: TTLCache[str, int] = TTLCache(_ADDRESSES_MAX, ATTEMPTS_TTL_S)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgpack
 
-from kvstore.client.transport.session import _REFUSED_BEFORE_THE_LOG
+from kvstore.client.transport.session import _PRE_LOG_REJECTIONS
 from kvstore.protocol import codec
 from kvstore.protocol.keys import key_bytes
 from tests.kvstore.server.access.test_access import served
@@ -26,7 +26,7 @@ def test_the_keys_the_first_frame_and_the_codes_are_those_of_the_code() -> None:
     assert [key_bytes(ast.literal_eval(key)).hex(" ") for key, _ in keys] == [shown for _, shown in keys]
     assert f"`{codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION)).hex(' ')}`" in TEXT
     unsettled = set(re.findall(r"`(\w+)`", TEXT.partition("one of these codes:")[2].partition(".")[0]))
-    assert unsettled == _REFUSED_BEFORE_THE_LOG | {"session_expired", "stale_sequence"}
+    assert unsettled == _PRE_LOG_REJECTIONS | {"session_expired", "stale_sequence"}
 
 
 async def test_a_node_answers_as_in_the_conversation(tmp_path: Path) -> None:

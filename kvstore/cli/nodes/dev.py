@@ -28,7 +28,7 @@ from msgspec import Struct
 
 import kvstore
 from kvstore.cli.shared.text import STARTUP, OutputLost, check_output, echo
-from kvstore.client.transport.url import VARIABLES
+from kvstore.client.transport.url import URL_VARIABLES
 from kvstore.protocol import defaults
 from kvstore.protocol.errors import KvError, StartupError
 from kvstore.server.identity import read_meta_if_exists
@@ -260,13 +260,13 @@ class Supervisor:
                 except KvError as error:
                     if error.code == "unauthenticated":
                         self._log(f"{len(self._nodes)} nodes; data in {self._path}")
-                        self._log(f"this cluster requires an access key: set {VARIABLES[0]} to a key's URL")
+                        self._log(f"this cluster requires an access key: set {URL_VARIABLES[0]} to a key's URL")
                         return
                     # Not ready: no node is listening, there is no leader, or another cluster holds the ports.
                 await asyncio.sleep(_LEADER_POLL_S)
         self._log(f"{len(self._nodes)} nodes, leader {status.leader}; data in {self._path}")
         self._log("to connect from another terminal, run:")
-        self._write(f"export {VARIABLES[0]}={shlex.quote(self.url)}")
+        self._write(f"export {URL_VARIABLES[0]}={shlex.quote(self.url)}")
 
     def _write_cluster_file(self) -> None:
         """Write `cluster.json`, if the cluster is bootstrapped."""

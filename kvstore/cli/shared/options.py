@@ -15,7 +15,7 @@ import click
 import kvstore
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S
 from kvstore.client.client import Client
-from kvstore.client.transport.url import VARIABLES
+from kvstore.client.transport.url import URL_VARIABLES
 from kvstore.protocol import defaults
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
@@ -206,7 +206,7 @@ class Connection:
 
 endpoints_option = click.option(
     "--endpoints",
-    envvar=VARIABLES,
+    envvar=URL_VARIABLES,
     default=f"127.0.0.1:{defaults.CLIENT_PORT}",
     show_default=True,
     show_envvar=True,

@@ -454,7 +454,7 @@ class TransactionCollection(Generic[T]):
         Raises `RecordMismatch` if the transaction has read the record, and it has a field that the type lacks.
         """
         full_key, encoded = self._layout.encode_put(key, value)
-        if (record := self._txn._replaced(full_key)) is not None:
+        if (record := self._txn._record_to_replace(full_key)) is not None:
             self._layout.values.check_all_fields_known(record)
         self._txn.put(full_key, encoded, ttl=ttl, lease=lease)
 

@@ -75,7 +75,7 @@ class Stream:
         self.loop = loop
         self._on_end = on_end
         self._pool = pool
-        self._chance = rng
+        self._rng = rng
         self._options = options
         self._timeout_s = timeout_s
         self._link: Link | None = None
@@ -134,7 +134,7 @@ class Stream:
         link, self._link = self._link, None
         if link is not None and link.channel is not None:
             link.channel.forget(self._frame_id)
-            link.channel.tell(WatchCancel(self._frame_id))
+            link.channel.send_one_way(WatchCancel(self._frame_id))
         self._end(error)
 
     def on_new_cluster(self) -> None:
@@ -200,7 +200,7 @@ class Stream:
             and self._link is not None
             and self._link.channel is not None
         ):
-            self._link.channel.tell(WatchCredit(self._frame_id, self._pending_credit_bytes))
+            self._link.channel.send_one_way(WatchCredit(self._frame_id, self._pending_credit_bytes))
             self._pending_credit_bytes = 0
 
     def _credit_partial(self) -> None:
@@ -225,7 +225,7 @@ class Stream:
         self._is_waiting = False
         self.begin()
 
-    def refuse(self, error: KvError) -> None:
+    def reject(self, error: KvError) -> None:
         self._is_waiting = False
         self._end(error_for(error.code, error.message))
 
@@ -238,15 +238,15 @@ class Stream:
         if self._attempts == 0:
             self.begin()  # the watch was healthy until now, so fail over without backoff
             return
-        delay_s = backoff_s(self._attempts, BACKOFF_MIN_S, BACKOFF_MAX_S, self._chance.random())
+        delay_s = backoff_s(self._attempts, BACKOFF_MIN_S, BACKOFF_MAX_S, self._rng.random())
         self._retry_timer.start(delay_s, self.begin)
 
     def _on_timeout(self) -> None:
         link, self._link = self._link, None
         if link is not None and link.channel is not None:
             link.channel.forget(self._frame_id)
-            link.channel.tell(WatchCancel(self._frame_id))
-        reason = self._last_error or self._pool.why_waiting(Route.REPLICA).text
+            link.channel.send_one_way(WatchCancel(self._frame_id))
+        reason = self._last_error or self._pool.wait_reason(Route.REPLICA).text
         message = f"no node has served this watch for {self._timeout_s:g} s{f' ({reason})' if reason else ''}"
         self._end(Unavailable(message, code="timeout"))
 
@@ -344,7 +344,7 @@ class Stream:
         link, self._link = self._link, None
         if code in UNAVAILABLE_CODES:
             self._last_error = f"{link.address if link else ''}: {message} [{code}]"
-            self._pool.failed(link, code, leader)
+            self._pool.report_failure(link, code, leader)
             self._resubscribe()
         else:
             self._end(error_for(code, message))

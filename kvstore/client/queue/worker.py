@@ -126,7 +126,7 @@ class Worker:
         self._lease_s = lease_s
         self._stop_s = stop_s
         self._on_dead_letter = on_dead_letter
-        self._chance = rng or random.Random()  # noqa: S311  # jitter only
+        self._rng = rng or random.Random()  # noqa: S311  # jitter only
         self._interrupted_since_ms: int | None = None
         self._member: Member | None = None  # set by `run`
         self._dispatcher: Dispatcher | None = None  # set while the worker holds a lease
@@ -348,7 +348,7 @@ class Worker:
         if job.once:
             await run._end((), ())
             return AttemptOutcome.DROPPED
-        delay_s = queue.pause_s(job.attempt, self._chance.random()) if after_s is None else after_s
+        delay_s = queue.pause_s(job.attempt, self._rng.random()) if after_s is None else after_s
         due_ms = queue.clock_ms() + int(delay_s * 1000)
         rescheduled = msgspec.structs.replace(job, due_ms=due_ms, attempt=job.attempt + 1, code=code)
         await run._end((), queue.write_with_index(rescheduled))

@@ -57,14 +57,14 @@ from kvstore.protocol.model import (
 # block others.
 HOLD_S_MIN = 0.5
 # Extra time for the response to an `IntentBegin` to arrive after the leader's own wait has ended.
-_RESPONSE_S = 1.0
+_RESPONSE_MARGIN_S = 1.0
 # Each of the three key lists in an `IntentBegin` gets a quarter of its size. The rest is for length prefixes.
 _LIST_BYTES_MAX = INTENT_BYTES_MAX // 4
 # Requests per `WriteIntent`. This is enough for 10,000 short keys, and uses about half of an access key's allowance.
 _PARTS_MAX = 40
 
 
-class IntentCalls(Protocol):
+class IntentClient(Protocol):
     """The subset of `Client` that this module uses."""
 
     around_request: Callable[[object], AbstractContextManager[object]] | None
@@ -80,7 +80,7 @@ class IntentCalls(Protocol):
     def _timeout(self, timeout: float | None) -> float: ...
 
 
-class Attempts:
+class RetryState:
     """The retry state of one `run_transaction` call.
 
     Call `start_attempt` for each attempt, `wait_for_retry` after each conflict, and finally `release_intent` if
@@ -89,17 +89,17 @@ class Attempts:
 
     __slots__ = ("_began", "_client", "_failed", "_intent", "_left", "_made", "_timeout", "_took_s", "_wait_s")
 
-    def __init__(self, client: IntentCalls, attempts: int, timeout: float | None) -> None:
+    def __init__(self, client: IntentClient, attempts: int, timeout: float | None) -> None:
         check_int("attempts", attempts)
         if attempts < 1:
             raise ValueError("attempts must be at least 1")
         self._client = client
         self._timeout = timeout
-        self._wait_s = client._timeout(timeout)
-        self._left, self._made = attempts, 0
-        self._began: float | None = None
-        self._took_s = 0.0
-        self._failed: Txn | None = None  # the last commit whose conditions failed
+        self._wait_budget_s = client._timeout(timeout)
+        self._attempts_left, self._attempts_made = attempts, 0
+        self._first_read_at: float | None = None
+        self._last_duration_s = 0.0
+        self._failed_commit: Txn | None = None  # the last commit whose conditions failed
         self._intent: IntentBegin | None = None
 
     @property
@@ -109,50 +109,52 @@ class Attempts:
 
     def begin(self) -> Transaction:
         """Return the transaction for the next attempt."""
-        self._left -= 1
-        self._made += 1
-        self._began = None
+        self._attempts_left -= 1
+        self._attempts_made += 1
+        self._first_read_at = None
         return Transaction(self._read, self._commit, self._timeout)
 
-    async def wait_for_retry(self, refusal: Refused) -> None:
+    async def wait_for_retry(self, error: Refused) -> None:
         """Wait until the next attempt may start, after the previous one raised `error`.
 
         Raises `Conflict` if attempts or time have run out, and `Unavailable` if the leader is unreachable.
         """
         self.release_intent()
-        if not self._left:
-            if not isinstance(refusal, Conflict):
-                raise refusal
-            raise await self._gave_up(f"all {self._made} attempts conflicted with other writers")
+        if not self._attempts_left:
+            if not isinstance(error, Conflict):
+                raise error
+            raise await self._conflict_error(f"all {self._attempts_made} attempts conflicted with other writers")
         loop = self._client._loop_state().loop
-        until = loop.time() + self._wait_s
-        is_too_slow = self._took_s * 1000 > HOLD_MS_MAX
-        if self._made > 1 or self._failed is None or is_too_slow:
-            await self._client.wait_for_others(self._made)
+        deadline = loop.time() + self._wait_budget_s
+        is_too_slow = self._last_duration_s * 1000 > HOLD_MS_MAX
+        if self._attempts_made > 1 or self._failed_commit is None or is_too_slow:
+            await self._client.wait_for_others(self._attempts_made)
         if is_too_slow:
             return
-        while self._failed is not None and not await self._acquire_intent(self._failed, until - loop.time()):
-            if loop.time() >= until:
-                raise await self._gave_up(
+        while self._failed_commit is not None and not await self._acquire_intent(
+            self._failed_commit, deadline - loop.time()
+        ):
+            if loop.time() >= deadline:
+                raise await self._conflict_error(
                     f"no write intent was granted within {self._client._timeout(self._timeout):g} s"
                 )
-        self._wait_s = until - loop.time()
+        self._wait_budget_s = deadline - loop.time()
 
     def release_intent(self, commit: WriteCall | None = None) -> None:
         """Release the intent, letting `commit` go ahead of the blocked writes. Does not wait for the response."""
         intent, self._intent = self._intent, None
         if intent is not None:
-            _end(self._client, intent, commit)
+            _send_release(self._client, intent, commit)
 
     def _read(self, request: Range, timeout: float | None) -> Awaitable[RangeResult]:
-        if self._began is None:
-            self._began = self._client._loop_state().loop.time()
+        if self._first_read_at is None:
+            self._first_read_at = self._client._loop_state().loop.time()
         return self._client._transaction_read(request, timeout)
 
     async def _commit(self, request: Txn, timeout: float | None) -> TxnResult:
         client = self._client
-        if self._began is not None:
-            self._took_s = client._loop_state().loop.time() - self._began
+        if self._first_read_at is not None:
+            self._last_duration_s = client._loop_state().loop.time() - self._first_read_at
         if self._intent is None:
             result = await client._transaction_commit(request, timeout)
         else:
@@ -161,27 +163,27 @@ class Attempts:
                 self.release_intent(call)
                 result = cast(TxnResult, await client._await_result(call, request))
         if not result.succeeded:
-            self._failed = request
+            self._failed_commit = request
         return result
 
-    async def _acquire_intent(self, failed: Txn, wait_s: float) -> bool:
+    async def _acquire_intent(self, failed_commit: Txn, wait_s: float) -> bool:
         """Wait for an intent. Returns False on timeout, or if the leader dropped the request."""
         if wait_s <= 0:
             return False
         state = self._client._loop_state()
-        ranges = {each.key: each.end for each in failed.compare if each.end is not None}
-        starts = _first(ranges, INTENT_RANGES_MAX, lambda start: len(start) + len(ranges[start]))
+        ranges = {compare.key: compare.end for compare in failed_commit.compare if compare.end is not None}
+        starts = _truncate_keys(ranges, INTENT_RANGES_MAX, lambda start: len(start) + len(ranges[start]))
         self._intent = IntentBegin(
             state.sessions.id,
             state.pool.next_id(),
-            _first((each.key for each in failed.compare if each.end is None), INTENT_KEYS_MAX),
+            _truncate_keys((compare.key for compare in failed_commit.compare if compare.end is None), INTENT_KEYS_MAX),
             tuple((start, ranges[start]) for start in starts),
-            _first(written_keys(failed), INTENT_KEYS_MAX),
+            _truncate_keys(written_keys(failed_commit), INTENT_KEYS_MAX),
             min(int(wait_s * 1000) + 1, WAIT_MS_MAX),
-            _hold_ms(self._took_s),
+            _hold_ms(self._last_duration_s),
         )
         try:
-            response = await self._client._await_result(_send(self._client, self._intent, wait_s + _RESPONSE_S))
+            response = await self._client._await_result(_send(self._client, self._intent, wait_s + _RESPONSE_MARGIN_S))
         except Refused:
             self._intent = None
             raise
@@ -189,12 +191,12 @@ class Attempts:
             self._intent = None
         return self.has_intent
 
-    async def _gave_up(self, why: str) -> Conflict:
-        assert self._failed is not None
+    async def _conflict_error(self, reason: str) -> Conflict:
+        assert self._failed_commit is not None
         return Conflict(
-            f"this transaction wrote nothing, because {why}: try again later, allow more time or attempts, or change "
+            f"this transaction wrote nothing, because {reason}: try again later, allow more time or attempts, or change "
             "the key with `add`, which never conflicts",
-            key=await changed_key(self._client, self._failed.compare, self._timeout),
+            key=await find_changed_key(self._client, self._failed_commit.compare, self._timeout),
         )
 
 
@@ -205,33 +207,33 @@ class WriteIntent:
     next request surfaces any underlying error. `duration_s` is the duration of the previous attempt.
     """
 
-    def __init__(self, client: IntentCalls, chance: Random, was_needed: Callable[[], object] = lambda: None) -> None:
+    def __init__(self, client: IntentClient, rng: Random, on_contended: Callable[[], object] = lambda: None) -> None:
         """Create an intent. `on_contended` is called on release if others tried to write its keys."""
-        self._was_needed = was_needed
+        self._on_contended = on_contended
         self._client = client
-        self._chance = chance
+        self._rng = rng
         self._parts: list[IntentBegin] = []
         self.keys: set[bytes] = set()
         """The keys that the intent protects."""
 
-    async def take(self, keys: Iterable[bytes], wait_s: float, took_s: float) -> None:
+    async def take(self, keys: Iterable[bytes], wait_s: float, duration_s: float) -> None:
         """Wait for a read-write intent on as many of `keys` as fit in one request.
 
         Earlier writes may still be in flight, and only `read` waits for them.
         """
         loop = self._client._loop_state().loop
-        some, until = _first(keys, INTENT_KEYS_MAX), loop.time() + wait_s
-        while (remaining_s := until - loop.time()) > 0:
-            if await self._ask(some, some, remaining_s, took_s) is not False:
+        batch, deadline = _truncate_keys(keys, INTENT_KEYS_MAX), loop.time() + wait_s
+        while (remaining_s := deadline - loop.time()) > 0:
+            if await self._request_part(batch, batch, remaining_s, duration_s) is not False:
                 return
 
-    async def guard(self, keys: Iterable[bytes], took_s: float) -> bool:
+    async def guard(self, keys: Iterable[bytes], duration_s: float) -> bool:
         """Extend the intent to more keys. Returns True if any were added."""
-        left, parts = [key for key in keys if key not in self.keys], list[tuple[bytes, ...]]()
-        while left and len(self._parts) + len(parts) < _PARTS_MAX:
-            parts.append(_first(left, INTENT_KEYS_MAX))
-            del left[: len(parts[-1])]
-        return any(await asyncio.gather(*[self._ask(part, (), 0, took_s) for part in parts]))
+        remaining, parts = [key for key in keys if key not in self.keys], list[tuple[bytes, ...]]()
+        while remaining and len(self._parts) + len(parts) < _PARTS_MAX:
+            parts.append(_truncate_keys(remaining, INTENT_KEYS_MAX))
+            del remaining[: len(parts[-1])]
+        return any(await asyncio.gather(*[self._request_part(part, (), 0, duration_s) for part in parts]))
 
     def read(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
         """Send a read that the leader serves without a quorum. Errors are as for `Client.run_commands`.
@@ -252,19 +254,19 @@ class WriteIntent:
         """Release the intent, if there is one. Does not wait for the response."""
         parts, self._parts, self.keys = self._parts, [], set()
         for part in parts:
-            _end(self._client, part, commit, self._was_needed)
+            _send_release(self._client, part, commit, self._on_contended)
 
-    async def _ask(
-        self, reads: tuple[bytes, ...], writes: tuple[bytes, ...], wait_s: float, took_s: float
+    async def _request_part(
+        self, reads: tuple[bytes, ...], writes: tuple[bytes, ...], wait_s: float, duration_s: float
     ) -> bool | None:
         """Return whether the intent was granted, or None if the request failed."""
         session = self._client._loop_state().sessions.id
         # The number is random because all gateways that have not written yet share session 0.
-        number, wait_ms = self._chance.getrandbits(62), ceil(wait_s * 1000)
-        part = IntentBegin(session, number, reads, (), writes, wait_ms, _hold_ms(took_s), early=bool(writes))
+        number, wait_ms = self._rng.getrandbits(62), ceil(wait_s * 1000)
+        part = IntentBegin(session, number, reads, (), writes, wait_ms, _hold_ms(duration_s), early=bool(writes))
         self._parts.append(part)
         try:
-            response = await self._client._await_result(_send(self._client, part, wait_s + _RESPONSE_S))
+            response = await self._client._await_result(_send(self._client, part, wait_s + _RESPONSE_MARGIN_S))
         except KvError:
             return None
         if not cast(DoneResult, response).count:
@@ -274,11 +276,11 @@ class WriteIntent:
         return True
 
 
-def _hold_ms(took_s: float) -> int:
-    return min(round((HOLD_S_MIN + 2 * took_s) * 1000), HOLD_MS_MAX)
+def _hold_ms(duration_s: float) -> int:
+    return min(round((HOLD_S_MIN + 2 * duration_s) * 1000), HOLD_MS_MAX)
 
 
-def _send(client: IntentCalls, request: IntentRequest, timeout_s: float) -> IntentCall:
+def _send(client: IntentClient, request: IntentRequest, timeout_s: float) -> IntentCall:
     state = client._loop_state()
     deadline, level = state.loop.time() + timeout_s, codec.ReadLevel.LINEARIZABLE
     call = IntentCall(state.dispatcher, state.loop, deadline, encode_intent(request), level, 0, Route.LEADER)
@@ -286,36 +288,43 @@ def _send(client: IntentCalls, request: IntentRequest, timeout_s: float) -> Inte
     return call
 
 
-def _end(
-    client: IntentCalls, intent: IntentBegin, commit: WriteCall | None, was_needed: Callable[[], object] = lambda: None
+def _send_release(
+    client: IntentClient,
+    intent: IntentBegin,
+    commit: WriteCall | None,
+    on_contended: Callable[[], object] = lambda: None,
 ) -> None:
-    def ended(done: asyncio.Future[object]) -> None:
-        if not done.cancelled() and not done.exception() and cast(DoneResult, done.result()).count:
-            was_needed()
+    def on_done(future: asyncio.Future[object]) -> None:
+        if not future.cancelled() and not future.exception() and cast(DoneResult, future.result()).count:
+            on_contended()
 
     seq = commit.seq if commit and commit.session and commit.session.id == intent.session else 0
     # If this fails, the intent expires.
     with suppress(Unavailable):
         call = _send(client, IntentEnd(intent.session, intent.number, seq), HOLD_MS_MAX / 1000)
-        call.future.add_done_callback(ended)
+        call.future.add_done_callback(on_done)
 
 
-async def changed_key(client: IntentCalls, compares: Sequence[Compare], timeout: float | None) -> bytes | None:
+async def find_changed_key(client: IntentClient, compares: Sequence[Compare], timeout: float | None) -> bytes | None:
     """Return the key or range start of a failing condition, or None if it cannot be determined."""
     if len({compare.key for compare in compares}) == 1:
         return compares[0].key
-    size = TXN_OPERATIONS_MAX // 2  # each condition is wrapped in its own nested transaction
+    batch_size = TXN_OPERATIONS_MAX // 2  # each condition is wrapped in its own nested transaction
     with suppress(KvError):  # must not mask the conflict
-        for at in range(0, len(compares), size):
-            asked = compares[at : at + size]
-            response = await client.txn(success=[Txn((compare,)) for compare in asked], timeout=timeout)
-            for compare, result in zip(asked, response.results, strict=True):
+        for offset in range(0, len(compares), batch_size):
+            batch = compares[offset : offset + batch_size]
+            response = await client.txn(success=[Txn((compare,)) for compare in batch], timeout=timeout)
+            for compare, result in zip(batch, response.results, strict=True):
                 if not cast(TxnResult, result).succeeded:
                     return compare.key
     return None
 
 
-def _first(keys: Iterable[bytes], count: int, size: Callable[[bytes], int] = len) -> tuple[bytes, ...]:
+def _truncate_keys(keys: Iterable[bytes], count: int, size: Callable[[bytes], int] = len) -> tuple[bytes, ...]:
     """Return as many leading keys as fit in one list of an `IntentBegin`."""
-    some = list(islice(keys, count))
-    return tuple(key for key, total in zip(some, accumulate(map(size, some)), strict=True) if total <= _LIST_BYTES_MAX)
+    candidates = list(islice(keys, count))
+    return tuple(
+        key
+        for key, total in zip(candidates, accumulate(map(size, candidates)), strict=True)
+        if total <= _LIST_BYTES_MAX
+    )

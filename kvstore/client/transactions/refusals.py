@@ -15,20 +15,20 @@ _CAUSES: dict[str, tuple[type, ...]] = {
 }
 
 
-def refused_key(request: object, refusal: Refused) -> bytes | None:
+def find_rejected_key(request: object, error: Refused) -> bytes | None:
     """Return the key, prefix or range start of the rejected operation.
 
     Returns None if the error does not concern a key, or if the key is ambiguous between a transaction's two branches.
     """
-    found = [request]
-    for at in refusal.operation:
-        branches = [branch for txn in found if isinstance(txn, Txn) for branch in (txn.success, txn.failure)]
-        found = [branch[at] for branch in branches if 0 <= at < len(branch)]
-    keys = {_key_of(operation) for operation in found if isinstance(operation, _CAUSES.get(refusal.code, ()))}
+    candidates = [request]
+    for index in error.operation:
+        branches = [branch for txn in candidates if isinstance(txn, Txn) for branch in (txn.success, txn.failure)]
+        candidates = [branch[index] for branch in branches if 0 <= index < len(branch)]
+    keys = {_operation_key(operation) for operation in candidates if isinstance(operation, _CAUSES.get(error.code, ()))}
     return keys.pop() if len(keys) == 1 else None
 
 
-def _key_of(operation: object) -> bytes:
+def _operation_key(operation: object) -> bytes:
     if isinstance(operation, (Put, Add)):
         return operation.key
     if isinstance(operation, Append):

@@ -68,12 +68,12 @@ Commit = Callable[[Txn, "float | None"], Awaitable[TxnResult]]
 FindChanged = Callable[[list[Compare], "float | None"], Awaitable["bytes | None"]]
 
 
-class _RangeSeen(NamedTuple):
+class _ReadRange(NamedTuple):
     """A range that was read, and its record count in the snapshot."""
 
     start: bytes
     end: bytes
-    held: int
+    record_count: int
 
 
 class Transaction(AsyncOnlyContext):
@@ -111,9 +111,9 @@ class Transaction(AsyncOnlyContext):
         self._timeout = timeout
         self._snapshot: int | None = None
         self._state = "new"
-        self._points: dict[bytes, Record | None] = {}  # validated key by key
-        self._covered: dict[bytes, Record] = {}  # validated through their ranges
-        self._ranges: list[_RangeSeen] = []
+        self._point_reads: dict[bytes, Record | None] = {}  # validated key by key
+        self._range_records: dict[bytes, Record] = {}  # validated through their ranges
+        self._ranges: list[_ReadRange] = []
         self._conditions: tuple[Compare, ...] = ()  # extra commit conditions, such as a worker's fence
         self._writes: dict[bytes, Put | Add | Delete] = {}
         self._appends: list[Append] = []
@@ -142,30 +142,30 @@ class Transaction(AsyncOnlyContext):
         """
         self._check_open()
         key = key_bytes(key)
-        missing = default_record(key, default)
+        fallback = default_record(key, default)
         write = self._writes.get(key)
         if isinstance(write, Delete):
-            return missing
+            return fallback
         if isinstance(write, Put):
-            return _as_written(write, self._known(key))
-        base = await self._base(key)
+            return _apply_put(write, self._cached_record(key))
+        base = await self._read_key(key)
         write = self._writes.get(key)
         if isinstance(write, Add):
-            return _as_added(write, base)
-        return missing if base is None else base
+            return _apply_add(write, base)
+        return fallback if base is None else base
 
     async def get_many(self, keys: Iterable[Key]) -> list[Record | None]:
         """Return the result of `get` for each key, in order. The reads are sent concurrently."""
-        wanted = encode_keys("keys", keys)
-        found: list[Record | None] = []
-        while len(found) < len(wanted):
-            at_once = 1 if self._snapshot is None else TXN_OPERATIONS_MAX  # the first read fixes the snapshot
-            reads = map(self.get, wanted[len(found) : len(found) + at_once])
+        raw_keys = encode_keys("keys", keys)
+        records: list[Record | None] = []
+        while len(records) < len(raw_keys):
+            batch_size = 1 if self._snapshot is None else TXN_OPERATIONS_MAX  # the first read fixes the snapshot
+            reads = map(self.get, raw_keys[len(records) : len(records) + batch_size])
             for record in await asyncio.gather(*reads, return_exceptions=True):  # leave no read running after an error
                 if isinstance(record, BaseException):
                     raise record
-                found.append(record)
-        return found
+                records.append(record)
+        return records
 
     async def range(
         self,
@@ -191,7 +191,7 @@ class Transaction(AsyncOnlyContext):
         if limit < 0:
             raise ValueError("limit must not be negative")
         base, start, end, more = await self._read_range(start, end, limit, keys_only, reverse)
-        merged = self._merged(base, start, end, keys_only, reverse)
+        merged = self._merge_writes(base, start, end, keys_only, reverse)
         if limit and len(merged) > limit:
             del merged[limit:]
             more = True
@@ -219,10 +219,10 @@ class Transaction(AsyncOnlyContext):
         """
         if prefix is not None or (start is None and end is None):
             prefix = encode_delete_prefix(b"" if prefix is None else prefix)
-        found = await self.range(start, end, prefix=prefix, keys_only=True)
-        for record in found.records:
+        result = await self.range(start, end, prefix=prefix, keys_only=True)
+        for record in result.records:
             self._write(Delete(record.key))
-        return found.count
+        return result.count
 
     def add(self, key: Key, delta: int, *, min: int | None = None, max: int | None = None) -> None:
         """Add `delta` to the number at `key` on commit. A missing key counts as 0. See `Client.add`.
@@ -238,18 +238,18 @@ class Transaction(AsyncOnlyContext):
             check_int(name, number)
             if not INT64_MIN <= number <= INT64_MAX:
                 raise Refused(f"{name} of Add does not fit into 64 bits", code="invalid_request")
-        added = Add(key, delta, min, max)
-        earlier = self._writes.get(key)
-        if isinstance(earlier, Put):
-            self._writes[key] = Put(key, _sum_text(added, earlier.value), earlier.lease)
-        elif isinstance(earlier, Delete):
-            self._writes[key] = Put(key, _sum_text(added, None))
+        operation = Add(key, delta, min, max)
+        previous = self._writes.get(key)
+        if isinstance(previous, Put):
+            self._writes[key] = Put(key, _encode_sum(operation, previous.value), previous.lease)
+        elif isinstance(previous, Delete):
+            self._writes[key] = Put(key, _encode_sum(operation, None))
         else:
-            if isinstance(earlier, Add):
-                added = combine(earlier, added)
-            if self._is_known(key):
-                _as_added(added, self._known(key))
-            self._write(added)
+            if isinstance(previous, Add):
+                operation = combine(previous, operation)
+            if self._is_cached(key):
+                _apply_add(operation, self._cached_record(key))
+            self._write(operation)
 
     def append(self, prefix: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
         """Create a record on commit, keyed by `prefix` followed by the commit's revision. See `Client.append`.
@@ -258,7 +258,7 @@ class Transaction(AsyncOnlyContext):
         its key is in `result`.
         """
         self._check_open()
-        self._check_room()
+        self._check_write_limit()
         self._appends.append(Append(prefix, value, resolve_lease(lease, ttl)))
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
@@ -277,12 +277,12 @@ class Transaction(AsyncOnlyContext):
             await self._try_commit()
 
     async def _try_commit(self) -> None:
-        compares = [unchanged(key, record.mod_revision if record else 0) for key, record in self._points.items()]
+        compares = [unchanged(key, record.mod_revision if record else 0) for key, record in self._point_reads.items()]
         compares += self._conditions
-        for start, end, held in self._ranges:
-            newest = (self._snapshot or 0) + 1
-            compares.append(Compare(start, Target.MOD_REVISION, Relation.LESS, newest, end))
-            compares.append(Compare(start, Target.COUNT, Relation.EQUAL, held, end))
+        for start, end, record_count in self._ranges:
+            next_revision = (self._snapshot or 0) + 1
+            compares.append(Compare(start, Target.MOD_REVISION, Relation.LESS, next_revision, end))
+            compares.append(Compare(start, Target.COUNT, Relation.EQUAL, record_count, end))
         writes: tuple[Operation, ...] = (*self._writes.values(), *self._appends)
         if len(compares) + len(writes) > TXN_OPERATIONS_MAX:
             raise Refused(
@@ -309,10 +309,10 @@ class Transaction(AsyncOnlyContext):
     def _write(self, operation: Put | Add | Delete) -> None:
         key = operation.start if isinstance(operation, Delete) else operation.key
         if key not in self._writes:
-            self._check_room()
+            self._check_write_limit()
         self._writes[key] = operation
 
-    def _check_room(self) -> None:
+    def _check_write_limit(self) -> None:
         if len(self._writes) + len(self._appends) == TXN_OPERATIONS_MAX:
             raise Refused(
                 f"a transaction can write at most {TXN_OPERATIONS_MAX} keys: split it", code="too_many_operations"
@@ -321,24 +321,24 @@ class Transaction(AsyncOnlyContext):
     def _is_used(self) -> bool:
         return self._snapshot is not None or bool(self._writes or self._appends)
 
-    def _is_known(self, key: bytes) -> bool:
-        return key in self._points or key in self._covered
+    def _is_cached(self, key: bytes) -> bool:
+        return key in self._point_reads or key in self._range_records
 
-    def _known(self, key: bytes) -> Record | None:
+    def _cached_record(self, key: bytes) -> Record | None:
         """Return the snapshot's record if the transaction has already read it."""
-        return self._points.get(key) or self._covered.get(key)
+        return self._point_reads.get(key) or self._range_records.get(key)
 
-    def _replaced(self, key: bytes) -> Record | None:
+    def _record_to_replace(self, key: bytes) -> Record | None:
         """Return the record that a `put` of `key` would replace, if the transaction has read it and not written it."""
-        return None if key in self._writes else self._known(key)
+        return None if key in self._writes else self._cached_record(key)
 
-    async def _base(self, key: bytes) -> Record | None:
+    async def _read_key(self, key: bytes) -> Record | None:
         """Read a key from the snapshot, and add it to the read set."""
-        if self._is_known(key):
-            return self._known(key)
-        found = await self._fetch(Range(key))
-        record = found.records[0] if found.records else None
-        self._points[key] = record
+        if self._is_cached(key):
+            return self._cached_record(key)
+        result = await self._fetch(Range(key))
+        record = result.records[0] if result.records else None
+        self._point_reads[key] = record
         return record
 
     async def _fetch(self, request: Range) -> RangeResult:
@@ -347,17 +347,17 @@ class Transaction(AsyncOnlyContext):
             # The snapshot is empty. In a request, revision 0 would mean the latest revision.
             return RangeResult(0, (), 0)
         revision = self._snapshot or 0
-        at = Range(request.start, request.end, request.limit, revision, request.keys_only, False, request.reverse)
+        pinned = Range(request.start, request.end, request.limit, revision, request.keys_only, False, request.reverse)
         try:
-            found = await self._read(at, self._timeout)
+            result = await self._read(pinned, self._timeout)
         except KvError as error:
             self._read_error = error
             # Treat a compacted snapshot as a conflict, because a new attempt may succeed.
             self.conflicted = revision > 0 and error.code == "revision_compacted"
             raise
         if self._snapshot is None:
-            self._snapshot = found.revision
-        return found
+            self._snapshot = result.revision
+        return result
 
     async def _read_range(
         self, start: bytes, end: bytes, limit: int, keys_only: bool, reverse: bool
@@ -368,31 +368,33 @@ class Transaction(AsyncOnlyContext):
         """
         # Read extra records to make up for those hidden by the transaction's own deletes.
         hidden = sum(1 for write in self._writes.values() if isinstance(write, Delete)) if limit else 0
-        wanted = limit + hidden if limit else 0
+        fetch_limit = limit + hidden if limit else 0
         records: list[Record] = []
-        at_start, at_end, more = start, end, True
-        while more and (not wanted or len(records) < wanted):
-            page_limit = wanted - len(records) if wanted else 0
-            page = await self._fetch(Range(at_start, at_end, page_limit, keys_only=keys_only, reverse=reverse))
+        page_start, page_end, more = start, end, True
+        while more and (not fetch_limit or len(records) < fetch_limit):
+            page_limit = fetch_limit - len(records) if fetch_limit else 0
+            page = await self._fetch(Range(page_start, page_end, page_limit, keys_only=keys_only, reverse=reverse))
             records.extend(page.records)
             more = page.more
             if more and not page.records:
                 raise InternalError("the server returned a page without records")
             if more and reverse:
-                at_end = page.records[-1].key
+                page_end = page.records[-1].key
             elif more:
-                at_start = key_after(page.records[-1].key)
+                page_start = key_after(page.records[-1].key)
         if more:
-            start, end = (at_end, end) if reverse else (start, at_start)
-        seen = _RangeSeen(start, end, len(records))
-        if seen not in self._ranges:
-            self._ranges.append(seen)
+            start, end = (page_end, end) if reverse else (start, page_start)
+        read_range = _ReadRange(start, end, len(records))
+        if read_range not in self._ranges:
+            self._ranges.append(read_range)
         if not keys_only:
             for record in records:
-                self._covered.setdefault(record.key, record)
+                self._range_records.setdefault(record.key, record)
         return records, start, end, more
 
-    def _merged(self, base: list[Record], start: bytes, end: bytes, keys_only: bool, reverse: bool) -> list[Record]:
+    def _merge_writes(
+        self, base: list[Record], start: bytes, end: bytes, keys_only: bool, reverse: bool
+    ) -> list[Record]:
         """Apply the buffered writes in `[start, end)` to `base`, the snapshot's records for that range."""
         if not self._writes:
             return base
@@ -403,33 +405,33 @@ class Transaction(AsyncOnlyContext):
             if isinstance(write, Delete):
                 by_key.pop(key, None)
             elif isinstance(write, Put):
-                by_key[key] = _as_written(write, by_key.get(key))
+                by_key[key] = _apply_put(write, by_key.get(key))
             else:
                 old = by_key.get(key)
                 # With `keys_only`, the value was not read and the sum is not needed.
-                by_key[key] = old if old is not None and keys_only else _as_added(write, old)
+                by_key[key] = old if old is not None and keys_only else _apply_add(write, old)
         return [by_key[key] for key in sorted(by_key, reverse=reverse)]
 
 
 # The client and transaction whose body is running. Tasks started by the body inherit it.
-_running: ContextVar[tuple[object, Transaction] | None] = ContextVar("transaction", default=None)
+_active_transaction: ContextVar[tuple[object, Transaction] | None] = ContextVar("transaction", default=None)
 
 
 @contextmanager
-def in_function(client: object, txn: Transaction) -> Iterator[None]:
+def transaction_scope(client: object, txn: Transaction) -> Iterator[None]:
     """Mark a block as a transaction body, for `check_not_in_transaction`."""
-    token = _running.set((client, txn))
+    token = _active_transaction.set((client, txn))
     try:
         yield
     finally:
         with suppress(ValueError):  # the garbage collector may close a coroutine in another context
-            _running.reset(token)
+            _active_transaction.reset(token)
 
 
 def check_not_in_transaction(client: object) -> None:
     """Raise `RuntimeError` if called from the body of one of this client's transactions."""
-    running = _running.get()
-    if running is not None and running[0] is client and running[1]._state == "open":
+    active = _active_transaction.get()
+    if active is not None and active[0] is client and active[1]._state == "open":
         raise RuntimeError(
             "this call would bypass the enclosing transaction, and be repeated on every retry: write with `txn` or "
             "`.within(txn)`, and pass `txn` to other functions. To write outside the transaction deliberately, use "
@@ -437,17 +439,17 @@ def check_not_in_transaction(client: object) -> None:
         )
 
 
-def _as_written(write: Put, old: Record | None) -> Record:
+def _apply_put(write: Put, old: Record | None) -> Record:
     return replace(old or Record(write.key, b"", 0, 0, 0), value=write.value, lease=write.lease)
 
 
-def _as_added(write: Add, old: Record | None) -> Record:
-    return replace(old or Record(write.key, b"", 0, 0, 0), value=_sum_text(write, old.value if old else None))
+def _apply_add(write: Add, old: Record | None) -> Record:
+    return replace(old or Record(write.key, b"", 0, 0, 0), value=_encode_sum(write, old.value if old else None))
 
 
-def _sum_text(add: Add, value: bytes | None) -> bytes:
+def _encode_sum(add: Add, value: bytes | None) -> bytes:
     try:
         return b"%d" % apply_add(add, value)
-    except Refused as refusal:
-        refusal.key = add.key
+    except Refused as error:
+        error.key = add.key
         raise

@@ -5,13 +5,13 @@ Each transmission of the request is an *attempt*, whose result determines the ne
 | result of the attempt | applied? | next step |
 |---|---|---|
 | a result or a rejection | as reported | complete the call |
-| `not_leader`, `overloaded`, `storage_failed`, `shutting_down` … | no | retry |
+| `not_leader`, `overloaded`, `record_storage_failure`, `shutting_down` … | no | retry |
 | `outcome_unknown`, or a lost connection | unknown | retry. The session makes this idempotent for writes |
 | `session_expired` | no | retry in a new session, unless an earlier attempt's outcome is unknown |
 
 A write keeps its session and sequence number across attempts, so the store applies it at most once. At the deadline, a
 write raises `OutcomeUnknown` if any attempt may have taken effect. All other calls raise `Unavailable`, with the last
-error code (`storage_failed`, `no_leader` …) reported to the call, to the call opening its session, or to the pool. The
+error code (`record_storage_failure`, `no_leader` …) reported to the call, to the call opening its session, or to the pool. The
 code is `timeout` if there is none, or if a newer attempt is in flight.
 
 A call uses a single future and no task. Attempts, backoff and the deadline are driven by callbacks.
@@ -74,7 +74,7 @@ class Call:
         self._dispatcher = dispatcher
         self._frame_id = 0
         self._link: Link | None = None
-        self._over = False
+        self._is_done = False
         self._timer: asyncio.TimerHandle | None = None
         self.address = ""
         """The node that must serve the call. If empty, `route` selects one."""
@@ -95,41 +95,41 @@ class Call:
     def frame(self, frame_id: int) -> ClientFrame:
         raise NotImplementedError
 
-    def refused(self, code: str, message: str, operation: tuple[int, ...]) -> None:
+    def on_rejected(self, code: str, message: str, operation: tuple[int, ...]) -> None:
         """Handle a definitive rejection by the store."""
         self.fail(error_for(code, message, operation))
 
-    def lost(self) -> None:
+    def on_outcome_unknown(self) -> None:
         """Handle an attempt whose outcome is unknown."""
-        self._dispatcher.again(self)
+        self._dispatcher.schedule_retry(self)
 
-    def storage_failed(self, link: Link, pool: Pool) -> bool:
+    def record_storage_failure(self, link: Link, pool: Pool) -> bool:
         """Record a storage failure on `link`, and return True if no other node is left to try."""
         return False
 
-    def released(self) -> None:
+    def on_done(self) -> None:
         """Clean up after the call has ended, successfully or not."""
 
     def on_new_cluster(self) -> None:
         """Handle the replacement of the cluster. No attempt is in flight at this point."""
 
-    def late(self, what: str, code: str) -> KvError:
+    def no_response_error(self, summary: str, code: str) -> KvError:
         """Return the error for a call that ends without a response, on timeout or when the client closes."""
-        return Unavailable(self._message(what), code=code)
+        return Unavailable(self._format_error(summary), code=code)
 
     # --- for callers and the dispatcher -------------------------------------------------------------------------------
 
     def choose(self, pool: Pool) -> Link | None:
-        return pool.at(self.address) if self.address else pool.choose(self.route)
+        return pool.choose_address(self.address) if self.address else pool.choose(self.route)
 
     def needs_relay(self, pool: Pool, link: Link) -> bool:
         """Return whether the node at `link` must forward the request to another node."""
         if self.address:
             return link.address != self.address
-        return self.route is Route.LEADER and not pool.leads(link)
+        return self.route is Route.LEADER and not pool.is_leader(link)
 
     @property
-    def under_way(self) -> bool:
+    def in_flight(self) -> bool:
         return self._link is not None
 
     def finish(self, result: object) -> None:
@@ -143,19 +143,19 @@ class Call:
             self.future.set_exception(error)
 
     def expire(self) -> None:
-        self.fail(self.late("no response in time", self.reason().code or "timeout"))
+        self.fail(self.no_response_error("no response in time", self.pending_reason().code or "timeout"))
 
     def drop(self) -> None:
         """Abandon the call, because the caller has stopped waiting."""
         self._release()
         self.future.cancel()
 
-    def sent(self, link: Link, frame_id: int) -> None:
+    def mark_sent(self, link: Link, frame_id: int) -> None:
         self._link = link
         self._frame_id = frame_id
         self.attempts += 1
 
-    def wait(self, timer: asyncio.TimerHandle) -> None:
+    def set_retry_timer(self, timer: asyncio.TimerHandle) -> None:
         self._timer = timer
 
     def wake(self) -> None:
@@ -163,7 +163,7 @@ class Call:
         self.is_waiting = False
         self._dispatcher.attempt(self)
 
-    def rest(self) -> None:
+    def suspend(self) -> None:
         """Suspend attempts until `wake` or `Dispatcher.attempt` is called."""
         if self._timer is not None:
             self._timer.cancel()
@@ -172,42 +172,42 @@ class Call:
             self.is_waiting = False
             self._dispatcher.remove_waiter(self)
 
-    def refuse(self, error: KvError) -> None:
+    def reject(self, error: KvError) -> None:
         # Copy the error, because raising one instance in several tasks would mix their tracebacks.
         self.fail(error_for(error.code, error.message))
 
     def _release(self) -> None:
-        if self._over:
+        if self._is_done:
             return
-        self._over = True
-        self.rest()
+        self._is_done = True
+        self.suspend()
         if self._link is not None:
             if self._link.channel is not None:
                 self._link.channel.forget(self._frame_id)
             self._link = None
         self._dispatcher.done(self)
-        self.released()
+        self.on_done()
 
-    def reason(self) -> Reason:
+    def pending_reason(self) -> Reason:
         """Return the best known explanation for why the call is still pending."""
         if self.last_error:
-            return Reason("" if self.under_way else self.last_code, self.last_error)
+            return Reason("" if self.in_flight else self.last_code, self.last_error)
         if self._link is not None:
             return Reason("", f"{self._link.address} has not responded")
-        return self._why_not_sent()
+        return self._unsent_reason()
 
-    def _why_not_sent(self) -> Reason:
-        return self._dispatcher.why_waiting(self.route)
+    def _unsent_reason(self) -> Reason:
+        return self._dispatcher.wait_reason(self.route)
 
-    def _message(self, what: str) -> str:
-        notes = [self.reason().text, f"attempts: {self.attempts}" if self.attempts else ""]
+    def _format_error(self, summary: str) -> str:
+        notes = [self.pending_reason().text, f"attempts: {self.attempts}" if self.attempts else ""]
         note = "; ".join(filter(None, notes))
-        return f"{what} ({note})" if note else what
+        return f"{summary} ({note})" if note else summary
 
     # --- receiver -----------------------------------------------------------------------------------------------------
 
     def on_frame(self, frame: ServerFrame) -> None:
-        if self._over:
+        if self._is_done:
             return
         link, self._link = self._link, None
         if type(frame) is Answer:
@@ -218,35 +218,35 @@ class Call:
                 self.outcome_unknown = True
                 if link is not None:
                     link.close(f"the node sent an undecodable response: {error}")
-                self.lost()
+                self.on_outcome_unknown()
                 return
             if type(result) is not ErrorResult:
                 self.finish(result)
                 return
-            code, message, operation, hint = result.code, result.message, result.operation, ""
+            code, message, operation, leader_hint = result.code, result.message, result.operation, ""
         elif type(frame) is Failure:
-            code, message, operation, hint = frame.code, frame.message, (), frame.leader
+            code, message, operation, leader_hint = frame.code, frame.message, (), frame.leader
         else:
             self.finish(frame)
             return
         if code in UNAVAILABLE_CODES:
             self.last_code, self.last_error = code, f"{link.address if link else ''}: {message} [{code}]"
-            self._dispatcher.unavailable(self, link, code, message, hint)
+            self._dispatcher.on_unavailable(self, link, code, message, leader_hint)
         elif code == "outcome_unknown":
             self.last_code, self.last_error = "", f"{link.address if link else ''}: {message} [{code}]"
             self.outcome_unknown = True
-            self.lost()
+            self.on_outcome_unknown()
         else:
-            self.refused(code, message, operation)
+            self.on_rejected(code, message, operation)
 
     def on_lost(self) -> None:
-        if self._over:
+        if self._is_done:
             return
         link, self._link = self._link, None
         self.last_code = ""
         self.last_error = link.last_error if link is not None else self.last_error
         self.outcome_unknown = True
-        self.lost()
+        self.on_outcome_unknown()
 
 
 class ReadCall(Call):
@@ -270,21 +270,21 @@ class ReadCall(Call):
         self._request = request
         self._level = level
         self._min_revision = min_revision
-        self._unreadable_at: tuple[Link, ...] = ()  # nodes that returned `storage_failed` for this read
+        self._failed_links: tuple[Link, ...] = ()  # nodes that returned `record_storage_failure` for this read
 
     def choose(self, pool: Pool) -> Link | None:
         if self.address:
-            return pool.at(self.address)
-        if self._unreadable_at and self.route is not Route.LEADER:
-            return pool.avoiding(self._unreadable_at)
+            return pool.choose_address(self.address)
+        if self._failed_links and self.route is not Route.LEADER:
+            return pool.choose_avoiding(self._failed_links)
         return pool.choose(self.route)
 
-    def storage_failed(self, link: Link, pool: Pool) -> bool:
-        if link not in self._unreadable_at:
-            self._unreadable_at += (link,)
-        return bool(self.address) or pool.has_only(self._unreadable_at)
+    def record_storage_failure(self, link: Link, pool: Pool) -> bool:
+        if link not in self._failed_links:
+            self._failed_links += (link,)
+        return bool(self.address) or pool.has_only(self._failed_links)
 
-    def released(self) -> None:
+    def on_done(self) -> None:
         self._dispatcher.read_done()
 
     def on_new_cluster(self) -> None:
@@ -320,27 +320,27 @@ class AdminCall(Call):
         deadline: float,
         make_frame: Callable[[int], ClientFrame],
         *,
-        changes: bool,
+        is_change: bool,
         address: str = "",
     ) -> None:
-        super().__init__(dispatcher, loop, deadline, Route.LEADER if changes else Route.ANY)
+        super().__init__(dispatcher, loop, deadline, Route.LEADER if is_change else Route.ANY)
         self._make_frame = make_frame
         self.address = address
 
     def frame(self, frame_id: int) -> ClientFrame:
         return self._make_frame(frame_id)
 
-    def lost(self) -> None:
+    def on_outcome_unknown(self) -> None:
         if self.route is Route.LEADER:
-            self.fail(self.late("the connection was lost", "unavailable"))
+            self.fail(self.no_response_error("the connection was lost", "unavailable"))
         else:
-            super().lost()
+            super().on_outcome_unknown()
 
-    def late(self, what: str, code: str) -> KvError:
-        if self.route is Route.LEADER and (self.outcome_unknown or self.under_way):
-            what = f"{what}; the change may have taken effect, so check the member list before retrying"
-            return OutcomeUnknown(self._message(what))
-        return super().late(what, code)
+    def no_response_error(self, summary: str, code: str) -> KvError:
+        if self.route is Route.LEADER and (self.outcome_unknown or self.in_flight):
+            summary = f"{summary}; the change may have taken effect, so check the member list before retrying"
+            return OutcomeUnknown(self._format_error(summary))
+        return super().no_response_error(summary, code)
 
 
 class Dispatcher:
@@ -353,18 +353,18 @@ class Dispatcher:
         loop: asyncio.AbstractEventLoop,
         pool: Pool,
         deadlines: Deadlines,
-        chance: random.Random,
+        rng: random.Random,
         next_id: Callable[[], int],
     ) -> None:
         self._loop = loop
         self._pool = pool
         self._deadlines = deadlines
-        self._chance = chance
+        self._rng = rng
         self._next_id = next_id
         self._reads = 0
 
-    def why_waiting(self, route: Route) -> Reason:
-        return self._pool.why_waiting(route)
+    def wait_reason(self, route: Route) -> Reason:
+        return self._pool.wait_reason(route)
 
     @property
     def leader_ready(self) -> bool:
@@ -386,7 +386,7 @@ class Dispatcher:
         self._deadlines.add(call)
         self.attempt(call)
 
-    def hold(self, call: Call) -> None:
+    def track_deadline(self, call: Call) -> None:
         """Enforce a call's deadline without sending it. The session decides when to send."""
         self._deadlines.add(call)
 
@@ -399,30 +399,30 @@ class Dispatcher:
             self._pool.add_waiter(call)
             return
         frame_id = self._next_id()
-        call.sent(link, frame_id)
+        call.mark_sent(link, frame_id)
         frame = call.frame(frame_id)
         if call.needs_relay(self._pool, link):
             frame = Relayed(cast(RelayableFrame, frame), call.address)
         channel.send(frame, call)
 
-    def unavailable(self, call: Call, link: Link | None, code: str, message: str, hint: str) -> None:
+    def on_unavailable(self, call: Call, link: Link | None, code: str, message: str, leader_hint: str) -> None:
         """Handle an attempt that had no effect, usually by retrying."""
         if not call.address:
-            self._pool.failed(link, code, hint)
-        has_tried_all = code == "storage_failed" and link is not None and call.storage_failed(link, self._pool)
+            self._pool.report_failure(link, code, leader_hint)
+        has_tried_all = code == "storage_failed" and link is not None and call.record_storage_failure(link, self._pool)
         if has_tried_all and reports_corruption(code, message):
             call.fail(error_for(code, message))
         elif code == "transfer_failed":
             call.fail(error_for(code, message))  # the operator decides whether to try again
-        elif code == "not_leader" and hint and call.attempts == 1:
+        elif code == "not_leader" and leader_hint and call.attempts == 1:
             self.attempt(call)  # the first redirect is routine, so skip the backoff
         else:
-            self.again(call)
+            self.schedule_retry(call)
 
-    def again(self, call: Call) -> None:
+    def schedule_retry(self, call: Call) -> None:
         """Schedule another attempt, using exponential backoff with full jitter."""
-        pause_s = backoff_s(call.attempts - 1, BACKOFF_MIN_S, BACKOFF_MAX_S, self._chance.random())
-        call.wait(self._loop.call_later(pause_s, call.wake))
+        delay_s = backoff_s(call.attempts - 1, BACKOFF_MIN_S, BACKOFF_MAX_S, self._rng.random())
+        call.set_retry_timer(self._loop.call_later(delay_s, call.wake))
 
     def calls(self) -> list[Call]:
         """Return all pending calls."""
@@ -438,4 +438,4 @@ class Dispatcher:
         """Fail all pending calls."""
         for call in self._deadlines.close():
             assert isinstance(call, Call)
-            call.fail(call.late("this client was closed", "closed"))
+            call.fail(call.no_response_error("this client was closed", "closed"))

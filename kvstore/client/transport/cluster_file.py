@@ -27,10 +27,10 @@ class ClusterFile:
 
     def __init__(self, path: str) -> None:
         self._path = Path(path)
-        self._read = ""
-        self._remembered = ""  # newer than the file if writing it failed
+        self._last_content = ""
+        self._pinned_id = ""  # newer than the file if writing it failed
 
-    def objection(self, cluster_id: str, ancestors: tuple[str, ...] = ()) -> str:
+    def rejection_reason(self, cluster_id: str, ancestors: tuple[str, ...] = ()) -> str:
         """Return an actionable error message if this cluster must not be used, or else an empty string."""
         try:
             with self._path.open("rb") as file:
@@ -39,9 +39,9 @@ class ClusterFile:
             content = ""
         except OSError as error:
             return f"cannot read the cluster file {self._path}: {error.strerror}"
-        if content and content != self._read:
-            self._read = self._remembered = content
-        if self._remembered in ("", cluster_id, *ancestors):
+        if content and content != self._last_content:
+            self._last_content = self._pinned_id = content
+        if self._pinned_id in ("", cluster_id, *ancestors):
             return ""
         return (
             f"cluster {cluster_id} is not the cluster recorded in {self._path}, and was not restored from it, so data "
@@ -49,11 +49,11 @@ class ClusterFile:
             f"this is the right cluster, run: echo {shlex.quote(cluster_id)} > {shlex.quote(str(self._path))}"
         )
 
-    def remember(self, cluster_id: str) -> None:
+    def pin(self, cluster_id: str) -> None:
         """Save the id durably. If that fails, log a warning and keep it in memory."""
-        if cluster_id == self._remembered:
+        if cluster_id == self._pinned_id:
             return
-        self._remembered = cluster_id
+        self._pinned_id = cluster_id
         try:
             self._write(cluster_id)
         except OSError as error:
@@ -65,18 +65,18 @@ class ClusterFile:
                 cluster_id,
             )
         else:
-            self._read = cluster_id
+            self._last_content = cluster_id
 
     def _write(self, cluster_id: str) -> None:
         directory = self._path.parent
         make_private_directories(str(directory))
-        draft = directory / f".{self._path.name}.{secrets.token_hex(4)}"  # other processes may write concurrently
+        temp_path = directory / f".{self._path.name}.{secrets.token_hex(4)}"  # other processes may write concurrently
         try:
-            with open(draft, "x", opener=private_opener) as file:
+            with open(temp_path, "x", opener=private_opener) as file:
                 file.write(f"{cluster_id}\n")
                 file.flush()
                 disk.sync(file.fileno())
-            os.replace(draft, self._path)
+            os.replace(temp_path, self._path)
         finally:
-            draft.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
         disk.sync_directory(str(directory))

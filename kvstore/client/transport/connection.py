@@ -41,7 +41,7 @@ class Channel(Protocol):
     def send(self, frame: ClientFrame, receiver: Receiver) -> None:
         """Send a frame. `receiver` gets the response, or is notified if the channel closes first."""
 
-    def tell(self, frame: ClientFrame) -> None:
+    def send_one_way(self, frame: ClientFrame) -> None:
         """Send a frame that expects no response."""
 
     def forget(self, frame_id: int) -> None:
@@ -102,19 +102,19 @@ class TcpConnector:
     def connect(self, address: str, events: ConnectionEvents) -> None:
         opened = False
 
-        def made(protocol: ClientProtocol) -> None:
+        def on_connected(protocol: ClientProtocol) -> None:
             nonlocal opened
             opened = True
             self._open.add(protocol)
             events.on_open(protocol)
 
-        def lost(protocol: ClientProtocol, reason: str, code: str) -> None:
+        def on_disconnected(protocol: ClientProtocol, reason: str, code: str) -> None:
             self._open.discard(protocol)
             events.on_closed(reason, code)
             if not self._open and self._all_closed is not None and not self._all_closed.done():
                 self._all_closed.set_result(None)
 
-        def ended(task: asyncio.Task[None]) -> None:
+        def on_task_done(task: asyncio.Task[None]) -> None:
             self._opening.discard(task)
             # The task may be cancelled externally, for example by a program that cancels all tasks.
             error = asyncio.CancelledError() if task.cancelled() else task.exception()
@@ -123,23 +123,25 @@ class TcpConnector:
                 if isinstance(error, KvError):
                     events.on_failed(error.message, error.code)
                 else:
-                    events.on_failed(self._why_failed(address, error))
+                    events.on_failed(self._describe_failure(address, error))
 
-        def protocol() -> ClientProtocol:
-            return ClientProtocol(self._loop, self._next_id, made, lost, events.on_silent, self._silence_s)
+        def create_protocol() -> ClientProtocol:
+            return ClientProtocol(
+                self._loop, self._next_id, on_connected, on_disconnected, events.on_silent, self._silence_s
+            )
 
-        task = self._loop.create_task(self._connect(address, protocol))
+        task = self._loop.create_task(self._connect(address, create_protocol))
         self._opening.add(task)
-        task.add_done_callback(ended)
+        task.add_done_callback(on_task_done)
 
-    async def _connect(self, address: str, protocol: Callable[[], ClientProtocol]) -> None:
+    async def _connect(self, address: str, protocol_factory: Callable[[], ClientProtocol]) -> None:
         host, port = split_address(address)
         if self._tls is None:
-            await self._dialler.connect(protocol, host, port, self._connect_timeout_s)
+            await self._dialler.connect(protocol_factory, host, port, self._connect_timeout_s)
         else:
-            await self._tls.connect(self._dialler, protocol, host, port, self._connect_timeout_s)
+            await self._tls.connect(self._dialler, protocol_factory, host, port, self._connect_timeout_s)
 
-    def _why_failed(self, address: str, error: BaseException) -> str:
+    def _describe_failure(self, address: str, error: BaseException) -> str:
         if isinstance(error, TimeoutError):
             return f"{address} did not accept a connection within {self._connect_timeout_s} s"
         if isinstance(error, ConnectionRefusedError):
@@ -147,8 +149,8 @@ class TcpConnector:
         reason = str(error) or type(error).__name__
         if isinstance(error, OSError) and error.strerror:
             # asyncio's message repeats the address but omits the cause.
-            is_without_reason = error.strerror.startswith("Connect call failed")
-            reason = os.strerror(error.errno or 0) if is_without_reason else error.strerror
+            is_generic = error.strerror.startswith("Connect call failed")
+            reason = os.strerror(error.errno or 0) if is_generic else error.strerror
         return f"cannot connect to {address}: {reason}"
 
     async def close(self) -> None:

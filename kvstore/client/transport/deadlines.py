@@ -61,10 +61,10 @@ class Deadlines:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        left = self.items()
+        pending = self.items()
         self._slots.clear()
         self._due.clear()
-        return left
+        return pending
 
     def _arm(self, slot: int) -> None:
         if self._timer is not None:

@@ -30,7 +30,7 @@ SILENT_POLLS_MAX = 8
 IDLE_POLLS_MAX = 4
 
 
-class _SignOfLife:
+class _ProbeReceiver:
     """Discards probe responses, because any incoming data proves that the node is alive."""
 
     def on_frame(self, frame: ServerFrame) -> None: ...
@@ -38,7 +38,7 @@ class _SignOfLife:
     def on_lost(self) -> None: ...
 
 
-_SIGN_OF_LIFE = _SignOfLife()
+_PROBE_RECEIVER = _ProbeReceiver()
 
 
 class ClientProtocol(asyncio.Protocol):
@@ -48,50 +48,50 @@ class ClientProtocol(asyncio.Protocol):
         self,
         loop: asyncio.AbstractEventLoop,
         next_id: Callable[[], int],
-        made: Callable[[ClientProtocol], None],
-        lost: Callable[[ClientProtocol, str, str], None],
-        silent: Callable[[], None],
+        on_connected: Callable[[ClientProtocol], None],
+        on_disconnected: Callable[[ClientProtocol, str, str], None],
+        on_silent: Callable[[], None],
         silence_s: float,
     ) -> None:
         self._loop = loop
         self._next_id = next_id
-        self._made = made
-        self._lost = lost
-        self._silent = silent
+        self._on_connected = on_connected
+        self._on_disconnected = on_disconnected
+        self._on_silent = on_silent
         self._silence_s = silence_s
         self._reader = codec.FrameReader()
         self._receivers = Receivers()
-        self._out: list[bytes] = []
+        self._write_buffer: list[bytes] = []
         self._flush_scheduled = False
         self._writable = True
-        self._heard = False
+        self._received_data = False
         self._silent_polls = 0
         self._idle_polls = 0
         self._written_bytes = 0  # since the last check
         self._unsent_bytes = 0  # at the last check
-        self._watch: asyncio.TimerHandle | None = None
+        self._poll_timer: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport | None = None
-        self._reason = ""
-        self._code = ""
+        self._close_reason = ""
+        self._close_code = ""
 
     # --- the channel --------------------------------------------------------------------------------------------------
 
     def send(self, frame: ClientFrame, receiver: Receiver) -> None:
-        if self._transport is None or self._reason:
+        if self._transport is None or self._close_reason:
             # The pool does not know yet that the connection has closed. Reporting an unsent frame as lost is safe.
             self._loop.call_soon(receiver.on_lost)
             return
         self._receivers.add(frame, receiver)
-        self.tell(frame)
-        if self._watch is None:
-            self._heard = False
+        self.send_one_way(frame)
+        if self._poll_timer is None:
+            self._received_data = False
             self._idle_polls = self._silent_polls = self._unsent_bytes = self._written_bytes = 0
-            self._watch = self._loop.call_later(self._silence_s / SILENT_POLLS_MAX, self._poll)
+            self._poll_timer = self._loop.call_later(self._silence_s / SILENT_POLLS_MAX, self._poll)
 
-    def tell(self, frame: ClientFrame) -> None:
-        if self._transport is None or self._reason:
+    def send_one_way(self, frame: ClientFrame) -> None:
+        if self._transport is None or self._close_reason:
             return
-        self._out.append(codec.encode_frame(frame))
+        self._write_buffer.append(codec.encode_frame(frame))
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self._flush)
@@ -104,7 +104,7 @@ class ClientProtocol(asyncio.Protocol):
         return self._silent_polls > 0
 
     def close(self, reason: str) -> None:
-        self._reason = self._reason or reason
+        self._close_reason = self._close_reason or reason
         if self._transport is not None:
             self._transport.abort()
 
@@ -113,7 +113,7 @@ class ClientProtocol(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         try:
-            self._made(self)
+            self._on_connected(self)
         except Exception as error:
             self.close(
                 f"the client could not use the connection: {error}"
@@ -121,14 +121,14 @@ class ClientProtocol(asyncio.Protocol):
             raise
 
     def data_received(self, data: bytes) -> None:
-        self._heard = True
+        self._received_data = True
         deliver = self._receivers.deliver
         decode = codec.decode_server_frame
         try:
             for body in self._reader.feed(data):
                 frame = decode(body)
                 if not deliver(frame) and frame.id == 0 and type(frame) is Failure:
-                    self._code = frame.code
+                    self._close_code = frame.code
                     self.close(f"the node reported: {frame.message}")
                     return
         except Refused as error:
@@ -136,15 +136,15 @@ class ClientProtocol(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
-        if self._watch is not None:
-            self._watch.cancel()
-            self._watch = None
-        self._out.clear()
-        if isinstance(error, KvError) and not self._reason:  # from TLS
-            self._reason, self._code = error.message, error.code
-        self._reason = self._reason or (str(error) if error else "the node closed the connection")
-        self._lost(self, self._reason, self._code)
-        self._receivers.lose()
+        if self._poll_timer is not None:
+            self._poll_timer.cancel()
+            self._poll_timer = None
+        self._write_buffer.clear()
+        if isinstance(error, KvError) and not self._close_reason:  # from TLS
+            self._close_reason, self._close_code = error.message, error.code
+        self._close_reason = self._close_reason or (str(error) if error else "the node closed the connection")
+        self._on_disconnected(self, self._close_reason, self._close_code)
+        self._receivers.notify_lost()
 
     def pause_writing(self) -> None:
         self._writable = False
@@ -158,10 +158,10 @@ class ClientProtocol(asyncio.Protocol):
     def _flush(self) -> None:
         self._flush_scheduled = False
         # uvloop raises on writes to a closed transport, even before it calls `connection_lost`.
-        if not self._writable or not self._out or self._transport is None or self._transport.is_closing():
+        if not self._writable or not self._write_buffer or self._transport is None or self._transport.is_closing():
             return
-        data = self._out[0] if len(self._out) == 1 else b"".join(self._out)
-        self._out.clear()
+        data = self._write_buffer[0] if len(self._write_buffer) == 1 else b"".join(self._write_buffer)
+        self._write_buffer.clear()
         self._written_bytes += len(data)
         self._transport.write(data)
 
@@ -169,30 +169,30 @@ class ClientProtocol(asyncio.Protocol):
         """Check whether the node is silent."""
         receivers = self._receivers
         if not (receivers.calls or receivers.watches) or self._transport is None:
-            self._watch = None
+            self._poll_timer = None
             return
         unsent_bytes = self._transport.get_write_buffer_size()
         # A draining write buffer also proves liveness, which matters for large requests on slow links. Only bytes
         # queued at the previous check count, because the kernel accepts small new writes, such as our probe,
         # immediately.
-        waited_bytes, self._unsent_bytes = self._unsent_bytes, unsent_bytes
+        backlog_bytes, self._unsent_bytes = self._unsent_bytes, unsent_bytes
         written_bytes, self._written_bytes = self._written_bytes, 0
-        if self._heard or (waited_bytes and unsent_bytes < waited_bytes + written_bytes):
+        if self._received_data or (backlog_bytes and unsent_bytes < backlog_bytes + written_bytes):
             self._silent_polls = self._idle_polls = 0
         elif not receivers.calls:
             # Silence is normal for watches, so send a probe that requires a response.
             self._idle_polls += 1
             if self._idle_polls >= IDLE_POLLS_MAX:
                 self._idle_polls = 0
-                self.send(StatusRequest(self._next_id()), _SIGN_OF_LIFE)
+                self.send(StatusRequest(self._next_id()), _PROBE_RECEIVER)
         else:
             self._silent_polls += 1
             if self._silent_polls >= SILENT_POLLS_MAX:
                 self.close(f"the node sent nothing for {self._silence_s} s")
                 return
             if self._silent_polls == 1:
-                self.send(StatusRequest(self._next_id()), _SIGN_OF_LIFE)
-        self._heard = False
-        self._watch = self._loop.call_later(self._silence_s / SILENT_POLLS_MAX, self._poll)
+                self.send(StatusRequest(self._next_id()), _PROBE_RECEIVER)
+        self._received_data = False
+        self._poll_timer = self._loop.call_later(self._silence_s / SILENT_POLLS_MAX, self._poll)
         if self._silent_polls:
-            self._silent()
+            self._on_silent()

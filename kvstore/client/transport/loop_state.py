@@ -46,8 +46,8 @@ class LoopState:
         credentials: Credentials | None,
         connector: Connector | None,
         tls: ClientTls | None,
-        chance: random.Random | None,
-        joined: Callable[[str], bool],
+        rng: random.Random | None,
+        on_cluster_found: Callable[[str], bool],
     ) -> None:
         """Create the state without connecting.
 
@@ -57,7 +57,7 @@ class LoopState:
         next_id = itertools.count(1).__next__
         self.loop = loop
         # Seed a generator per loop, so that forked processes do not back off in lockstep.
-        self.chance = chance if chance is not None else random.Random()  # noqa: S311  # jitter only
+        self.rng = rng if rng is not None else random.Random()  # noqa: S311  # jitter only
         self.deadlines = Deadlines(loop)
         self.pool = Pool(
             loop,
@@ -66,24 +66,24 @@ class LoopState:
             cluster_id,
             cluster_file,
             credentials,
-            self.chance,
+            self.rng,
             next_id,
-            self._joined,
+            self._on_cluster_found,
         )
-        self.dispatcher = Dispatcher(loop, self.pool, self.deadlines, self.chance, next_id)
+        self.dispatcher = Dispatcher(loop, self.pool, self.deadlines, self.rng, next_id)
         self.sessions = Sessions(loop, self.dispatcher, timeout_s)
         self.streams: dict[Stream, None] = {}
         self.closed = False
-        self._client_joined = joined
-        self._end_of_loop = at_end_of_loop(self._close) if connector is None else None
+        self._notify_client = on_cluster_found
+        self._shutdown_hook = at_loop_shutdown(self._close) if connector is None else None
 
     async def close(self) -> None:
         """Close the session and all connections. Safe to call twice.
 
         Pending calls fail with `Unavailable` (`closed`), or with `OutcomeUnknown` if they may have taken effect.
         """
-        if self._end_of_loop is not None:
-            await self._end_of_loop.aclose()
+        if self._shutdown_hook is not None:
+            await self._shutdown_hook.aclose()
         else:
             await self._close()
 
@@ -99,10 +99,10 @@ class LoopState:
             self.dispatcher.close()
             await self.pool.close()
 
-    def _joined(self, cluster_id: str, is_another: bool) -> None:
+    def _on_cluster_found(self, cluster_id: str, is_replacement: bool) -> None:
         # If this loop or any other loop of the client used a different cluster before, pending calls and watches may
         # depend on that cluster's state.
-        if not self._client_joined(cluster_id) and not is_another:
+        if not self._notify_client(cluster_id) and not is_replacement:
             return
         self.sessions.forget()
         for call in reversed(self.dispatcher.calls()):  # preserves order, as each is requeued at the front
@@ -111,7 +111,7 @@ class LoopState:
             stream.on_new_cluster()
 
 
-def at_end_of_loop(work: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, None]:
+def at_loop_shutdown(work: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, None]:
     """Await `work()` when the running loop shuts down.
 
     Keep a reference to the returned generator, whose `aclose()` runs the work early.
@@ -120,13 +120,13 @@ def at_end_of_loop(work: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, 
     generators at shutdown, while the loop is still usable.
     """
 
-    async def waiting() -> AsyncGenerator[None, None]:
+    async def wait_for_shutdown() -> AsyncGenerator[None, None]:
         try:
             yield
         finally:
             await work()
 
-    generator = waiting()
+    generator = wait_for_shutdown()
     with suppress(StopIteration):  # advance to the `yield`
         generator.__anext__().send(None)
     return generator

@@ -69,7 +69,7 @@ RELAY_AFTER_S = 0.3
 # Longer than most elections, so a healthy node knows the new leader by then.
 REDIAL_AFTER_S = 1.5
 # A relay adds only one round trip, so switching back is not urgent.
-DIRECT_EVERY_S = 5.0
+DIRECT_RETRY_S = 5.0
 # How long the leader may stand in for a failed replica, in case no other node can serve reads.
 LEADER_AS_REPLICA_S = 5.0
 
@@ -95,7 +95,7 @@ class Waiter(Protocol):
     def wake(self) -> None:
         """Try again, because a link may now be ready."""
 
-    def refuse(self, error: KvError) -> None:
+    def reject(self, error: KvError) -> None:
         """Fail with `error`, because no node is usable."""
 
 
@@ -132,38 +132,38 @@ class Link:
         "why_no_leader",
     )
 
-    def __init__(self, pool: Pool, address: str, given: bool) -> None:
+    def __init__(self, pool: Pool, address: str, is_configured: bool) -> None:
         self._pool = pool
         self._failures = 0
-        self._handshaking = Countdown(pool.loop.call_later)
-        self._renewing = Countdown(pool.loop.call_later)
-        self._is_refused = False
+        self._handshake_timer = Countdown(pool.loop.call_later)
+        self._secret_timer = Countdown(pool.loop.call_later)
+        self._handshake_rejected = False
         self._opening_since = 0.0
         self._welcome: Welcome | None = None  # kept while the handshake fetches the cluster's ancestors
         self.address = address
-        self.given = given
+        self.is_configured = is_configured
         self.name = ""
         self.state = LinkState.IDLE
         self.channel: Channel | None = None
         self.deposed = False
         self.retry_at = 0.0
-        self.refusal: KvError | None = None
+        self.rejection: KvError | None = None
         self.last_error = ""
-        self.why_no_leader: Reason | None = None
+        self.no_leader_reason: Reason | None = None
         """Why this node's latest status shows no usable leader, which includes disk failures. None if it shows one, or
         if there is no status yet."""
         self.probing = False
         self.relays = False
         """True if this node is connected and can forward requests to the leader."""
-        self.useless_since = math.inf
+        self.leaderless_since = math.inf
         """When this node started reporting that it neither leads nor relays."""
-        self.was_ours = False
+        self.seen_in_cluster = False
         """True if a node of our cluster has responded at this address, or listed it as a member's address."""
 
     @property
-    def why_not_ready(self) -> str:
+    def not_ready_reason(self) -> str:
         """A human-readable explanation of why there is no connection. May be empty."""
-        if self.state is LinkState.OPENING and not self._handshaking.runs:
+        if self.state is LinkState.OPENING and not self._handshake_timer.runs:
             return f"still connecting to {self.address}{f' ({self.last_error})' if self.last_error else ''}"
         return self.last_error
 
@@ -178,10 +178,10 @@ class Link:
         if now < self.retry_at:
             return False
         key = self._pool.credentials
-        if key is not None and not key.may_travel_to(self.address):
-            why = "the access key's secret would be sent unencrypted: add ?ca=ca.pem to the URL, or "
-            self._refused("tls_required", f"{why}?insecure=yes if the network is trusted")
-            self._end(self.last_error)
+        if key is not None and not key.may_send_to(self.address):
+            message = "the access key's secret would be sent unencrypted: add ?ca=ca.pem to the URL, or "
+            self._record_rejection("tls_required", f"{message}?insecure=yes if the network is trusted")
+            self._reset(self.last_error)
             return False
         self.state = LinkState.OPENING
         self._opening_since = now
@@ -199,73 +199,75 @@ class Link:
         if self._pool.closed:
             channel.close("closed by this client")
             return
-        self._handshaking.start(HANDSHAKE_TIMEOUT_S, self.close, "the node accepted the connection but did not respond")
+        self._handshake_timer.start(
+            HANDSHAKE_TIMEOUT_S, self.close, "the node accepted the connection but did not respond"
+        )
         key = self._pool.credentials
         if key is not None and key.file is not None:
-            self._renewing.start(POLL_S, self._follow, key, key.newest_secret)
+            self._secret_timer.start(POLL_S, self._follow, key, key.current_secret)
         channel.send(self._pool.hello(), self)
 
-    def _follow(self, key: Credentials, shown: str) -> None:
+    def _follow(self, key: Credentials, sent_secret: str) -> None:
         """Reconnect when the secret file changes, so that no request fails when the old secret expires."""
-        if key.newest_secret == shown:
-            self._renewing.start(POLL_S, self._follow, key, shown)
+        if key.current_secret == sent_secret:
+            self._secret_timer.start(POLL_S, self._follow, key, sent_secret)
         else:
             self.close("the access key has a new secret")
 
     def on_failed(self, reason: str, code: str = "") -> None:
         if code:
-            self._refused(code, reason)
+            self._record_rejection(code, reason)
             reason = f"cannot connect to {self.address}: {reason}"
-        self._end(reason)
+        self._reset(reason)
 
     def on_silent(self) -> None:
-        self._pool.link_silent(self)
+        self._pool.on_link_silent(self)
 
     def on_closed(self, reason: str, code: str) -> None:
         if self.state is LinkState.OPENING:
-            self._refused(code, reason)
-        self._end(f"connection to {self.address} ended: {reason}{f' [{code}]' if code else ''}")
+            self._record_rejection(code, reason)
+        self._reset(f"connection to {self.address} ended: {reason}{f' [{code}]' if code else ''}")
 
-    def _end(self, reason: str) -> None:
-        self._handshaking.stop()
-        self._renewing.stop()
+    def _reset(self, reason: str) -> None:
+        self._handshake_timer.stop()
+        self._secret_timer.stop()
         was_ready = self.state is LinkState.READY
         self.channel = self._welcome = None
-        self.why_no_leader = None
+        self.no_leader_reason = None
         self.probing = self.relays = False
-        self.useless_since = math.inf
+        self.leaderless_since = math.inf
         self.state = LinkState.IDLE
-        if self._is_refused:
-            self._is_refused = False
+        if self._handshake_rejected:
+            self._handshake_rejected = False
         else:
-            self.refusal = None
+            self.rejection = None
             self.last_error = reason
-        chance = self._pool.chance.random()
-        pause_s = backoff_s(self._failures, LINK_BACKOFF_MIN_S, LINK_BACKOFF_MAX_S, chance, min_fraction=0.5)
-        self.retry_at = self._pool.loop.time() + pause_s
+        jitter = self._pool.rng.random()
+        delay_s = backoff_s(self._failures, LINK_BACKOFF_MIN_S, LINK_BACKOFF_MAX_S, jitter, min_fraction=0.5)
+        self.retry_at = self._pool.loop.time() + delay_s
         self._failures += 1
-        self._pool.link_ended(self, was_ready)
+        self._pool.on_link_closed(self, was_ready)
 
     # --- responses to Hello and StatusRequest -------------------------------------------------------------------------
 
     def on_frame(self, frame: ServerFrame) -> None:
         if type(frame) is Welcome:
             file = self._pool.cluster_file
-            if file is not None and self.channel is not None and file.objection(frame.cluster_id):
+            if file is not None and self.channel is not None and file.rejection_reason(frame.cluster_id):
                 self._welcome = frame
                 self.channel.send(StatusRequest(self._pool.next_id()), self)
             else:
-                self._welcomed(frame, ())
+                self._complete_handshake(frame, ())
         elif type(frame) is StatusAnswer and self._welcome is not None:
-            self._welcomed(self._welcome, frame.status.ancestors)
+            self._complete_handshake(self._welcome, frame.status.ancestors)
         elif type(frame) is StatusAnswer:
             self.probing = False
             self._failures = 0
-            self._pool.learn(self, frame.status)
+            self._pool.on_status(self, frame.status)
         elif type(frame) is Failure:
             self.probing = False
             if self.state is LinkState.OPENING:
-                self._refused(frame.code, frame.message)
+                self._record_rejection(frame.code, frame.message)
                 self.close(f"{frame.message} [{frame.code}]")
         else:
             self.close(f"the node sent an unexpected response, {type(frame).__name__}")
@@ -273,26 +275,26 @@ class Link:
     def on_lost(self) -> None:
         """Do nothing, because `on_closed` handles the lost connection."""
 
-    def _refused(self, code: str, message: str) -> None:
+    def _record_rejection(self, code: str, message: str) -> None:
         """Record a handshake rejection if a retry would fail in the same way."""
         if code in HANDSHAKE_CODES:
-            self._is_refused = True
-            self.refusal = error_for(code, f"{self.address}: {message}")
-            self.last_error = str(self.refusal)
+            self._handshake_rejected = True
+            self.rejection = error_for(code, f"{self.address}: {message}")
+            self.last_error = str(self.rejection)
 
-    def _welcomed(self, welcome: Welcome, ancestors: tuple[str, ...]) -> None:
-        self._handshaking.stop()
+    def _complete_handshake(self, welcome: Welcome, ancestors: tuple[str, ...]) -> None:
+        self._handshake_timer.stop()
         self._welcome = None
-        if objection := self._pool.admit(welcome.cluster_id, ancestors, self.given and self.was_ours):
-            self._refused("wrong_cluster", objection)
+        if reason := self._pool.admit(welcome.cluster_id, ancestors, self.is_configured and self.seen_in_cluster):
+            self._record_rejection("wrong_cluster", reason)
             self.close("the node belongs to another cluster")
             return
-        self.was_ours = True
-        self.refusal = None
+        self.seen_in_cluster = True
+        self.rejection = None
         self.last_error = ""
         self.name = welcome.name
         self.state = LinkState.READY
-        self._pool.link_ready(self, welcome)
+        self._pool.on_link_ready(self, welcome)
 
 
 class Pool:
@@ -306,9 +308,9 @@ class Pool:
         cluster_id: str,
         cluster_file: ClusterFile | None,
         credentials: Credentials | None,
-        chance: random.Random,
+        rng: random.Random,
         next_id: Callable[[], int],
-        joined: Callable[[str, bool], None],
+        on_cluster_found: Callable[[str, bool], None],
     ) -> None:
         """Create a pool, restricted to `cluster_id` if that is set.
 
@@ -317,25 +319,25 @@ class Pool:
         """
         self.loop = loop
         self.connector = connector
-        self.wanted_cluster_id = cluster_id
+        self.required_cluster_id = cluster_id
         self.cluster_id = cluster_id
         self.cluster_file = cluster_file
         self.credentials = credentials
-        self.chance = chance
+        self.rng = rng
         self.next_id = next_id
         self.closed = False
-        self._joined = joined
+        self._on_cluster_found = on_cluster_found
         self._links = {address: Link(self, address, True) for address in endpoints}
         self._leader: Link | None = None
         self._leader_term = 0
         self._replica: Link | None = None
-        self._spares_leader_from = 0.0
+        self._prefer_follower_at = 0.0
         self._relay: Link | None = None
-        self._direct_from = 0.0  # while relaying, when to next try the leader directly
+        self._retry_direct_at = 0.0  # while relaying, when to next try the leader directly
         self._advertised: set[str] = set()  # the members' advertised client addresses
-        self._turn = chance.randrange(1 << 16)
+        self._round_robin_index = rng.randrange(1 << 16)
         self._waiters: dict[Waiter, None] = {}
-        self._probing = Countdown(loop.call_later)
+        self._probe_timer = Countdown(loop.call_later)
         self._probe_wait_s = PROBE_MIN_S
 
     # --- for calls ----------------------------------------------------------------------------------------------------
@@ -351,24 +353,24 @@ class Pool:
                 return leader
             relay = self._find_relay()
             if relay is not None:
-                self._try_direct_way()
+                self._retry_direct_route()
                 return relay
         if route is Route.REPLICA:
             if self._replica is None or self._replica.state is not LinkState.READY:
                 self._replica = self._any_ready()
             if self._replica is not None:
-                if self._replica is leader and self.loop.time() >= self._spares_leader_from:
+                if self._replica is leader and self.loop.time() >= self._prefer_follower_at:
                     self._replica = self._any_follower() or leader
                 return self._replica
         elif route is Route.ANY:
             link = self._any_ready()
             if link is not None:
-                self.seek()
+                self.start_connecting()
                 return link
-        self.seek()
+        self.start_connecting()
         return None
 
-    def at(self, address: str) -> Link | None:
+    def choose_address(self, address: str) -> Link | None:
         """Return the link to `address` if it is ready, or a relay if it belongs to an unreachable member.
 
         Otherwise start connecting and return None.
@@ -381,48 +383,48 @@ class Pool:
             return link
         now = self.loop.time()
         link.open(now)
-        return self._any_relay() if link.was_ours and not link.opens_soon(now) else None
+        return self._any_relay() if link.seen_in_cluster and not link.opens_soon(now) else None
 
-    def avoiding(self, failed: tuple[Link, ...]) -> Link | None:
-        """Start opening all links, and return a ready one, preferring those not in `failed`."""
+    def choose_avoiding(self, failed: tuple[Link, ...]) -> Link | None:
+        """Start opening all links, and return a ready one, preferring those not in `report_failure`."""
         for link in tuple(self._links.values()):
             link.open(self.loop.time())
         others = [link for link in self._links.values() if link.state is LinkState.READY and link not in failed]
-        return self._next_of(others) or self._any_ready()
+        return self._round_robin(others) or self._any_ready()
 
     def has_only(self, links: tuple[Link, ...]) -> bool:
         return all(link in links for link in self._links.values())
 
-    def leads(self, link: Link) -> bool:
+    def is_leader(self, link: Link) -> bool:
         return link is self._leader
 
-    def add_waiter(self, call: Waiter) -> None:
-        self._waiters[call] = None
-        if not self._probing.runs:
+    def add_waiter(self, waiter: Waiter) -> None:
+        self._waiters[waiter] = None
+        if not self._probe_timer.runs:
             self._probe_wait_s = PROBE_MIN_S
             self._arm_probe()
-        self._refuse_if_hopeless()
+        self._fail_waiters_if_rejected()
 
-    def remove_waiter(self, call: Waiter) -> None:
-        self._waiters.pop(call, None)
+    def remove_waiter(self, waiter: Waiter) -> None:
+        self._waiters.pop(waiter, None)
 
-    def failed(self, link: Link | None, code: str, hint: str) -> None:
+    def report_failure(self, link: Link | None, code: str, leader_hint: str) -> None:
         """Update the routing state after a node failed to serve a request."""
         if link is None:
             return
         if link is self._replica:
             self._replica = None  # another node may be more up to date or less busy
-            self._spares_leader_from = self.loop.time() + LEADER_AS_REPLICA_S
+            self._prefer_follower_at = self.loop.time() + LEADER_AS_REPLICA_S
         if link is self._leader and code in ("not_leader", "no_leader", "shutting_down", "storage_failed"):
             self._leader = None
-            self._leader_lost()  # the hint may be wrong or missing
+            self._on_leader_lost()  # the hint may be wrong or missing
         elif link is self._relay and code != "overloaded":
-            self._leader_lost()
+            self._on_leader_lost()
         elif code == "no_leader":
             self._probe(link)
-        self._leave_if_useless(link)
-        if hint and hint != link.address:
-            self._hearsay(hint)
+        self._redial_if_leaderless(link)
+        if leader_hint and leader_hint != link.address:
+            self._apply_leader_hint(leader_hint)
 
     @property
     def leader_ready(self) -> bool:
@@ -432,9 +434,9 @@ class Pool:
     @property
     def last_error(self) -> str:
         """A human-readable summary of why links are not ready."""
-        return "; ".join(filter(None, (link.why_not_ready for link in self._links.values())))
+        return "; ".join(filter(None, (link.not_ready_reason for link in self._links.values())))
 
-    def why_waiting(self, route: Route) -> Reason:
+    def wait_reason(self, route: Route) -> Reason:
         """Explain why no node is available for `route`.
 
         Waiting calls receive no responses, so a missing leader is explained from the nodes' statuses. Disk failures are
@@ -442,12 +444,12 @@ class Pool:
         """
         if route is not Route.LEADER or self._leader is not None:
             return Reason("", self.last_error)
-        told = [link.why_no_leader for link in self._links.values() if link.why_no_leader is not None]
-        told.sort(key=lambda reason: reason.code != "storage_failed")
-        code = told[0].code if told else ""
-        return Reason(code, "; ".join(filter(None, (*(reason.text for reason in told), self.last_error))))
+        reasons = [link.no_leader_reason for link in self._links.values() if link.no_leader_reason is not None]
+        reasons.sort(key=lambda reason: reason.code != "storage_failed")
+        code = reasons[0].code if reasons else ""
+        return Reason(code, "; ".join(filter(None, (*(reason.text for reason in reasons), self.last_error))))
 
-    def seek(self) -> None:
+    def start_connecting(self) -> None:
         """Start connecting to the leader, or to all nodes if the leader is unknown."""
         now = self.loop.time()
         if self._leader is not None and self._leader.open(now):
@@ -457,7 +459,7 @@ class Pool:
 
     async def close(self) -> None:
         self.closed = True
-        self._probing.stop()
+        self._probe_timer.stop()
         self._waiters.clear()
         await self.connector.close()
 
@@ -467,8 +469,8 @@ class Pool:
         """Return the first frame for a connection."""
         key = self.credentials
         if key is None:
-            return Hello(self.next_id(), codec.PROTOCOL_VERSION, self.wanted_cluster_id)
-        return Hello(self.next_id(), codec.PROTOCOL_VERSION, self.wanted_cluster_id, key.name, key.newest_secret)
+            return Hello(self.next_id(), codec.PROTOCOL_VERSION, self.required_cluster_id)
+        return Hello(self.next_id(), codec.PROTOCOL_VERSION, self.required_cluster_id, key.name, key.current_secret)
 
     def admit(self, cluster_id: str, ancestors: tuple[str, ...], may_replace: bool) -> str:
         """Accept a node's cluster and return an empty string, or return the reason for rejecting it.
@@ -476,27 +478,27 @@ class Pool:
         `may_replace` is true if the node responded at a configured endpoint that the current cluster used.
         """
         file = self.cluster_file
-        if file is not None and (objection := file.objection(cluster_id, ancestors)):
-            return objection
-        is_another = self.cluster_id not in ("", cluster_id)
-        if is_another:
-            if self.wanted_cluster_id or not may_replace or self._any_ready() is not None:
+        if file is not None and (reason := file.rejection_reason(cluster_id, ancestors)):
+            return reason
+        is_replacement = self.cluster_id not in ("", cluster_id)
+        if is_replacement:
+            if self.required_cluster_id or not may_replace or self._any_ready() is not None:
                 return f"this node belongs to cluster {cluster_id}, not to {self.cluster_id}"
             self._leader, self._leader_term = None, 0  # terms are not comparable across clusters
         if file is not None:
-            file.remember(cluster_id)
+            file.pin(cluster_id)
         if cluster_id != self.cluster_id:
             self.cluster_id = cluster_id
-            self._joined(cluster_id, is_another)
+            self._on_cluster_found(cluster_id, is_replacement)
         return ""
 
-    def link_ready(self, link: Link, welcome: Welcome) -> None:
+    def on_link_ready(self, link: Link, welcome: Welcome) -> None:
         if welcome.leader_client_address:
-            self._hearsay(welcome.leader_client_address)
+            self._apply_leader_hint(welcome.leader_client_address)
         self._probe(link)  # learn the members, the leader and its term
         self._wake()
 
-    def link_ended(self, link: Link, was_ready: bool) -> None:
+    def on_link_closed(self, link: Link, was_ready: bool) -> None:
         if link is self._leader:
             self._leader = None
             if was_ready:
@@ -507,72 +509,72 @@ class Pool:
             return
         self._probe_all()  # the node may have left the cluster, and new ones may have joined
         if self._waiters:
-            self.seek()
-            self._refuse_if_hopeless()
+            self.start_connecting()
+            self._fail_waiters_if_rejected()
 
-    def link_silent(self, link: Link) -> None:
+    def on_link_silent(self, link: Link) -> None:
         """Connect to and probe all nodes, because the silent node may have been replaced as leader."""
-        self._leave_if_silent(link)
+        self._close_if_deposed(link)
         now = self.loop.time()
         for other in tuple(self._links.values()):
             other.open(now)
         self._probe_all()
 
-    def learn(self, link: Link, status: NodeStatus) -> None:
-        link.why_no_leader = _why_no_leader(link.address, status)
+    def on_status(self, link: Link, status: NodeStatus) -> None:
+        link.no_leader_reason = _explain_no_leader(link.address, status)
         link.relays = status.relays
-        is_useful = status.relays or status.role == "leader"
-        link.useless_since = math.inf if is_useful else min(link.useless_since, self.loop.time())
-        self._learn_members(link, status)
-        self._offer_relay()
+        reaches_leader = status.relays or status.role == "leader"
+        link.leaderless_since = math.inf if reaches_leader else min(link.leaderless_since, self.loop.time())
+        self._update_members(link, status)
+        self._wake_if_relay_ready()
 
     # --- internals ----------------------------------------------------------------------------------------------------
 
-    def _learn_members(self, link: Link, status: NodeStatus) -> None:
+    def _update_members(self, link: Link, status: NodeStatus) -> None:
         """Update the member list and the leader from a status."""
         members = {member.client_address for member in status.members if member.client_address}
         for address in members:
             if address not in self._links and len(self._links) < ENDPOINTS_MAX:
                 self._links[address] = Link(self, address, False)
             if address in self._links:
-                self._links[address].was_ours = True
+                self._links[address].seen_in_cluster = True
         if status.term < self._leader_term:
             return  # stale: a node that lost its disk may know only the initial members
         if members:
             self._advertised = members
             for address, other in tuple(self._links.items()):
-                if not other.given and address not in members and other.state is LinkState.IDLE:
+                if not other.is_configured and address not in members and other.state is LinkState.IDLE:
                     del self._links[address]
-        leads = link if status.role == "leader" else self._links.get(status.leader_client_address)
-        if leads is not None and leads.state is LinkState.READY and leads.name != status.leader:
-            leads = None  # for this client the address reaches a different node, for example through a tunnel
-        if leads is None or leads is self._leader:
-            self._leader_term = status.term if leads is not None else self._leader_term
+        leader = link if status.role == "leader" else self._links.get(status.leader_client_address)
+        if leader is not None and leader.state is LinkState.READY and leader.name != status.leader:
+            leader = None  # for this client the address reaches a different node, for example through a tunnel
+        if leader is None or leader is self._leader:
+            self._leader_term = status.term if leader is not None else self._leader_term
             return
-        if status.term > self._leader_term or leads is link or not self._leader_works():
+        if status.term > self._leader_term or leader is link or not self._has_leader_link():
             deposed = self._leader if status.term > self._leader_term else None
             self._leader_term = status.term
-            self._follow(leads)
+            self._follow(leader)
             if deposed is not None and deposed is not self._leader:
                 deposed.deposed = True
-                self._leave_if_silent(deposed)
+                self._close_if_deposed(deposed)
 
-    def _leader_works(self) -> bool:
+    def _has_leader_link(self) -> bool:
         return self._leader is not None and self._leader.state is not LinkState.IDLE
 
-    def _leave_if_silent(self, link: Link) -> None:
+    def _close_if_deposed(self, link: Link) -> None:
         """Close the link to a silent former leader, so that its calls fail over without waiting for `SILENCE_S`."""
         if link.deposed and link.channel is not None and link.channel.silent:
             link.close("the node is unresponsive and no longer the leader")
 
-    def _leave_if_useless(self, link: Link) -> None:
-        may_lead_elsewhere = len(self._advertised) > 1 and link.address not in self._advertised
-        if may_lead_elsewhere and self.loop.time() - link.useless_since > REDIAL_AFTER_S:
+    def _redial_if_leaderless(self, link: Link) -> None:
+        may_be_load_balancer = len(self._advertised) > 1 and link.address not in self._advertised
+        if may_be_load_balancer and self.loop.time() - link.leaderless_since > REDIAL_AFTER_S:
             link.close("reconnecting in case this address balances to a node that knows the leader")
 
-    def _hearsay(self, address: str) -> None:
+    def _apply_leader_hint(self, address: str) -> None:
         """Follow a second-hand report that the leader is at `address`, unless the current leader's link works."""
-        if self._leader_works():
+        if self._has_leader_link():
             return
         link = self._links.get(address)
         if link is None:
@@ -590,7 +592,7 @@ class Pool:
         if link.state is LinkState.READY:
             self._wake()
 
-    def _leader_lost(self) -> None:
+    def _on_leader_lost(self) -> None:
         """Probe all connected nodes for the new leader and for relays."""
         self._forget_relays()
         self._probe_all()
@@ -609,63 +611,70 @@ class Pool:
         return self._relay
 
     def _any_relay(self) -> Link | None:
-        return self._next_of([link for link in self._links.values() if link.relays])
+        return self._round_robin([link for link in self._links.values() if link.relays])
 
-    def _offer_relay(self) -> None:
+    def _wake_if_relay_ready(self) -> None:
         if self._waiters and self._find_relay() is not None:
             self._wake()
 
-    def _try_direct_way(self) -> None:
+    def _retry_direct_route(self) -> None:
         """Periodically probe for the leader while relaying, which triggers a direct connection attempt."""
         now = self.loop.time()
-        if now >= self._direct_from:
-            self._direct_from = now + DIRECT_EVERY_S
+        if now >= self._retry_direct_at:
+            self._retry_direct_at = now + DIRECT_RETRY_S
             self._probe_all()
 
     def _any_ready(self) -> Link | None:
-        return self._next_of([link for link in self._links.values() if link.state is LinkState.READY])
+        return self._round_robin([link for link in self._links.values() if link.state is LinkState.READY])
 
     def _any_follower(self) -> Link | None:
         """Return a ready link other than the leader's, and start opening the configured endpoints for next time."""
         others, now = [link for link in self._links.values() if link is not self._leader], self.loop.time()
         for link in others:
-            if link.given:
+            if link.is_configured:
                 link.open(now)
-        return self._next_of([link for link in others if link.state is LinkState.READY])
+        return self._round_robin([link for link in others if link.state is LinkState.READY])
 
-    def _next_of(self, links: list[Link]) -> Link | None:
+    def _round_robin(self, links: list[Link]) -> Link | None:
         if not links:
             return None
-        self._turn += 1
-        return links[self._turn % len(links)]
+        self._round_robin_index += 1
+        return links[self._round_robin_index % len(links)]
 
     def _wake(self) -> None:
         if not self._waiters:
             return
         waiters, self._waiters = self._waiters, {}
-        for call in waiters:
-            call.wake()
+        for waiter in waiters:
+            waiter.wake()
 
-    def _refuse_if_hopeless(self) -> None:
-        refusals = [link.refusal for link in self._links.values() if link.state is LinkState.IDLE]
+    def _fail_waiters_if_rejected(self) -> None:
+        rejections = [link.rejection for link in self._links.values() if link.state is LinkState.IDLE]
         # One authentication failure is conclusive, because nodes consult the leader before rejecting an access key, and
         # revocations are replicated.
-        error = next((one for one in refusals if one and one.code in ("unauthenticated", "certificate_revoked")), None)
+        error = next(
+            (
+                rejection
+                for rejection in rejections
+                if rejection and rejection.code in ("unauthenticated", "certificate_revoked")
+            ),
+            None,
+        )
         if error is not None and self._any_ready() is not None:
             error = None
-        if error is None and len(refusals) == len(self._links) and all(refusals):
-            error = refusals[0]
+        if error is None and len(rejections) == len(self._links) and all(rejections):
+            error = rejections[0]
         if error is None or not self._waiters:
             return
         waiters, self._waiters = self._waiters, {}
-        for call in waiters:
-            call.refuse(error)
+        for waiter in waiters:
+            waiter.reject(error)
 
     def _arm_probe(self) -> None:
-        wait_s = self._probe_wait_s * (0.5 + 0.5 * self.chance.random())
-        self._probing.start(wait_s, self._look)
+        wait_s = self._probe_wait_s * (0.5 + 0.5 * self.rng.random())
+        self._probe_timer.start(wait_s, self._probe_for_leader)
 
-    def _look(self) -> None:
+    def _probe_for_leader(self) -> None:
         """Probe connected nodes and connect to the rest, repeating for as long as calls are waiting."""
         if not self._waiters or self.closed:
             return
@@ -673,9 +682,9 @@ class Pool:
         now = self.loop.time()
         for link in tuple(self._links.values()):
             link.open(now)
-            self._leave_if_useless(link)
+            self._redial_if_leaderless(link)
         self._probe_all()
-        self._offer_relay()  # the leader's link may be taking too long to open
+        self._wake_if_relay_ready()  # the leader's link may be taking too long to open
         self._arm_probe()
 
     def _probe_all(self) -> None:
@@ -689,7 +698,7 @@ class Pool:
             link.channel.send(StatusRequest(self.next_id()), link)
 
 
-def _why_no_leader(address: str, status: NodeStatus) -> Reason | None:
+def _explain_no_leader(address: str, status: NodeStatus) -> Reason | None:
     if status.storage_error:
         return Reason("storage_failed", f"{address}: {status.storage_error} [storage_failed]")
     if status.role != "leader" and not status.leader:

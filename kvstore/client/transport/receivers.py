@@ -41,14 +41,14 @@ class Receivers:
                 for watch in tuple(self.watches.values()):
                     watch.on_frame(frame)
                 return True
-            goes_on = type(frame) is WatchEvents or type(frame) is Watching
-            receiver = self.watches.get(frame.id) if goes_on else self.watches.pop(frame.id, None)
+            stays_open = type(frame) is WatchEvents or type(frame) is Watching
+            receiver = self.watches.get(frame.id) if stays_open else self.watches.pop(frame.id, None)
         if receiver is None:
             return False
         receiver.on_frame(frame)
         return True
 
-    def lose(self) -> None:
+    def notify_lost(self) -> None:
         """Notify all receivers that the channel has closed."""
         receivers = [*self.calls.values(), *self.watches.values()]
         self.calls, self.watches = {}, {}

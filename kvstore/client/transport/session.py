@@ -38,16 +38,16 @@ from kvstore.system.timing.countdown import Countdown
 KEEP_ALIVE_SLOTS = 64
 WINDOW = RESPONSES_MAX - KEEP_ALIVE_SLOTS
 # Twenty maximum-size requests, or a full window at 32 KiB each: enough to saturate a node with modest memory use.
-UNANSWERED_BYTES_MAX = 32 * 1024 * 1024
+IN_FLIGHT_BYTES_MAX = 32 * 1024 * 1024
 # Sixteen windows are more than a second's work, so a longer queue would only add latency.
 QUEUED_MAX = 16 * WINDOW
 # Sessions expire after 60 s of inactivity, which takes three lost renewals in a row. Shorter TTLs renew more often.
 RENEW_EVERY_S = 20.0
 # After an outage this long, the session and its cached response may have expired.
-FOLLOWED_S = 60.0
+LATE_RESULT_TIMEOUT_S = 60.0
 
 # The leader returns these errors without going through the log, so they say nothing about earlier attempts.
-_REFUSED_BEFORE_THE_LOG = frozenset({"unauthenticated", "access_denied", "quota_exceeded"})
+_PRE_LOG_REJECTIONS = frozenset({"unauthenticated", "access_denied", "quota_exceeded"})
 
 _OPEN = codec.encode_request(OpenSession())
 _CLOSE = codec.encode_request(CloseSession())
@@ -65,25 +65,25 @@ class Session:
         self.acked_below = 1
         self.used = True
         """True if a write was sent since the last renewal was due."""
-        self._over: set[int] = set()
+        self._acked_out_of_order: set[int] = set()
 
-    def take(self) -> int:
+    def allocate_seq(self) -> int:
         seq = self.next_seq
         self.next_seq = seq + 1
         self.used = True
         return seq
 
-    def over(self, seq: int) -> None:
+    def acknowledge(self, seq: int) -> None:
         """Mark a sequence number as ended, and advance `acked_below`. Amortised O(1)."""
         assert self.acked_below <= seq < self.next_seq, (
             "a sequence number must be allocated, and acknowledged only once"
         )
         if seq != self.acked_below:
-            self._over.add(seq)
+            self._acked_out_of_order.add(seq)
             return
         seq += 1
-        while seq in self._over:
-            self._over.remove(seq)
+        while seq in self._acked_out_of_order:
+            self._acked_out_of_order.remove(seq)
             seq += 1
         self.acked_below = seq
 
@@ -117,46 +117,46 @@ class WriteCall(Call):
         # Retries carry the latest `acked_below`, which cannot exceed `seq` while this call is pending.
         return Write(frame_id, session.id, self.seq, session.acked_below, Raw(self.request))
 
-    def refused(self, code: str, message: str, operation: tuple[int, ...]) -> None:
+    def on_rejected(self, code: str, message: str, operation: tuple[int, ...]) -> None:
         session = self.session
         if session is not None and code == "session_expired":
-            self._sessions.expired(session)
+            self._sessions.on_expired(session)
             if self.outcome_unknown:
-                self.fail(OutcomeUnknown(self._message("the client's session expired before a response arrived")))
+                self.fail(OutcomeUnknown(self._format_error("the client's session expired before a response arrived")))
             else:
-                self._sessions.readmit(self)
+                self._sessions.requeue(self)
         elif session is not None and code == "session_full":
             # The retry carries a newer `acked_below`, which frees space in the store's response cache.
             self.last_code, self.last_error = "", f"{message} [{code}]"
-            self._dispatcher.again(self)
+            self._dispatcher.schedule_retry(self)
         elif code == "stale_sequence":
-            self.fail(OutcomeUnknown(self._message("the store has already discarded the response")))
-        elif code in _REFUSED_BEFORE_THE_LOG and self.outcome_unknown:
-            self.refuse(error_for(code, message))
+            self.fail(OutcomeUnknown(self._format_error("the store has already discarded the response")))
+        elif code in _PRE_LOG_REJECTIONS and self.outcome_unknown:
+            self.reject(error_for(code, message))
         else:
-            super().refused(code, message, operation)
+            super().on_rejected(code, message, operation)
 
-    def refuse(self, error: KvError) -> None:
+    def reject(self, error: KvError) -> None:
         if self.outcome_unknown:
             # An earlier attempt may have taken effect, for example before the client's access key was removed.
             self.fail(OutcomeUnknown(f"{error}; an earlier attempt at this write may have taken effect, at most once"))
         else:
-            super().refuse(error)
+            super().reject(error)
 
-    def late(self, what: str, code: str) -> KvError:
-        if self.session is not None and (self.outcome_unknown or self.under_way):
-            return OutcomeUnknown(self._message(f"{what}; the write may have taken effect, at most once"))
-        return super().late(what, code)
+    def no_response_error(self, summary: str, code: str) -> KvError:
+        if self.session is not None and (self.outcome_unknown or self.in_flight):
+            return OutcomeUnknown(self._format_error(f"{summary}; the write may have taken effect, at most once"))
+        return super().no_response_error(summary, code)
 
-    def _why_not_sent(self) -> Reason:
+    def _unsent_reason(self) -> Reason:
         # A call that is waiting for a session is blocked for the same reason as the call that opens it.
         opening = self._sessions.opening if self.session is None else None
         if opening is not None and opening is not self:
-            return opening.reason()
-        return super()._why_not_sent()
+            return opening.pending_reason()
+        return super()._unsent_reason()
 
-    def released(self) -> None:
-        self._sessions.over(self)
+    def on_done(self) -> None:
+        self._sessions.acknowledge(self)
 
     def on_new_cluster(self) -> None:
         # In the new cluster, the old session id may belong to another client.
@@ -164,14 +164,16 @@ class WriteCall(Call):
             return  # still opening or waiting for a session
         if self.outcome_unknown:
             self.fail(
-                OutcomeUnknown(self._message("the cluster that received this write was replaced by another cluster"))
+                OutcomeUnknown(
+                    self._format_error("the cluster that received this write was replaced by another cluster")
+                )
             )
         else:
-            self.rest()
-            self._sessions.readmit(self)
+            self.suspend()
+            self._sessions.requeue(self)
 
 
-class FollowedCall(WriteCall):
+class LateResultCall(WriteCall):
     """A write that determines its outcome even after the deadline.
 
     The caller gets `OutcomeUnknown` as usual, but the call keeps retrying with `noop` under the same sequence number.
@@ -188,31 +190,31 @@ class FollowedCall(WriteCall):
         deadline: float,
         request: bytes,
         sessions: Sessions,
-        nothing: bytes,
+        noop: bytes,
         on_late: Callable[[Any], object],
     ) -> None:
         super().__init__(dispatcher, loop, deadline, request, sessions)
-        self._nothing = nothing
+        self._noop = noop
         self._on_late = on_late
         self._is_late = False
 
     def frame(self, frame_id: int) -> ClientFrame:
         frame = super().frame(frame_id)
-        return replace(frame, request=Raw(self._nothing)) if self._is_late else frame
+        return replace(frame, request=Raw(self._noop)) if self._is_late else frame
 
     def expire(self) -> None:
-        error = self.late("no response in time", "timeout")
+        error = self.no_response_error("no response in time", "timeout")
         if self._is_late or self.future.done() or not isinstance(error, OutcomeUnknown):
             super().expire()
             return
         self._is_late = self.outcome_unknown = True
         self.future.set_exception(error)
         self.future = self.future.get_loop().create_future()
-        self.future.add_done_callback(self._tell)
-        self.deadline += FOLLOWED_S
-        self._dispatcher.hold(self)
+        self.future.add_done_callback(self._report_late_result)
+        self.deadline += LATE_RESULT_TIMEOUT_S
+        self._dispatcher.track_deadline(self)
 
-    def _tell(self, future: asyncio.Future[object]) -> None:
+    def _report_late_result(self, future: asyncio.Future[object]) -> None:
         if future.exception() is None:
             self._on_late(future.result())
 
@@ -227,10 +229,10 @@ class Sessions:
         self._session: Session | None = None
         self.opening: WriteCall | None = None
         """The pending `OpenSession` call, if any."""
-        self._line: OrderedDict[WriteCall, None] = OrderedDict()
+        self._queue: OrderedDict[WriteCall, None] = OrderedDict()
         self._in_flight_bytes = 0
         self._renew_every_s = RENEW_EVERY_S
-        self._renewing = Countdown(loop.call_later)
+        self._renewal_timer = Countdown(loop.call_later)
         self._closed = False
 
     @property
@@ -241,32 +243,34 @@ class Sessions:
     def submit(self, call: WriteCall) -> None:
         """Send or queue a write. Raises `Unavailable` (`overloaded`) if the queue is full."""
         session = self._session
-        if session is not None and ((not self._line and self._has_room(session)) or self._may_overtake(session, call)):
-            self._dispatcher.hold(call)
+        if session is not None and (
+            (not self._queue and self._has_room(session)) or self._may_skip_queue(session, call)
+        ):
+            self._dispatcher.track_deadline(call)
             self._admit(session, call)
             return
-        if len(self._line) >= QUEUED_MAX:
+        if len(self._queue) >= QUEUED_MAX:
             raise Unavailable(
                 f"this client already has {QUEUED_MAX} writes queued behind {WINDOW} in flight; send fewer at a time",
                 code="overloaded",
             )
-        self._dispatcher.hold(call)
-        self._line[call] = None
+        self._dispatcher.track_deadline(call)
+        self._queue[call] = None
         if session is None:
             self._open()
 
-    def over(self, call: WriteCall) -> None:
+    def acknowledge(self, call: WriteCall) -> None:
         """Release the sequence number or queue entry of a call that has ended."""
         session = call.session
         if session is None:
-            self._line.pop(call, None)
+            self._queue.pop(call, None)
             return
-        session.over(call.seq)
+        session.acknowledge(call.seq)
         self._in_flight_bytes -= len(call.request)
-        if self._line:
-            self._advance()
+        if self._queue:
+            self._send_queued()
 
-    def expired(self, session: Session) -> None:
+    def on_expired(self, session: Session) -> None:
         """Discard an expired session, so that unsent writes get a new one."""
         if session is self._session:
             self._session = None
@@ -275,55 +279,55 @@ class Sessions:
         """Discard the session after the cluster has been replaced."""
         self._session = None
 
-    def readmit(self, call: WriteCall) -> None:
+    def requeue(self, call: WriteCall) -> None:
         """Put a call that had no effect at the front of the queue, to be sent in a new session."""
         assert not call.outcome_unknown, "a write with an unknown outcome must not be resent in another session"
         self._in_flight_bytes -= len(call.request)
         call.session, call.seq = None, 0
-        self._line[call] = None
-        self._line.move_to_end(call, last=False)
+        self._queue[call] = None
+        self._queue.move_to_end(call, last=False)
         if self._session is None:
             self._open()
         else:
-            self._advance()
+            self._send_queued()
 
     async def close(self, timeout_s: float) -> None:
         """Close the session if the leader responds within `timeout_s`. Otherwise leave it to expire."""
         self._closed = True
-        self._renewing.stop()
+        self._renewal_timer.stop()
         session, self._session = self._session, None
         if session is None or not self._dispatcher.leader_ready:
             return
         call = WriteCall(self._dispatcher, self._loop, self._loop.time() + timeout_s, _CLOSE, self)
-        call.future.add_done_callback(_retrieve)
-        self._dispatcher.hold(call)
+        call.future.add_done_callback(_ignore_exception)
+        self._dispatcher.track_deadline(call)
         self._admit(session, call)
         await asyncio.wait((call.future,))  # bounded by the call's deadline
 
     # --- internals ----------------------------------------------------------------------------------------------------
 
     def _has_room(self, session: Session) -> bool:
-        return session.next_seq - session.acked_below < WINDOW and self._in_flight_bytes < UNANSWERED_BYTES_MAX
+        return session.next_seq - session.acked_below < WINDOW and self._in_flight_bytes < IN_FLIGHT_BYTES_MAX
 
     @staticmethod
-    def _may_overtake(session: Session, call: WriteCall) -> bool:
-        is_room = session.next_seq - session.acked_below < WINDOW + KEEP_ALIVE_SLOTS
-        return is_room and codec.is_keep_alive(call.request)
+    def _may_skip_queue(session: Session, call: WriteCall) -> bool:
+        has_room = session.next_seq - session.acked_below < WINDOW + KEEP_ALIVE_SLOTS
+        return has_room and codec.is_keep_alive(call.request)
 
     def _admit(self, session: Session, call: WriteCall) -> None:
         call.session = session
-        call.seq = session.take()
+        call.seq = session.allocate_seq()
         self._in_flight_bytes += len(call.request)
         self._dispatcher.attempt(call)
 
-    def _advance(self) -> None:
+    def _send_queued(self) -> None:
         """Send queued writes while the window has room."""
         session = self._session
         if session is None:
             return
         now = self._loop.time()
-        while self._line and self._has_room(session):
-            call, _ = self._line.popitem(last=False)
+        while self._queue and self._has_room(session):
+            call, _ = self._queue.popitem(last=False)
             if call.deadline > now:  # otherwise it is about to time out
                 self._admit(session, call)
 
@@ -332,10 +336,10 @@ class Sessions:
             return
         call = WriteCall(self._dispatcher, self._loop, self._loop.time() + self._timeout_s, _OPEN, self)
         self.opening = call
-        call.future.add_done_callback(self._opened)
+        call.future.add_done_callback(self._on_opened)
         self._dispatcher.submit(call)
 
-    def _opened(self, future: asyncio.Future[object]) -> None:
+    def _on_opened(self, future: asyncio.Future[object]) -> None:
         self.opening = None
         error = asyncio.CancelledError() if future.cancelled() else future.exception()
         if self._closed:
@@ -345,18 +349,18 @@ class Sessions:
             if isinstance(result, SessionResult):
                 self._session = Session(result.session)
                 self._renew_every_s = min(RENEW_EVERY_S, result.ttl_ms / 1000 / 3)
-                if not self._renewing.runs:
-                    self._renewing.start(self._renew_every_s, self._renew)
-                self._advance()
+                if not self._renewal_timer.runs:
+                    self._renewal_timer.start(self._renew_every_s, self._renew)
+                self._send_queued()
                 return
             error = InternalError(f"the server responded with {type(result).__name__} to OpenSession")
         if isinstance(error, Unavailable):
             # Opening the session timed out, but queued writes may have later deadlines.
-            if self._line:
+            if self._queue:
                 self._open()
             return
         assert isinstance(error, KvError), "opening a session must end with a result or a KvError"
-        waiting, self._line = self._line, OrderedDict()
+        waiting, self._queue = self._queue, OrderedDict()
         for call in waiting:
             call.fail(error_for(error.code, error.message))
 
@@ -367,13 +371,13 @@ class Sessions:
         if not session.used:
             call = WriteCall(self._dispatcher, self._loop, self._loop.time() + self._renew_every_s, _KEEP, self)
             # If this fails and the session expires, the next write opens a new one.
-            call.future.add_done_callback(_retrieve)
+            call.future.add_done_callback(_ignore_exception)
             self.submit(call)
         session.used = False
-        self._renewing.start(self._renew_every_s, self._renew)
+        self._renewal_timer.start(self._renew_every_s, self._renew)
 
 
-def _retrieve(future: asyncio.Future[object]) -> None:
+def _ignore_exception(future: asyncio.Future[object]) -> None:
     """Retrieve a background call's exception, so that asyncio does not log it."""
     if not future.cancelled():
         future.exception()

@@ -35,8 +35,8 @@ class ClientTls:
         self._files = files
         self._server_name = server_name
         paths = tuple(filter(None, (files.ca, files.certificate, files.key)))
-        self._kept: Reloader[tuple[ssl.SSLContext, Authorities]] = Reloader(
-            paths, lambda: (client_context(files), read_authorities(files.ca)), _not_renewed
+        self._context_and_cas: Reloader[tuple[ssl.SSLContext, Authorities]] = Reloader(
+            paths, lambda: (client_context(files), read_authorities(files.ca)), _log_reload_failure
         )
 
     async def connect(
@@ -44,24 +44,29 @@ class ClientTls:
     ) -> None:
         """Connect like `dialler.connect`, then complete the TLS handshake. Raises `KvError` if that fails."""
         loop = asyncio.get_running_loop()
-        over: asyncio.Future[KvError | None] = loop.create_future()
+        handshake: asyncio.Future[KvError | None] = loop.create_future()
         # Certificates contain neither IPv6 zone ids nor trailing dots.
         name = self._server_name or host.partition("%")[0].removesuffix(".")
         stream: TlsStream
 
-        def ended(error: KvError | None) -> None:
-            if not over.done():
-                over.set_result(error)
+        def on_handshake_done(error: KvError | None) -> None:
+            if not handshake.done():
+                handshake.set_result(error)
 
-        def encrypted() -> TlsStream:
+        def create_stream() -> TlsStream:
             nonlocal stream
-            context, check = self._kept.get()[0], PeerCheck(Trust(lambda: self._kept.get()[1]), "node")
-            stream = TlsStream(context, self._files, factory, ended, loop.call_later, host=name, check=check)
+            context, check = (
+                self._context_and_cas.get()[0],
+                PeerCheck(Trust(lambda: self._context_and_cas.get()[1]), "node"),
+            )
+            stream = TlsStream(
+                context, self._files, factory, on_handshake_done, loop.call_later, host=name, check=check
+            )
             return stream
 
-        await dialler.connect(encrypted, host, port, timeout_s)
+        await dialler.connect(create_stream, host, port, timeout_s)
         try:
-            error = await over
+            error = await handshake
         except asyncio.CancelledError:
             stream.abort()
             raise
@@ -69,7 +74,7 @@ class ClientTls:
             raise error
 
 
-def tls_of(cluster: Cluster) -> ClientTls | None:
+def create_client_tls(cluster: Cluster) -> ClientTls | None:
     """Return a cluster's TLS configuration, or None if it has no CA. Raises `ValueError` or `StartupError`."""
     files = certificate_files(cluster.ca, cluster.certificate, cluster.key)
     if files is None:
@@ -79,5 +84,5 @@ def tls_of(cluster: Cluster) -> ClientTls | None:
     return ClientTls(files, cluster.server_name)
 
 
-def _not_renewed(error: KvError) -> None:
+def _log_reload_failure(error: KvError) -> None:
     _log.error("%s. In the meantime, this client uses the old certificate", error)

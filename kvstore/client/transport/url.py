@@ -30,7 +30,7 @@ from kvstore.system.tls.certificates import Reloader
 
 SCHEME = "kvstore://"
 # Environment variables for the connection string, in order of precedence.
-VARIABLES = ("KVSTORE_URL", "KVSTORE_ENDPOINTS")
+URL_VARIABLES = ("KVSTORE_URL", "KVSTORE_ENDPOINTS")
 # Clusters are small, so a longer list is either a mistake or an attempt to make us connect to many unrelated hosts.
 ENDPOINTS_MAX = 64
 # Supported query parameters. All but `secret_file` and `insecure` are fields of `Cluster`.
@@ -50,11 +50,11 @@ class Credentials(Struct, frozen=True):
     file: Reloader[str] | None = None
 
     @property
-    def newest_secret(self) -> str:
+    def current_secret(self) -> str:
         """The current secret. The file is checked on every access, because a cached secret may have just expired."""
         return self.secret if self.file is None else self.file.get(check_now=True)
 
-    def may_travel_to(self, address: str) -> bool:
+    def may_send_to(self, address: str) -> bool:
         """Return whether the secret may be sent to `address`, which need not be well formed."""
         return not self.stays_here or is_loopback(address.rpartition(":")[0].strip("[]"))
 
@@ -91,42 +91,42 @@ class Cluster(Struct, frozen=True, kw_only=True):
         return f"{SCHEME}{credentials.name}:{credentials.secret}@{','.join(self.addresses)}{query}"
 
 
-def parse_cluster(text: str | None, **more: str) -> Cluster:
+def parse_cluster(text: str | None, **overrides: str) -> Cluster:
     """Parse a connection string, or read it from the environment if `text` is None.
 
     Non-empty `overrides` replace the corresponding `Cluster` fields. Raises `ValueError` if the string is invalid.
     """
     if text is None:
-        text = next(filter(None, map(os.environ.get, VARIABLES)), "")
-    for name, value in {"endpoints": text, **more}.items():
-        if not isinstance(value or "", (str, os.PathLike) if name in more else str):
+        text = next(filter(None, map(os.environ.get, URL_VARIABLES)), "")
+    for name, value in {"endpoints": text, **overrides}.items():
+        if not isinstance(value or "", (str, os.PathLike) if name in overrides else str):
             raise TypeError(f"{name} must be a str, not {type(value).__name__}")
     text = text.strip()
-    given: dict[str, Any] = {name: value for name, value in more.items() if value}
+    explicit: dict[str, Any] = {name: value for name, value in overrides.items() if value}
     if not text.startswith(SCHEME):
-        return Cluster(addresses=_addresses(text), **given)
-    place, _, query = text.removeprefix(SCHEME).partition("?")
-    name, _, hosts = place.rpartition("@")
+        return Cluster(addresses=_parse_addresses(text), **explicit)
+    authority, _, query = text.removeprefix(SCHEME).partition("?")
+    name, _, hosts = authority.rpartition("@")
     try:
-        addresses = _addresses(hosts.removesuffix("/"))
+        addresses = _parse_addresses(hosts.removesuffix("/"))
     except ValueError:  # its message could leak a secret that contains "?" or is not followed by an address
         raise ValueError(
             f"invalid URL: expected {SCHEME}host:port,host:port or {SCHEME}NAME:SECRET@host:port"
         ) from None
-    parameters = {**_parameters(query), **given}
-    may_travel = parameters.pop("insecure", "") == "yes" or bool(parameters.get("ca"))
-    credentials = _credentials(name, parameters.pop("secret_file", ""), may_travel)
+    parameters = {**_parse_query(query), **explicit}
+    allow_remote = parameters.pop("insecure", "") == "yes" or bool(parameters.get("ca"))
+    credentials = _parse_credentials(name, parameters.pop("secret_file", ""), allow_remote)
     return Cluster(addresses=addresses, credentials=credentials, **parameters)
 
 
-def _addresses(text: str) -> tuple[str, ...]:
+def _parse_addresses(text: str) -> tuple[str, ...]:
     if "@" in text or "://" in text:
         raise ValueError(
             f"invalid endpoints: expected a comma-separated list of host:port, or a URL: {SCHEME}host:port,host:port"
         )
     addresses = tuple(dict.fromkeys(part.strip() for part in text.split(",") if part.strip()))
     if not addresses:
-        raise ValueError(f"no endpoints: pass a comma-separated list of host:port, or set {' or '.join(VARIABLES)}")
+        raise ValueError(f"no endpoints: pass a comma-separated list of host:port, or set {' or '.join(URL_VARIABLES)}")
     if len(addresses) > ENDPOINTS_MAX:
         raise ValueError(f"too many endpoints ({len(addresses)}); the limit is {ENDPOINTS_MAX}")
     for address in addresses:
@@ -137,10 +137,10 @@ def _addresses(text: str) -> tuple[str, ...]:
     return addresses
 
 
-def _credentials(text: str, secret_file: str, may_travel: bool) -> Credentials | None:
+def _parse_credentials(userinfo: str, secret_file: str, allow_remote: bool) -> Credentials | None:
     """Build credentials from `userinfo` (`name:secret`, `name` or empty) and an optional secret file."""
-    name, colon, secret = text.partition(":")
-    if not text and not secret_file:
+    name, colon, secret = userinfo.partition(":")
+    if not userinfo and not secret_file:
         return None
     path = absolute_path(secret_file) if secret_file and not colon else ""
     if path:
@@ -150,19 +150,21 @@ def _credentials(text: str, secret_file: str, may_travel: bool) -> Credentials |
     if colon and any(secret and secret in argument for argument in sys.argv):
         raise ValueError(
             "the access key's secret is on the command line, where every user of this machine can read it: put the "
-            f"URL in the environment variable {VARIABLES[0]}, or the secret in a file (?secret_file=PATH). If it may "
+            f"URL in the environment variable {URL_VARIABLES[0]}, or the secret in a file (?secret_file=PATH). If it may "
             "have been exposed, replace it with `kvstore access rotate`"
         )
     check_secret(secret)
 
-    def read_again() -> str:
+    def reload_secret() -> str:
         try:
             return check_secret(_read_key(path, name)[1])
         except ValueError as error:
             raise StartupError(f"{path} contains no valid secret: {error}") from None
 
-    file = Reloader((path,), read_again, _not_renewed) if os.path.isfile(path) else None  # a pipe can be read only once
-    return Credentials(name, secret, not may_travel, file)
+    file = (
+        Reloader((path,), reload_secret, _log_reload_failure) if os.path.isfile(path) else None
+    )  # a pipe can be read only once
+    return Credentials(name, secret, not allow_remote, file)
 
 
 def _read_key(path: str, name: str) -> tuple[str, str]:
@@ -170,26 +172,26 @@ def _read_key(path: str, name: str) -> tuple[str, str]:
 
     Raises `ValueError` or `StartupError` (`file_not_private`).
     """
-    written, _, secret = read_private(path).rpartition(":")
-    if written and not is_node_name(written):  # for example, the whole URL printed by `kvstore access add`
+    stored_name, _, secret = read_private(path).rpartition(":")
+    if stored_name and not is_node_name(stored_name):  # for example, the whole URL printed by `kvstore access add`
         raise ValueError("secret_file must contain one line with NAME:SECRET, without the rest of the URL")
-    if name and written not in ("", name):
+    if name and stored_name not in ("", name):
         raise ValueError("the URL and its secret_file name different access keys: omit the name from the URL")
-    return name or written, secret
+    return name or stored_name, secret
 
 
-def _not_renewed(error: KvError) -> None:
+def _log_reload_failure(error: KvError) -> None:
     logging.getLogger("kvstore").error("%s. In the meantime, this client uses the old secret", error)
 
 
-def _parameters(query: str) -> dict[str, str]:
-    found: dict[str, str] = {}
+def _parse_query(query: str) -> dict[str, str]:
+    parameters: dict[str, str] = {}
     for name, value in parse_qsl(query, keep_blank_values=True):
         if name not in _PARAMETERS:
-            known = ", ".join(sorted(_PARAMETERS)) or "none"
-            shown = "…" if "@" in name else redact_secrets(name)[:32]  # a secret may contain "?"
-            raise ValueError(f"the URL has an unknown parameter {shown!r}; supported parameters: {known}")
-        if name in found or not value:
+            supported = ", ".join(sorted(_PARAMETERS)) or "none"
+            redacted = "…" if "@" in name else redact_secrets(name)[:32]  # a secret may contain "?"
+            raise ValueError(f"the URL has an unknown parameter {redacted!r}; supported parameters: {supported}")
+        if name in parameters or not value:
             raise ValueError(f"the URL parameter {name} must have exactly one value")
-        found[name] = value
-    return found
+        parameters[name] = value
+    return parameters

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from kvstore.client.client import Client
-from kvstore.client.transport.tls import tls_of
+from kvstore.client.transport.tls import create_client_tls
 from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import KvError, Refused
@@ -66,7 +66,7 @@ def connect_to(cluster: Cluster) -> Connect:
             cluster.addresses,
             cluster_file=cluster.cluster_file,
             credentials=credentials,
-            tls=tls_of(cluster),
+            tls=create_client_tls(cluster),
             timeout_s=TIMEOUT_S,
         )
 

@@ -4,7 +4,7 @@ The leader serves them as linearizable reads. The session neither sees the seque
 which is harmless because sessions accept numbers in any order and reads can safely run twice.
 
 - The extension decides whether commands are read-only (`state/extension.py`).
-- A request without blocks is always logged, because its purpose is to consume a sequence number (`FollowedCall`).
+- A request without blocks is always logged, because its purpose is to consume a sequence number (`LateResultCall`).
 - Some commands need the current time to be in the log (`Extension.needs_log`), for example to treat a key as expired.
   The leader then logs an empty request that carries the time, and repeats the read. Only one such request is in flight
   at a time, shared by all earlier reads, so readers cannot fill the log.

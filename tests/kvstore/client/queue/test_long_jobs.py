@@ -16,7 +16,7 @@ import pytest
 
 import kvstore
 from kvstore import SyncTransaction, Transaction, TypedJob, unstable
-from kvstore.client.transactions.intents import Attempts
+from kvstore.client.transactions.intents import RetryState
 from kvstore.unstable import JobRun, Worker
 from tests.kvstore.client.queue.helpers import (
     DONE,
@@ -351,9 +351,9 @@ async def test_repeated_conflicts_of_a_slow_handler_fail_the_attempt_and_hold_no
     monkeypatch.setattr("kvstore.client.transactions.intents.HOLD_MS_MAX", 5)
     monkeypatch.setattr("kvstore.client.queue.attempts._SLOW_S", 0.005)
     turns: list[object] = []
-    acquire_intent: Callable[..., Awaitable[bool]] = Attempts._acquire_intent
+    acquire_intent: Callable[..., Awaitable[bool]] = RetryState._acquire_intent
     monkeypatch.setattr(
-        Attempts, "_acquire_intent", lambda *arguments: turns.append(arguments) or acquire_intent(*arguments)
+        RetryState, "_acquire_intent", lambda *arguments: turns.append(arguments) or acquire_intent(*arguments)
     )  # type: ignore[func-returns-value]
     queue, attempts = store.queue("jobs", int, attempts_max=2, pause_min_s=0), list[int]()
 

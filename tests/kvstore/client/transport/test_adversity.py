@@ -78,7 +78,7 @@ async def test_additions_under_adversity(seed: int) -> None:
                 await kv.add(b"n", 0, timeout=20)
             final = (await kv.add(b"n", 0, timeout=20)).value
             assert kv._loop_state().sessions._in_flight_bytes == 0
-            assert not kv._loop_state().sessions._line
+            assert not kv._loop_state().sessions._queue
             assert kv._loop_state().dispatcher._reads == 0
 
     acknowledged = [outcome.value for outcome in outcomes if isinstance(outcome, AddResult)]

@@ -152,7 +152,7 @@ async def test_a_new_cluster_at_the_address_of_a_silent_member_is_used(cluster: 
     await silent.stop()
     async with kvstore.connect(f"{own.address},{silent.address}", timeout_s=PATIENCE_S) as kv:
         await kv.put(b"a", b"1")
-        await until(lambda: links(kv)[1].was_ours)
+        await until(lambda: links(kv)[1].seen_in_cluster)
         await stop(cluster)
         await until(lambda: links(kv)[0].state is not LinkState.READY)
         cluster.cluster_id = "restored"
@@ -167,7 +167,7 @@ async def test_a_foreign_cluster_at_a_learned_address_is_ignored(cluster: FakeCl
     given, learned = cluster.nodes[:2]
     async with kvstore.connect(given.address) as kv:
         await kv.put(b"a", b"1")
-        await until(lambda: [link.address for link in links(kv) if link.was_ours and not link.given])
+        await until(lambda: [link.address for link in links(kv) if link.seen_in_cluster and not link.given])
         await stop(cluster)
         await until(lambda: all(link.state is not LinkState.READY for link in links(kv)))
         cluster.cluster_id = "another"

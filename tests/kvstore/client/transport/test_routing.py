@@ -112,7 +112,7 @@ async def look_for_leader(kv: Client, *reasons: str) -> None:
     """Let a call wait for a leader, until the client has heard all these reasons why there is none."""
     call = asyncio.ensure_future(kv.transfer_leader("n1", timeout=PATIENCE_S))
     pool = kv._loop_state().pool
-    await until(lambda: all(reason in pool.why_waiting(Route.LEADER).text for reason in reasons))
+    await until(lambda: all(reason in pool.wait_reason(Route.LEADER).text for reason in reasons))
     call.cancel()
 
 

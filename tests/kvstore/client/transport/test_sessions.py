@@ -233,13 +233,13 @@ def test_acknowledgements_follow_responses_in_any_order() -> None:
         if open_ and chance.random() < 0.5:
             seq = chance.choice(sorted(open_))
             open_.remove(seq)
-            session.over(seq)
+            session.acknowledge(seq)
         else:
-            open_.add(session.take())
+            open_.add(session.allocate_seq())
         assert session.acked_below == min(open_, default=session.next_seq)
     for seq in sorted(open_):
-        session.over(seq)
-    assert not session._over
+        session.acknowledge(seq)
+    assert not session._acked_out_of_order
 
 
 # --- bounds ---------------------------------------------------------------------------------------------------------
@@ -339,7 +339,7 @@ async def test_the_queue_of_waiting_calls_is_bounded(
 
 
 async def test_large_requests_wait_for_room(kv: Client, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_session, "UNANSWERED_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr(client_session, "IN_FLIGHT_BYTES_MAX", 1_000_000)
     await kv.put(b"first", b"")
     held: list[object] = []
 

@@ -9,7 +9,7 @@ from rich.pretty import pretty_repr
 
 import kvstore
 from kvstore import Refused, StartupError
-from kvstore.client.transport.url import VARIABLES, Credentials, parse_cluster
+from kvstore.client.transport.url import URL_VARIABLES, Credentials, parse_cluster
 
 
 @pytest.mark.parametrize(
@@ -54,14 +54,14 @@ def key_of(url: str) -> Credentials:
     """Return the access key in a URL, without the file that it comes from."""
     found = parse_cluster(url).credentials
     assert found is not None
-    return Credentials(found.name, found.newest_secret, found.stays_here)
+    return Credentials(found.name, found.current_secret, found.stays_here)
 
 
 def test_the_url_in_the_environment_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    for variable, port in zip(VARIABLES, (1, 2), strict=True):
+    for variable, port in zip(URL_VARIABLES, (1, 2), strict=True):
         monkeypatch.setenv(variable, f"127.0.0.1:{port}")
     assert parse_cluster(None).addresses == ("127.0.0.1:1",)
-    monkeypatch.setenv(VARIABLES[0], "")
+    monkeypatch.setenv(URL_VARIABLES[0], "")
     assert parse_cluster(None).addresses == ("127.0.0.1:2",)
 
 
@@ -155,4 +155,4 @@ def test_a_new_connection_shows_a_secret_that_was_written_a_moment_ago(tmp_path:
     found = parse_cluster(f"kvstore://127.0.0.1:1?secret_file={file}").credentials
     assert found is not None
     file.write_text(f"shop:{'b' * 33}\n")
-    assert found.newest_secret == "b" * 33
+    assert found.current_secret == "b" * 33

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.client.client import Client
 from kvstore.client.transport.call import Call, Dispatcher
-from kvstore.client.transport.session import FollowedCall
+from kvstore.client.transport.session import LateResultCall
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import Block, CommandsResult, RunCommands
 from kvstore.redis.gateway.cluster.store import IN_FLIGHT_MAX, NO_REVISION, NOT_RUN, Store
@@ -165,7 +165,7 @@ async def test_a_job_is_there_once_after_a_pop_whose_outcome_was_unknown(tmp_pat
 
     def lose_the_first(dispatcher: Dispatcher, call: Call) -> None:
         """Let the deadline of the pop pass, after its request has arrived or was lost."""
-        if calls or not isinstance(call, FollowedCall):
+        if calls or not isinstance(call, LateResultCall):
             attempt(dispatcher, call)
             return
         calls.append(call)

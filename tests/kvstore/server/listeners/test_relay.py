@@ -14,7 +14,7 @@ import pytest
 from msgspec import Raw
 
 from kvstore import Client, Refused, Unavailable
-from kvstore.client.transport.pool import DIRECT_EVERY_S
+from kvstore.client.transport.pool import DIRECT_RETRY_S
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError
@@ -173,7 +173,7 @@ def test_the_client_returns_to_the_leader_when_it_can(cluster: Cluster) -> None:
             await kv.put(b"a", b"2")
             await asyncio.sleep(0.1)
 
-    cluster.do(write_on(), within_s=2 * DIRECT_EVERY_S)
+    cluster.do(write_on(), within_s=2 * DIRECT_RETRY_S)
 
 
 def test_a_write_whose_response_is_lost_between_the_nodes_takes_effect_once(cluster: Cluster) -> None:

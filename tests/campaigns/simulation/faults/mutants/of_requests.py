@@ -62,9 +62,9 @@ def retry_takes_a_new_number(patches: Patches) -> None:
 
     def lost(self: WriteCall) -> None:
         if self.session is not None:
-            self.session.over(self.seq)
-            self.seq = self.session.take()
-        Call.lost(self)
+            self.session.acknowledge(self.seq)
+            self.seq = self.session.allocate_seq()
+        Call.on_outcome_unknown(self)
 
     patches.override(WriteCall, "lost", lost)
 
