@@ -210,7 +210,7 @@ class RaftNode:
         identity = own_identity(config, self._wal.node_id, self._key.public if self._key else b"")
         self._roster = Roster(identity, config.members)
         self._transport = Transport(env, identity, config.listen_address, self, self._log)
-        self._transport.introduce, self._transport.on_refused = self._identity_for, self._on_refused
+        self._transport.identity_for, self._transport.on_refused = self._identity_for, self._on_refused
         self._snapshots = Snapshots(env, self.machine, self._state_directory, self._transport, self, self._log)
         self._integrity = Integrity(
             env, self._data_dir, self._wal, self.machine, self._flush, self._snapshots, self._state_directory, self._log
@@ -239,7 +239,7 @@ class RaftNode:
         self._guard.last_applied = (self.machine.applied_term, self.machine.applied_index)
         heartbeat_s, timeout_s = config.heartbeat_ms / 1000, config.election_max_ms / 1000
         self._reads = ReadIndex(config.name, engine, env.rng, self._send_now, heartbeat_s, timeout_s)
-        self._reads.applied(self.machine.applied_index)
+        self._reads.on_applied(self.machine.applied_index)
         self._changes = Changes(config.name, self, self._wal, self._send_now, self._log, timeout_s, self._certify)
         send, wake = self._send_now, self._wake
         self._replicas = Replicas(
@@ -487,7 +487,7 @@ class RaftNode:
         return rejection
 
     def _identity_for(self, peer: str) -> Identity:
-        return self._key.introduce(self._roster.own, peer) if self._key else self._roster.own
+        return self._key.sign_identity(self._roster.own, peer) if self._key else self._roster.own
 
     def _on_refused(self, peer: str, code: str) -> None:
         if self._roster.is_removed_by(peer, code):
@@ -849,7 +849,7 @@ class RaftNode:
                 return
             if not slices.is_paused:
                 applied = index
-                self._proposals.applied(index, term, result)
+                self._proposals.on_applied(index, term, result)
             step_started_at, now = now, self._env.clock.monotonic()
             self._entry_s += now - step_started_at if now - step_started_at < STEP_S_MAX else STEP_S_MAX
             if slices.is_paused:
@@ -867,7 +867,7 @@ class RaftNode:
         if expects_more and applied == limit:
             self._defer_apply_until = started_at + APPLY_BATCH_INTERVAL_S
         self._guard.last_applied = (machine.applied_term, applied)
-        self._reads.applied(applied)
+        self._reads.on_applied(applied)
         self.apply_times.observe(now - started_at)
         self.on_applied()
 

@@ -56,7 +56,7 @@ class NodeKey:
             raise _lost_key_error(path)
         return key
 
-    def introduce(self, identity: Identity, recipient: str) -> Identity:
+    def sign_identity(self, identity: Identity, recipient: str) -> Identity:
         """Return `identity`, signed for the node named `recipient`."""
         return msgspec.structs.replace(identity, signature=self._private.sign(_identity_payload(identity, recipient)))
 

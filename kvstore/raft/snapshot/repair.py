@@ -134,7 +134,7 @@ class Repair:
         self._roster = roster = Roster(own_identity(config, wal.node_id, key.public), config.members)
         roster.set_members(members, members_at, *committed_configuration(*sources))
         self._transport = Transport(env, roster.own, config.listen_address, self, log)
-        self._transport.introduce = lambda peer: key.introduce(roster.own, peer)
+        self._transport.identity_for = lambda peer: key.sign_identity(roster.own, peer)
         self._transport.on_refused = self._on_refused
         self._receiver = SnapshotReceiver(env, inspect, self._directory.for_repair(), self, log, RECONNECT_S)
         self._transport.accept_streams(Purpose.SNAPSHOT, self._receiver.accept)

@@ -146,7 +146,7 @@ class Transport:
     ) -> None:
         self._env = env
         self.identity = identity
-        self.introduce: Callable[[str], Identity] = lambda _peer: self.identity
+        self.identity_for: Callable[[str], Identity] = lambda _peer: self.identity
         self.on_refused: Callable[[str, str], None] = lambda _peer, _code: None
         self._listen_address = listen_address
         self._handler = handler
@@ -289,7 +289,7 @@ class Transport:
     def _create_connection(self, dial: tuple[str, Purpose] | None) -> Connection:
         connection = Connection(
             self,
-            self.introduce,
+            self.identity_for,
             queue_bytes_max=self._queue_bytes_max,
             frame_bytes_max=self._frame_bytes_max,
             dial=dial,

@@ -41,7 +41,7 @@ class Node:
             "a", self.engine, Zero(), lambda peer, message: self.sent.append((peer, message)), 0.1, 1.0
         )
         self.reads.members = configuration("abc", "d")
-        self.reads.applied(10)
+        self.reads.on_applied(10)
         self.now_s = 100.0
         self.commit_index = 10
         self.commit_term = 5
@@ -125,9 +125,9 @@ def test_the_index_is_the_commit_index_when_the_round_was_sent() -> None:
     node.commit_index = 99
     node.ack("b", 1)
     assert not response.is_done
-    node.reads.applied(11)
+    node.reads.on_applied(11)
     assert not response.is_done
-    node.reads.applied(12)
+    node.reads.on_applied(12)
     assert response.is_ok
 
 
@@ -232,7 +232,7 @@ def test_confirmed_reads_are_still_served_after_leadership_is_lost() -> None:
     node.step()
     node.ack("b", 1)
     node.reads.leadership_lost()
-    node.reads.applied(12)
+    node.reads.on_applied(12)
     assert response.is_ok
 
 
@@ -246,7 +246,7 @@ def test_a_follower_asks_its_leader_and_waits_until_it_has_applied() -> None:
     assert node.taken() == [("b", ReadRequest(5, 1))]
     node.reads.receive("b", ReadReply(5, 1, 12))
     assert not responses[0].is_done
-    node.reads.applied(12)
+    node.reads.on_applied(12)
     assert all(response.is_ok for response in responses)
 
 

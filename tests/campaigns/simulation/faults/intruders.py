@@ -51,7 +51,7 @@ class Intruders:
         if not applied.number:
             return
         for identity, key in self._strangers(raft, applied) + self._former_members(raft):
-            if raft.accept(key.introduce(replace(identity, key=key.public), victim.name)) is None:
+            if raft.accept(key.sign_identity(replace(identity, key=key.public), victim.name)) is None:
                 self._lie(raft, identity.name)
         for learner in sorted(applied.learners - raft._roster.voters - {victim.name}):
             self._lie(raft, learner)

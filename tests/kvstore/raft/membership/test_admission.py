@@ -38,7 +38,7 @@ class Attacker:
         self.got: list[bytes] = []
         identity = replace(identity, peer_address="evil:1", key=key.public)
         self.transport = Transport(cluster.environment("evil"), identity, "evil:1", self, LibraryLog())
-        self.transport.introduce = lambda to: key.introduce(identity, to)
+        self.transport.identity_for = lambda to: key.sign_identity(identity, to)
         run(self.transport.start())
         self.transport.set_peers({victim: f"{victim}:1"})
 
@@ -258,7 +258,7 @@ def test_the_longest_chain_fits_into_a_handshake() -> None:
     chain = (OWN_KEY.admit("cluster", OWN_KEY.public, 1 << 40),) * proofs.CHAIN_MAX
     address = "h" * 253 + ":65535"
     identity = Identity("c" * 32, "n" * 64, "i" * 16, address, address, FAR, founders=("i" * 16,) * MEMBERS_MAX)
-    identity = OWN_KEY.introduce(replace(identity, key=OWN_KEY.public, admissions=chain), "n")
+    identity = OWN_KEY.sign_identity(replace(identity, key=OWN_KEY.public, admissions=chain), "n")
     assert len(msgspec.msgpack.encode(Hello(identity, "n" * 64, Purpose.RELAY))) < HANDSHAKE_BYTES_MAX - 8
 
 
