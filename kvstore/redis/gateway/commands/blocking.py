@@ -40,7 +40,7 @@ class _BlockedCommand:
     """A blocking command that is retried until it returns data, times out or is cancelled."""
 
     def __init__(self, connection: Connection, args: Command, timeout_s: float, *, has_blocked: bool = False) -> None:
-        """`has_blocked` is true if the client already counts as blocked, which implies that the key types were valid."""
+        """`has_blocked` is true if the client already counts as blocked, which implies valid key types."""
         self._connection = connection
         self._watches = connection.backend.watches_for(connection.store)
         self._store, self._database = connection.store, connection.database
