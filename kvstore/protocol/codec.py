@@ -447,7 +447,7 @@ def _check_part_count(request: Buffer) -> None:
         count = _PARTS_MAX + 1
     if count > _PARTS_MAX:
         raise Refused(
-            f"this request has too many parts, or they are nested too deeply; the limits are {model.TXN_OPERATIONS_MAX} "
+            f"this request has too many parts or is nested too deeply; the limits are {model.TXN_OPERATIONS_MAX} "
             f"operations and {model.COMMANDS_MAX} commands",
             code="too_many_operations",
         )

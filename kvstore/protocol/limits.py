@@ -346,7 +346,7 @@ def _check_operation(operation: model.Operation, path: tuple[int, ...]) -> None:
     else:
         if not isinstance(operation, (Delete, Range)):
             raise TypeError(
-                f"an operation must be a Put, Delete, Range, Add, Append or Txn, not {kind.__name__}{_format_path(path)}"
+                f"an operation must be a Put, Delete, Range, Add, Append or Txn, not {kind.__name__}{_location(path)}"
             )
         _check_range(operation.start, operation.end, path)
         if isinstance(operation, Range) and (operation.limit < 0 or operation.revision < 0):
@@ -364,7 +364,7 @@ def _check_add(add: Add, path: tuple[int, ...]) -> None:
 
 def _check_compare(compare: Compare, path: tuple[int, ...]) -> None:
     if type(compare) is not Compare:
-        raise TypeError(f"a condition must be a Compare, not {type(compare).__name__}{_format_path(path)}")
+        raise TypeError(f"a condition must be a Compare, not {type(compare).__name__}{_location(path)}")
     _check_range(compare.key, compare.end, path)
     if isinstance(compare.operand, bytes) is not (compare.target is Target.VALUE):
         raise Refused(
@@ -378,7 +378,7 @@ def _check_compare(compare: Compare, path: tuple[int, ...]) -> None:
         )
 
 
-def _format_path(path: tuple[int, ...]) -> str:
+def _location(path: tuple[int, ...]) -> str:
     return f" (operation {'.'.join(map(str, path))})" if path else ""
 
 

@@ -40,8 +40,8 @@ def check(mutation: model.Mutation, cluster_version: int) -> None:
     required = required_version(mutation)
     if required > cluster_version:
         raise Unavailable(
-            f"this request needs version {required} on all members, but the cluster is at {cluster_version}; the leader "
-            "raises the version within a second once every member is upgraded and reachable",
+            f"this request needs version {required} on all members, but the cluster is at {cluster_version}; the "
+            "leader raises the version within a second once every member is upgraded and reachable",
             code="upgrade_pending",
         )
 

@@ -592,7 +592,7 @@ class ServerNode:
             if not self._raft.is_leader:
                 reply(self._failure(frame.id, not_leader_error(self._raft)))
                 return
-            if self.machine.refusal(request, NOBODY if connection is None else connection.actor) is None:
+            if self.machine.authorize_read(request, NOBODY if connection is None else connection.actor) is None:
                 self.time.refund_changes(self.account(connection))
         read = PendingRead(frame.id, request, reply, connection, self.caller(connection), self.account(connection))
         if frame.level != codec.ReadLevel.LOCAL:
@@ -726,7 +726,7 @@ class ServerNode:
                 values[f"{kind}s_total"] = sum(
                     count for response_kind, _, count in stats.responses if response_kind == kind
                 )
-        show_backup_problem = permissions.reads.hold(b"", b"") and BACKUP_FAILED in machine.backups.alarms(now_ms)
+        show_backup_problem = permissions.reads.contains(b"", b"") and BACKUP_FAILED in machine.backups.alarms(now_ms)
         return model.NodeReport(
             name=self.options.name,
             clock_ms=now_ms,

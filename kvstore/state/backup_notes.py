@@ -46,8 +46,8 @@ class BackupNotes(Struct, array_like=True, frozen=True):
         stored = storage.get(M_BACKUPS)
         return cls() if stored is None else decode(stored, type=cls)
 
-    def after(self, note: NoteBackup) -> BackupNotes:
-        """Return a copy updated with `note`. Stored timestamps in the future are due to clock errors and are replaced."""
+    def with_note(self, note: NoteBackup) -> BackupNotes:
+        """Return a copy updated with `note`. Future timestamps are treated as clock errors and replaced."""
         if note.problem:
             return replace(self, failed_ms=note.clock_ms, problem=note.problem)
         saved_ms = max(1, note.clock_ms - note.age_ms)

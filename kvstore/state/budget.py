@@ -58,7 +58,7 @@ _ENTRY_REPLACED, _ENTRY_REPLACED_BYTES = model.REPLACED_MAX * 5 // 4, model.REPL
 class _Counter:
     """Running totals of records and bytes for an entry, and the values that the current request must not exceed."""
 
-    __slots__ = ("bytes_end", "records", "records_end", "size_bytes")
+    __slots__ = ("bytes_limit", "records", "records_limit", "size_bytes")
 
     def __init__(self) -> None:
         self.records = self.records_limit = 0
@@ -84,8 +84,8 @@ class Budget:
 
     __slots__ = (
         "_ahead",
-        "_has_begun",
-        "_limits_counts",
+        "_is_started",
+        "_limit_records",
         "_only_cheap",
         "_replaced",
         "_scanned",
@@ -211,7 +211,7 @@ class Budget:
                 raise _byte_limit_error("delete or replace", model.REPLACED_BYTES_MAX)
             raise Refused(
                 f"one request may delete or replace {model.REPLACED_MAX} records, or "
-                f"{_format_mib(model.REPLACED_BYTES_MAX)} of them, and this one would do more; delete smaller ranges, one "
+                f"{_mib(model.REPLACED_BYTES_MAX)} of them, and this one would do more; delete smaller ranges, one "
                 "after the other",
                 code="range_too_large",
             )
@@ -238,7 +238,7 @@ def retry_later() -> Unavailable:
 
 def _scan_limit_error() -> Refused:
     return Refused(
-        f"one request may walk over {model.SCANNED_MAX} records, or {_format_mib(model.SCANNED_BYTES_MAX)} of them, in all "
+        f"one request may walk over {model.SCANNED_MAX} records, or {_mib(model.SCANNED_BYTES_MAX)} of them, in all "
         "that it reads, counts, compares, sorts and deletes, and this one has more to do; take smaller ranges, or "
         "fewer at a time",
         code="range_too_large",
@@ -246,9 +246,9 @@ def _scan_limit_error() -> Refused:
 
 
 def _byte_limit_error(verb: str, limit_bytes: int) -> Refused:
-    message = f"one request that writes may {verb} {_format_mib(limit_bytes)}, and nothing was changed; ask for less at a time"
+    message = f"one request that writes may {verb} {_mib(limit_bytes)}, and nothing was changed; ask for less at a time"
     return Refused(message, code="range_too_large")
 
 
-def _format_mib(size_bytes: int) -> str:
+def _mib(size_bytes: int) -> str:
     return f"{size_bytes / (1024 * 1024):g} MiB"

@@ -15,7 +15,7 @@ _PURGE_MARGIN = 1024
 
 
 class Deadlines:
-    __slots__ = ("_deadline_of", "_heap", "_size_max")
+    __slots__ = ("_get_deadline", "_heap", "_size_max")
 
     def __init__(self, get_deadline: Callable[[int], int | None], initial: Iterable[tuple[int, int]] = ()) -> None:
         """Build a heap from `initial`. `get_deadline` returns an id's current deadline, or None if it was removed."""

@@ -77,13 +77,13 @@ class Extension(Protocol):
 
     # --- request inspection -------------------------------------------------------------------------------------------
 
-    def refusal(self, request: object, rights: Rights, *, is_screening: bool = False) -> bytes | None:
+    def authorize(self, request: object, rights: Rights, *, is_screening: bool = False) -> bytes | None:
         """Return an encoded error if a write of any type could corrupt the extension's records.
 
         With `is_screening`, also reject a request whose commands are all denied, to keep it out of the log.
         """
 
-    def named_keys(self, root: bytes, block: Block, limit: int) -> Iterable[bytes]:
+    def predict_keys(self, root: bytes, block: Block, limit: int) -> Iterable[bytes]:
         """Return a cheap guess at the keys that the first `limit` commands read."""
 
     def written_keys(self, root: bytes, block: Block) -> Iterable[bytes]:
@@ -108,7 +108,7 @@ class Extension(Protocol):
     def clock(self, monotonic: Callable[[], float], real_time: RealTime) -> CommandClock: ...
 
     def leapt_ms(self, time: Any, log_lag_ms: int) -> int:
-        """Return the command time offset to store in a backup. `log_lag_ms` is how far log time lags the node's clock."""
+        """Return the command time offset to store in a backup. `log_lag_ms` is how far log time lags real time."""
 
     def restored_time(self, leapt_ms: int) -> Any:
         """Return the command time for a state restored from a backup with this offset."""

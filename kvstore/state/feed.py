@@ -60,7 +60,7 @@ def cursor_revision(cursor: Cursor) -> int:
 
 
 class KeyChange(Struct, gc=False):
-    """A change to one key by one transaction. `cursor` points at this change, and `next_cursor` just past it.
+    """A change to one key by one transaction. The cursor `place` points at it, and `after` just past it.
 
     - `content`: the packed record, False for a deletion, or None for a put whose record must be looked up.
     - `before`: the previous packed record, valid only if `before_known`.
@@ -87,7 +87,7 @@ class LargeRevision(Struct):
 
 
 class RecentBatch(Struct):
-    """The changes made by one entry. The extension may cache its own encoding of them in `mirror_payload`."""
+    """The changes made by one entry. The extension may cache its own encoding of them in `for_mirrors`."""
 
     first_revision: int
     last_revision: int
@@ -100,7 +100,7 @@ class RecentBatch(Struct):
 class _LargeBatch:
     """A decoded and indexed history batch that is read incrementally."""
 
-    __slots__ = ("earlier", "events", "first_revision", "last_revision", "revisions", "size_bytes")
+    __slots__ = ("events", "first_revision", "last_revision", "previous_slots", "revisions", "size_bytes")
 
     def __init__(self, events: layout.Events, size_bytes: int) -> None:
         self.events = events
@@ -120,7 +120,7 @@ class _LargeBatch:
 
 
 class Feed:
-    __slots__ = ("_fresh", "_fresh_bytes", "_half_read", "_records", "_storage")
+    __slots__ = ("_batch_cache", "_recent", "_recent_bytes", "_records", "_storage")
 
     def __init__(self, storage: Storage, records: Records) -> None:
         self._storage = storage

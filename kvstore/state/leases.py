@@ -199,11 +199,11 @@ class Leases:
         requires read permission for each one, and the error does not reveal them.
         """
         lease = self.by_id.get(request.lease)
-        if lease is None or rights.reads.hold(b"", b""):
+        if lease is None or rights.reads.contains(b"", b""):
             return None
         if not rights.owns(lease.owner):
             return lease_not_found(request.lease)
-        if request.keys and not all(rights.reads.hold(key, None) for key in lease.keys):
+        if request.keys and not all(rights.reads.contains(key, None) for key in lease.keys):
             return Refused(f"{rights.name} may not read all records attached to lease {lease.id}", code="access_denied")
         return None
 
@@ -252,7 +252,7 @@ class LeaseChanges:
 
     __slots__ = (
         "_base",
-        "_more_keys",
+        "_key_deltas",
         "_usage",
         "attached",
         "changed",
@@ -473,7 +473,7 @@ class LeaseChanges:
 class LeaseMoves:
     """Tracks the records that one request moves between leases, so that limits are checked before anything changes."""
 
-    __slots__ = ("_changes", "_get", "_moved", "_new")
+    __slots__ = ("_changes", "_deltas", "_get", "_new")
 
     def __init__(self, changes: LeaseChanges, get: Callable[[bytes], bytes | None]) -> None:
         self._changes = changes
@@ -493,7 +493,7 @@ class LeaseMoves:
             records, added_bytes = self._move(lease, 1, len(key) + size_bytes)
             if lease != old_lease:
                 self._changes.check_key_count(lease, records)
-            elif not self._changes.rights.reads.hold(key, None):
+            elif not self._changes.rights.reads.contains(key, None):
                 self._changes.require_owned(lease)  # do not reveal whether the record is attached to this lease
             self._changes.check_bytes(lease, added_bytes, self._get)
 
@@ -516,7 +516,7 @@ class LeaseMoves:
         lease = changes.require(lease_id)
         added_bytes = self._deltas.get(lease_id, (0, 0))[1] + size_bytes - len(before)
         is_full = not lease.owner and changes.total_bytes(lease_id, self._get) + added_bytes > model.LEASE_BYTES_MAX
-        if not is_full or not changes.rights.reads.hold(key, None):
+        if not is_full or not changes.rights.reads.contains(key, None):
             self.write(key, before, lease_id, size_bytes)
             return lease_id
         deadline_s = -(-max(lease.deadline_ms, changes.now_ms + 1) // 1000)
@@ -542,7 +542,7 @@ class LeaseMoves:
         raise Refused("too many records end at this time; try again, or use another ttl", code=code)
 
     def finish(self) -> None:
-        """Grant the new shared leases. Call this once the request can no longer fail, and before applying its writes."""
+        """Grant the new shared leases. Call this once the request can no longer fail, before applying it."""
         for lease in self._new.values():
             self._changes.add(lease)
 

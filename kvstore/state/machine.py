@@ -81,7 +81,7 @@ from kvstore.state.feed import Cursor, Feed, KeyChange, LargeRevision, cursor_re
 from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX, Leases, list_leases
 from kvstore.state.mvcc import Overlay, ReadView, Records, Retention
 from kvstore.state.prefetch import predict_keys
-from kvstore.state.sessions import POSITION_BITS, TOO_MANY_SESSIONS, TTL_MS, Session, Sessions, expired_response
+from kvstore.state.sessions import POSITION_BITS, SESSION_EXPIRED, TOO_MANY_SESSIONS, TTL_MS, Session, Sessions
 from kvstore.state.sizes import count_page
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import (
@@ -170,7 +170,7 @@ class Machine:
         "_scrub_at_ms",
         "_sessions",
         "_stamped_index",
-        "_stopped",
+        "_stop_reason",
         "_storage",
         "_unflushed_bytes",
         "_unflushed_requests",
@@ -409,7 +409,7 @@ class Machine:
                 session = admitted
             # Authorise, unless the same permissions were checked before the request entered the log. Then execute.
             is_allowed = rights.is_admin or rights is allowed_by
-            if not is_allowed and (denied := _authorize(rights, request) or self.extension.refusal(request, rights)):
+            if not is_allowed and (denied := _authorize(rights, request) or self.extension.authorize(request, rights)):
                 response = denied
             elif kind in _OPERATIONS:
                 response = execute(view, request)  # type: ignore[arg-type]
@@ -521,10 +521,10 @@ class Machine:
         sessions, owner = self._sessions, view.leases.rights.number
         if isinstance(request, KeepSession):
             session = sessions.renew(item, owner)
-            return expired_response if session is None else codec.encode_result(SessionResult(session.id, TTL_MS))
+            return SESSION_EXPIRED if session is None else codec.encode_result(SessionResult(session.id, TTL_MS))
         if isinstance(request, CloseSession):
             if not sessions.close(item.session, owner):
-                return expired_response
+                return SESSION_EXPIRED
             return codec.encode_result(SessionResult(item.session, TTL_MS))
         if isinstance(request, OpenSession):
             if not sessions.has_room(owner, not view.leases.rights.is_admin):
@@ -539,7 +539,7 @@ class Machine:
             if request.revision > view.revision:
                 message = f"this backup is of another cluster: revision {request.revision} is in the future here"
                 return txn.encode_error(Refused(message, code="revision_in_future"))
-            self._next_backups = self._next_backups.after(request)
+            self._next_backups = self._next_backups.with_note(request)
             return codec.encode_result(DoneResult(view.revision))
         if isinstance(request, model.SkipRevisions):
             view.revision = view.compacted_revision = view.revision + model.RESTORED_AHEAD
@@ -551,7 +551,7 @@ class Machine:
         try:
             if isinstance(request, AccessRequest):
                 check_not_reserved(request, self.extension.prefix)
-                view.access = view.access.after(request, sessions.now_ms, view.revision)
+                view.access = view.access.with_change(request, sessions.now_ms, view.revision)
                 return codec.encode_result(DoneResult(view.revision))
             return codec.encode_result(self._execute_lease_request(view, id_bits, request))
         except Refused as error:
@@ -597,7 +597,7 @@ class Machine:
         if not count:
             for lease_id in self._leases.abandoned(view.access.is_removed):
                 if lease_id not in view.leases.changed:  # skip leases that this entry revoked or attached a record to
-                    view.leases.end(lease_id)
+                    view.leases.remove(lease_id)
                     count += 1
         return DoneResult(view.revision, count)
 
@@ -615,7 +615,7 @@ class Machine:
         for key in predict_keys([request], self.extension):
             self._storage.get(layout.CURRENT + key)
 
-    def refusal(self, request: model.Read, actor: int) -> bytes | None:
+    def authorize_read(self, request: model.Read, actor: int) -> bytes | None:
         """Return an encoded error if the client is not currently allowed to perform this read, otherwise None."""
         rights = self._access.rights(actor)
         if rights is None:
@@ -636,7 +636,7 @@ class Machine:
             return UNAUTHENTICATED
         if type(request) is OpenSession:
             return None if self._sessions.has_room(rights.number, not rights.is_admin) else TOO_MANY_SESSIONS
-        return _authorize(rights, request) or self.extension.refusal(request, rights, is_screening=True)
+        return _authorize(rights, request) or self.extension.authorize(request, rights, is_screening=True)
 
     def stored_response(self, write: codec.Write, actor: int) -> bytes | None:
         """Return the response to an earlier attempt at this write, or None."""

@@ -322,10 +322,10 @@ class Records:
     def _get_from_epoch(self, epoch: Epoch, key: bytes, revision: int, charge: _Charge = _no_charge) -> bytes | None:
         prefix = replaced_prefix(epoch.id) + escape(key) + TERMINATOR
         for _, entry in self._storage.scan(prefix, prefix + pack_u64(revision + 1), reverse=True):
-            return self._held(key, entry, revision, charge)
+            return self._resolve_version(key, entry, revision, charge)
         return None
 
-    def _held(self, key: bytes, entry: bytes, revision: int, charge: _Charge = _no_charge) -> bytes | None:
+    def _resolve_version(self, key: bytes, entry: bytes, revision: int, charge: _Charge = _no_charge) -> bytes | None:
         """Return an `i` entry's record if it was still live at `revision`. The entry must not be newer than that."""
         entry_format, kind, replaced_at = unpack_version_header(entry)
         check_format(entry_format)
@@ -360,7 +360,7 @@ class Records:
                     break
                 if not is_resolved and int.from_bytes(entry_key[-8:], "big") <= revision:
                     key = unescape(current_escaped)
-                    packed = self._held(key, entry, revision)
+                    packed = self._resolve_version(key, entry, revision)
                     if packed is not None:
                         is_resolved = True
                         yield key, packed
@@ -597,7 +597,7 @@ class Overlay:
     __slots__ = (
         "_base",
         "_base_revision",
-        "_known",
+        "_cache",
         "_prefetched_bytes",
         "_sorted",
         "access",

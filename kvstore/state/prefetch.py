@@ -38,7 +38,7 @@ def predict_keys(requests: Iterable[Mutation | Read], extension: Extension) -> l
             root = request.root  # type: ignore[union-attr]
             for block in request.blocks:  # type: ignore[union-attr]
                 parts += 1 + len(block.commands)
-                keys += extension.named_keys(root, block, _KEYS_MAX)
+                keys += extension.predict_keys(root, block, _KEYS_MAX)
         else:
             _collect_key(keys, request)
     return keys[:_KEYS_MAX]

@@ -69,7 +69,7 @@ _SNAPSHOT_BYTES_PER_ENTRY_MAX = 1024 * 1024
 # The number of entries between range deletes of obsolete `o` records.
 _TRIM_ENTRIES = 1024
 
-_EXPIRED = encode_error(Refused("the session is unknown or has expired; open a new one", code="session_expired"))
+SESSION_EXPIRED = encode_error(Refused("the session is unknown or has expired; open a new one", code="session_expired"))
 _STALE = encode_error(Refused("this sequence number was acknowledged before", code="stale_sequence"))
 _FULL = encode_error(
     Refused(
@@ -86,7 +86,7 @@ _BAD_SEQUENCE = encode_error(Refused("a sequence number in a session must be at 
 
 
 class Session:
-    __slots__ = ("acked_below", "id", "last_ms", "owner", "responses", "size_bytes", "unwritten")
+    __slots__ = ("acked_below", "id", "is_dirty", "last_ms", "owner", "responses", "size_bytes")
 
     def __init__(self, session_id: int, last_ms: int, owner: int) -> None:
         """Create a session that belongs to the access key numbered `owner`."""
@@ -124,13 +124,13 @@ class Sessions:
         "_by_owner",
         "_counts",
         "_deadlines",
+        "_dirty",
         "_ended",
         "_index",
         "_opened",
         "_outcomes",
         "_owners",
         "_response_bytes",
-        "_unwritten",
         "by_id",
         "now_ms",
         "outcomes_from",
@@ -167,7 +167,7 @@ class Sessions:
         """
         session = self.by_id.get(item.session)
         if session is None or session.owner != owner:
-            return _EXPIRED
+            return SESSION_EXPIRED
         self._touch(session, self.now_ms)
         seq, acked_below = item.seq, item.acked_below
         if acked_below > session.acked_below:
@@ -228,7 +228,7 @@ class Sessions:
         return True
 
     def abandoned(self, is_removed: Callable[[int], bool]) -> list[int]:
-        """Return up to `EXPIRED_PER_ENTRY_MAX` ids of sessions whose access key was removed, in a deterministic order."""
+        """Return up to `EXPIRED_PER_ENTRY_MAX` ids of sessions whose access key was removed, sorted by owner."""
         owners = sorted(filter(is_removed, self._by_owner))
         return list(
             islice((session_id for owner in owners for session_id in self._by_owner[owner]), EXPIRED_PER_ENTRY_MAX)
@@ -378,6 +378,3 @@ class Sessions:
         self._counts.add(session.owner, -1)
         self._response_bytes.add(session.owner, -session.memory_bytes)
         self._dirty.pop(session_id, None)
-
-
-expired_response = _EXPIRED

@@ -190,7 +190,7 @@ def end_lease(view: Overlay, lease_id: int) -> int:
         size_bytes += len(key) + len(before)
     view.write(dict.fromkeys(keys), replaced)
     view.budget.end_lease(len(keys), size_bytes)
-    view.leases.end(lease_id)
+    view.leases.remove(lease_id)
     return len(keys)
 
 
@@ -766,7 +766,7 @@ class _TopRecords:
     if it sorts after the cutoff.
     """
 
-    __slots__ = ("_first", "_keys_only", "_last", "_limit", "_reverse", "_size_bytes")
+    __slots__ = ("_candidates", "_cutoff", "_keys_only", "_limit", "_reverse", "_size_bytes")
 
     def __init__(self, request: Range) -> None:
         self._limit = min(request.limit or _RECORDS_MAX, _RECORDS_MAX)

@@ -715,7 +715,7 @@ def test_a_request_that_must_be_retried_may_still_acknowledge(monkeypatch: pytes
 
 
 def test_a_request_executes_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Sessions, "settle", lambda *_args: None)
+    monkeypatch.setattr(Sessions, "store_response", lambda *_args: None)
     requests = Requests()
     session = requests.open()
     requests.apply(session, 1, 1, model.Put(b"key", b"value"))

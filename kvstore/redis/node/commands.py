@@ -118,7 +118,7 @@ def is_forbidden(request: RunCommands, rights: Rights) -> bool:
         if words > _LOOKED_AT_MAX:
             return False
         records = islice(touched(request.root, block.database, block.commands[:4]), 4)
-        if all(rights.writes.hold(one.start, one.end) or not one.is_written for one in records):
+        if all(rights.writes.contains(one.start, one.end) or not one.is_written for one in records):
             return False
     return bool(request.blocks)
 
@@ -304,11 +304,11 @@ def _check_rights(rights: Rights, root: bytes, block: Block, work: Work, *, writ
     commands = (args if len(args) <= SHORT_ARGS_MAX else counted(args, work) for args in paced(block.commands, 1))
     for record in touched(root, block.database, commands):
         work.spend(2)
-        may = rights.writes.hold(record.start, record.end) if record.is_written or writes_all else True
-        if not (may and rights.reads.hold(record.start, record.end)):
+        may = rights.writes.contains(record.start, record.end) if record.is_written or writes_all else True
+        if not (may and rights.reads.contains(record.start, record.end)):
             raise RequestRefused(NO_PERMISSION)
     for watched in work.each(block.watched, 2):
-        if not rights.reads.hold(root + b"%d/%b" % (watched.database, watched.key), None):
+        if not rights.reads.contains(root + b"%d/%b" % (watched.database, watched.key), None):
             raise RequestRefused(NO_PERMISSION)
 
 
@@ -318,7 +318,7 @@ def _is_listed(shared: Shared, args: tuple[bytes, ...], rights: Rights) -> bool:
     if len(args) != 6 or not (args[1].isdigit() and len(args[1]) <= 2 and int(args[1]) < model.DATABASES):
         raise RequestRefused(_MISUSED)
     database = shared.database(int(args[1]))
-    if not (rights.is_admin or rights.reads.hold(database.prefix, model.prefix_end(database.prefix))):
+    if not (rights.is_admin or rights.reads.contains(database.prefix, model.prefix_end(database.prefix))):
         raise RequestRefused(NO_PERMISSION)
     return listings.digest(database, *args[2:5]) == args[5]
 

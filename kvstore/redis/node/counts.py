@@ -71,7 +71,7 @@ def shown(counts: RedisCounts, rights: Rights) -> bytes:
     """Return the reply to `block_replies.STATISTICS`, with only what the client could count itself."""
 
     def may_read(prefix: bytes) -> bool:
-        return rights.is_admin or rights.reads.hold(prefix, prefix_end(prefix))
+        return rights.is_admin or rights.reads.contains(prefix, prefix_end(prefix))
 
     databases: list[Reply] = [
         # A key that was deleted without Redis commands leaves its record in the expiry index for a while.

@@ -58,15 +58,15 @@ class RedisExtension:
         now_ms = None if context.now_ms is None else max(context.now_ms, committed.now_ms)
         return run_reads(view, request, rights, Moment(now_ms, committed, at.command_counts, False, context))
 
-    def refusal(self, request: object, rights: Rights, *, is_screening: bool = False) -> bytes | None:
+    def authorize(self, request: object, rights: Rights, *, is_screening: bool = False) -> bytes | None:
         if reach_of(rights).only_commands and could_forge(request):
             return _ONLY_BY_COMMANDS
         return _FORBIDDEN if is_screening and type(request) is RunCommands and is_forbidden(request, rights) else None
 
-    def named_keys(self, root: bytes, block: Block, most: int) -> list[bytes]:
+    def predict_keys(self, root: bytes, block: Block, limit: int) -> list[bytes]:
         """Take the first argument of each command for its only key."""
         database = root + b"%d/" % block.database
-        return [database + command[1] for command in block.commands[:most] if len(command) > 1]
+        return [database + command[1] for command in block.commands[:limit] if len(command) > 1]
 
     def only_reads(self, request: RunCommands, rights: Rights | None) -> bool:
         """All commands of a client that may write no Redis key are served as reads, which refuse those that write."""
@@ -75,7 +75,7 @@ class RedisExtension:
                 if args[0].upper() in _WRITES:
                     if rights is None or reach_of(rights).writes:
                         return False
-                    return self.refusal(request, rights, is_screening=True) is None
+                    return self.authorize(request, rights, is_screening=True) is None
         return True
 
     def growth(self, request: RunCommands) -> Literal["none", "mixed", "only"]:

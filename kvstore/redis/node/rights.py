@@ -31,11 +31,15 @@ class Reach(NamedTuple):
 
 @lru_cache(maxsize=ACCESS_KEYS_MAX)  # `Rights` never change
 def reach_of(rights: Rights) -> Reach:
-    reads_all, writes_all, writes = rights.reads.hold(*_ALL), rights.writes.hold(*_ALL), rights.writes.overlap(*_ALL)
+    reads_all, writes_all, writes = (
+        rights.reads.contains(*_ALL),
+        rights.writes.contains(*_ALL),
+        rights.writes.overlaps(*_ALL),
+    )
     return Reach(
-        uses=writes or rights.reads.overlap(*_ALL),
+        uses=writes or rights.reads.overlaps(*_ALL),
         writes=writes,
-        has_all=reads_all and writes_all and not rights.appends.overlap(*_ALL),
+        has_all=reads_all and writes_all and not rights.appends.overlaps(*_ALL),
         only_commands=(not writes_all and any(map(_is_redis_key, rights.writes.prefixes)))
         or (not reads_all and any(map(_is_redis_key, rights.reads.prefixes))),
     )

@@ -311,7 +311,7 @@ class Reads:
         request = read.request
         actor = NOBODY if read.connection is None else read.connection.actor
         is_commands = type(request) is model.RunCommands  # each block is authorised separately
-        rejection = None if is_commands else self._machine().refusal(request, actor)
+        rejection = None if is_commands else self._machine().authorize_read(request, actor)
         if rejection is not None:
             read.reply(codec.Answer(read.id, Raw(rejection)))
             return len(rejection)

@@ -62,7 +62,7 @@ class SlowRequests:
         visible.sort(key=lambda request: -request.seconds)
         # Programs that share a write-only access key must not see which keys the others write.
         return tuple(
-            request if permissions.reads.hold(request.key, None) else replace(request, key=b"")
+            request if permissions.reads.contains(request.key, None) else replace(request, key=b"")
             for request in visible[:_REPORTED_MAX]
         )
 

@@ -97,8 +97,8 @@ class _Intent:
         self, request: IntentBegin, permissions: Rights, actor: int, grant: Callable[[_Intent], None], timer: Countdown
     ) -> None:
         def is_permitted(start: bytes, end: bytes | None = None) -> bool:
-            may_write = permissions.writes.hold(start, end) and not permissions.appends.overlap(start, end)
-            return may_write and permissions.reads.hold(start, end)
+            may_write = permissions.writes.contains(start, end) and not permissions.appends.overlaps(start, end)
+            return may_write and permissions.reads.contains(start, end)
 
         self.id = (actor, request.session, request.number)
         self.hold_s = request.hold_ms / 1000
@@ -283,7 +283,7 @@ class WriteIntents:
             written = list(islice(self._machine().extension.written_keys(request.root, block), _KEYS_MAX - keys))
             keys += len(written)
             for key in dict.fromkeys(written):
-                if key in self._readers and permissions.writes.hold(key, None):
+                if key in self._readers and permissions.writes.contains(key, None):
                     yield index, key
 
     def gone(self, connection: ClientConnection) -> None:

@@ -73,7 +73,7 @@ class Access:
       point. Keys that came from a backup or from release 1.0.0 have no entry.
     """
 
-    __slots__ = ("_digest", "_hashes", "_rights", "_without", "by_name", "changed_at", "last_number", "revoked")
+    __slots__ = ("_default_rights", "_digest", "_hashes", "_rights", "by_name", "changed_at", "last_number", "revoked")
 
     def __init__(self, by_name: dict[str, AccessKey], last_number: int, revoked: dict[str, int] | None = None) -> None:
         self.by_name = by_name
@@ -114,7 +114,7 @@ class Access:
         return self._rights.get(actor, self._default_rights)
 
     def caller(self, actor: int) -> int:
-        """Return the fair-share identity of an actor (`kvstore/shares.py`), which is the same for all secrets of a key."""
+        """Return the fair-share identity of an actor (`kvstore/shares.py`), shared by all of a key's secrets."""
         rights = self._rights.get(actor, self._default_rights)
         return NOBODY if rights is None else ADMINS if rights.is_admin else rights.number
 
@@ -172,7 +172,7 @@ class Access:
 
     # --- updates ------------------------------------------------------------------------------------------------------
 
-    def after(self, request: AccessRequest, log_time_ms: int, revision: int) -> Access:
+    def with_change(self, request: AccessRequest, log_time_ms: int, revision: int) -> Access:
         """Return a copy with the request applied, recording `revision` in `changed_at`. Raises `Refused`."""
         if isinstance(request, model.RevokeCertificates):
             return self._with_revocation(request)
@@ -293,7 +293,7 @@ def check_not_reserved(request: AccessRequest, prefix: bytes) -> None:
 
     This could not be enforced, because commands also modify records that they do not name, such as expired ones.
     """
-    if Prefixes(getattr(request, "append", None) or ()).overlap(prefix, model.prefix_end(prefix)):
+    if Prefixes(getattr(request, "append", None) or ()).overlaps(prefix, model.prefix_end(prefix)):
         raise Refused(f"the keys below {prefix.decode()} cannot be append-only: choose a prefix that has none of them")
 
 

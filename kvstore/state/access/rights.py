@@ -88,7 +88,7 @@ class Prefixes:
                 self._starts.append(prefix)
                 self._ends.append(end)
 
-    def hold(self, start: bytes, end: bytes | None) -> bool:
+    def contains(self, start: bytes, end: bytes | None) -> bool:
         """Return whether the set contains the key `start`, or the whole range. True for an empty range."""
         if end is None:
             return start.startswith(self.prefixes)
@@ -100,7 +100,7 @@ class Prefixes:
         bound = self._ends[index]
         return not bound or bool(end and end <= bound)
 
-    def overlap(self, start: bytes, end: bytes | None) -> bool:
+    def overlaps(self, start: bytes, end: bytes | None) -> bool:
         """Return whether the set contains the key `start`, or any key in the range."""
         if end is None:
             return start.startswith(self.prefixes)
@@ -116,7 +116,7 @@ class Rights:
     """The permissions of one access key. `name` describes the key in error messages."""
 
     __slots__ = (
-        "_owned",
+        "_read_write",
         "appends",
         "is_admin",
         "name",
@@ -179,14 +179,14 @@ class Rights:
 
     def check_read(self, start: bytes, end: bytes | None) -> None:
         """Raise `Refused(access_denied)` if the key may not read this key or range."""
-        if not self.reads.hold(start, end):
+        if not self.reads.contains(start, end):
             raise self._denied_error("read", start, end)
 
     def check_write(self, start: bytes, end: bytes | None) -> None:
         """Raise `Refused(access_denied)` if the key may not write this key or range."""
-        if self.appends.prefixes and self.appends.overlap(start, end):
+        if self.appends.prefixes and self.appends.overlaps(start, end):
             raise self._denied_error("change or delete", start, end, ": it may only append there")
-        if not self.writes.hold(start, end):
+        if not self.writes.contains(start, end):
             raise self._denied_error("write", start, end)
 
     def may_write(self, key: bytes) -> bool:

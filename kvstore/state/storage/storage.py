@@ -378,7 +378,7 @@ class _Snapshot:
     the value of `RecentDeletions.writes` when they were opened.
     """
 
-    __slots__ = ("deletions", "far", "near", "scans")
+    __slots__ = ("deletions", "limited", "scans", "unlimited")
 
     def __init__(self) -> None:
         self.scans = self.deletions = 0
@@ -399,18 +399,18 @@ class RocksStorage:
     """
 
     __slots__ = (
-        "_caching",
         "_compactor",
         "_db",
         "_deleted",
         "_edges",
+        "_fill_cache_options",
         "_gaps",
         "_get",
         "_is_read_only",
         "_marks",
-        "_moment",
         "_path",
         "_recent",
+        "_snapshot",
         "_splits",
         "_undo",
         "_write_options",

@@ -160,4 +160,4 @@ def _read(machine: Machine, request: Any, actor: int) -> list[bytes]:
         return [machine.changes_page(request, _NOW_MS, _NOW_MS)]
     if isinstance(request, model.Export):
         return [codec.encode_result(model.ExportPage(0, 0, 0, *machine.start_export().page(request.limit)))]
-    return [machine.refusal(request, actor) or machine.read(request)]
+    return [machine.authorize_read(request, actor) or machine.read(request)]

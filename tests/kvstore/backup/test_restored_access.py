@@ -160,7 +160,7 @@ def test_a_key_may_do_exactly_what_it_could_do_all_the_time(states: list[AccessK
     def allowed(key: AccessKey) -> set[tuple[object, ...]]:
         rights, found = Rights(key), {("admin",)} if key.admin else set[tuple[object, ...]]()
         for record in (b"a", b"ab", b"b", b"c"):
-            found |= {("read", record)} if rights.reads.hold(record, None) else set()
+            found |= {("read", record)} if rights.reads.contains(record, None) else set()
             found |= {("write", record)} if rights.may_write(record) else set()
             found |= {("create", record)} if record.startswith(rights.puts) else set()
         return found

@@ -27,7 +27,7 @@ async def test_results_are_true_only_if_something_was_there(kv: Client) -> None:
     assert await kv.range(prefix="a", count_only=True)
     assert [bool(await kv.delete("a")) for _ in range(2)] == [True, False]
     assert not await kv.range(prefix="a")
-    with pytest.raises(TypeError, match="only the store knows"):
+    with pytest.raises(TypeError, match="only be evaluated by the store"):
         bool(kvstore.absent("a"))
 
 

@@ -37,7 +37,7 @@ def test_an_address_has_a_host_and_a_port(address: str, host: str, port: int) ->
 async def test_invalid_addresses_are_refused_everywhere(address: str) -> None:
     with pytest.raises(ValueError, match="is not host:port"):
         split_address(address)
-    with pytest.raises(Refused, match="write host:port"):
+    with pytest.raises(Refused, match="expected host:port"):
         check_address(address)
     with pytest.raises(ValueError, match="host:port"):
         kvstore.connect(address)

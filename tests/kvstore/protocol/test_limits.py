@@ -38,12 +38,12 @@ def nested(depth: int, innermost: Put | Range) -> Txn:
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        ({"success": ["x"]}, r"an operation is a Put, .* not str \(operation 0\)"),
-        ({"success": "x"}, r"an operation is a Put, .* not str \(operation 0\)"),
+        ({"success": ["x"]}, r"an operation must be a Put, .* not str \(operation 0\)"),
+        ({"success": "x"}, r"an operation must be a Put, .* not str \(operation 0\)"),
         ({"failure": [Put(b"a", b""), Txn((), (None,), ())]}, r"not NoneType \(operation 1\.0\)"),  # type: ignore[arg-type]
         ({"success": [Compare(b"a", Target.VERSION, Relation.EQUAL, 0)]}, "not Compare"),
-        ({"compare": ["x"], "success": [Put(b"a", b"")]}, "a compare is a Compare, not str"),
-        ({"compare": ["x"], "success": [Range(b"a")]}, "a compare is a Compare, not str"),
+        ({"compare": ["x"], "success": [Put(b"a", b"")]}, "a condition must be a Compare, not str"),
+        ({"compare": ["x"], "success": [Range(b"a")]}, "a condition must be a Compare, not str"),
     ],
 )
 async def test_a_wrong_type_in_a_transaction_is_a_type_error_with_a_text(

@@ -73,7 +73,7 @@ def test_a_raised_version_is_kept_and_never_falls(monkeypatch: pytest.MonkeyPatc
     assert open_machine(disk.open, "state").version == NEXT
     disk.crash()
     monkeypatch.undo()
-    with pytest.raises(StartupError, match=f"is of version {NEXT}") as caught:
+    with pytest.raises(StartupError, match=f"has version {NEXT}") as caught:
         open_machine(disk.open, "state")
     assert caught.value.code == "data_format_newer"
 
@@ -82,7 +82,7 @@ def test_an_entry_of_an_unknown_version_does_not_change_the_version() -> None:
     disk = MemoryDisk()
     machine = open_machine(disk.open, "state")
     apply(machine, PUT)
-    with pytest.raises(StartupError, match=f"entry 2 is of version {versions.VERSION + 1}") as caught:
+    with pytest.raises(StartupError, match=f"entry 2 has version {versions.VERSION + 1}") as caught:
         apply(machine, model.RaiseVersion(versions.VERSION + 1))
     assert caught.value.code == "data_format_newer"
     assert (machine.version, machine.applied_index) == (versions.OLDEST, 1)

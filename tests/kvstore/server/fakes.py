@@ -87,7 +87,7 @@ class FakeMachine:
             self.leases_due -= 1
         return model.DoneResult(self.revision)
 
-    def refusal(self, request: model.Read, actor: int) -> bytes | None:
+    def authorize_read(self, request: model.Read, actor: int) -> bytes | None:
         return None
 
     def stored_response(self, write: codec.Write, actor: int) -> bytes | None:

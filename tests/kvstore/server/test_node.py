@@ -487,7 +487,7 @@ def test_addresses_that_others_can_reach(address: str) -> None:
 
 @pytest.mark.parametrize("address", ["[::1", "[::1:1", "::1]:1", "[]:1", "h:65536", "h:"])
 def test_invalid_addresses(address: str) -> None:
-    with pytest.raises(StartupError, match="give an address as host:port") as refused:
+    with pytest.raises(StartupError, match="specify the address as host:port") as refused:
         is_loopback_address(address)
     assert refused.value.code == "startup_failed"
 

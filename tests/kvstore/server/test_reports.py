@@ -80,16 +80,16 @@ def test_the_alarms_of_backups_begin_and_end() -> None:
 
     now = 1000 * HOUR_MS
     assert BackupNotes().alarms(now) == ()
-    notes = BackupNotes().after(note(now))
-    assert notes.after(note(now + 1, HOUR_MS, following=False)) == notes  # a file with an older state
-    assert notes.after(note(now + HOUR_MS, following=False)).alarms(now + HOUR_MS) == ("backup_late",)
+    notes = BackupNotes().with_note(note(now))
+    assert notes.with_note(note(now + 1, HOUR_MS, following=False)) == notes  # a file with an older state
+    assert notes.with_note(note(now + HOUR_MS, following=False)).alarms(now + HOUR_MS) == ("backup_late",)
     assert notes.alarms(2 * now) == ()
-    failed = notes.after(note(now + 1, problem="gap"))
+    failed = notes.with_note(note(now + 1, problem="gap"))
     assert failed.alarms(2 * now) == ("backup_failed",)
-    assert failed.after(note(now + 2)).alarms(now + 2) == ("backup_failed",)
-    assert failed.after(note(now + 2 * HOUR_MS)).alarms(now + 2 * HOUR_MS) == ()
-    wrong_clock = notes.after(note(2 * now))
-    assert wrong_clock.after(note(now)) == notes
+    assert failed.with_note(note(now + 2)).alarms(now + 2) == ("backup_failed",)
+    assert failed.with_note(note(now + 2 * HOUR_MS)).alarms(now + 2 * HOUR_MS) == ()
+    wrong_clock = notes.with_note(note(2 * now))
+    assert wrong_clock.with_note(note(now)) == notes
 
 
 async def test_a_client_is_told_only_what_its_key_may_see(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

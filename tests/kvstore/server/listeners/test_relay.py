@@ -294,7 +294,7 @@ def test_between_nodes_with_certificates_no_secret_is_shown(pki: Pki, monkeypatc
     """So clients that prove their access key by a certificate can use a relay as well: they have no secret."""
     with running(Cluster(pki)) as cluster:
         cluster.do(cluster.client("n1").access_add("ops", admin=True, secret=SECRET))
-        monkeypatch.setattr(Access, "hash_of", lambda _access, _actor: b"")
+        monkeypatch.setattr(Access, "secret_hash", lambda _access, _actor: b"")
         cluster.do(cluster.client("n2", name="ops").put(b"a", b"1"))
 
 

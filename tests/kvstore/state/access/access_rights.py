@@ -142,7 +142,7 @@ def compare(seed: int, count: int) -> tuple[int, int]:
             is_read = isinstance(request, (Range, ListLeases, ListAccess, Export, ReadChanges, Digest))
             where = f"seed {seed}: {request} with {key}"
             if is_read:
-                refused = machine.refusal(request, ACTOR)
+                refused = machine.authorize_read(request, ACTOR)
                 assert refused != UNAUTHENTICATED
                 assert (refused is None) is expected, where
             if not is_read or isinstance(request, Range):

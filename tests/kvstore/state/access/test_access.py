@@ -66,7 +66,7 @@ class Setup(StateNode):
 
     def refusal(self, request: Any, actor: int) -> str:
         """Return the code of the refusal, or nothing."""
-        refused = self.machine.refusal(request, actor)
+        refused = self.machine.authorize_read(request, actor)
         return "" if refused is None else code_of(decoded([refused])[0])
 
 
@@ -145,13 +145,13 @@ def test_a_range_may_be_held_by_several_prefixes_without_a_gap(
     prefixes: tuple[bytes, ...], whole: list[tuple[bytes, bytes]], not_whole: list[tuple[bytes, bytes]]
 ) -> None:
     held = Prefixes(prefixes)
-    assert [held.hold(*range_) for range_ in whole] == [True] * len(whole)
-    assert [held.hold(*range_) for range_ in not_whole] == [False] * len(not_whole)
+    assert [held.contains(*range_) for range_ in whole] == [True] * len(whole)
+    assert [held.contains(*range_) for range_ in not_whole] == [False] * len(not_whole)
 
 
 def test_a_list_needs_the_right_to_read_everything() -> None:
     setup = Setup()
-    refused = setup.machine.refusal(ListAccess(), setup.shop)
+    refused = setup.machine.authorize_read(ListAccess(), setup.shop)
     assert refused is not None
     assert decoded([refused])[0].message == "the access key 'shop' may not read all keys"
 
@@ -307,7 +307,7 @@ def test_the_keys_under_a_lease_are_hidden_from_its_owner_without_the_right_to_r
     setup.sent(Put(b"order/1", b"", 7), setup.shop)
     assert setup.refusal(DescribeLease(7, keys=True), setup.shop) == ""
     setup.sent(SetAccess("shop", False, read=(b"order/2",)), setup.ops)
-    refused = setup.machine.refusal(DescribeLease(7, keys=True), setup.shop)
+    refused = setup.machine.authorize_read(DescribeLease(7, keys=True), setup.shop)
     assert refused is not None
     assert code_of(decoded([refused])[0]) == "access_denied"
     assert b"order" not in refused

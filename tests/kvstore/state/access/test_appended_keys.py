@@ -31,7 +31,7 @@ def test_keys_have_the_revision_and_count_the_appends_of_nested_transactions() -
 
 @pytest.mark.parametrize("key", [b"", b"log/42", FIRST + b"\n", FIRST[5:], FIRST.replace(b"01-", b"+1-")])
 def test_other_keys_have_no_position(key: bytes) -> None:
-    with pytest.raises(ValueError, match="ends like"):
+    with pytest.raises(ValueError, match="must end like"):
         append_position(key)
 
 

@@ -209,14 +209,14 @@ async def test_only_an_admin_revokes(tmp_path: Path, pki: Pki) -> None:
 
 def test_revocations_only_grow_and_are_bounded() -> None:
     access = Access({}, NODE, {str(number): 5 for number in range(model.REVOKED_NAMES_MAX)})
-    assert access.after(model.RevokeCertificates("7", 3), 0, 0).revoked["7"] == 5
-    assert access.after(model.SetAccess("ops", True, admin=True), 0, 0).revoked == access.revoked
+    assert access.with_change(model.RevokeCertificates("7", 3), 0, 0).revoked["7"] == 5
+    assert access.with_change(model.SetAccess("ops", True, admin=True), 0, 0).revoked == access.revoked
     with pytest.raises(Refused) as caught:
-        access.after(model.RevokeCertificates("new", 9), 0, 0)
+        access.with_change(model.RevokeCertificates("new", 9), 0, 0)
     assert caught.value.code == "too_many_revocations"
     assert (
-        access.after(model.RevokeCertificates("7", 0), 0, 0)
-        .after(model.RevokeCertificates("new", 9), 0, 0)
+        access.with_change(model.RevokeCertificates("7", 0), 0, 0)
+        .with_change(model.RevokeCertificates("new", 9), 0, 0)
         .revoked["new"]
     )
 

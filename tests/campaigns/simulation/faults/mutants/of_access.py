@@ -27,14 +27,14 @@ def reads_are_judged_when_they_come(patches: Patches) -> None:
         (
             "    self._next_round.append(read)",
             "    actor = NOBODY if read.connection is None else read.connection.actor\n"
-            "    refused = self._machine().refusal(read.request, actor)\n"
+            "    refused = self._machine().authorize_read(read.request, actor)\n"
             "    if refused is not None:\n"
             "        read.reply(codec.Answer(read.id, Raw(refused)))\n"
             "        return\n"
             "    self._next_round.append(read)",
         ),
     )
-    patches.rewrite(Reads, "_respond", ("self._machine().refusal(request, actor)", "None"))
+    patches.rewrite(Reads, "_respond", ("self._machine().authorize_read(request, actor)", "None"))
 
 
 @mutant("X17c", aim="changing rights")

@@ -15,7 +15,7 @@ def keep_alive_adds_nothing(patches: Patches) -> None:
     """A keep-alive succeeds, but does not extend the lease."""
     patches.rewrite(
         LeaseChanges,
-        "keep",
+        "renew",
         ("Lease(lease_id, lease.ttl_ms, now_ms + lease.ttl_ms, lease.keys, lease.size_bytes, lease.owner)", "lease"),
     )
 
@@ -39,7 +39,7 @@ def records_outlive_their_lease(patches: Patches) -> None:
         "end_lease",
         (
             "view.write(dict.fromkeys(keys), replaced)",
-            "[view.leases.written(key, None, replaced[key]) for key in keys]",
+            "[view.leases.track_write(key, None, replaced[key]) for key in keys]",
         ),
     )
 

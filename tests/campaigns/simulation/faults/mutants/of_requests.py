@@ -153,13 +153,13 @@ def refused_transaction_happens_in_part(patches: Patches) -> None:
     """When an operation of a transaction is refused, the writes before it stay."""
     patches.rewrite(
         txn,
-        "_transaction",
+        "_execute_txn",
         (
-            "    result = run.transaction(txn)\n",
+            "    result = executor.run_txn(txn)\n",
             "    try:\n"
-            "        result = run.transaction(txn)\n"
+            "        result = executor.run_txn(txn)\n"
             "    except Refused:\n"
-            "        run.finish()\n"
+            "        executor.finish()\n"
             "        raise\n",
         ),
     )

@@ -44,7 +44,7 @@ def catching_up_skips_the_revisions_of_one_batch(patches: Patches) -> None:
 @mutant("X15e")
 def previous_record_is_from_before_the_batch(patches: Patches) -> None:
     """If one batch changes a key twice, the second event shows the record from before the batch."""
-    patches.rewrite(feed, "_changes", ("before.get(key, change.before)", "change.before"))
+    patches.rewrite(feed, "_build_changes", ("before.get(key, change.before)", "change.before"))
 
 
 @mutant("X15f")
