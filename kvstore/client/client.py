@@ -916,7 +916,7 @@ class Client(Traceable):
         )
         stream = Stream(state.loop, state.pool, state.rng, options, self._timeout(timeout), state.streams.pop)
         state.streams[stream] = None
-        stream.begin()
+        stream.subscribe()
         return Watch(stream, marks)
 
     # --- optimistic transactions --------------------------------------------------------------------------------------
@@ -968,7 +968,7 @@ class Client(Traceable):
         retries = RetryState(self, attempts, timeout)
         try:
             while True:
-                txn = retries.begin()
+                txn = retries.start_attempt()
                 try:
                     async with txn:
                         with transaction_scope(self, txn):

@@ -443,7 +443,7 @@ class SyncClient(Traceable):
     certificates_revoke = _blocking(Client.certificates_revoke)
     certificates_revoked = _blocking(Client.certificates_revoked)
 
-    if TYPE_CHECKING:  # `_sync_client` would keep only the first overload
+    if TYPE_CHECKING:  # `_blocking` would keep only the first overload
 
         @overload  # type: ignore[no-overload-impl]
         def get(
@@ -512,7 +512,7 @@ class SyncClient(Traceable):
 
         try:
             while True:
-                attempt = retries.begin()
+                attempt = retries.start_attempt()
                 txn = SyncTransaction(thread, attempt)
                 try:
                     with txn, transaction_scope(thread.client, attempt):

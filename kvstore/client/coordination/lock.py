@@ -192,7 +192,7 @@ class Lock(AsyncOnlyContext):
         predecessors = [record.key for record in result.ranges[0].records]
         while predecessors:
             await waiter.wait_for_change(kv.watch(predecessors[0], from_revision=revision + 1, puts=False))
-            predecessors, revision = await self._look(predecessors, token, waiter)
+            predecessors, revision = await self._refresh_predecessors(predecessors, token, waiter)
         if lease.lost:
             raise _lock_lost_error()
         self.token = token
@@ -208,7 +208,9 @@ class Lock(AsyncOnlyContext):
             sort=SortBy.CREATE_REVISION,
         )
 
-    async def _look(self, predecessors: list[bytes], token: int, waiter: _Waiter) -> tuple[list[bytes], int]:
+    async def _refresh_predecessors(
+        self, predecessors: list[bytes], token: int, waiter: _Waiter
+    ) -> tuple[list[bytes], int]:
         """Return the `predecessors` that still exist, nearest first, and the revision of the read.
 
         If none remain, the list contains the holder's key, or is empty if this client is the holder. Raises
@@ -317,7 +319,7 @@ class Election:
 
     async def leader(self, *, timeout: float | None = None) -> Record | None:
         """Return the current leader's record, containing the value passed to `campaign`, or `None`."""
-        return _first_record(await self._look(timeout))
+        return _first_record(await self._read_leader(timeout))
 
     async def observe(self) -> AsyncIterator[Record | None]:
         """Yield the current leader, then each new one. `None` means that there is no leader.
@@ -328,7 +330,7 @@ class Election:
         waiter = _Waiter()
         last_token: int | None = None
         while True:
-            result = await waiter.read(self._look)
+            result = await waiter.read(self._read_leader)
             leader = _first_record(result)
             token = leader.create_revision if leader is not None else 0
             if token != last_token:
@@ -336,7 +338,7 @@ class Election:
                 yield leader
             await waiter.wait_for_change(self._client.watch(prefix=self._prefix, from_revision=result.revision + 1))
 
-    async def _look(self, timeout_s: float | None) -> RangeResult:
+    async def _read_leader(self, timeout_s: float | None) -> RangeResult:
         return await self._client.range(prefix=self._prefix, sort=SortBy.CREATE_REVISION, limit=1, timeout=timeout_s)
 
 

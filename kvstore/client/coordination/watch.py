@@ -105,7 +105,7 @@ class Stream:
 
     # --- consumer interface -------------------------------------------------------------------------------------------
 
-    async def more(self) -> None:
+    async def wait_for_update(self) -> None:
         """Wait for events, progress, or the end of the stream."""
         if self.ready or self.error is not None:
             return
@@ -124,7 +124,7 @@ class Stream:
         self._buffered_bytes -= size_bytes
         self._credit(size_bytes)
         if self._is_full and self._free_bytes >= WINDOW_BYTES // 4:
-            self.begin()
+            self.subscribe()
         self._credit_partial()
 
     def close(self, error: KvError) -> None:
@@ -150,7 +150,7 @@ class Stream:
 
     # --- subscription -------------------------------------------------------------------------------------------------
 
-    def begin(self) -> None:
+    def subscribe(self) -> None:
         """Subscribe on a node, or wait in the pool if none is connected."""
         self._is_full = self._free_bytes < WINDOW_BYTES // 4
         if self._is_full:
@@ -223,7 +223,7 @@ class Stream:
 
     def wake(self) -> None:
         self._is_waiting = False
-        self.begin()
+        self.subscribe()
 
     def reject(self, error: KvError) -> None:
         self._is_waiting = False
@@ -236,10 +236,10 @@ class Stream:
             return
         self._arm_timeout()
         if self._attempts == 0:
-            self.begin()  # the watch was healthy until now, so fail over without backoff
+            self.subscribe()  # the watch was healthy until now, so fail over without backoff
             return
         delay_s = backoff_s(self._attempts, BACKOFF_MIN_S, BACKOFF_MAX_S, self._rng.random())
-        self._retry_timer.start(delay_s, self.begin)
+        self._retry_timer.start(delay_s, self.subscribe)
 
     def _on_timeout(self) -> None:
         link, self._link = self._link, None
@@ -404,7 +404,7 @@ class Watch(AsyncOnlyContext):
         """Wait until the watch is established. Raises the same errors as iterating."""
         stream = self._stream
         while not stream.is_established and stream.error is None:
-            await stream.more()
+            await stream.wait_for_update()
         if stream.error is not None and not stream.is_established:
             raise stream.error
 
@@ -481,7 +481,7 @@ class Watch(AsyncOnlyContext):
         while not stream.ready and not self._is_closed:
             if stream.error is not None:
                 raise stream.error
-            await stream.more()
+            await stream.wait_for_update()
         if self._is_closed:
             return False
         events, self._current_revision, self._current_bytes = stream.ready.popleft()

@@ -174,7 +174,7 @@ class Member:
 
     # --- releasing partitions -----------------------------------------------------------------------------------------
 
-    async def shed(self) -> None:
+    async def shed_loop(self) -> None:
         """Release surplus partitions. Returns after `stop`, or when only revoking the lease can free them."""
         dispatcher, reported_run = self._dispatcher, None
         while True:

@@ -232,7 +232,7 @@ class Worker:
         member.set_dispatcher(dispatcher)
         tasks = [
             group.create_task(member.balance_loop()),
-            group.create_task(member.shed()),
+            group.create_task(member.shed_loop()),
             group.create_task(lost.wait()),
         ]
         try:

@@ -87,7 +87,17 @@ class RetryState:
     `has_intent`. Only `start_attempt` may be called outside the client's event loop.
     """
 
-    __slots__ = ("_began", "_client", "_failed", "_intent", "_left", "_made", "_timeout", "_took_s", "_wait_s")
+    __slots__ = (
+        "_attempts_left",
+        "_attempts_made",
+        "_client",
+        "_failed_commit",
+        "_first_read_at",
+        "_intent",
+        "_last_duration_s",
+        "_timeout",
+        "_wait_budget_s",
+    )
 
     def __init__(self, client: IntentClient, attempts: int, timeout: float | None) -> None:
         check_int("attempts", attempts)
@@ -107,7 +117,7 @@ class RetryState:
         """True while the leader may consider this transaction to be holding or waiting for an intent."""
         return self._intent is not None
 
-    def begin(self) -> Transaction:
+    def start_attempt(self) -> Transaction:
         """Return the transaction for the next attempt."""
         self._attempts_left -= 1
         self._attempts_made += 1
@@ -216,7 +226,7 @@ class WriteIntent:
         self.keys: set[bytes] = set()
         """The keys that the intent protects."""
 
-    async def take(self, keys: Iterable[bytes], wait_s: float, duration_s: float) -> None:
+    async def acquire(self, keys: Iterable[bytes], wait_s: float, duration_s: float) -> None:
         """Wait for a read-write intent on as many of `keys` as fit in one request.
 
         Earlier writes may still be in flight, and only `read` waits for them.
@@ -227,7 +237,7 @@ class WriteIntent:
             if await self._request_part(batch, batch, remaining_s, duration_s) is not False:
                 return
 
-    async def guard(self, keys: Iterable[bytes], duration_s: float) -> bool:
+    async def extend(self, keys: Iterable[bytes], duration_s: float) -> bool:
         """Extend the intent to more keys. Returns True if any were added."""
         remaining, parts = [key for key in keys if key not in self.keys], list[tuple[bytes, ...]]()
         while remaining and len(self._parts) + len(parts) < _PARTS_MAX:
@@ -247,10 +257,10 @@ class WriteIntent:
     def commit(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
         """Send a write ahead of the blocked ones, and release the intent. Errors are as for `Client.run_commands`."""
         call = self._client._submit_write(request, timeout_s)
-        self.end(call)
+        self.release(call)
         return cast("asyncio.Future[CommandsResult]", call.future)
 
-    def end(self, commit: WriteCall | None = None) -> None:
+    def release(self, commit: WriteCall | None = None) -> None:
         """Release the intent, if there is one. Does not wait for the response."""
         parts, self._parts, self.keys = self._parts, [], set()
         for part in parts:

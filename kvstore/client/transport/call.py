@@ -55,8 +55,8 @@ class Call:
     __slots__ = (
         "_dispatcher",
         "_frame_id",
+        "_is_done",
         "_link",
-        "_over",
         "_timer",
         "address",
         "attempts",
@@ -252,7 +252,7 @@ class Call:
 class ReadCall(Call):
     """A read, which is safe to retry on any node."""
 
-    __slots__ = ("_level", "_min_revision", "_request", "_unreadable_at")
+    __slots__ = ("_failed_links", "_level", "_min_revision", "_request")
 
     def __init__(
         self,
@@ -346,7 +346,7 @@ class AdminCall(Call):
 class Dispatcher:
     """Sends and retries calls, and enforces their deadlines."""
 
-    __slots__ = ("_chance", "_deadlines", "_loop", "_next_id", "_pool", "_reads")
+    __slots__ = ("_deadlines", "_loop", "_next_id", "_pool", "_reads", "_rng")
 
     def __init__(
         self,

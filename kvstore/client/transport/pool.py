@@ -110,26 +110,26 @@ class Link:
 
     __slots__ = (
         "_failures",
-        "_handshaking",
-        "_is_refused",
+        "_handshake_rejected",
+        "_handshake_timer",
         "_opening_since",
         "_pool",
-        "_renewing",
+        "_secret_timer",
         "_welcome",
         "address",
         "channel",
         "deposed",
-        "given",
+        "is_configured",
         "last_error",
+        "leaderless_since",
         "name",
+        "no_leader_reason",
         "probing",
-        "refusal",
+        "rejection",
         "relays",
         "retry_at",
+        "seen_in_cluster",
         "state",
-        "useless_since",
-        "was_ours",
-        "why_no_leader",
     )
 
     def __init__(self, pool: Pool, address: str, is_configured: bool) -> None:
@@ -204,13 +204,13 @@ class Link:
         )
         key = self._pool.credentials
         if key is not None and key.file is not None:
-            self._secret_timer.start(POLL_S, self._follow, key, key.current_secret)
+            self._secret_timer.start(POLL_S, self._poll_secret, key, key.current_secret)
         channel.send(self._pool.hello(), self)
 
-    def _follow(self, key: Credentials, sent_secret: str) -> None:
+    def _poll_secret(self, key: Credentials, sent_secret: str) -> None:
         """Reconnect when the secret file changes, so that no request fails when the old secret expires."""
         if key.current_secret == sent_secret:
-            self._secret_timer.start(POLL_S, self._follow, key, sent_secret)
+            self._secret_timer.start(POLL_S, self._poll_secret, key, sent_secret)
         else:
             self.close("the access key has a new secret")
 
@@ -554,7 +554,7 @@ class Pool:
         if status.term > self._leader_term or leader is link or not self._has_leader_link():
             deposed = self._leader if status.term > self._leader_term else None
             self._leader_term = status.term
-            self._follow(leader)
+            self._set_leader(leader)
             if deposed is not None and deposed is not self._leader:
                 deposed.deposed = True
                 self._close_if_deposed(deposed)
@@ -581,9 +581,9 @@ class Pool:
             if len(self._links) >= ENDPOINTS_MAX:
                 return
             link = self._links[address] = Link(self, address, False)
-        self._follow(link)
+        self._set_leader(link)
 
-    def _follow(self, link: Link) -> None:
+    def _set_leader(self, link: Link) -> None:
         # Followers keep reporting a dead leader until their election timeout, so ignore a link that is backing off.
         if not link.open(self.loop.time()):
             return

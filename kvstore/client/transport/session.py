@@ -57,7 +57,7 @@ _KEEP = codec.encode_request(KeepSession())
 class Session:
     """The id and sequence numbers of one session."""
 
-    __slots__ = ("_over", "acked_below", "id", "next_seq", "used")
+    __slots__ = ("_acked_out_of_order", "acked_below", "id", "next_seq", "used")
 
     def __init__(self, id: int) -> None:
         self.id = id
@@ -156,7 +156,7 @@ class WriteCall(Call):
         return super()._unsent_reason()
 
     def on_done(self) -> None:
-        self._sessions.acknowledge(self)
+        self._sessions.on_call_done(self)
 
     def on_new_cluster(self) -> None:
         # In the new cluster, the old session id may belong to another client.
@@ -181,7 +181,7 @@ class LateResultCall(WriteCall):
     write can never be applied. `on_late` receives either response, provided it arrives within `LATE_RESULT_TIMEOUT_S`.
     """
 
-    __slots__ = ("_is_late", "_nothing", "_on_late")
+    __slots__ = ("_is_late", "_noop", "_on_late")
 
     def __init__(
         self,
@@ -259,7 +259,7 @@ class Sessions:
         if session is None:
             self._open()
 
-    def acknowledge(self, call: WriteCall) -> None:
+    def on_call_done(self, call: WriteCall) -> None:
         """Release the sequence number or queue entry of a call that has ended."""
         session = call.session
         if session is None:

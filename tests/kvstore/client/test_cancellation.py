@@ -147,7 +147,7 @@ async def test_a_watch_is_closed(kv: Client, cancel: Cancel, is_served: bool) ->
 @each_way
 async def test_a_write_intent_is_released(kv: Client, cancel: Cancel, monkeypatch: pytest.MonkeyPatch) -> None:
     attempts, has_intent, ended, end = itertools.count(), asyncio.Event(), list[object](), intents._send_release
-    monkeypatch.setattr(intents, "_end", lambda *arguments: ended.append(end(*arguments)))
+    monkeypatch.setattr(intents, "_send_release", lambda *arguments: ended.append(end(*arguments)))
 
     async def body(txn: Transaction) -> None:
         await txn.get("a")

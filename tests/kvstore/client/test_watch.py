@@ -67,7 +67,7 @@ class Setup:
         loop: Any = VirtualLoop(self.time.call_later, self.time.monotonic, self._wrong)
         what = WatchOptions(b"k", None, from_revision, False, True, True, future)
         self.stream = Stream(loop, pool, Random(1), what, TIMEOUT_S, lambda _stream: None)
-        self.stream.begin()
+        self.stream.subscribe()
 
     @staticmethod
     def _wrong(context: dict[str, Any]) -> None:

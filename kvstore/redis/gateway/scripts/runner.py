@@ -188,9 +188,9 @@ class Runner:
                         runs.append(run)
                 if runs:
                     await self._run_batch(queue, runs, intent)
-                intent.end()
+                intent.release()
         finally:
-            intent.end()
+            intent.release()
             self._hand_over(worker)
 
     async def _acquire_intent(self, queue: RunQueue, intent: WriteIntent) -> None:
@@ -202,7 +202,7 @@ class Runner:
             async with self._sandboxes.acquire(self._store.caller, first.until):
                 pass
         remaining_s = first.until - asyncio.get_running_loop().time()
-        await intent.take(
+        await intent.acquire(
             self._queues.plan_intent(queue), min(_INTENT_WAIT_S, remaining_s / 2 - REMAINING_MIN_S), first.lost_s or 0
         )
 
@@ -225,7 +225,7 @@ class Runner:
             result = outcome
             if lost_s is None or queue is self._queues.common:
                 break
-            if not await intent.guard(self._record_keys(result.watched), max(lost_s, loop.time() - started_at)):
+            if not await intent.extend(self._record_keys(result.watched), max(lost_s, loop.time() - started_at)):
                 break
             if isinstance(result, Done) and not await self._find_changed(result.watched, until):
                 break
@@ -239,7 +239,7 @@ class Runner:
             if effects_rejected:  # a full store rejects effects but still accepts some commands
                 self._requeue(runs)
                 return
-        intent.end()
+        intent.release()
         is_rejected = reply == block_replies.TOO_LARGE or reply.startswith(block_replies.REFUSED)
         is_stuck = is_rejected or (reply == block_replies.CHANGED and lost_s is not None)
         is_read_only = not (isinstance(result, Done) and result.writes)

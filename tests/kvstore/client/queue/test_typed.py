@@ -210,7 +210,7 @@ async def test_a_failed_read_of_the_transaction_is_no_failed_attempt(
 
     read = store._transaction_read
     monkeypatch.setattr(store, "_transaction_read", away)
-    monkeypatch.setattr("kvstore.client.queue.dispatch.PAUSE_S", 0.001)
+    monkeypatch.setattr("kvstore.client.queue.dispatch.RETRY_DELAY_S", 0.001)
     queue = store.queue("jobs", str, attempts_max=1)
     await queue.put("")
     async with working(queue, lambda txn, job: txn.get("a")):

@@ -403,7 +403,7 @@ async def test_at_an_expiry_each_call_has_its_own_outcome(
     await kv.put(b"first", b"")
     # If a refused call was sent again before the client noticed the lost connection, it would also be in doubt.
     monkeypatch.setattr(client_call, "BACKOFF_MIN_S", client_call.BACKOFF_MAX_S)
-    monkeypatch.setattr(kv._loop_state().dispatcher, "_chance", _Patient())
+    monkeypatch.setattr(kv._loop_state().dispatcher, "_rng", _Patient())
 
     # Three calls are lost without effect, and then the connection ends, so all three are in doubt.
     # Two are clearly refused.

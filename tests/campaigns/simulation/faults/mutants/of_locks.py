@@ -13,7 +13,11 @@ mutant = catalogue.mutant
 @mutant("X16a", aim="locks")
 def waiter_enters_out_of_turn(patches: Patches) -> None:
     """When the waiter before it is gone, a waiter enters, even if that one left without having had the lock."""
-    patches.rewrite(Lock, "_acquire", ("before, revision = await self._look(before, place, patience)", "break"))
+    patches.rewrite(
+        Lock,
+        "_acquire",
+        ("predecessors, revision = await self._refresh_predecessors(predecessors, token, waiter)", "break"),
+    )
 
 
 @mutant("X16b", aim="locks")
@@ -25,7 +29,7 @@ def lock_is_entered_on_a_lost_lease(patches: Patches) -> None:
 @mutant("X16c", aim="locks")
 def lease_counts_from_its_response(patches: Patches) -> None:
     """A client counts the rest of its lease from the response to a keep-alive, not from the request."""
-    patches.rewrite(Lease, "_sent", ("sent_at + result.ttl_ms", "self._loop.time() + result.ttl_ms"))
+    patches.rewrite(Lease, "_track_validity", ("sent_at + result.ttl_ms", "self._loop.time() + result.ttl_ms"))
 
 
 @mutant("X16d")

@@ -54,7 +54,7 @@ def reads_before_they_are_applied(patches: Patches) -> None:
 @mutant("X9")
 def local_reads_go_back(patches: Patches) -> None:
     """A local read does not say which revision its client has seen, so a replica that lags may serve it."""
-    patches.rewrite(Client, "_submit_read", ("least = max(self._revision, revision)", "least = revision"))
+    patches.rewrite(Client, "_submit_read", ("min_revision = max(self._revision, revision)", "min_revision = revision"))
 
 
 @mutant("X12", aim="slow reads")

@@ -51,7 +51,7 @@ def expired_session_is_replaced_under_way(patches: Patches) -> None:
     """When a session has expired, its client sends a mutation in doubt again under a new session."""
     patches.rewrite(
         WriteCall,
-        "refused",
+        "on_rejected",
         ("        if self.outcome_unknown:", "        self.outcome_unknown = False\n        if self.outcome_unknown:"),
     )
 
@@ -66,7 +66,7 @@ def retry_takes_a_new_number(patches: Patches) -> None:
             self.seq = self.session.allocate_seq()
         Call.on_outcome_unknown(self)
 
-    patches.override(WriteCall, "lost", lost)
+    patches.override(WriteCall, "on_outcome_unknown", lost)
 
 
 @mutant("X8", aim="lost connections")
@@ -81,7 +81,7 @@ def own_probe_is_a_sign_of_life(patches: Patches) -> None:
     patches.rewrite(
         ClientProtocol,
         "_poll",
-        ("(waited_bytes and unsent_bytes < waited_bytes + written_bytes)", "unsent_bytes != waited_bytes"),
+        ("(backlog_bytes and unsent_bytes < backlog_bytes + written_bytes)", "unsent_bytes != backlog_bytes"),
     )
 
 
@@ -129,7 +129,7 @@ def log_time_jumps_after_a_pause(patches: Patches) -> None:
 @mutant("X10a")
 def keys_read_are_not_compared(patches: Patches) -> None:
     """A transaction's commit does not compare the keys that the transaction read."""
-    patches.rewrite(Transaction, "_try_commit", ("in self._points.items()]", "in ()]"))
+    patches.rewrite(Transaction, "_try_commit", ("in self._point_reads.items()]", "in ()]"))
 
 
 @mutant("X10b")
@@ -138,7 +138,7 @@ def phantoms(patches: Patches) -> None:
     patches.rewrite(
         Transaction,
         "_try_commit",
-        ("compares.append(Compare(start, Target.COUNT, Relation.EQUAL, held, end))", "pass"),
+        ("compares.append(Compare(start, Target.COUNT, Relation.EQUAL, record_count, end))", "pass"),
     )
 
 

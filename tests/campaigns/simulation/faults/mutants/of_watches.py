@@ -31,7 +31,10 @@ def half_a_revision_counts_as_seen(patches: Patches) -> None:
     patches.rewrite(
         Stream,
         "_on_events",
-        ("self._partial.extend(frame.events)", "self._partial.extend(frame.events); self.next = frame.revision + 1"),
+        (
+            "self._partial.extend(frame.events)",
+            "self._partial.extend(frame.events); self.next_revision = frame.revision + 1",
+        ),
     )
 
 
