@@ -48,7 +48,7 @@ async def test_an_outage_ends_no_wait_while_the_leases_last(tmp_path: Path) -> N
             )  # fmt: skip
             assert keeper.stdout is not None
             async with asyncio.timeout(PATIENCE_S):
-                assert b"lives another" in await keeper.stdout.readline()
+                assert b"renewed for" in await keeper.stdout.readline()
             paused = list(cluster.nodes)[:2]
             for name in paused:
                 cluster.pause(name)
@@ -58,7 +58,7 @@ async def test_an_outage_ends_no_wait_while_the_leases_last(tmp_path: Path) -> N
             for name in paused:
                 cluster.resume(name)
             async with asyncio.timeout(PATIENCE_S):
-                assert b"lives another" in await keeper.stdout.readline()
+                assert b"renewed for" in await keeper.stdout.readline()
             assert not first.lost
         async with asyncio.timeout(PATIENCE_S):
             await waiting

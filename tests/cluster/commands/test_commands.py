@@ -104,12 +104,12 @@ async def test_status_members_and_limits(kv: Run, cluster: Cluster) -> None:
         code, out, _ = await kv(*arguments)
         assert code == 0
         assert cluster.nodes["n1"].client_address in out
-    assert (await kv("health"))[:2] == (0, "healthy: 1 of 1 voters respond\n")
+    assert (await kv("health"))[:2] == (0, "healthy: 1 of 1 voters responding\n")
     code, _, err = await kv("put", "k" * 5000, "v")
     assert (code, "[key_too_large]" in err) == (1, True)
     code, _, err = await kv("leave", "n1")
     assert (code, "[would_lose_quorum]" in err) == (1, True)
-    assert (await kv("transfer-leader", "n1"))[:2] == (0, "n1 leads\n")
+    assert (await kv("transfer-leader", "n1"))[:2] == (0, "n1 is the leader\n")
     code, _, err = await kv("leave", "n7")
     assert (code, "[member_unknown]" in err) == (1, True)
 
@@ -127,7 +127,7 @@ async def test_leases(kv: Run) -> None:
     assert (await kv("lease", "list"))[:2] == (0, "7\n")
     code, out, _ = await kv("lease", "keep-alive", "7", "--once")
     assert code == 0
-    assert "lives another 60 s" in out
+    assert "renewed for 60 s" in out
     assert (await kv("lease", "revoke", "7"))[:2] == (0, "lease 7 revoked, deleted 1, revision 2\n")
     code, _, err = await kv("lease", "show", "7")
     assert code == 1
@@ -324,11 +324,11 @@ async def test_without_a_majority_status_and_health_fail(tmp_path: Path) -> None
         assert (await run("health", "--timeout", "20"))[0] == 0, "it waits for a cluster that is starting"
         cluster.kill("n1")
         code, out, _ = await run("health", "--timeout", "20")
-        assert (code, out) == (0, "healthy: 2 of 3 voters respond (not n1)\n")
+        assert (code, out) == (0, "healthy: 2 of 3 voters responding (not n1)\n")
         cluster.kill("n2")
         code, out, _ = await run("health", "--timeout", "2", "-o", "json")
         assert (code, json.loads(out)["healthy"]) == (3, False)
         code, out, err = await run("status", "--timeout", "2")
         assert code == 3
         assert "n3" in out
-        assert "1 of 3 voters respond (not n1, n2)" in err
+        assert "1 of 3 voters responding (not n1, n2)" in err

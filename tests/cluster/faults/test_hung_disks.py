@@ -60,7 +60,7 @@ async def test_health_fails_if_all_nodes_respond_but_no_write_commits(tmp_path: 
         disks = [Disk(node.data_dir) for name, node in cluster.nodes.items() if name != leader]
         await asyncio.gather(*(disk.hang(IN_A_THREAD) for disk in disks))
         code, output = await health(cluster, timeout_s=2)
-        assert (code, output.startswith("not healthy: no write commits")) == (UNAVAILABLE, True), output
+        assert (code, output.startswith("not healthy: cannot commit a write")) == (UNAVAILABLE, True), output
         for disk in disks:
             disk.recover()
         assert (await health(cluster))[0] == 0

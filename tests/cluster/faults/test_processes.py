@@ -339,9 +339,9 @@ async def test_a_second_dev_leaves_the_first_one_s_directory_and_ports_alone(tmp
         )
         assert code == 5, err
         last = out.splitlines()[-1]
-        assert "n1 refused to start: [address_in_use]" in last, "the reason comes last"
+        assert "n1 failed to start: [address_in_use]" in last, "the reason comes last"
         assert last.endswith("stop it or choose another port: use --base-port")
-        assert "leads" not in out
+        assert "nodes, leader" not in out
         assert "KVSTORE_URL" not in out
         assert cluster_json.read_bytes() == before
         assert await process.terminate() == 0

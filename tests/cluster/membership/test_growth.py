@@ -116,7 +116,7 @@ async def test_a_learner_serves_reads_and_is_promoted_when_asked(tmp_path: Path)
             found = await reader.digest(revision=1, address=cluster.nodes["n4"].client_address)
             assert found.count == 1
         assert sum(member.voter for member in (await kv.status()).members) == 3
-        assert "n4 has a vote" in await command(cluster, "member", "promote", "n4")
+        assert "n4 is now a voter" in await command(cluster, "member", "promote", "n4")
         assert sum(member.voter for member in (await kv.status()).members) == 4
         code, _, err = await run_command(
             "member", "promote", "n4", environment={"KVSTORE_ENDPOINTS": cluster.endpoints}

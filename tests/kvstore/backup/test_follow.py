@@ -147,7 +147,7 @@ async def test_leases_and_access_keys_are_restored(site: Site, monkeypatch: pyte
     await site.catch_up()
     restored, replay = site.restore(revision=revision)
     assert (restored.leases, restored.access_keys) == (7, ("ops",))
-    assert any(warning.startswith("1 leases were gone") for warning in replay.warnings)
+    assert any(warning.startswith("1 leases ended") for warning in replay.warnings)
     async with kvstore.open_embedded(site.restored, timeout_s=PATIENCE_S) as again:
         (shared,) = (await again.range(b"with a ttl")).records
         assert (await again.lease_status(shared.lease)).remaining_ms > 10**11 - 300_000
@@ -185,7 +185,7 @@ async def test_lost_history_is_a_gap_until_it_is_too_old(site: Site) -> None:
     await site.catch_up()
     assert "backup_failed" in (await site.kv.status()).alarms
     assert site.refusal(revision=2) == "backup_incomplete"
-    with pytest.raises(Refused, match="does not have the changes from"):
+    with pytest.raises(Refused, match="does not contain the changes from"):
         site.reader().check()
     await site.kv.add(b"count", 1)
     await site.catch_up(new_base=True)

@@ -153,7 +153,7 @@ async def test_a_rollback_that_only_brings_a_key_back_is_noticed(tmp_path: Path,
         await machine.catch_up()
         assert "backup_failed" in (await kv.status()).alarms
     assert machine.restore(revision=1, chain=1)[0].access_keys == ("ops",)
-    assert "brought removed access keys back" in "".join(machine.restore()[1].warnings)
+    assert "reinstated removed access keys" in "".join(machine.restore()[1].warnings)
 
 
 async def test_a_watch_continues_only_in_its_own_history(machine: Machine) -> None:

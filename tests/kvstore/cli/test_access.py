@@ -41,7 +41,7 @@ async def test_from_the_first_key_to_the_last(
 ) -> None:
     async with served(tmp_path) as cluster:
         shell = Shell(monkeypatch, capsys, cluster.address)
-        assert "every client may do everything" in await shell("access", "list")
+        assert "every client has full access" in await shell("access", "list")
         assert "[admin_key_needed]" in await shell("access", "add", "shop", "--read", "a", code=1)
         line = await shell("access", "add", "ops", "--admin")
         assert line.startswith("KVSTORE_URL=kvstore://ops:")
@@ -67,7 +67,7 @@ async def test_from_the_first_key_to_the_last(
         await shell("get", "order/1")
         shell.use(line)
         await shell("access", "change", "shop", "--read-write", "order/", "--append", "order/1", "--retention", "60")
-        assert "order/ (only append: order/1, kept at least 60 s)" in await shell("access", "list")
+        assert "order/ (append only: order/1, kept at least 60 s)" in await shell("access", "list")
         shell.use(made["url"])
         assert "[record_exists]" in await shell("put", "order/1", "two", code=1)
         shell.use(line)
@@ -99,7 +99,7 @@ async def test_a_lost_admin_key_is_replaced_by_the_owner_of_the_data(
     async with served(tmp_path) as cluster:
         shell = Shell(monkeypatch, capsys, cluster.address)
         await shell("access", "add", "ops", "--admin")
-        assert "not the data directory" in await shell("access", "rescue", "--data-dir", str(tmp_path), code=2)
+        assert "not a node's data directory" in await shell("access", "rescue", "--data-dir", str(tmp_path), code=2)
         line = await shell("access", "rescue", "--data-dir", str(tmp_path / "n1"))
         shell.use(line)
         async with asyncio.timeout(PATIENCE_S):

@@ -180,7 +180,7 @@ def test_a_backup_with_a_log_time_far_ahead_gives_a_warning(tmp_path: Path, caps
             writer.write_leases(())
             writer.finish()
         assert run(["restore", str(tmp_path / "file"), "--name", "n1", "--data-dir", str(tmp_path / f"{number}")]) == 0
-        assert ("until then no lease expires" in capsys.readouterr().err) is (ahead_ms > 0)
+        assert ("no lease will expire until" in capsys.readouterr().err) is (ahead_ms > 0)
 
 
 @pytest.mark.parametrize("arguments", [["restore", "FILE", "--name", "n1", "--data-dir", "NEW"], ["inspect", "DIR"]])

@@ -66,10 +66,10 @@ def test_the_same_command_renews(directory: Path, capsys: pytest.CaptureFixture[
 @pytest.mark.parametrize(
     ("arguments", "exit_code", "text"),
     [
-        (("client", "n1"), 5, "is the certificate of a node"),
-        (("node", "shop"), 5, "is the certificate of a client"),
-        (("node", "ca"), 2, "cannot be the name"),
-        (("node", "../n1"), 2, "cannot be the name"),
+        (("client", "n1"), 5, "is a node certificate"),
+        (("node", "shop"), 5, "is a client certificate"),
+        (("node", "ca"), 2, "invalid name"),
+        (("node", "../n1"), 2, "invalid name"),
         (("node", "n2", "--address", "10.0.0.1:7421"), 2, "neither a host name nor an IP address"),
         (("node", "n2", "--certs", "elsewhere"), 5, "kvstore certs init"),
     ],
@@ -95,7 +95,7 @@ def test_a_ca_that_ends_is_reported_when_it_signs(directory: Path, capsys: pytes
     (directory / "ca.pem").write_bytes(old.certificate)
     before = (directory / "n1.pem").read_bytes()
     assert run(["certs", "node", "n1"]) == 5
-    assert "has expired" in capsys.readouterr().err
+    assert "expired on" in capsys.readouterr().err
     assert (directory / "n1.pem").read_bytes() == before
 
 

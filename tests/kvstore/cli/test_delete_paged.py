@@ -90,5 +90,5 @@ async def test_a_failure_after_the_first_page_does_not_say_that_nothing_has_chan
             return deleted
 
         monkeypatch.setattr(store, "delete", delete_and_close)
-        with pytest.raises(OutcomeUnknown, match=r"at least \d+ records are deleted"):
+        with pytest.raises(OutcomeUnknown, match=r"at least \d+ records were deleted"):
             await data.delete_paged(store, *ALL)

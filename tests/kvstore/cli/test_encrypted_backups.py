@@ -38,9 +38,9 @@ def test_only_the_private_key_opens_an_encrypted_backup(
     assert Path("file").read_bytes().startswith(b"age-encryption.org/v1")
     assert Path("clear").read_bytes()[:40] not in Path("file").read_bytes()
     for identity, code, message in (
-        ([], 2, "the backup is encrypted: say with --identity"),
+        ([], 2, "the backup is encrypted: pass the private key file with --identity"),
         (["--identity", "other"], 5, "cannot be decrypted with the key in"),
-        (["--identity", "clear"], 5, "has no private key"),
+        (["--identity", "clear"], 5, "contains no age private key"),
     ):
         capsys.readouterr()
         assert run(["restore", "file", "--data-dir", "data", *identity]) == code
@@ -59,8 +59,8 @@ def test_only_the_private_key_opens_an_encrypted_backup(
 @pytest.mark.parametrize(
     ("option", "value", "code", "message"),
     [
-        ("--write-key", f"age1x:{'5' * 64}", 5, "valid public key of age"),
-        ("--write-key", f"age1x:{'5' * 63}", 5, "is malformed"),
+        ("--write-key", f"age1x:{'5' * 64}", 5, "valid age public key"),
+        ("--write-key", f"age1x:{'5' * 63}", 5, "malformed write key"),
         ("--recipient", "age1x", 2, "--print-write-key"),
     ],
 )

@@ -55,7 +55,7 @@ async def test_a_join_that_receives_nothing_prints_its_own_address(monkeypatch: 
     )
     while not log.names():
         await asyncio.sleep(0.001)
-    assert log.names() == ["nothing arrives"]
+    assert log.names() == ["not receiving data"]
     assert node.last_index == ARRIVING, "it prints nothing while entries arrive"
     assert "at h:1 " in log.events[0][2]["message"]
     node.applied_index = 9

@@ -30,7 +30,7 @@ def test_a_cluster_of_a_newer_version_is_not_joined(tmp_path: Path, monkeypatch:
 
     monkeypatch.setattr(join, "_fetch_status", ask)
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(StartupError, match=rf"has version {versions.VERSION + 1}.*nothing was changed") as refused:
+    with pytest.raises(StartupError, match=rf"is at version {versions.VERSION + 1}.*nothing was changed") as refused:
         join.join(OPTIONS, "127.0.0.1:1", 1.0, RecordingLog())
     assert refused.value.code == "data_format_newer"
     assert list(tmp_path.iterdir()) == []

@@ -181,7 +181,7 @@ def test_results_of_a_transaction_as_text() -> None:
         "  delete: 2",
         "  range: 1",
         "    k = v",
-        "  txn: a condition does not hold",
+        "  txn: condition failed",
     ]
     document = txn_text.result_json(result, "utf8")["txn"]
     assert [next(iter(part)) for part in document["results"]] == ["put", "add", "delete", "range", "txn"]
@@ -202,7 +202,7 @@ def test_an_error_is_shown_with_its_code_and_what_to_do(capsys: pytest.CaptureFi
     assert said[0] == "error [out_of_range] (operation 2.0): stock/1 would be -1"
     assert said[1:] == [
         "error [outcome_unknown]: no answer",
-        "The change may have taken effect. Look before you repeat it.",
+        "The change may have taken effect. Check before you retry.",
     ]
 
 
@@ -303,7 +303,7 @@ def test_options_after_the_command_of_kvstore_lock_belong_to_that_command() -> N
 
 @pytest.mark.parametrize(
     ("code", "advice"),
-    [("lock_held", "--wait SECONDS"), ("lock_lost", "see what it has done"), ("no_leader", "raise --timeout")],
+    [("lock_held", "--wait SECONDS"), ("lock_lost", "Check what it did"), ("no_leader", "increase --timeout")],
 )
 def test_the_advice_fits_the_error(capsys: pytest.CaptureFixture[str], code: str, advice: str) -> None:
     main.show_error(Unavailable("no", code=code))
@@ -322,7 +322,7 @@ def test_the_version_is_printed_even_if_the_package_is_not_installed(
     assert run(["--version"]) == 0
     monkeypatch.setattr(metadata, "version", missing)
     assert run(["--version"]) == 0
-    assert capsys.readouterr() == ("kvstore 1.2.3\nkvstore (run from its source, not installed)\n", "")
+    assert capsys.readouterr() == ("kvstore 1.2.3\nkvstore (running from source, not installed)\n", "")
 
 
 def test_the_status_marks_a_node_that_answers_at_the_address_of_another() -> None:
@@ -491,5 +491,5 @@ def test_a_bare_kverror_has_the_exit_code_of_a_bug() -> None:
 
 
 def test_a_second_compare_does_not_replace_the_first() -> None:
-    with pytest.raises(click.UsageError, match="same name twice"):
+    with pytest.raises(click.UsageError, match="duplicate field"):
         txn_text.parse(b'{"compare": [], "success": [], "compare": []}')

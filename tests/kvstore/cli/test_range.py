@@ -72,7 +72,7 @@ def test_a_page_names_the_options_for_the_next_one(kv: Command, order: tuple[str
 
 def test_one_key_has_no_next_page(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["range", "a", "--after", "a"]) == 2
-    assert "give END or --prefix" in " ".join(capsys.readouterr().err.split())
+    assert "pass END or --prefix" in " ".join(capsys.readouterr().err.split())
 
 
 def test_tuples_are_typed_and_shown_as_in_python(kv: Command, tmp_path: Path) -> None:

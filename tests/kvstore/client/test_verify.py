@@ -317,4 +317,4 @@ def test_the_output_of_the_command_without_a_majority(
 
     monkeypatch.setattr(command, "compare", found)
     assert run(["verify"]) == 1
-    assert "not known which replica is damaged" in capsys.readouterr().out
+    assert "the damaged ones cannot be identified" in capsys.readouterr().out

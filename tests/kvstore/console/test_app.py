@@ -76,7 +76,7 @@ async def test_other_sites_can_neither_read_nor_send(tmp_path: Path) -> None:
             for path in ("/sign-in", "/sign-out"):
                 assert (await visitor.open(path, {"guest": "yes"}, Origin=origin)).response.status == 403
         plain = await visitor.open("/sign-in", {"guest": "yes"}, Host="192.0.2.1", Origin="http://192.0.2.1")
-        assert (plain.response.status, b"Open this with https" in plain.body) == (403, True)
+        assert (plain.response.status, b"Use HTTPS" in plain.body) == (403, True)
         embedded = {"Sec-Fetch-Site": "same-site", "Sec-Fetch-Dest": "image"}
         assert (await visitor.open("/sizes", None, **embedded)).response.status == 403
         assert (await visitor.open("/")).is_signed_in

@@ -101,7 +101,7 @@ async def test_a_hanging_leader_a_lost_majority_and_a_dead_cluster_are_shown(tmp
                 assert "There is no leader" in (await visitor.open(f"{path}?key=a")).text(), path
                 assert visitor.response.status == 200, path
             cluster.kill_all()
-            assert (await visitor.waits_for("No node responds")).texts(".node.down h3") == ["n1", "n2", "n3"]
+            assert (await visitor.waits_for("No node is responding")).texts(".node.down h3") == ["n1", "n2", "n3"]
         view = await seen(monitor, lambda view: view.error and view.nodes)
         assert (view.leader, [node.role for node in view.nodes]) == ("", ["down"] * 3)
         assert all(node.down_for_s > 0 for node in view.nodes)

@@ -73,13 +73,19 @@ class Nodes:
 @pytest.mark.parametrize(
     ("nodes", "said"),
     [
-        (Nodes(UP_TO_DATE), "3 of 3 voters respond"),
-        (Nodes(AT_SIX), "2 of 3 voters respond and are up to date; n3: it is 15001 entries behind"),
-        (Nodes(replace(AT_SIX, members=MEMBERS[:1])), "2 of 3 voters respond and are up to date; n3: it is 15001"),
-        (Nodes(replace(UP_TO_DATE, storage_error="full")), "2 of 3 voters respond and are up to date; n3: full"),
-        (Nodes(replace(UP_TO_DATE, leader="")), "2 of 3 voters respond and are up to date; n3: it knows no leader"),
-        (Nodes(UP_TO_DATE, (*MEMBERS[:2], replace(MEMBERS[2], client_address=""))), "2 of 3 voters respond (not n3)"),
-        (Nodes(AT_SIX, (*MEMBERS[:2], replace(MEMBERS[2], voter=False))), "2 of 2 voters respond; learner n3: it is"),
+        (Nodes(UP_TO_DATE), "3 of 3 voters responding"),
+        (Nodes(AT_SIX), "2 of 3 voters responding and up to date; n3: it is 15001 entries behind"),
+        (Nodes(replace(AT_SIX, members=MEMBERS[:1])), "2 of 3 voters responding and up to date; n3: it is 15001"),
+        (Nodes(replace(UP_TO_DATE, storage_error="full")), "2 of 3 voters responding and up to date; n3: full"),
+        (Nodes(replace(UP_TO_DATE, leader="")), "2 of 3 voters responding and up to date; n3: it has no known leader"),
+        (
+            Nodes(UP_TO_DATE, (*MEMBERS[:2], replace(MEMBERS[2], client_address=""))),
+            "2 of 3 voters responding (not n3)",
+        ),
+        (
+            Nodes(AT_SIX, (*MEMBERS[:2], replace(MEMBERS[2], voter=False))),
+            "2 of 2 voters responding; learner n3: it is",
+        ),
     ],
 )
 async def test_health_counts_only_the_voters_that_do_their_part(nodes: Nodes, said: str) -> None:

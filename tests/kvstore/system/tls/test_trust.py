@@ -181,7 +181,7 @@ async def test_older_certificates_are_revoked_and_nobody_locks_themselves_out(
     tmp_path: Path, own: Pki, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with node(tmp_path, own.files("n1")) as cluster:
-        for name, why in (("shop", "with which you ask"), ("n1", "is a member"), ("proxy", "Only those of nodes")):
+        for name, why in (("shop", "this command is using"), ("n1", "is a member"), ("proxy", "Only node and client")):
             assert await command(cluster, own, "revoke", name) == 1
             assert why in " ".join(capsys.readouterr().err.split())
         assert cluster.node.machine.access.revoked == {}
