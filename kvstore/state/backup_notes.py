@@ -64,7 +64,8 @@ class BackupNotes(Struct, array_like=True, frozen=True):
             self.saved_ms < self.failed_ms or now_ms - self.failed_ms < _FAILURE_ALARM_MS_MIN
         )
         is_late = _LATE_MS < now_ms - self.followed_ms < _RETIRED_MS and self.followed_ms
-        return (BACKUP_FAILED,) * bool(has_failed) + (BACKUP_LATE,) * bool(is_late)
+        alarms = {BACKUP_FAILED: has_failed, BACKUP_LATE: is_late}
+        return tuple(name for name, is_active in alarms.items() if is_active)
 
     def has_active_follower(self, now_ms: int) -> bool:
         """Return whether a backup follower has reported recently."""

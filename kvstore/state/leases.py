@@ -141,7 +141,10 @@ class Leases:
         if lease.keys or not lease.owner:
             return
         empty = self._empty.setdefault(lease.owner, set())
-        (empty.add if delta > 0 else empty.remove)(lease.id)
+        if delta > 0:
+            empty.add(lease.id)
+        else:
+            empty.remove(lease.id)
         if not empty:
             del self._empty[lease.owner]
 
