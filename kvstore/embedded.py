@@ -404,7 +404,7 @@ class EmbeddedChannel:
 
     def _finish_close(self, reason: str) -> None:
         self._on_closed(self)
-        self._node.gone(self)
+        self._node.connection_closed(self)
         self._events.on_closed(reason, "")
         self._receivers.notify_lost()
 

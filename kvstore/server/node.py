@@ -206,7 +206,7 @@ class ServerNode:
         self.on_fatal: Callable[[KvError], None] = lambda _error: None
         self.on_recovered: Callable[[], None] = lambda: None
         self._recovery = Recovery(env, self._log, self._probe_resources, self._reopen, self._on_recovery_failed)
-        self._lost: KvError | None = None  # set if the log and state could not be reopened
+        self._reopen_error: KvError | None = None  # set if the log and state could not be reopened
 
     # --- start and stop -----------------------------------------------------------------------------------------------
 
@@ -437,11 +437,11 @@ class ServerNode:
         """Return the account that is charged for the connection's processing time."""
         return self._access.account(NOBODY if connection is None else connection.actor)
 
-    def gone(self, connection: ClientConnection) -> None:
+    def connection_closed(self, connection: ClientConnection) -> None:
         """Release the watches and write intents of a closed connection."""
         if self._running:
-            self._watches.gone(connection)
-            self._intents.gone(connection)
+            self._watches.connection_closed(connection)
+            self._intents.connection_closed(connection)
 
     def status(self, *, digest: bool = False) -> model.NodeStatus:
         """Return the node's status. With `digest`, this hashes the whole state and may yield to the event loop."""
@@ -671,8 +671,10 @@ class ServerNode:
         elif self._is_catching_up() or (
             isinstance(frame, (codec.MemberAdd, codec.MemberPromote)) and self._maintenance.is_raising_version
         ):
-            why = "the leader must first apply entries that may change the cluster's version or access keys; try again"
-            done(Unavailable(why, code="membership_busy"))
+            reason = (
+                "the leader must first apply entries that may change the cluster's version or access keys; try again"
+            )
+            done(Unavailable(reason, code="membership_busy"))
         elif permissions is None or not permissions.is_admin:
             reply(
                 error_response(frame.id, key_revoked() if permissions is None else permissions.admin_required_error())
@@ -873,7 +875,7 @@ class ServerNode:
 
     def _on_recovery_failed(self, error: KvError) -> None:
         """Record that the log and state cannot be reopened."""
-        self._lost = error
+        self._reopen_error = error
         self.on_fatal(error)
 
     # --- helpers ------------------------------------------------------------------------------------------------------
@@ -990,8 +992,8 @@ class ServerNode:
     def _unavailable_error(self) -> Unavailable:
         if self._stopped:
             return shutdown_error()
-        if self._lost is not None:
-            return Unavailable(self._lost.message, code="storage_failed")
+        if self._reopen_error is not None:
+            return Unavailable(self._reopen_error.message, code="storage_failed")
         if self.repair is not None:
             return StateDamaged(self.repair.damage)
         if self.bootstrap is not None:

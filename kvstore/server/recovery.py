@@ -60,7 +60,7 @@ class Recovery:
         """Whether the node recovered within the last `RECENT_S`."""
         return self._env.clock.monotonic() - self._recovered_at < RECENT_S
 
-    def begin(self, *, immediately: bool = False) -> None:
+    def start(self, *, immediately: bool = False) -> None:
         """Start probing. With `immediately`, make the first attempt without waiting or probing."""
         self._wait_s = min(2 * self._wait_s, PROBE_MAX_S) if self.recovered_recently else PROBE_S
         self._on_probe_done(None, None) if immediately else self._schedule_probe()

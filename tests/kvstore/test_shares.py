@@ -180,7 +180,7 @@ async def test_the_queues_of_a_node_have_shares(
             await until(lambda askers=askers: all(len(asker.sent) >= 20 for asker in askers))  # type: ignore[misc]
             assert [20 - failures(asker) for asker in askers] == expected
             for asker in askers:
-                cluster.node.gone(asker)  # type: ignore[arg-type]
+                cluster.node.connection_closed(asker)  # type: ignore[arg-type]
 
 
 def ask(cluster: Any, name: str, frame: Any, times: int) -> Asker:

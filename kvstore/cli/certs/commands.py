@@ -122,7 +122,7 @@ def _summarize(file: str, cert: x509.Certificate, known: Sequence[x509.Certifica
         file,
         "CA"
         if is_ca
-        else infer_purpose(serves=_SERVER_AUTH in usages, dials=_CLIENT_AUTH in usages, has_names=has_names),
+        else infer_purpose(server_auth=_SERVER_AUTH in usages, client_auth=_CLIENT_AUTH in usages, has_names=has_names),
         _common_name(cert.subject),
         cert.not_valid_before_utc
         + timedelta(seconds=BACKDATED_S * _common_name(cert.issuer).startswith(OWN_CA_PREFIX)),

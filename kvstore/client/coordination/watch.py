@@ -218,7 +218,7 @@ class Stream:
         self._partial_bytes = self._precredited_bytes = 0
 
     def _arm_timeout(self) -> None:
-        if not self._timeout_timer.runs:
+        if not self._timeout_timer.is_pending:
             self._timeout_timer.start(self._timeout_s, self._on_timeout)
 
     def wake(self) -> None:
@@ -232,7 +232,7 @@ class Stream:
     def _resubscribe(self) -> None:
         self._link = None
         self._drop_partial()
-        if self.error is not None or self._retry_timer.runs:
+        if self.error is not None or self._retry_timer.is_pending:
             return
         self._arm_timeout()
         if self._attempts == 0:

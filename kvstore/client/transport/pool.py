@@ -163,7 +163,7 @@ class Link:
     @property
     def not_ready_reason(self) -> str:
         """A human-readable explanation of why there is no connection. May be empty."""
-        if self.state is LinkState.OPENING and not self._handshake_timer.runs:
+        if self.state is LinkState.OPENING and not self._handshake_timer.is_pending:
             return f"still connecting to {self.address}{f' ({self.last_error})' if self.last_error else ''}"
         return self.last_error
 
@@ -400,7 +400,7 @@ class Pool:
 
     def add_waiter(self, waiter: Waiter) -> None:
         self._waiters[waiter] = None
-        if not self._probe_timer.runs:
+        if not self._probe_timer.is_pending:
             self._probe_wait_s = PROBE_MIN_S
             self._arm_probe()
         self._fail_waiters_if_rejected()

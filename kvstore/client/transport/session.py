@@ -349,7 +349,7 @@ class Sessions:
             if isinstance(result, SessionResult):
                 self._session = Session(result.session)
                 self._renew_every_s = min(RENEW_EVERY_S, result.ttl_ms / 1000 / 3)
-                if not self._renewal_timer.runs:
+                if not self._renewal_timer.is_pending:
                     self._renewal_timer.start(self._renew_every_s, self._renew)
                 self._send_queued()
                 return

@@ -202,7 +202,7 @@ class SnapshotSender:
 
     def _send_next(self) -> None:
         """Send the next block, if the send queue and the rate limit allow it."""
-        if self._state is not _State.STREAMING or self._reading or self._countdown.runs:
+        if self._state is not _State.STREAMING or self._reading or self._countdown.is_pending:
             return
         assert self._attempt is not None
         assert self._attempt.connection is not None

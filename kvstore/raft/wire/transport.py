@@ -419,7 +419,7 @@ class Transport:
         link = self._links.get(peer)
         if link is None:
             return
-        if link.redial.runs:
+        if link.redial.is_pending:
             link.redial.stop()
             link.at = link.addresses[0]  # the address that the peer has just reported
             self._dial(link)

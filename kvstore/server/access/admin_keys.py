@@ -46,12 +46,12 @@ class AdminKeys:
         self._clock = clock
         self._log = log
         self._path = f"{data_dir}/{_FILE}"
-        self._first = first_key
+        self._first_key = first_key
 
     def pending_request(self, access: Access) -> SetAccess | None:
         """Return the request that creates an admin key, or None if no key is needed."""
         if access.is_open:
-            return self._first
+            return self._first_key
         try:
             if not self._files.exists(self._path):
                 return None

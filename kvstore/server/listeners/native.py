@@ -91,7 +91,7 @@ class Handler(Protocol):
 
     def handle(self, frame: codec.ClientFrame, reply: Reply, connection: ClientConnection | None = None) -> None: ...
 
-    def gone(self, connection: ClientConnection) -> None: ...
+    def connection_closed(self, connection: ClientConnection) -> None: ...
 
     def caller(self, connection: ClientConnection) -> int: ...
 
@@ -284,7 +284,7 @@ class NativeListener:
             del self._connections[connection]
             if connection.caller is not None:
                 self._slots.add(connection.caller, -1)
-            self._handler.gone(connection)
+            self._handler.connection_closed(connection)
         self._check_empty()
 
     # --- internals ----------------------------------------------------------------------------------------------------

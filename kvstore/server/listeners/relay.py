@@ -162,7 +162,7 @@ class Relay:
             if upstream is None:
                 upstream = self._upstreams[peer] = _Upstream(self, peer)
                 raft.transport.open_stream(peer, Purpose.RELAY, upstream)
-            if not self._check_timer.runs:
+            if not self._check_timer.is_pending:
                 self._check_timer.start(CHECK_S, self._check_upstreams)
             certificate = None if connection is None else connection.certificate
             upstream.send_request(

@@ -128,7 +128,7 @@ class Reads:
         self._ready: FairQueue[PendingRead] = FairQueue()
         self._usage = Usage()
         self._serve_due = False
-        self._behind: list[_RevisionWaiter] = []
+        self._revision_waiters: list[_RevisionWaiter] = []
         self._lowest_awaited_revision = 0
         self._catch_up_timer = Countdown(env.scheduler.call_later)
         self._is_stopped = False
@@ -136,7 +136,7 @@ class Reads:
     @property
     def waiting(self) -> int:
         ready = len(self._ready) + len(self._throttled)
-        return len(self._next_round) + self._in_flight + ready + len(self._behind) + self.long_reads.waiting
+        return len(self._next_round) + self._in_flight + ready + len(self._revision_waiters) + self.long_reads.waiting
 
     def linearizable(self, read: PendingRead) -> None:
         if self._reject_if_full(read):
@@ -156,22 +156,22 @@ class Reads:
             return
         deadline = self._env.clock.monotonic() + CATCH_UP_S
         self._lowest_awaited_revision = (
-            min(min_revision, self._lowest_awaited_revision) if self._behind else min_revision
+            min(min_revision, self._lowest_awaited_revision) if self._revision_waiters else min_revision
         )
-        self._behind.append(_RevisionWaiter(read, min_revision, deadline))
-        if not self._catch_up_timer.runs:
+        self._revision_waiters.append(_RevisionWaiter(read, min_revision, deadline))
+        if not self._catch_up_timer.is_pending:
             self._catch_up_timer.start(_CATCH_UP_POLL_S, self._expire_revision_waiters)
 
     def applied(self) -> None:
         """Serve the reads whose minimum revision has now been applied."""
-        if not self._behind:
+        if not self._revision_waiters:
             return
         revision = self._machine().revision
         if revision < self._lowest_awaited_revision:
             return
-        ready = [entry.read for entry in self._behind if entry.min_revision <= revision]
-        self._behind = [entry for entry in self._behind if entry.min_revision > revision]
-        self._lowest_awaited_revision = min((entry.min_revision for entry in self._behind), default=0)
+        ready = [entry.read for entry in self._revision_waiters if entry.min_revision <= revision]
+        self._revision_waiters = [entry for entry in self._revision_waiters if entry.min_revision > revision]
+        self._lowest_awaited_revision = min((entry.min_revision for entry in self._revision_waiters), default=0)
         self._enqueue(ready)
 
     def stop(self) -> None:
@@ -179,8 +179,8 @@ class Reads:
         self._is_stopped = True
         self._exports.stop()
         self.long_reads.stop(shutdown_error())
-        waiting = [*self._next_round, *self._ready, *self._throttled, *(entry.read for entry in self._behind)]
-        self._next_round, self._throttled, self._behind = [], [], []
+        waiting = [*self._next_round, *self._ready, *self._throttled, *(entry.read for entry in self._revision_waiters)]
+        self._next_round, self._throttled, self._revision_waiters = [], [], []
         self._ready.clear()
         self._catch_up_timer.stop()
         self._reject(waiting, shutdown_error())
@@ -359,9 +359,9 @@ class Reads:
 
     def _expire_revision_waiters(self) -> None:
         now = self._env.clock.monotonic()
-        expired = [entry for entry in self._behind if entry.deadline <= now]
+        expired = [entry for entry in self._revision_waiters if entry.deadline <= now]
         if expired:
-            self._behind = [entry for entry in self._behind if entry.deadline > now]
+            self._revision_waiters = [entry for entry in self._revision_waiters if entry.deadline > now]
             revision = self._machine().revision
             for entry in expired:
                 self._usage.add(entry.read.caller, -1)
@@ -370,5 +370,5 @@ class Reads:
                     continue
                 message = f"this replica is at revision {revision}, but the read requires {entry.min_revision}; use another node"
                 entry.read.reply(self._failure(entry.read.id, Unavailable(message)))
-        if self._behind:
+        if self._revision_waiters:
             self._catch_up_timer.start(_CATCH_UP_POLL_S, self._expire_revision_waiters)

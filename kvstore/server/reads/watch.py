@@ -410,7 +410,7 @@ class WatchHub:
                 reply(codec.Failure(request.id, "closed", "the watch was cancelled before it opened"))
 
     @in_order
-    def gone(self, connection: ClientConnection) -> None:
+    def connection_closed(self, connection: ClientConnection) -> None:
         """Remove the watches of a closed connection."""
         watcher = self._watchers.get(connection)
         if watcher is not None:

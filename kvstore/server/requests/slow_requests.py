@@ -47,7 +47,7 @@ class SlowRequests:
             if self._is_among_slowest(seconds):
                 self._record(seconds, codec.decode_mutation(request), len(request), actor, len(items))
 
-    def read(self, seconds: float, request: model.Read, actor: int, batch_size: int) -> None:
+    def record_read(self, seconds: float, request: model.Read, actor: int, batch_size: int) -> None:
         """Record a read that took at least `SLOW_S`."""
         if self._is_among_slowest(seconds):
             self._record(seconds, request, len(codec.encode_request(request)), actor, batch_size)

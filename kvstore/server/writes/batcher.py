@@ -364,7 +364,7 @@ class Batcher:
             self._reject_waiting(not_leader_error(self._raft))
         elif now - self._held_since >= _HOLD_S:
             self._reject_waiting(Unavailable(f"the leader could not accept writes for {_HOLD_S:g} s; try again"))
-        elif not self._hold_timer.runs:
+        elif not self._hold_timer.is_pending:
             self._hold_timer.start(_HOLD_POLL_S, self._schedule)
 
     # --- queue accounting ---------------------------------------------------------------------------------------------

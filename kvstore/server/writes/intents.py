@@ -286,7 +286,7 @@ class WriteIntents:
                 if key in self._readers and permissions.writes.contains(key, None):
                     yield index, key
 
-    def gone(self, connection: ClientConnection) -> None:
+    def connection_closed(self, connection: ClientConnection) -> None:
         """Release the intents of a closed connection."""
         self._release([intent for intent in self._intents.values() if intent.connection is connection])
 

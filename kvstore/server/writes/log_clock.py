@@ -51,7 +51,7 @@ class LogClock:
         """Whether there is a log time to count from, or the store is known to be empty."""
         return self._is_empty or self._base_ms > 0.0
 
-    def begin(self) -> None:
+    def mark_empty(self) -> None:
         """Mark the store as empty: this leader has applied all earlier entries, and none had a log time."""
         self._is_empty = True
 

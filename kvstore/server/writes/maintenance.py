@@ -57,7 +57,7 @@ class Maintenance:
         self._countdown.start(_FIRST_CHECK_S, self._tick)
 
     def on_elected(self) -> None:
-        if self._countdown.runs:
+        if self._countdown.is_pending:
             self.start()
 
     def stop(self) -> None:
@@ -115,14 +115,14 @@ class Maintenance:
         def done(response: codec.ServerFrame) -> None:
             self._in_flight.discard(task)
             self._log_failure(task, response)
-            if repeat is not None and isinstance(response, codec.Answer) and self._countdown.runs:
+            if repeat is not None and isinstance(response, codec.Answer) and self._countdown.is_pending:
                 self._env.scheduler.call_soon(repeat)
 
         self._batcher.submit_internal(request, done)
 
     def _log_failure(self, task: str, response: codec.ServerFrame) -> None:
         """Log a failed task, ignoring failures due to shutdown. The next check retries the task if it is still due."""
-        if isinstance(response, codec.Failure) and self._countdown.runs:
+        if isinstance(response, codec.Failure) and self._countdown.is_pending:
             self._log.warning("maintenance_failed", task=task, code=response.code, message=response.message)
         elif isinstance(response, codec.Answer):
             result = codec.decode_result(response.result)

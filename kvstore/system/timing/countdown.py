@@ -21,7 +21,7 @@ class Countdown:
         self._timer: Cancellable | None = None
 
     @property
-    def runs(self) -> bool:
+    def is_pending(self) -> bool:
         """Whether a call is pending."""
         return self._timer is not None
 

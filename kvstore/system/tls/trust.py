@@ -38,7 +38,7 @@ class Trust:
 
     def validation_error(self, certificate: Certificate, purpose: Purpose | None = None) -> Refused | None:
         """Return the error that makes a certificate untrusted, or None. `purpose` is checked only if given."""
-        name, expires_s = certificate.name, certificate.ends_s(self._authorities())
+        name, expires_s = certificate.name, certificate.expires_s(self._authorities())
         if purpose not in (None, certificate.purpose):
             return Refused(
                 f"the certificate of {name!r} is for a {certificate.purpose}, but a {purpose} certificate is "

@@ -62,7 +62,7 @@ class Certificate(Struct, frozen=True):
         """All names under which it can be revoked."""
         return (self.name, *sorted(self.node_names - {self.name}))
 
-    def ends_s(self, authorities: Authorities) -> int:
+    def expires_s(self, authorities: Authorities) -> int:
         """Return the earliest expiry in the whole chain, or 0 if one of its CAs is not trusted."""
         return min([self.until_s, *(authorities.get(anchor, 0) for anchor in self.anchors)])
 
@@ -88,7 +88,7 @@ def _build_certificate(chain: list[Any], sent: list[Any]) -> Certificate:
     is_sent = [cert in sent for cert in chain[:-1]] + [False]
     leaf, name = fields[0], _common_name(info["subject"])
     hosts = frozenset(host for kind, host in info.get("subjectAltName", ()) if kind == "DNS")
-    purpose = infer_purpose(serves=leaf.serves, dials=leaf.dials, has_names=bool(hosts))
+    purpose = infer_purpose(server_auth=leaf.server_auth, client_auth=leaf.client_auth, has_names=bool(hosts))
     is_of_own_ca = _common_name(info["issuer"]).startswith(OWN_CA_PREFIX)
     return Certificate(
         name,
@@ -103,9 +103,9 @@ def _build_certificate(chain: list[Any], sent: list[Any]) -> Certificate:
     )
 
 
-def infer_purpose(*, serves: bool, dials: bool, has_names: bool) -> Purpose:
+def infer_purpose(*, server_auth: bool, client_auth: bool, has_names: bool) -> Purpose:
     """Return a certificate's purpose, given its extended key usage and whether it contains DNS names."""
-    return "server" if not dials else "node" if serves and has_names else "client"
+    return "server" if not client_auth else "node" if server_auth and has_names else "client"
 
 
 def parse_authorities(pem: bytes) -> Authorities:
@@ -134,8 +134,8 @@ class _Fields(NamedTuple):
     from_s: int
     until_s: int
     key: bytes
-    serves: bool
-    dials: bool
+    server_auth: bool
+    client_auth: bool
     subject: bytes
     issuer: bytes
 

@@ -220,7 +220,7 @@ FULL = OSError(errno.ENOSPC, "No space left on device")
 async def test_a_recovery_waits_for_resources_and_then_opens_the_data_once() -> None:
     setup = Setup()
     setup.missing_resource = FULL
-    setup.recovery.begin()
+    setup.recovery.start()
     for _ in range(10):
         await setup.advance(PROBE_S)
     assert (setup.looks, setup.reopened) == (10, 0)
@@ -234,14 +234,14 @@ async def test_a_node_that_keeps_stopping_waits_longer_each_time() -> None:
     setup = Setup()
     waits = []
     for _ in range(5):
-        setup.recovery.begin()
+        setup.recovery.start()
         before, began_s = setup.reopened, setup.world.now_s
         while setup.reopened == before:
             await setup.advance(0.5)
         waits.append(setup.world.now_s - began_s)
     assert waits == [PROBE_S, 2 * PROBE_S, PROBE_MAX_S, PROBE_MAX_S, PROBE_MAX_S]
     await setup.advance(RECENT_S)
-    setup.recovery.begin()
+    setup.recovery.start()
     await setup.advance(PROBE_S)
     assert setup.reopened == 6
 
@@ -258,7 +258,7 @@ async def test_a_node_that_keeps_stopping_waits_longer_each_time() -> None:
 async def test_a_new_shortage_while_the_data_is_opened_is_also_waited_for(error: Exception) -> None:
     setup = Setup()
     setup.refuses = error
-    setup.recovery.begin()
+    setup.recovery.start()
     await setup.advance(PROBE_S)
     assert (setup.looks, setup.reopened, setup.given_up) == (1, 0, [])
     setup.refuses = None
@@ -277,7 +277,7 @@ async def test_a_new_shortage_while_the_data_is_opened_is_also_waited_for(error:
 async def test_a_lasting_failure_is_reported_and_not_retried(error: Exception, told: type[KvError]) -> None:
     setup = Setup()
     setup.refuses = error
-    setup.recovery.begin()
+    setup.recovery.start()
     await setup.advance(PROBE_S)
     await setup.advance(100 * PROBE_S)
     assert setup.looks == 1
@@ -288,7 +288,7 @@ async def test_a_lasting_failure_is_reported_and_not_retried(error: Exception, t
 async def test_a_node_that_is_stopped_does_not_come_back(steps: list[float]) -> None:
     setup = Setup()
     setup.missing_resource = FULL
-    setup.recovery.begin()
+    setup.recovery.start()
     for step in steps:
         await setup.advance(step)
     await setup.recovery.stop()
@@ -308,7 +308,7 @@ async def test_a_stop_waits_for_the_data_that_is_being_opened() -> None:
         setup.reopened += 1
 
     setup.recovery._reopen = slowly
-    setup.recovery.begin()
+    setup.recovery.start()
     await setup.advance(PROBE_S)
     stopping = asyncio.ensure_future(setup.recovery.stop())
     await asyncio.sleep(0)

@@ -649,7 +649,7 @@ class Machine:
             self._is_up("back")
 
         def failed(error: KvError) -> None:
-            if error is node._lost:
+            if error is node._reopen_error:
                 self.world.later(0.0, gave_up, error)
             elif isinstance(error, StateDamaged) and error.replacement:
                 self.world.counts.online_repairs += 1

@@ -41,7 +41,7 @@ class Leader:
     def served_s(self) -> list[float]:
         return sorted(self.writes_s + self.reads_s)
 
-    def gone(self, connection: ClientConnection) -> None: ...
+    def connection_closed(self, connection: ClientConnection) -> None: ...
 
     def caller(self, connection: ClientConnection) -> int:
         return ADMINS

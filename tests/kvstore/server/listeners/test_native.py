@@ -39,7 +39,7 @@ class Node:
 
     account = caller
 
-    def gone(self, connection: ClientConnection) -> None:
+    def connection_closed(self, connection: ClientConnection) -> None:
         self.left.append(connection)
 
     def handle(self, frame: codec.ClientFrame, reply: Reply, connection: ClientConnection | None = None) -> None:

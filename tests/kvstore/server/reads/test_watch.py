@@ -116,7 +116,7 @@ def test_too_many_watches(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None
     setup.watch(1, b"k", None, asker=other)
     setup.watch(2, b"k", None, asker=other)
     assert other.failure() == (2, "overloaded")
-    setup.hub.gone(setup.asker)
+    setup.hub.connection_closed(setup.asker)
     setup.watch(2, b"k", None, asker=other)
     assert other.sent[-1] == codec.Watching(2, 1, setup.machine.fingerprint)
 
@@ -381,7 +381,7 @@ def test_a_watch_that_ends_before_its_barrier_leaves_nothing_behind(setup: Setup
     setup.hub.open(frames[3], setup.asker.sent.append, setup.asker)
     setup.hub.open(frames[3], setup.asker.sent.append, setup.asker)
     assert setup.asker.failure() == (4, "invalid_request")
-    setup.hub.gone(other)
+    setup.hub.connection_closed(other)
     setup.hub.cancel(codec.WatchCancel(3), setup.asker)
     assert setup.asker.failure() == (3, "closed")
     setup.pass_barriers()

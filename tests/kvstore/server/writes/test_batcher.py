@@ -48,7 +48,7 @@ class Setup:
         self.env = virtual_environment(self.world)
         self.raft = FakeRaft(prompt)
         self.log_clock = LogClock(self.world, 0)
-        self.log_clock.begin()
+        self.log_clock.mark_empty()
         self.time = time_shares(self.world)
         self.pressure: list[bool] = []
         slow = SlowRequests(self.env.clock, lambda: Access({}, 0))
@@ -315,7 +315,7 @@ def test_log_time_follows_the_wall_clock_under_steady_pipelined_load() -> None:
 def test_a_wall_clock_that_jumps_ahead_moves_log_time_by_one_percent_at_most() -> None:
     world = World()
     clock = LogClock(world, 0)
-    clock.begin()
+    clock.mark_empty()
     first = clock.stamp()
     world.jumped_ms += 3_600_000
     world.advance(10.0)
@@ -329,7 +329,7 @@ def test_writes_wait_until_log_time_is_known() -> None:
     setup.submit(1)
     setup.world.advance(0.02)
     assert setup.raft.proposed == []
-    setup.log_clock.begin()
+    setup.log_clock.mark_empty()
     setup.world.advance(0.02)
     assert setup.sizes() == [1]
 
@@ -394,7 +394,7 @@ def test_log_time_moves_on_when_a_slow_clock_has_been_set_right() -> None:
 def test_a_wall_clock_that_jumps_back_never_takes_log_time_back() -> None:
     world = World()
     clock = LogClock(world, 0)
-    clock.begin()
+    clock.mark_empty()
     first = clock.stamp()
     world.jumped_ms -= 3_600_000
     world.advance(5.0)

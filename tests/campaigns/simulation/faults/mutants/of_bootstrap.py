@@ -25,7 +25,7 @@ def majority_bootstraps_a_cluster(patches: Patches) -> None:
 
     def decide(self: Bootstrap) -> None:
         if 2 * len(self._node_ids) > len(self._others) + 1:
-            is_late = self._reminder.runs and self._conflicts
+            is_late = self._reminder.is_pending and self._conflicts
             if (self._proposed() or is_late) and not self._bootstrapped.done():
                 self._bootstrapped.set_result(tuple(sorted(self._node_ids.values())))
 
