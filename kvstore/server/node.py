@@ -824,7 +824,7 @@ class ServerNode:
         if machine.log_time_ms:
             self._log_clock.observe(machine.log_time_ms, machine.stamped_index)
         elif raft.is_leader and machine.applied_term == raft.term:
-            self._log_clock.begin()
+            self._log_clock.mark_empty()
         self._command_clock.observe(machine.command_time)
         if machine.access is not self._access:
             self._access_changed(machine.access)
@@ -863,7 +863,7 @@ class ServerNode:
             self._failed_index, self._failing_since = self.machine.applied_index, self._env.clock.monotonic()
         if isinstance(error, StateDamaged) and (has_recurred or error.replacement):
             self._damage = error
-        self._recovery.begin(immediately=isinstance(error, StateDamaged))
+        self._recovery.start(immediately=isinstance(error, StateDamaged))
 
     def _probe_resources(self) -> None:
         """Raise OSError if the condition that stopped the node persists. Runs in a thread."""

@@ -256,7 +256,7 @@ async def test_running_services_take_up_a_new_secret(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(USERS_VARIABLE)
-    monkeypatch.setattr(unstable, "Kept", partial(unstable.Reloader, monotonic=count(step=60).__next__))
+    monkeypatch.setattr(unstable, "Reloader", partial(unstable.Reloader, monotonic=count(step=60).__next__))
     secrets = {}
     for service in Service:  # each on its own machine, and at first with different secrets
         monkeypatch.setattr(private_files, "SECRETS", tmp_path / service)

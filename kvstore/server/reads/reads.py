@@ -304,7 +304,7 @@ class Reads:
         seconds = self._env.clock.monotonic() - started_at
         if seconds >= SLOW_S:
             actor = NOBODY if read.connection is None else read.connection.actor
-            self._slow.read(seconds, read.request, actor, batch_size)
+            self._slow.record_read(seconds, read.request, actor, batch_size)
 
     def _respond(self, read: PendingRead) -> int:
         """Execute a read, send the response, and return the size of the result."""

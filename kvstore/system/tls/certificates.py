@@ -307,7 +307,7 @@ def uses_node_certificate(server: ssl.SSLContext) -> bool:
         certificate = unverified_certificate(_handshake(server, client)[0])
     except (ssl.SSLError, ValueError):
         return False  # the certificate is damaged, which clients will report
-    return certificate.is_of_own_ca and certificate.purpose == "node"
+    return certificate.issued_by_own_ca and certificate.purpose == "node"
 
 
 def _handshake(

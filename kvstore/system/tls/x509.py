@@ -55,7 +55,7 @@ class Certificate(Struct, frozen=True):
     made_s: int
     until_s: int
     anchors: tuple[bytes, ...]
-    is_of_own_ca: bool
+    issued_by_own_ca: bool
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -89,17 +89,17 @@ def _build_certificate(chain: list[Any], sent: list[Any]) -> Certificate:
     leaf, name = fields[0], _common_name(info["subject"])
     hosts = frozenset(host for kind, host in info.get("subjectAltName", ()) if kind == "DNS")
     purpose = infer_purpose(server_auth=leaf.server_auth, client_auth=leaf.client_auth, has_names=bool(hosts))
-    is_of_own_ca = _common_name(info["issuer"]).startswith(OWN_CA_PREFIX)
+    issued_by_own_ca = _common_name(info["issuer"]).startswith(OWN_CA_PREFIX)
     return Certificate(
         name,
         purpose,
         # Our CA adds extra DNS names such as localhost, which must not count as node names.
-        frozenset() if purpose != "node" else hosts & {name} if is_of_own_ca else hosts,
+        frozenset() if purpose != "node" else hosts & {name} if issued_by_own_ca else hosts,
         leaf.from_s,
-        leaf.from_s + BACKDATED_S * is_of_own_ca,
+        leaf.from_s + BACKDATED_S * issued_by_own_ca,
         min(cert.until_s for cert, included in zip(fields, [True, *is_sent[1:]], strict=True) if included),
         tuple(cert.key for cert, was_sent in zip(fields, is_sent, strict=True) if not was_sent),
-        is_of_own_ca,
+        issued_by_own_ca,
     )
 
 

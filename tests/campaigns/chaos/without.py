@@ -28,7 +28,9 @@ PROTECTIONS: dict[str, Callable[[Patches], None]] = {
     # The follower of backups, and a watch, continue from a revision alone.
     "proof": _no_proof,
     # A compaction does not wait for the follower.
-    "waiting": lambda patches: patches.replace(BackupFollowers, "hold_back", lambda followers, revision: False),
+    "waiting": lambda patches: patches.replace(
+        BackupFollowers, "should_delay_compaction", lambda followers, revision: False
+    ),
     # A restore ignores what was taken away after its moment.
     "removals": lambda patches: patches.rewrite(
         RestoredAccess,

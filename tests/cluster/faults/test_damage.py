@@ -91,7 +91,7 @@ async def test_a_read_finds_a_flipped_bit_and_the_leader_repairs_itself(tmp_path
         async with kvstore.connect(cluster.nodes["n1"].client_address, timeout_s=PATIENCE_S) as client:
             await client.status()  # it learns of the other members
             assert (await client.get(KEY)).value == VALUE
-        await asyncio.to_thread(cluster.nodes["n1"].wait_for_log, "the node takes part again")
+        await asyncio.to_thread(cluster.nodes["n1"].wait_for_log, "the node has recovered")
         await alarm(cluster, "n1", "state_damaged:n1")
         await cluster.converged()
         assert (await cluster.status("n1")).node_id == before.node_id
@@ -182,7 +182,7 @@ async def test_revoked_certificates_are_refused_during_and_after_a_repair(tmp_pa
             cluster.pause("n3")
             await client.certificates_revoke("thief", int(time.time()) + 60)
         cluster.resume("n3")
-        await asyncio.to_thread(node.wait_for_log, "the node takes part again")
+        await asyncio.to_thread(node.wait_for_log, "the node has recovered")
         await cluster.converged()
         await refuses_the_thief()
 
@@ -199,7 +199,7 @@ async def test_a_scrub_finds_latent_damage_and_repairs_stop_when_it_recurs(tmp_p
         node = cluster.nodes["n3"]
         for repairs in (1, 2):
             flip(cluster, "n3")
-            await asyncio.to_thread(node.wait_for_log, "the node takes part again", repairs)
+            await asyncio.to_thread(node.wait_for_log, "the node has recovered", repairs)
         flip(cluster, "n3")
         await asyncio.to_thread(node.wait_for_log, "the damage recurs after 2 repairs")
         await alarm(cluster, "n3", "state_damaged:n3")

@@ -58,6 +58,6 @@ async def test_a_node_without_a_descriptor_left_comes_back_by_itself(tmp_path: P
             assert "Too many open files" in node.log()
             resource.prlimit(pid, resource.RLIMIT_NOFILE, (soft, hard))
             await cluster.converged()
-            assert "takes part again" in node.log()
+            assert "has recovered" in node.log()
             assert node.pid == pid
             assert (await client.add(b"n", 0)).value == added

@@ -195,7 +195,7 @@ def test_the_first_scan_after_a_restart_passes_tombstones_in_short_steps(
     monkeypatch.setattr(tombstones, "MARK_EVERY", 64)
     monkeypatch.setattr(storage, "_SKIPPED_PAST_MARKS_MAX", 16)
     monkeypatch.setattr(storage, "_PROBE_SKIPPED_MAX", 64)
-    monkeypatch.setattr(compactor, "PAUSE_S", 600)
+    monkeypatch.setattr(compactor, "CHECK_INTERVAL_S", 600)
     jobs = [b"q/%05d" % number for number in range(20_000)]
     left = jobs[6000:7000:400]
     with closing(RocksStorage(str(tmp_path))) as rocks:
@@ -261,20 +261,20 @@ def test_a_scan_over_a_damaged_file_fails_and_does_not_just_end(tmp_path: Path) 
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_tombstones_are_compacted_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool) -> None:
-    monkeypatch.setattr(compactor, "PAUSE_S", 600 if restarts else 0.01)
+    monkeypatch.setattr(compactor, "CHECK_INTERVAL_S", 600 if restarts else 0.01)
     rocks = RocksStorage(str(tmp_path))
     put_and_delete(rocks, [b"%05d" % number for number in range(20_000)])
     rocks.flush()
     if restarts:
         rocks.close()
-        monkeypatch.setattr(compactor, "PAUSE_S", 0.01)
+        monkeypatch.setattr(compactor, "CHECK_INTERVAL_S", 0.01)
         rocks = RocksStorage(str(tmp_path))
     with closing(rocks):
         eventually(lambda: files_bytes(tmp_path) < 4096)  # only the marks stay
 
 
 def test_the_disk_shrinks_after_history_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compactor, "PAUSE_S", 0.01)
+    monkeypatch.setattr(compactor, "CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(storage, "_WASTE_BYTES_MIN", 1024 * 1024)
     node = StateNode()
     with closing(open_machine(RocksStorage, str(tmp_path))) as node.machine:
