@@ -14,19 +14,19 @@ mutant = catalogue.mutant
 @mutant("G12a", aim="intruders")
 def admissions_are_not_checked(patches: Patches) -> None:
     """An unknown node is believed if it names a voter as the signer of its admission."""
-    patches.rewrite(proofs, "is_admitted", ("all(_is_signed(*signed) for signed in reversed(to_check))", "True"))
+    patches.rewrite(proofs, "is_admitted", ("all(_verify(*signed) for signed in reversed(to_check))", "True"))
 
 
 @mutant("G12b", aim="intruders")
 def old_admissions_count(patches: Patches) -> None:
     """A removed member gets in with the admission that it had."""
-    patches.rewrite(proofs, "is_admitted", ("if admission.number <= known.number:", "if False:"))
+    patches.rewrite(proofs, "is_admitted", ("if admission.number <= trusted.number:", "if False:"))
 
 
 @mutant("G12c", aim="intruders")
 def name_and_id_are_enough(patches: Patches) -> None:
     """A node that knows the name and the node id of a member is taken for that member."""
-    patches.rewrite(Roster, "judge", ("if credential is None or (", "if True or ("))
+    patches.rewrite(Roster, "check_peer", ("if credential is None or (", "if True or ("))
 
 
 @mutant("G12d", aim="intruders")

@@ -29,8 +29,8 @@ def majority_bootstraps_a_cluster(patches: Patches) -> None:
             if (self._proposed() or is_late) and not self._bootstrapped.done():
                 self._bootstrapped.set_result(tuple(sorted(self._node_ids.values())))
 
-    patches.replace(Bootstrap, "_decide", decide)
-    patches.rewrite(Bootstrap, "on_cluster_mismatch", ("= objection\n", "= objection\n        self._decide()\n"))
+    patches.replace(Bootstrap, "_check_agreement", decide)
+    patches.rewrite(Bootstrap, "on_cluster_mismatch", ("= conflict\n", "= conflict\n        self._decide()\n"))
 
 
 @mutant("D30c", aim="empty disks")
@@ -50,10 +50,10 @@ def other_clusters_are_accepted(patches: Patches) -> None:
     """A node talks with the nodes of another cluster, if they have the names of its members."""
     patches.rewrite(
         Transport,
-        "judge",
+        "check_peer",
         (
-            "them.cluster_id != us.cluster_id",
-            "them.cluster_id != us.cluster_id and NOT_BOOTSTRAPPED in them.cluster_id + us.cluster_id",
+            "remote.cluster_id != local.cluster_id",
+            "remote.cluster_id != local.cluster_id and NOT_BOOTSTRAPPED in remote.cluster_id + local.cluster_id",
         ),
     )
-    patches.replace(Roster, "judge", lambda _self, _identity: None)
+    patches.replace(Roster, "check_peer", lambda _self, _identity: None)

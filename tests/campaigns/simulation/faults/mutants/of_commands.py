@@ -72,7 +72,7 @@ def waiting_clients_miss_a_change(patches: Patches) -> None:
 @mutant("X18j", aim="wrong clocks")
 def one_clock_sets_redis_time(patches: Patches) -> None:
     """Redis time leaps to the latest clock that has responded, and not to the one that a majority confirms."""
-    patches.rewrite(Clocks, "responded", ("for vote in votes)[-majority]", "for vote in votes)[-1]"))
+    patches.rewrite(Clocks, "record_reply", ("for vote in votes)[-majority]", "for vote in votes)[-1]"))
 
 
 @mutant("X18k", aim="wrong clocks")

@@ -48,7 +48,7 @@ def voters_stick_to_the_leader_in_a_transfer(patches: Patches) -> None:
     patches.rewrite(
         Guard,
         "_request_vote",
-        ("if not m.transfer and self._sticks_to_leader(now):", "if self._sticks_to_leader(now):"),
+        ("if not request.transfer and self._sticks_to_leader(now):", "if self._sticks_to_leader(now):"),
     )
 
 
@@ -121,10 +121,10 @@ def two_changes_at_once(patches: Patches) -> None:
     """A membership change is accepted while another one is not committed."""
     patches.rewrite(
         Changes,
-        "_under_way",
+        "_is_change_blocked",
         (
-            "    if self._proposed or wal.term_at(committed) != self._leader.term:",
-            "    return wal.term_at(committed) != self._leader.term\n    if self._proposed:",
+            "    if self._has_pending_change or wal.term_at(committed) != self._leader.term:",
+            "    return wal.term_at(committed) != self._leader.term\n    if self._has_pending_change:",
         ),
     )
 
@@ -134,15 +134,15 @@ def change_before_the_first_commit(patches: Patches) -> None:
     """A leader changes the configuration before it has committed anything in its term."""
     patches.rewrite(
         Changes,
-        "_under_way",
-        ("if self._proposed or wal.term_at(committed) != self._leader.term:", "if self._proposed:"),
+        "_is_change_blocked",
+        ("if self._has_pending_change or wal.term_at(committed) != self._leader.term:", "if self._has_pending_change:"),
     )
 
 
 @mutant("G9c", aim="hasty removals")
 def change_that_loses_the_quorum(patches: Patches) -> None:
     """A membership change is accepted although too few of the remaining voters are alive."""
-    patches.replace(Configuration, "_checked", staticmethod(lambda changed, _alive: changed))
+    patches.replace(Configuration, "_require_quorum", staticmethod(lambda changed, _alive: changed))
 
 
 @mutant("G9d")
@@ -161,4 +161,4 @@ def removed_node_is_not_told(patches: Patches) -> None:
 @mutant("G14a", aim="stalled disks")
 def stalled_leader_stays(patches: Patches) -> None:
     """A leader whose disk hangs keeps sending heartbeats, and does not hand leadership to a faster voter."""
-    patches.rewrite(RaftNode, "_check_disks", ("self.transfer(faster, self._on_stall_transfer_done)", "pass"))
+    patches.rewrite(RaftNode, "_check_disks", ("self.transfer(faster_peer, self._on_stall_transfer_done)", "pass"))

@@ -24,7 +24,7 @@ def acknowledgements_of_other_terms(patches: Patches) -> None:
     patches.rewrite(
         Guard,
         "_append_reply",
-        ("if m.term != engine.term or not engine.is_leader:", "if not engine.is_leader:"),
+        ("if reply.term != engine.term or not engine.is_leader:", "if not engine.is_leader:"),
     )
 
 
@@ -43,7 +43,7 @@ def resent_prefix_truncates(patches: Patches) -> None:
     patches.rewrite(
         Guard,
         "_append_entries",
-        ("        if log.term_at(previous + matched + 1) != term:\n            break", "        break"),
+        ("        if log.term_at(prev_index + matched + 1) != term:\n            break", "        break"),
     )
 
 
@@ -54,8 +54,8 @@ def acknowledges_its_whole_log(patches: Patches) -> None:
         Guard,
         "_append_entries",
         (
-            "self._heartbeat(peer, m, previous, previous + 1, True)",
-            "self._heartbeat(peer, m, previous, log.last_index + 1, True)",
+            "self._heartbeat(peer, request, prev_index, prev_index + 1, True)",
+            "self._heartbeat(peer, request, prev_index, log.last_index + 1, True)",
         ),
     )
 
@@ -63,7 +63,7 @@ def acknowledges_its_whole_log(patches: Patches) -> None:
 @mutant("G2d", aim="deposed leaders")
 def commit_index_is_not_clamped(patches: Patches) -> None:
     """A follower adopts the leader's commit index for its whole log, also for entries that were not proven to match."""
-    patches.rewrite(Guard, "_heartbeat", ("min(m.commit_index, proven)", "m.commit_index"))
+    patches.rewrite(Guard, "_heartbeat", ("min(request.commit_index, verified_index)", "request.commit_index"))
 
 
 @mutant("G2e", aim="deposed leaders")
@@ -73,8 +73,8 @@ def refusal_names_the_end_of_the_log(patches: Patches) -> None:
         Guard,
         "_append_entries",
         (
-            "self._heartbeat(peer, m, commit, commit + 1, False)",
-            "self._heartbeat(peer, m, commit, log.last_index + 1, False)",
+            "self._heartbeat(peer, request, commit, commit + 1, False)",
+            "self._heartbeat(peer, request, commit, log.last_index + 1, False)",
         ),
     )
 
@@ -85,7 +85,7 @@ def refusal_leads_away_from_the_conflict(patches: Patches) -> None:
     patches.rewrite(
         Guard,
         "_append_reply",
-        ("if self._refused.get(peer, next_index + 1) <= next_index:", "if self._refused.get(peer) == next_index:"),
+        ("if self._rejected.get(peer, next_index + 1) <= next_index:", "if self._rejected.get(peer) == next_index:"),
     )
 
 
@@ -95,7 +95,7 @@ def refusal_leads_away_from_the_conflict(patches: Patches) -> None:
 @mutant("G3")
 def acknowledgement_moves_back(patches: Patches) -> None:
     """An acknowledgement sets the peer's next index back, although later entries are in flight (stock pysyncobj)."""
-    patches.rewrite(Engine, "deliver_ack", ("if success and before > next_indexes.get(node, 0):", "if False:"))
+    patches.rewrite(Engine, "deliver_ack", ("if success and old_next_index > next_indexes.get(node, 0):", "if False:"))
 
 
 # --- G4: the leader's own disk ----------------------------------------------------------------------------------------
@@ -150,7 +150,7 @@ def snapshot_acknowledged_when_offered(patches: Patches) -> None:
 @mutant("G8c", aim="needless snapshots")
 def snapshot_replaces_a_longer_log(patches: Patches) -> None:
     """A snapshot is installed although the log has its last entry, or is committed beyond it."""
-    patches.replace(RaftNode, "_holds", lambda _self, _checkpoint: False)
+    patches.replace(RaftNode, "_log_covers", lambda _self, _checkpoint: False)
 
 
 # --- G11: messages that no real node sends ----------------------------------------------------------------------------

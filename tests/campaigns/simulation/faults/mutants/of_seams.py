@@ -24,8 +24,8 @@ mutant = catalogue.mutant
 @mutant("S3a")
 def responses_found_by_index_alone(patches: Patches) -> None:
     """A proposal gets the result of the entry at its index, even if that entry is from another term."""
-    patches.rewrite(Proposals, "applied", ("if waiting[0] == term:", "if True:"))
-    patches.rewrite(Proposals, "end", ("by_index, self._by_index = self._by_index, {}", "by_index = {}"))
+    patches.rewrite(Proposals, "on_applied", ("if pending[0] == term:", "if True:"))
+    patches.rewrite(Proposals, "fail_all", ("by_index, self._by_index = self._by_index, {}", "by_index = {}"))
 
 
 @mutant("S3b")
@@ -33,8 +33,8 @@ def lost_proposals_count_as_not_taken(patches: Patches) -> None:
     """A leader that is deposed says that the entries in its log were surely not taken."""
     patches.rewrite(
         Proposals,
-        "end",
-        ("done(None, OutcomeUnknown(why))", 'done(None, Unavailable(why, code="not_leader"))'),
+        "fail_all",
+        ("done(None, OutcomeUnknown(reason))", 'done(None, Unavailable(reason, code="not_leader"))'),
     )
 
 

@@ -33,14 +33,19 @@ def vote_before_the_sync(patches: Patches) -> None:
     patches.rewrite(
         RaftNode,
         "_emit",
-        ('self._outbox.add(peer, VoteReply(m["term"]), needs)', 'self._outbox.add(peer, VoteReply(m["term"]), 0)'),
+        (
+            'self._outbox.add(peer, VoteReply(raw["term"]), position)',
+            'self._outbox.add(peer, VoteReply(raw["term"]), 0)',
+        ),
     )
 
 
 @mutant("D2b")
 def candidacy_before_the_sync(patches: Patches) -> None:
     """A candidate asks for votes before its new term and its vote for itself are synced."""
-    patches.rewrite(RaftNode, "_emit", ("self._outbox.add(peer, message, needs)", "self._outbox.add(peer, message, 0)"))
+    patches.rewrite(
+        RaftNode, "_emit", ("self._outbox.add(peer, message, position)", "self._outbox.add(peer, message, 0)")
+    )
 
 
 @mutant("D3a")
@@ -78,8 +83,11 @@ def first_batch_of_a_segment_is_not_synced(patches: Patches) -> None:
     patches.rewrite(
         Wal,
         "_create_segment",
-        ("file.write_at(0, [head, *batch.buffers, ", "file.write_at(0, [head])\n        later = ([*batch.buffers, "),
-        ("file.sync()", "file.sync()\n        file.write_at(len(head), later)"),
+        (
+            "file.write_at(0, [header_bytes, *batch.buffers, ",
+            "file.write_at(0, [header_bytes])\n        later = ([*batch.buffers, ",
+        ),
+        ("file.sync()", "file.sync()\n        file.write_at(len(header_bytes), later)"),
     )
 
 
@@ -89,8 +97,8 @@ def new_segment_has_its_name_at_once(patches: Patches) -> None:
     patches.rewrite(
         Wal,
         "_create_segment",
-        ('temporary = f"{self._directory}/{_TEMPORARY}"', "temporary = batch.segment.path"),
-        ("self._files.rename(temporary, batch.segment.path)", "pass"),
+        ('temp_path = f"{self._directory}/{_TEMPORARY}"', "temp_path = batch.segment.path"),
+        ("self._files.rename(temp_path, batch.segment.path)", "pass"),
     )
 
 
@@ -130,7 +138,9 @@ def damage_is_cut_off(patches: Patches) -> None:
 @mutant("D34a", aim="rotting logs")
 def redundant_damage_is_refused(patches: Patches) -> None:
     """A log with a damaged payload is not opened, although the state contains that entry."""
-    patches.rewrite(record_format, "read_records", ("found.index <= applied_index", "False"), also=(wal_module,))
+    patches.rewrite(
+        record_format, "read_records", ("record_header.index <= applied_index", "False"), also=(wal_module,)
+    )
 
 
 @mutant("D34b", aim="rotting logs")
@@ -157,7 +167,7 @@ def payload_checksum_is_ignored(patches: Patches) -> None:
     patches.rewrite(
         record_format,
         "read_records",
-        (" or crc32c(0, payload) != found.payload_checksum:", ":"),
+        (" or crc32c(0, payload) != record_header.payload_checksum:", ":"),
         also=(wal_module,),
     )
 
@@ -168,7 +178,7 @@ def header_checksum_is_ignored(patches: Patches) -> None:
     patches.rewrite(
         record_format,
         "_read_header",
-        ("if crc32c(seed, covered) != _CHECKSUM.unpack_from(data, end - _CHECKSUM.size)[0]:", "if False:"),
+        ("if crc32c(seed, checksummed) != _CHECKSUM.unpack_from(data, end - _CHECKSUM.size)[0]:", "if False:"),
     )
 
 

@@ -40,8 +40,8 @@ def log_is_reset_before_the_state_is_switched(patches: Patches) -> None:
 def snapshot_is_not_verified(patches: Patches) -> None:
     """The files of a received snapshot are not compared with the checksums of its offer. D32a would find the
     damage next, so the receiver skips that as well."""
-    patches.rewrite(SnapshotReceiver, "_verified", ("self._inspect(partial.path)", "partial.offer.checkpoint"))
-    patches.rewrite(SnapshotReceiver, "_verify", ("if describe(files, partial.path, info.name) != info:", "if False:"))
+    patches.rewrite(SnapshotReceiver, "_on_verified", ("self._inspect(transfer.path)", "transfer.offer.checkpoint"))
+    patches.rewrite(SnapshotReceiver, "_verify", ("if describe(files, transfer.path, info.name) != info:", "if False:"))
 
 
 @mutant("D9b", aim="stopped installs")
@@ -115,13 +115,13 @@ def log_is_dropped_up_to_the_applied_entry(patches: Patches) -> None:
         StateFlush,
         "step",
         (
-            "self._ended)",
-            "lambda index, error: self._ended(machine.applied_index, error))",
+            "self._on_flush_done)",
+            "lambda index, error: self._on_flush_done(machine.applied_index, error))",
         ),
     )
     patches.rewrite(
         StateFlush,
-        "_ended",
+        "_on_flush_done",
         ("self._wal.drop_before(needed, LOG_TAIL_BYTES)", "self._wal.drop_before(index, 0)"),
     )
 
@@ -171,12 +171,12 @@ def directory_is_claimed_first(patches: Patches) -> None:
 @mutant("D13c")
 def wiped_node_is_let_in(patches: Patches) -> None:
     """A node that lost its data directory is accepted as the member that it was."""
-    patches.replace(Roster, "judge", lambda _self, _identity: None)
+    patches.replace(Roster, "check_peer", lambda _self, _identity: None)
 
 
 @mutant("D13d", aim="last replacement")
 def replaced_member_is_kept_out(patches: Patches) -> None:
     """A node that was unavailable while a member was replaced under its name refuses the new member for good."""
     patches.rewrite(
-        Roster, "judge", ("if self._is_admitted(identity):", "if member is None and self._is_admitted(identity):")
+        Roster, "check_peer", ("if self._is_admitted(identity):", "if member is None and self._is_admitted(identity):")
     )
