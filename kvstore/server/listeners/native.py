@@ -101,7 +101,7 @@ class Handler(Protocol):
 class NativeStats(Struct, frozen=True):
     """Listener statistics since startup.
 
-    - `junk`: connections closed for invalid input, by error code.
+    - `invalid_input`: connections closed for invalid input, by error code.
     - `responses`: requests by kind and outcome ("ok", "refused" or a failure code).
     - `plain`: open connections that do not use TLS.
     - `throttled`: the number of times a connection hit the rate limit.
@@ -114,7 +114,7 @@ class NativeStats(Struct, frozen=True):
     requests: int
     throttled: int
     closed_slow: int
-    junk: tuple[tuple[str, int], ...]
+    invalid_input: tuple[tuple[str, int], ...]
     responses: tuple[tuple[str, str, int], ...]
 
 
@@ -146,7 +146,7 @@ class NativeListener:
         self.requests = 0
         self.throttled = 0
         self.closed_slow = 0
-        self.junk: Counter[str] = Counter()
+        self.invalid_input: Counter[str] = Counter()
         self.responses: Counter[tuple[str, str]] = Counter()
 
     async def start(self, address: str) -> None:
@@ -177,7 +177,7 @@ class NativeListener:
             requests=self.requests,
             throttled=self.throttled,
             closed_slow=self.closed_slow,
-            junk=tuple(sorted(self.junk.items())),
+            invalid_input=tuple(sorted(self.invalid_input.items())),
             responses=tuple((*key, count) for key, count in sorted(self.responses.items())),
         )
 
@@ -238,7 +238,7 @@ class NativeListener:
             connection.resume()
 
     def record_invalid_input(self, peer: str, error: KvError) -> None:
-        self.junk[error.code] += 1
+        self.invalid_input[error.code] += 1
         self._limited_log.warning("connection_refused", error.code, peer=peer, message=error.message)
 
     def record_slow_client(self, peer: str, reason: str) -> None:

@@ -172,7 +172,7 @@ def _listener_metrics(stats: NativeStats) -> Iterator[Any]:
     yield _labelled("kvstore_requests", "Completed requests, by kind and outcome.", ("kind", "outcome"), responses,
                     CounterMetricFamily)  # fmt: skip
     yield _labelled("kvstore_refused_input", "Connections closed for invalid input, by reason.", ("reason",),
-                    [((reason,), count) for reason, count in stats.junk], CounterMetricFamily)  # fmt: skip
+                    [((reason,), count) for reason, count in stats.invalid_input], CounterMetricFamily)  # fmt: skip
 
 
 def create_registry(node: MetricsSource, pauses: LoopPauses) -> CollectorRegistry:

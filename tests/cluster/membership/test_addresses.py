@@ -57,14 +57,14 @@ async def test_peers_without_a_token_only_tell_the_addresses(tmp_path: Path) -> 
     serve = ["serve", "--name", "n1", "--data-dir", data]
     peers = ["--peers", f"n1=127.0.0.1:{first}/127.0.0.1:{second}"]
     code, _, err = await run_command(*serve, *peers, environment={"KVSTORE_CLUSTER_TOKEN": ""})
-    assert (code, "give --peers and --cluster-token" in err) == (5, True), err
+    assert (code, "pass --peers and --cluster-token" in err) == (5, True), err
     async with (
         running(tmp_path, *serve, *peers, "--cluster-token", "t"),
         kvstore.connect(f"127.0.0.1:{second}") as client,
     ):
         await client.put(b"k", b"v", timeout=PATIENCE_S)
     moved = ["--peers", f"n1=127.0.0.1:{third}/127.0.0.1:{fourth},n2=127.0.0.1:{first}/127.0.0.1:{second}"]
-    assert "leave --cluster-token " in await refusal(*serve, *moved, "--cluster-token", "t")
+    assert "omit --cluster-token " in await refusal(*serve, *moved, "--cluster-token", "t")
     async with running(tmp_path, *serve, *moved), kvstore.connect(f"127.0.0.1:{fourth}") as client:
         found = await client.get(b"k", timeout=PATIENCE_S)
         assert found is not None

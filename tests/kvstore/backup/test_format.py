@@ -403,7 +403,7 @@ def test_a_restore_that_fails_can_be_repeated(tmp_path: Path) -> None:
         assert [path.name for path in (tmp_path / "new").iterdir()] == ["LOCK"]
     with pytest.raises(StartupError, match=r"cannot be synced.*remove META, state and wal from .*/new"):
         restore(FailingFiles(3, cannot_remove=True))
-    with pytest.raises(StartupError, match=r"from a restore that was killed.*remove META and state from"):
+    with pytest.raises(StartupError, match=r"left by a restore that was killed.*remove META and state from"):
         restore(SystemFiles())
     for part in ("META", "state"):
         subprocess.run(["rm", "-r", tmp_path / "new" / part], check=True)
@@ -591,9 +591,9 @@ async def test_a_recovery_keeps_everything_in_the_log(tmp_path: Path) -> None:
         offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(tmp_path / "store"), "another")
     assert refused.value.code == "data_dir_mismatch"
     for directory in (tmp_path / "nothing", tmp_path):
-        with pytest.raises(StartupError, match="no node's data"):
+        with pytest.raises(StartupError, match="no node data"):
             offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(directory), EMBEDDED_NODE)
-        with pytest.raises(StartupError, match="no node's data"):
+        with pytest.raises(StartupError, match="no node data"):
             offline.inspect(SystemFiles(), RocksStorage, str(directory))
     async with kvstore.open_embedded(tmp_path / "store"):
         with pytest.raises(StartupError) as in_use:

@@ -263,4 +263,4 @@ def test_a_confirmed_recovery_is_carried_out(
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"n1\r\n")))
     assert run(["recover", str(directory), "--name", "n1"]) == 5
-    assert "no node's data" in capsys.readouterr().err
+    assert "no node data" in capsys.readouterr().err

@@ -56,7 +56,7 @@ def test_a_node_that_is_behind_is_not_ready() -> None:
 
     listener = HttpListener.__new__(HttpListener)
     listener._node = cast(Any, Node())
-    assert listener.why_not_ready() == "it is 15001 entries behind"
+    assert listener.not_ready_reason() == "it is 15001 entries behind"
 
 
 class Nodes:

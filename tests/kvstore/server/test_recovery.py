@@ -69,7 +69,7 @@ async def test_a_node_that_cannot_start_its_threads_fails_at_its_start(monkeypat
         start(thread)
 
     monkeypatch.setattr(threading.Thread, "start", starting)
-    with pytest.raises(StartupError, match="no more threads"):
+    with pytest.raises(StartupError, match="cannot start the 4 threads"):
         LoopScheduler(asyncio.get_running_loop())
     assert left == [-1]
 

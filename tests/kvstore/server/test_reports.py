@@ -124,11 +124,11 @@ def test_slow_requests_are_bounded_and_forgotten_after_an_hour() -> None:
     slow = SlowRequests(time, lambda: Access({}, 0))
     puts = [Raw(codec.encode_request(model.Put(key, b""))) for key in (b"small", b"k" * 4000)]
     for seconds in range(100):
-        slow.wrote(seconds, [codec.RawBatchItem(0, 0, 0, put) for put in puts])
-    seen = [(one.seconds, one.key, one.together) for one in slow.seen_by(NOBODY)]
+        slow.record_write(seconds, [codec.RawBatchItem(0, 0, 0, put) for put in puts])
+    seen = [(one.seconds, one.key, one.together) for one in slow.visible_to(NOBODY)]
     assert seen == [(seconds, b"k" * 256, 2) for seconds in range(99, 83, -1)]
     time.now_s += 3660
-    assert slow.seen_by(NOBODY) == ()
+    assert slow.visible_to(NOBODY) == ()
 
 
 async def test_sizes_are_exact_and_a_huge_group_hides_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

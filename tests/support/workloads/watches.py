@@ -59,7 +59,7 @@ class _View:
             ):  # all disks are unavailable, and an empty cluster responds in place of ours
                 await asyncio.sleep(timeout_s / 10)
                 return
-            oldest = re.search(r"can be watched from is (\d+)", refusal.message)
+            oldest = re.search(r"oldest available revision is (\d+)", refusal.message)
             if refusal.code != "revision_compacted" or oldest is None or int(oldest[1]) <= segment.next:
                 raise Inconsistent("watch_refused", f"{segment}: {refusal}") from refusal
             self.segments.append(Segment(self.name, 0))

@@ -98,7 +98,7 @@ async def test_a_wrong_secret_is_refused_counted_and_not_logged(tmp_path: Path) 
                     await client.get(b"a")
                 assert str(caught.value).count("unauthenticated") == 1
         assert cluster.node.listener is not None
-        assert dict(cluster.node.listener.stats().junk)["unauthenticated"] >= 2
+        assert dict(cluster.node.listener.stats().invalid_input)["unauthenticated"] >= 2
         assert "hush" not in repr(cluster.log.events)
 
 

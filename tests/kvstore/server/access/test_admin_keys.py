@@ -30,9 +30,9 @@ class Setup:
 
 
 def test_the_first_key_is_wanted_until_there_is_one() -> None:
-    assert Setup(FIRST).keys.wanted(OPEN) == FIRST
-    assert Setup(FIRST).keys.wanted(CLOSED) is None
-    assert Setup().keys.wanted(OPEN) is None
+    assert Setup(FIRST).keys.pending_request(OPEN) == FIRST
+    assert Setup(FIRST).keys.pending_request(CLOSED) is None
+    assert Setup().keys.pending_request(OPEN) is None
 
 
 @pytest.mark.parametrize("age_ms", [0, RESCUE_VALID_MS, RESCUE_VALID_MS + 1, -RESCUE_VALID_MS, -RESCUE_VALID_MS - 1])
@@ -40,14 +40,16 @@ def test_a_file_counts_for_ten_minutes(age_ms: int) -> None:
     setup = Setup()
     write_rescue_file(setup.files, "data", "rescue", HASH, setup.world.wall_ms() - age_ms)
     is_valid = abs(age_ms) <= RESCUE_VALID_MS
-    assert setup.keys.wanted(CLOSED) == (SetAccess("rescue", True, admin=True, secret=HASH) if is_valid else None)
+    assert setup.keys.pending_request(CLOSED) == (
+        SetAccess("rescue", True, admin=True, secret=HASH) if is_valid else None
+    )
     assert setup.files.exists(FILE) is is_valid
 
 
 def test_the_file_is_removed_when_its_key_exists() -> None:
     setup = Setup()
     write_rescue_file(setup.files, "data", "ops", HASH, setup.world.wall_ms())
-    assert setup.keys.wanted(CLOSED) is None
+    assert setup.keys.pending_request(CLOSED) is None
     assert not setup.files.exists(FILE)
 
 
@@ -57,7 +59,7 @@ def test_a_file_that_cannot_be_used_is_reported_once(wrong: dict[str, Any]) -> N
     setup = Setup()
     content = {"name": "rescue", "sha256": HASH.hex(), "made_ms": setup.world.wall_ms(), **wrong}
     setup.files.replace(FILE, json.dumps(content).encode())
-    assert [setup.keys.wanted(CLOSED) for _ in range(3)] == [None] * 3
+    assert [setup.keys.pending_request(CLOSED) for _ in range(3)] == [None] * 3
     [(_, event, fields)] = setup.log.events
     assert (event, fields["path"]) == ("admin_key_not_created", FILE)
     assert fields["message"]
@@ -71,5 +73,5 @@ def test_a_shortage_does_not_cost_the_file(monkeypatch: pytest.MonkeyPatch) -> N
     write_rescue_file(setup.files, "data", "rescue", HASH, setup.world.wall_ms())
     with monkeypatch.context() as shortage:
         shortage.setattr(setup.files, "read", fail)
-        assert setup.keys.wanted(CLOSED) is None
-    assert setup.keys.wanted(CLOSED) == SetAccess("rescue", True, admin=True, secret=HASH)
+        assert setup.keys.pending_request(CLOSED) is None
+    assert setup.keys.pending_request(CLOSED) == SetAccess("rescue", True, admin=True, secret=HASH)

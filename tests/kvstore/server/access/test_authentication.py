@@ -73,7 +73,7 @@ def test_a_node_that_lags_learns_of_a_key_before_it_refuses_it() -> None:
 @pytest.mark.parametrize(
     ("access", "name", "secret", "why"),
     [
-        (CLOSED, "", "", "serves only clients with an access key"),
+        (CLOSED, "", "", "requires an access key"),
         (CLOSED, "ops", "t" * 32, "its secret is wrong"),
         (CLOSED, "nobody", SECRET, "does not exist"),
         (OPEN, "ops", SECRET, "has no access keys"),

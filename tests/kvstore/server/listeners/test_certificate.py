@@ -59,7 +59,7 @@ def refused(node: ServerNode) -> set[str]:
     """Return the codes with which the node has refused connections."""
     stats = node.listener_stats()
     assert stats is not None
-    return set(dict(stats.junk))
+    return set(dict(stats.invalid_input))
 
 
 async def is_served(kv: kvstore.Client) -> bool:

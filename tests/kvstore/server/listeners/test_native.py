@@ -111,7 +111,7 @@ class Setup:
         raise error
 
     def junk(self) -> dict[str, int]:
-        return dict(self.listener.stats().junk)
+        return dict(self.listener.stats().invalid_input)
 
 
 def write(request_id: int, value: bytes = b"v") -> codec.Write:

@@ -21,8 +21,8 @@ class Leader:
         began = self.now
         while True:
             for poll in polls:
-                self.followers.asked(poll)
-            if not self.followers.hold_back(revision):
+                self.followers.record_poll(poll)
+            if not self.followers.should_delay_compaction(revision):
                 return self.now - began
             self.now += 1
 
@@ -37,15 +37,15 @@ def test_a_compaction_waits_for_the_slowest_follower_but_not_for_ever() -> None:
 
 def test_a_compaction_that_was_given_up_does_not_shorten_a_later_wait() -> None:
     leader, poll = Leader(), ReadChanges(50)
-    leader.followers.asked(poll)
-    assert leader.followers.hold_back(60)
+    leader.followers.record_poll(poll)
+    assert leader.followers.should_delay_compaction(60)
     leader.now += 3600
     assert leader.waited_s(60, poll) == COMPACTION_WAIT_S
 
 
 def test_a_dead_follower_is_forgotten() -> None:
     leader = Leader()
-    leader.followers.asked(ReadChanges(50))
+    leader.followers.record_poll(ReadChanges(50))
     assert leader.waited_s(100) == ALIVE_S
 
 

@@ -96,7 +96,7 @@ def test_an_export_that_nobody_reads_ends(bench: Bench) -> None:
 def test_the_number_of_open_exports_is_bounded(bench: Bench) -> None:
     for _ in range(3 * EXPORTS_MAX):
         assert not bench.read(limit=COUNT).more
-    assert len(bench.exports._under_way) <= 2 * EXPORTS_MAX
+    assert len(bench.exports._cursors) <= 2 * EXPORTS_MAX
     for _ in range(EXPORTS_MAX):
         bench.read()
     with pytest.raises(Unavailable) as caught:

@@ -450,7 +450,7 @@ def test_an_automatic_compaction_waits_for_a_follower_of_backups() -> None:
     maintenance, _ = maintenance_of(setup, followers)
     setup.raft.machine.compaction = setup.raft.machine.revision = 42
     for needed, proposed in ((42, []), (43, [1])):
-        followers.asked(model.ReadChanges(needed))
+        followers.record_poll(model.ReadChanges(needed))
         setup.world.advance(3.0)
         assert setup.sizes() == proposed
     maintenance.stop()

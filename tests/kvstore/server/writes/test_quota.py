@@ -26,7 +26,7 @@ class Setup:
 
     def at(self, size_bytes: int) -> bool:
         self.machine.size_bytes = size_bytes
-        self.quota.look()
+        self.quota.update_alarm()
         return self.quota.exceeded
 
 
@@ -85,7 +85,7 @@ def refused(setup: Setup, mutations: list[model.Mutation]) -> list[model.Mutatio
         try:
             setup.quota.check(mutation)
         except Refused as refusal:
-            return refusal.code == "quota_exceeded" and "delete what is not needed" in refusal.message
+            return refusal.code == "quota_exceeded" and "delete unneeded records" in refusal.message
         return False
 
     return list(filter(is_refused, mutations))

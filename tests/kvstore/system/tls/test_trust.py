@@ -303,7 +303,7 @@ def test_nodes_with_an_issuing_ca_accept_each_other_and_no_node_of_its_sibling(o
     for side in certificates._handshake(n1.accepting, n2.dialling):
         shown = verified_certificate(side)
         assert shown is not None
-        assert trust.Trust(lambda: n1.authorities).why_refused(shown, "node") is None
+        assert trust.Trust(lambda: n1.authorities).validation_error(shown, "node") is None
     stranger = node_contexts(own.files("n2-sibling", "root"), "n2")
     for accepting, dialling in ((n1.accepting, stranger.dialling), (stranger.accepting, n1.dialling)):
         with pytest.raises(ssl.SSLCertVerificationError):

@@ -62,7 +62,7 @@ def read_joins_an_earlier_barrier(patches: Patches) -> None:
     """The server lets a read share a barrier that was requested before the read came."""
     patches.rewrite(
         Reads,
-        "_round",
+        "_start_round",
         (
             "        if error is None:\n",
             "        if error is None:\n"

@@ -15,7 +15,7 @@ mutant = catalogue.mutant
 def watches_resume_without_a_barrier(patches: Patches) -> None:
     """A replica that lags accepts a watch at once, although the client's revision is in the replica's future."""
     patches.rewrite(
-        WatchHub, "_start_barrier", ("self._raft.read_index(partial(self.order.run, passed))", "passed(None)")
+        WatchHub, "_start_barrier", ("self._raft.read_index(partial(self.order.run, on_barrier))", "on_barrier(None)")
     )
 
 
@@ -53,7 +53,7 @@ def previous_record_is_from_before_the_batch(patches: Patches) -> None:
 @mutant("X15f")
 def watches_further_behind_get_the_slice(patches: Patches) -> None:
     """A slice of history is delivered to every watch that is behind, also to those that miss earlier changes."""
-    patches.rewrite(WatchHub, "_deliver", ("first <= watch.place <= here", "watch.place <= here"))
+    patches.rewrite(WatchHub, "_deliver", ("first <= watch.place <= change_place", "watch.place <= change_place"))
 
 
 @mutant("X15g")
