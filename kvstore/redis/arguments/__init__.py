@@ -1,1 +1,1 @@
-"""How commands declare their arguments (`registry.py`), and parsers for patterns, times and the options of scans."""
+"""The command registry, and argument parsers for glob patterns, times and scan options."""

@@ -1,4 +1,4 @@
-"""Patterns of keys and channels, such as `user:*`."""
+"""Glob patterns for keys and channels, such as `user:*`."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from functools import lru_cache
 
 from kvstore.redis.storage.view import View
 
-# At worst, each byte of a pattern is compared with each byte of a name. This is one step of work (`View.spend`).
+# In the worst case, every byte of a pattern is compared with every byte of a name. See `View.spend` for steps.
 _COMPARISONS_PER_STEP = 8192
-# Neither compiling nor matching can pause. So a pattern has at most about 6,000 bytes, and fewer for a very long name.
+# Compiling and matching cannot yield, which limits a pattern to about 6,000 bytes, or fewer for a very long name.
 _COMPILED_US, _COMPARISONS_PER_US = 8, 1024
 
 
 def matcher(view: View, text: bytes) -> Callable[[bytes], object]:
-    """Return a function that tells whether a name fits the pattern. The work counts in the budget of the request."""
-    view.spend(len(text))  # even if the pattern is cached, because another replica may not have it
+    """Return a predicate that matches names against the pattern, and charges the work to the request."""
+    view.spend(len(text))  # charged even on a cache hit, because caches differ between replicas
     view.work.spend_atomic(len(text) * _COMPILED_US)
     fullmatch = pattern(text).fullmatch
 
@@ -29,14 +29,14 @@ def matcher(view: View, text: bytes) -> Callable[[bytes], object]:
     return fits
 
 
-@lru_cache(maxsize=1024)  # programs use a few patterns again and again
+@lru_cache(maxsize=1024)  # applications tend to reuse a few patterns
 def pattern(text: bytes) -> re.Pattern[bytes]:
-    """Return a regular expression whose `fullmatch` tells whether a name fits the pattern.
+    """Compile a glob pattern to a regular expression for use with `fullmatch`.
 
-    `*` stands for any bytes, `?` for one, `[abc]` and `[a-c]` for one of these, and `[^a]` for any other one. `\\`
-    takes the next byte as it is.
+    `*` matches any sequence of bytes, `?` a single byte, `[abc]` and `[a-c]` a byte in the class, and `[^a]` a byte
+    outside it. `\\` escapes the next byte.
     """
-    segments = [b""]  # between the stars
+    segments = [b""]  # the pattern, split at each `*`
     at = 0
     while at < len(text):
         byte = text[at : at + 1]
@@ -55,21 +55,21 @@ def pattern(text: bytes) -> re.Pattern[bytes]:
             segments[-1] += re.escape(byte)
     first, *others = segments
     if others:
-        # A segment in the middle may match where it fits first. The atomic group then tries no other place, so no
-        # pattern takes long.
+        # The earliest match of an inner segment is always good enough, so atomic groups can be used to prevent
+        # catastrophic backtracking.
         middle = b"".join(b"(?>.*?%b)" % segment for segment in others[:-1] if segment)
         first += middle + b".*" + others[-1]
     return re.compile(first, re.DOTALL)
 
 
 def literal_start(text: bytes) -> bytes:
-    """Return the beginning that all names have which fit the pattern."""
+    """Return the part of the pattern before its first special character."""
     found = re.match(rb"[^*?\[\\]*", text)
     return found[0] if found else b""
 
 
 def _one_of(text: bytes, at: int) -> tuple[bytes, int]:
-    """Return the regular expression of a class of bytes, and the place after it. `at` is the place after its `[`."""
+    """Translate the character class whose contents start at `pos`. Return its regex and the position after it."""
     negated = text[at : at + 1] == b"^"
     at += negated
     members = b""

@@ -1,6 +1,6 @@
-"""All commands by name: what runs them, how many arguments they take, and which arguments are keys.
+"""The command registry, which maps each command name to its handler, arity and key arguments.
 
-The module of a type adds its commands with the decorator `command`.
+Modules register their commands with the `command` decorator.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ Args = Sequence[bytes]
 Run = Callable[[Database, Args], Reply]
 Waits = Callable[[Args], "float | None"]
 
-# Fewer arguments are counted all at once. Each takes this time to read, if it is a number or an option.
+# Up to `PREPAID_ARGS_MAX` arguments are charged up front. `ARG_US` is the cost of parsing one number or option.
 FEW_ARGS, ARG_US = 512, 2
 SHORT_ARGS_MAX = 8
-"""Most commands have no more arguments. These are a part of the work of the command."""
+"""The base cost of a command covers this many arguments, which is enough for most calls."""
 
 
 class _ManyArgs(Sequence[bytes]):
-    """The arguments of a command that has very many. Each use of one counts as work, so any loop over them pauses."""
+    """A long argument list that charges work for each access, so that loops over it can yield."""
 
     __slots__ = ("_args", "_work")
 
@@ -58,7 +58,7 @@ class _ManyArgs(Sequence[bytes]):
 
 
 def counted(args: Args, work: Work) -> Args:
-    """Return arguments whose use counts as work. Raises `TooMuchWork`."""
+    """Return `args`, charging for them up front if there are few and on access otherwise. Raises `TooMuchWork`."""
     if len(args) > FEW_ARGS:
         return _ManyArgs(args, work)
     work.spend(ARG_US * len(args))
@@ -66,10 +66,10 @@ def counted(args: Args, work: Work) -> Args:
 
 
 class Keys(Struct, frozen=True):
-    """Which arguments of a command are keys. The places count from 1, because 0 is the command's name.
+    """The positions of a command's key arguments. Position 0 is the command name.
 
-    Each `step`-th argument from `first` to `last` is a key. A negative `last` counts from the end. If `counted_at` is
-    set, that argument says how many keys follow it. `other` finds the keys of commands that follow no such rule.
+    Every `step`-th argument from `first` to `last` is a key, and a negative `last` counts from the end. `counted_at` is
+    the position of a `numkeys` argument, which the keys follow. `other` extracts keys that fit neither scheme.
     """
 
     first: int = 0
@@ -79,12 +79,12 @@ class Keys(Struct, frozen=True):
     other: Callable[[Args], Args] | None = None
 
     def of(self, args: Args) -> list[bytes]:
-        """Return the keys among all arguments, of which the first is the command's name."""
+        """Return the keys in `args`, which includes the command name."""
         found: list[bytes] = []
         if self.first:
             last = self.last if self.last >= 0 else len(args) + self.last
             found += args[self.first : last + 1 : self.step]
-        # int() refuses a number with thousands of digits, and the command will refuse it as well
+        # Limit the length, because int() raises on thousands of digits. The command rejects such a number anyway.
         if self.counted_at and len(args) > self.counted_at and re.fullmatch(rb"\d{1,18}", args[self.counted_at]):
             found += args[self.counted_at + 1 : self.counted_at + 1 + int(args[self.counted_at])]
         if self.other is not None:
@@ -100,11 +100,13 @@ ALL_BUT_LAST = Keys(1, -2)
 
 
 class Command(Struct, frozen=True):
-    """`count` is the number of arguments with the name, or the least number as a negative one.
+    """A registered command.
 
-    `waits` is set if the command can wait until there is something to return. It gets all arguments, and returns for
-    how many seconds they ask to wait (0: for ever), or None if they do not. Here, the command itself never waits. It
-    returns null, and the gateway runs it again when one of its keys has changed.
+    `count` is the arity as Redis defines it: the number of arguments including the name, or -n for "at least n".
+
+    `waits` is set for blocking commands. Given all arguments, it returns the timeout in seconds (0 for no timeout), or
+    None if the call does not block. The handler itself never blocks: it returns null, and the gateway retries the
+    command when one of its keys changes.
     """
 
     name: str
@@ -115,7 +117,7 @@ class Command(Struct, frozen=True):
     waits: Waits | None
 
     def takes(self, args: Args) -> bool:
-        """Return whether the number of arguments is right. The first one is the command's name."""
+        """Return whether `args`, which includes the command name, satisfies the arity."""
         return len(args) == self.count if self.count >= 0 else len(args) >= -self.count
 
 
@@ -125,9 +127,9 @@ COMMANDS: dict[bytes, Command] = {}
 def command(
     name: str, count: int, keys: Keys = ONE, *, writes: bool = False, waits: Waits | None = None
 ) -> Callable[[Run], Run]:
-    """Register the function as a command. It gets the arguments after the name.
+    """Register a command handler, which is called with the arguments after the command name.
 
-    If the name begins with `_`, only the gateway may send the command.
+    Names that start with `_` are reserved for the gateway.
     """
 
     def register(run: Run) -> Run:
@@ -138,7 +140,7 @@ def command(
 
 
 def misused(name: str, args: Args) -> CommandError:
-    """Return the error for a subcommand, the first of `args`, with arguments that it does not take."""
+    """Return the error for invalid arguments to the subcommand `args[0]`."""
     return CommandError(f"ERR unknown subcommand or wrong number of arguments for '{_shown(args)}'. Try {name} HELP.")
 
 
@@ -147,15 +149,14 @@ def _shown(args: Args) -> str:
 
 
 def helpful(name: str, subcommands: Iterable[str]) -> list[str]:
-    """Return the reply to HELP, the subcommand that names all others."""
+    """Return the reply to the HELP subcommand."""
     return [f"{name} has these subcommands:", *subcommands, "HELP"]
 
 
 def subcommand(name: str, args: Args, known: Mapping[bytes, tuple[int, Run]]) -> Run:
-    """Return what runs the subcommand, which is the first of `args`. It gets the same arguments.
+    """Return the handler for the subcommand `args[0]`, to be called with the same `args`. Raises `CommandError`.
 
-    `known` has all subcommands of the command `name`. Each has a `count`, as `Command` has. It includes both names.
-    Raises `CommandError`.
+    `subcommands` maps each name to its arity and handler. The arity counts both the command and the subcommand.
     """
     count, run = known.get(args[0].upper(), (0, None))
     if args[0].upper() == b"HELP":
@@ -167,7 +168,7 @@ def subcommand(name: str, args: Args, known: Mapping[bytes, tuple[int, Run]]) ->
     return run
 
 
-# The commands that make room. A full store still takes them.
+# Commands that free space, which are accepted even when the store is full.
 _FREEING = {
     "BLMPOP", "BLPOP", "BRPOP", "BZMPOP", "BZPOPMAX", "BZPOPMIN", "DEL", "EXPIRE", "EXPIREAT", "FLUSHALL",
     "FLUSHDB", "GETDEL", "GETEX", "HDEL", "LMPOP", "LPOP", "LREM", "LTRIM", "MOVE", "PERSIST", "PEXPIRE",
@@ -175,20 +176,23 @@ _FREEING = {
     "XDEL", "XREADGROUP", "XTRIM", "ZMPOP", "ZPOPMAX", "ZPOPMIN", "ZREM", "ZREMRANGEBYLEX", "ZREMRANGEBYRANK",
     "ZREMRANGEBYSCORE", "_EXPIRE", "_FLUSHALL", "_FLUSHDB", "_SWEEP", "_WRITE_AGAIN",
 }  # fmt: skip
-# The leader cannot look into an upload (`uploads.py`). So its name begins with a mark that says what its commands do.
+# The leader cannot inspect an upload (`uploads.py`), so a marker at the start of its name declares its effect on space.
 UPLOAD, UPLOADED = b"_UPLOAD", b"_UPLOADED"
 ADDS_NOTHING, ALSO_FREES, ONLY_ADDS = b"-", b"~", b"+"
 
 
 def frees(args: Args) -> bool:
-    """Return whether a command deletes something, or leads to that. Queues are emptied with some of these."""
+    """Return whether a command frees space, directly or indirectly (for example, by draining a queue)."""
     if args[0] in (UPLOAD, UPLOADED):
         return len(args) > 1 and args[1].startswith((ADDS_NOTHING, ALSO_FREES))
     return args[0].upper().decode(errors="replace") in _FREEING
 
 
 def grows(args: Args) -> bool:
-    """Return whether a command may add lasting records. If a full store refuses effects, it gets their commands."""
+    """Return whether a command may add persistent records.
+
+    Script effects always count as growth. If a full store rejects them, the gateway sends the commands instead.
+    """
     if args[0] == UPLOADED:
         return len(args) > 1 and not args[1].startswith(ADDS_NOTHING)
     command = COMMANDS.get(args[0].upper())

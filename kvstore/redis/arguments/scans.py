@@ -1,7 +1,7 @@
-"""One page of SCAN, HSCAN, SSCAN or ZSCAN.
+"""Options and pagination for SCAN, HSCAN, SSCAN and ZSCAN.
 
-Redis's cursors are numbers. Here a cursor is `0`, or `@` and the name with which the next page begins. The gateway
-gives each of these a number (`kvstore/redis/gateway/cluster/cursors.py`), because clients expect one.
+Internally, a cursor is either `0`, or `@` followed by the first name of the next page. Clients expect numeric cursors,
+so the gateway translates them (`kvstore/redis/gateway/cluster/cursors.py`).
 """
 
 from __future__ import annotations
@@ -17,17 +17,16 @@ from kvstore.redis.protocol.errors import CommandError, syntax_error
 from kvstore.redis.protocol.numbers import integer
 from kvstore.redis.storage.view import View
 
-# A page has this many names, unless the client asks for another number.
 _COUNT = 10
-# More would keep a node busy for more than some milliseconds.
+# A larger page would keep a node busy for more than a few milliseconds.
 COUNT_MAX = 10_000
 NAME = b"@"
 
 
 class Page(Struct, frozen=True):
-    """The arguments of a scan: `count` names from `start` on, and of these the ones that `fits` returns something for.
+    """Parsed scan arguments: examine `count` names from `start`, and keep those that satisfy the predicate `fits`.
 
-    `kind` is the type that the keys must have, or empty.
+    `kind` is the TYPE filter, or empty.
     """
 
     start: bytes
@@ -37,7 +36,7 @@ class Page(Struct, frozen=True):
 
 
 def page(view: View, args: Args) -> Page:
-    """Return what a client asks for. `args` are the cursor and the options after it. Raises `CommandError`."""
+    """Parse a cursor and the options that follow it. Raises `CommandError`."""
     cursor, start = args[0], b""
     if cursor.startswith(NAME):
         start = cursor[len(NAME) :]

@@ -1,4 +1,4 @@
-"""Expiry times and timeouts in the arguments of commands."""
+"""Parsers for expiry times and timeouts."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.numbers import integer, real
 from kvstore.redis.storage.database import Database
 
-# Option -> milliseconds in its unit, and whether the time counts from now on.
+# Maps each option to its unit in milliseconds, and whether the time is relative.
 _OPTIONS = {b"EX": (1000, True), b"PX": (1, True), b"EXAT": (1000, False), b"PXAT": (1, False)}
 
 
 def is_time_option(option: bytes) -> bool:
-    """Return whether this option, in capitals, sets an expiry time by the argument that follows it."""
+    """Return whether an upper-case option is EX, PX, EXAT or PXAT."""
     return option in _OPTIONS
 
 
 def deadline(db: Database, command: str, option: bytes, text: bytes) -> int:
-    """Return the time at which a key expires, in milliseconds of Redis time.
+    """Parse an expiry option into a deadline, in milliseconds of Redis time.
 
-    Raises `CommandError` unless the number is positive.
+    Raises `CommandError` unless the value is positive.
     """
     unit_ms, is_relative = _OPTIONS[option]
     deadline_ms = deadline_or_past(db, command, unit_ms, text, is_relative=is_relative)
@@ -32,7 +32,7 @@ def deadline(db: Database, command: str, option: bytes, text: bytes) -> int:
 
 
 def deadline_or_past(db: Database, command: str, unit_ms: int, text: bytes, *, is_relative: bool) -> int:
-    """Return the same for EXPIRE and its like, which delete the key if the time is over."""
+    """Parse a deadline for the EXPIRE family, which also accepts zero and negative values."""
     deadline_ms = time_ms = integer(text) * unit_ms
     if is_relative:
         deadline_ms += db.shared.lives_from_ms if time_ms > 0 else db.now_ms
@@ -43,10 +43,10 @@ def deadline_or_past(db: Database, command: str, unit_ms: int, text: bytes, *, i
 
 
 def timeout(text: bytes) -> float:
-    """Return for how many seconds a command may wait. 0: for ever. Raises `CommandError`."""
+    """Parse a timeout in seconds, where 0 means no timeout. Raises `CommandError`."""
     wait_ms = 1000 * real(text, "ERR timeout is not a float or out of range")
     if not -1 < wait_ms < INT64_MAX:
-        raise CommandError("ERR timeout is negative")  # Redis says so as well if it is too large
+        raise CommandError("ERR timeout is negative")  # Redis uses this message for overflow too
     return max(0, math.ceil(wait_ms)) / 1000
 
 
@@ -55,5 +55,5 @@ def _invalid(command: str) -> CommandError:
 
 
 def last_timeout(args: Args) -> float:
-    """Return the last argument as a timeout. Raises `CommandError`."""
+    """Parse the last argument as a timeout. Raises `CommandError`."""
     return timeout(args[-1])

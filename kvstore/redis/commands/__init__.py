@@ -1,1 +1,1 @@
-"""The commands that run on the records, with a file for each data type. `strings.py` is the simplest one."""
+"""Command handlers, in one module per data type. `strings.py` is the simplest."""

@@ -1,4 +1,4 @@
-"""The commands that use a string as a row of bits. Bit 0 is the highest bit of the first byte."""
+"""Bitmap commands. Bit 0 is the most significant bit of a string's first byte."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import STRING_BYTES_MAX, Database, Kind, value_too_long
 from kvstore.work import paced
 
-# Redis's limit. A program may read that far, but a string here ends after `STRING_BYTES_MAX`.
+# Redis's limit. Reads may go this far, but writes are limited by `STRING_BYTES_MAX`.
 _OFFSET_END = 1 << 32
 _BAD_OFFSET = "ERR bit offset is not an integer or out of range"
-# Turning this many bytes into a number is one step of work (`View.spend`).
+# Converting this many bytes to an integer costs one step (`View.spend`).
 _BYTES_PER_STEP = 4096
-_SHIFTED_BYTES_PER_US = 256  # further work (`View.work`)
+_SHIFTED_BYTES_PER_US = 256  # charged in addition, through `View.work`
 _OPERATORS = {b"AND": operator.and_, b"OR": operator.or_, b"XOR": operator.xor}
 
 
@@ -35,23 +35,23 @@ def _offset(text: bytes, unit_bits: int = 1) -> int:
 
 
 def _read(value: bytes | bytearray, start: int, end: int) -> int:
-    """Return the bits in `[start, end)` as a number. The bits after the end of the value are 0."""
+    """Return the bits in `[start, end)` as an integer. Bits past the end of the value are 0."""
     first, stop = start // 8, (end + 7) // 8
     return int.from_bytes(value[first:stop].ljust(stop - first, b"\0")) >> -end % 8 & (1 << end - start) - 1
 
 
 def _write(value: bytearray, start: int, end: int, number: int) -> None:
-    """Set the bits in `[start, end)` to the lowest bits of a number."""
+    """Set the bits in `[start, end)` to the low bits of `number`."""
     first, stop = start // 8, (end + 7) // 8
     changed = _read(value, start, end) ^ number % (1 << end - start)
     value[first:stop] = (int.from_bytes(value[first:stop]) ^ changed << -end % 8).to_bytes(stop - first)
 
 
-# --- single bits, and numbers of a few bits ---------------------------------------------------------------------------
+# --- single bits and bit fields ---------------------------------------------------------------------------------------
 
 
 class _Field(Struct, frozen=True):
-    """One action (GET, SET or INCRBY) on the number in the bits `[start, end)`."""
+    """A GET, SET or INCRBY operation on the integer in bits `[start, end)`."""
 
     action: bytes
     start: int
@@ -61,7 +61,7 @@ class _Field(Struct, frozen=True):
     overflow: bytes = b"WRAP"
 
     def run(self, value: bytearray) -> int | None:
-        """Return the sum for INCRBY, otherwise the old number. Returns None if an overflow makes the action fail."""
+        """Return the new value for INCRBY and the old value otherwise, or None on an overflow in FAIL mode."""
         size = 1 << self.end - self.start
         low = -size // 2 if self.is_signed else 0
         old = (_read(value, self.start, self.end) - low) % size + low
@@ -70,7 +70,7 @@ class _Field(Struct, frozen=True):
         if self.action == b"INCRBY":
             new = old + self.operand
         else:
-            new = self.operand if self.is_signed else self.operand % (1 << 64)  # for Redis, -1 is then very large
+            new = self.operand if self.is_signed else self.operand % (1 << 64)  # Redis casts to uint64
         if not low <= new < low + size:
             if self.overflow == b"FAIL":
                 return None
@@ -80,7 +80,7 @@ class _Field(Struct, frozen=True):
 
 
 def _fields(args: Args) -> list[_Field]:
-    """Return the actions that the arguments of BITFIELD name. Raises `CommandError`."""
+    """Parse the arguments of BITFIELD. Raises `CommandError`."""
     fields, overflow, words = [], b"WRAP", iter(args)
     for action in map(bytes.upper, words):
         count = {b"OVERFLOW": 1, b"GET": 2, b"SET": 3, b"INCRBY": 3}.get(action, 0)
@@ -105,7 +105,7 @@ def _fields(args: Args) -> list[_Field]:
 
 
 def _run(db: Database, name: bytes, fields: list[_Field]) -> list[int | None]:
-    """Run the actions on a key, and return their results. First the string grows as far as they may write."""
+    """Pad the string to cover all writes, then apply the operations and return their results."""
     old = value_of(db, name) or b""
     size_bytes = max([(field.end + 7) // 8 for field in fields if field.action != b"GET"], default=0)
     if size_bytes > STRING_BYTES_MAX:
@@ -145,11 +145,11 @@ def bitfield_ro(db: Database, args: Args) -> Reply:
     return _run(db, args[0], fields)
 
 
-# --- ranges of bits ---------------------------------------------------------------------------------------------------
+# --- bit ranges -------------------------------------------------------------------------------------------------------
 
 
 def _unit_bits(args: Args) -> int:
-    """Return the number of bits in the unit that a range is given in. `args` has BIT, BYTE or nothing."""
+    """Parse the optional BIT or BYTE argument, and return the unit in bits."""
     unit = args[0].upper() if args else b"BYTE"
     if unit not in (b"BIT", b"BYTE"):
         raise syntax_error()
@@ -157,7 +157,7 @@ def _unit_bits(args: Args) -> int:
 
 
 def _range(db: Database, value: bytes, first: int, last: int, unit_bits: int) -> tuple[int, int]:
-    """Return the bits of the units from `first` to `last` as `[start, end)`, and count the work to read them."""
+    """Convert an inclusive range of units to bit offsets `[start, end)`, and charge for reading them."""
     start, end = (place * unit_bits for place in span(first, last, len(value) * 8 // unit_bits))
     db.shared.view.spend((end - start) // 8 // _BYTES_PER_STEP)
     db.shared.view.work.spend((end - start) // 8 // _SHIFTED_BYTES_PER_US)
@@ -192,7 +192,7 @@ def bitpos(db: Database, args: Args) -> Reply:
     found = _read(value, start, end) ^ (0 if wanted else (1 << end - start) - 1)
     if found:
         return end - found.bit_length()
-    return -1 if wanted or has_last or start == end else end  # the first bit after a string is 0
+    return -1 if wanted or has_last or start == end else end  # the string is implicitly padded with zeros
 
 
 @command("BITOP", -4, Keys(2, -1), writes=True)

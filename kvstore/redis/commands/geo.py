@@ -1,4 +1,4 @@
-"""The GEO commands. A place is a member of a sorted set, and its score is its geohash."""
+"""Geospatial commands. A location is a sorted set member whose score is its geohash."""
 
 from __future__ import annotations
 
@@ -21,30 +21,30 @@ from kvstore.work import paced
 
 _UNITS_M = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
 _DETAILS = (b"WITHDIST", b"WITHHASH", b"WITHCOORD")
-# The options of searches, and how many values each has.
+# Search options, and the number of values that each takes.
 _OPTIONS = {**dict.fromkeys((*_DETAILS, b"ANY", b"ASC", b"DESC"), 0), b"COUNT": 1}
 _RADIUS_OPTIONS = {**_OPTIONS, b"STORE": 1, b"STOREDIST": 1}
 _SEARCH_OPTIONS = {**_OPTIONS, b"FROMMEMBER": 1, b"FROMLONLAT": 2, b"BYRADIUS": 2, b"BYBOX": 3}
 _EXCLUDING = ({b"FROMMEMBER", b"FROMLONLAT"}, {b"BYRADIUS", b"BYBOX"})
-# Steps of work (`View.spend`) to find where a range of geohashes begins.
+# The cost of seeking to the start of a geohash range (`View.spend`).
 _STEPS_PER_RANGE = 5
 
 
-# --- points on the earth, in degrees: their distances and their geohashes ---------------------------------------------
-# A geohash interleaves the bits of longitude and latitude. So all points in a cell of the map are one range of
-# geohashes.
-# `math.sin` and its like may round differently on another machine, and then the replicas would differ. So this module
-# computes them from series. It uses only arithmetic and square roots, which all machines round alike.
+# --- coordinates, in degrees ---
+# A geohash interleaves the bits of longitude and latitude, so each map cell is a contiguous range of geohashes.
+#
+# The trigonometric functions in `math` may round differently across machines, which would make replicas diverge. This
+# module evaluates series instead, using only arithmetic and square roots, which round identically everywhere.
 
 LONGITUDE_MAX = 180.0
-LATITUDE_MAX = 85.05112878  # where a square Mercator map ends
+LATITUDE_MAX = 85.05112878  # the edge of a square Mercator map
 _RADIUS_M = 6372797.560856  # as in Redis
 _RADIANS = math.pi / 180
-_BITS = 26  # for each of the two angles. A double holds both exactly
-# Each cell costs a search in the store. With fewer, larger cells, more points outside the area would be read.
+_BITS = 26  # per coordinate, so that a geohash fits exactly in a double
+# Each cell costs a seek, but fewer, larger cells would include more points outside the search area.
 _CELLS_MAX = 16
 _LETTERS = b"0123456789bcdefghjkmnpqrstuvwxyz"
-# The factors of the Taylor series, the last one first. Further terms would not change a double.
+# Taylor coefficients, highest order first. Further terms are below double precision.
 _SINE = [(-1) ** n / math.factorial(2 * n + 1) for n in range(11, 0, -1)]
 _ARCSINE = [math.comb(2 * n, n) / (4**n * (2 * n + 1)) for n in range(24, 0, -1)]
 
@@ -58,7 +58,7 @@ class Point(NamedTuple):
 
 
 def distance_m(one: Point, other: Point) -> float:
-    """Return the length of the shortest way between two points, by the haversine formula."""
+    """Return the great-circle distance between two points, using the haversine formula."""
     north = _sin((other.latitude * _RADIANS - one.latitude * _RADIANS) / 2)
     east = _sin((other.longitude * _RADIANS - one.longitude * _RADIANS) / 2)
     square = north * north + _narrowing(one.latitude) * _narrowing(other.latitude) * east * east
@@ -71,12 +71,12 @@ def _narrowing(latitude: float) -> float:
 
 
 def _sin(radians: float) -> float:
-    """Return the sine of an angle between -pi and pi, without its sign."""
+    """Return the absolute sine of an angle between -pi and pi."""
     return _series(_SINE, min(abs(radians), math.pi - abs(radians)))
 
 
 def _asin(sine: float) -> float:
-    """Return the angle in radians for a sine that is not negative. A sine above 1 counts as 1."""
+    """Return the arcsine of a non-negative value, in radians. Values above 1 are clamped."""
     if sine <= 0.5:
         return _series(_ARCSINE, sine)
     return math.pi / 2 - 2 * _series(_ARCSINE, math.sqrt(max(0, 1 - sine) / 2))
@@ -93,25 +93,27 @@ def _series(factors: Sequence[float], x: float) -> float:
 
 
 def geohash(point: Point, latitude_max: float = LATITUDE_MAX) -> int:
-    """Return the number of the smallest cell that holds the point. Such a cell is at most 60 cm wide."""
+    """Return the integer geohash of a point, which identifies a cell at most 60 cm wide."""
     return _interleaved(_index(point.longitude, LONGITUDE_MAX), _index(point.latitude, latitude_max))
 
 
 def point_of(number: int) -> Point:
-    """Return the middle of the cell with this geohash."""
+    """Return the centre of the cell with this geohash."""
     bits = f"{number % (1 << 64):064b}"
     return Point(_middle(int(bits[::2], 2), LONGITUDE_MAX), _middle(int(bits[1::2], 2), LATITUDE_MAX))
 
 
 def geohash_text(point: Point) -> bytes:
-    """Return the standard geohash with 11 letters. Its map reaches to the poles. As in Redis, the last letter is 0."""
+    """Return the standard 11-character geohash, which covers latitudes up to 90. As in Redis, it always ends in 0."""
     number = geohash(point, 90)
     return bytes([_LETTERS[number >> shift & 31] for shift in range(2 * _BITS - 5, 0, -5)]) + b"0"
 
 
 def ranges_around(centre: Point, east_m: float, north_m: float) -> list[tuple[int, int]]:
-    """Return ranges `[start, end)` of geohashes, in order. They hold all points that are at most `east_m` east or west
-    of the centre and `north_m` north or south of it, and some points more."""
+    """Return sorted geohash ranges `[start, end)` that cover a box, and may extend beyond it.
+
+    The box reaches `east_m` to the east and west of `centre`, and `north_m` to the north and south.
+    """
     high = north_m / _RADIUS_M / _RADIANS
     south, north = max(-LATITUDE_MAX, centre.latitude - high), min(LATITUDE_MAX, centre.latitude + high)
     wide = 2 * _asin(_sin(min(math.pi, east_m / _RADIUS_M) / 2) / _narrowing(max(-south, north))) / _RADIANS
@@ -127,7 +129,7 @@ def ranges_around(centre: Point, east_m: float, north_m: float) -> list[tuple[in
             break
     cells = {_interleaved(column, row) for run in runs for column in run for row in rows}
     ends = {cell + 1 for cell in cells}
-    borders = [cell << 2 * shift for cell in sorted(cells ^ ends)]  # cells that follow each other make one range
+    borders = [cell << 2 * shift for cell in sorted(cells ^ ends)]  # merges adjacent cells into one range
     return list(zip(borders[::2], borders[1::2], strict=True))
 
 
@@ -165,7 +167,7 @@ def _point_of(key: Key | None, member: bytes) -> Point | None:
     return None if score is None else point_of(int(score) if math.isfinite(score) else 0)
 
 
-# --- single places ----------------------------------------------------------------------------------------------------
+# --- individual locations ---------------------------------------------------------------------------------------------
 
 
 @command("GEOADD", -5, writes=True)
@@ -181,7 +183,7 @@ def geoadd(db: Database, args: Args) -> Reply:
 
 
 def _points(db: Database, args: Args) -> list[Point | None]:
-    """Return the points of members. `args` are a key and the members."""
+    """Return the coordinates of the members `args[1:]` of the key `args[0]`."""
     key = db.find(args[0], Kind.SORTED_SET)
     db.shared.view.spend(len(args) - 1)
     return [_point_of(key, member) for member in paced(args[1:], 3)]
@@ -217,11 +219,11 @@ class _Found(NamedTuple):
 
 
 class _Search(Struct):
-    """A search in a circle or a box. `east_m` and `north_m` say how far it reaches from its centre."""
+    """A search in a circle or a box, which extends `east_m` and `north_m` from its centre."""
 
     key: Key | None
     target: bytes | None = None
-    options: set[bytes] = set()  # msgspec copies it
+    options: set[bytes] = set()  # msgspec copies the default for each instance
     centre: Point = Point(0, 0)
     east_m: float = 0
     north_m: float = 0
@@ -231,7 +233,7 @@ class _Search(Struct):
     stores_distances: bool = False
 
     def take(self, option: bytes, values: Args) -> None:
-        """Note an option. Raises `CommandError`."""
+        """Parse and apply one option. Raises `CommandError`."""
         self.options.add(option)
         if any(pair <= self.options for pair in _EXCLUDING):
             raise syntax_error()
@@ -264,14 +266,14 @@ class _Search(Struct):
         self.east_m, self.north_m = east * self.unit_m, north * self.unit_m
 
     def take_all(self, args: Args, known: dict[bytes, int], name: str) -> None:
-        """Note the options in `args`. Raises `CommandError`, whose text may have the `name` of the command."""
+        """Parse and apply all options. Raises `CommandError`, using `name` for the command in the message."""
         for option, values in _options(args, known):
             self.take(option, values)
         if self.target is not None and not self.options.isdisjoint(_DETAILS):
             raise CommandError(f"ERR {name} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
 
     def run(self, db: Database, event: str) -> Reply:
-        """Return the places. If there is a target, store them there with this event, and return their number."""
+        """Return the matches or, if there is a target key, store them, emit `event` and return their count."""
         if b"ANY" in self.options and self.count is None:
             raise CommandError("ERR the ANY argument requires COUNT argument")
         found = list(islice(self._inside(db), self.count if b"ANY" in self.options else None))
@@ -338,14 +340,14 @@ def _search(db: Database, args: Args, target: bytes | None, known: dict[bytes, i
     return search.run(db, "geosearchstore")
 
 
-# --- GEORADIUS and its like: the older spelling of a search in a circle -----------------------------------------------
+# --- the GEORADIUS family, which predates GEOSEARCH -------------------------------------------------------------------
 
 
 def _target(options_at: int, args: Args) -> Args:
-    """Return the key that the command stores its result in, if there is one."""
+    """Return the STORE or STOREDIST key, if any."""
     try:
         options = list(_options(args[options_at:], _RADIUS_OPTIONS))
-    except CommandError:  # the command fails in the same way
+    except CommandError:  # the command itself will report the error
         return []
     return [values[0] for option, values in options if option.startswith(b"STORE")][-1:]
 
@@ -372,7 +374,7 @@ def georadiusbymember_ro(db: Database, args: Args) -> Reply:
 
 def _radius(db: Database, args: Args, origin: bytes, known: dict[bytes, int]) -> Reply:
     search, at = _Search(db.find(args[0], Kind.SORTED_SET)), 1 + _SEARCH_OPTIONS[origin]
-    if search.key is not None or origin == b"FROMLONLAT":  # otherwise Redis does not look at the radius
+    if search.key is not None or origin == b"FROMLONLAT":  # otherwise Redis does not validate the radius
         search.take(origin, args[1:at])
         search.take(b"BYRADIUS", args[at : at + 2])
     search.take_all(args[at + 2 :], known, "STORE option in GEORADIUS")

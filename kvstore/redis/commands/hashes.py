@@ -1,9 +1,4 @@
-"""The commands of hashes.
-
-| member | its name | its value |
-|---|---|---|
-| a field | the field | the value of the field |
-"""
+"""Hash commands. The key's table maps each field to its value."""
 
 from __future__ import annotations
 
@@ -98,11 +93,11 @@ def hscan(db: Database, args: Args) -> Reply:
 
 
 def scan_members(db: Database, args: Args, kind: Kind) -> tuple[bytes, list[tuple[bytes, bytes]]]:
-    """Return the cursor of the next page, and the members of this page of a hash or set, with their values.
+    """Scan one page of a hash or set, and return the next cursor and the (name, value) pairs.
 
-    `args` are the key, the cursor and the options. Raises `CommandError`.
+    `args` contains the key, the cursor and the options. Raises `CommandError`.
     """
-    # A wrong cursor is the first error. Wrong options are an error only if the key is there.
+    # As in Redis, validate the cursor first, and the options only if the key exists.
     page(db.shared.view, args[1:2])
     key = db.find(args[0], kind)
     if key is None:

@@ -1,17 +1,17 @@
-"""HyperLogLogs: strings that estimate how many different elements were added. The standard error is 0.81 %.
+"""HyperLogLog commands, which estimate the cardinality of a set with a standard error of 0.81 %.
 
-The hash of an element chooses one of 16,384 registers. The register keeps the longest run of zero bits that the rest of
-such a hash had, plus one. Hash and format are those of Redis, so a value can be copied from Redis and back.
+An element's hash selects one of 16,384 registers. Each register stores the longest run of zero bits seen in the rest of
+the hash, plus one. The hash function and format match Redis, so values can be copied in either direction.
 
-A value has a header of 16 bytes: `HYLL`, its form, three unused bytes, and a cached count that is not used here.
+A value starts with a 16-byte header: `HYLL`, the encoding, three unused bytes, and a cached count, which we ignore.
 
-| form | after the header |
+| encoding | body |
 |---|---|
-| 0, dense | 6 bits for each register, the lowest bits first |
+| 0, dense | 6 bits per register, least significant bits first |
 | 1, sparse | runs of equal registers. `00nnnnnn` and `01nnnnnn nnnnnnnn`: n + 1 zeros. `1vvvvvnn`: n + 1 times v + 1 |
 
-The estimate is from Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017), algorithm 6.
-It needs only operations that all machines round alike.
+The estimator is algorithm 6 from Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
+It uses only operations that round identically on all machines.
 """
 
 from __future__ import annotations
@@ -31,23 +31,23 @@ from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Database, Kind
 from kvstore.work import pace
 
-_INDEX_BITS, _REST_BITS = 14, 50  # of a hash
+_INDEX_BITS, _REST_BITS = 14, 50  # how a 64-bit hash is split
 _REGISTERS = 1 << _INDEX_BITS
 _DENSE, _SPARSE = b"HYLL\0", b"HYLL\1"
 _NOTHING_CACHED = bytes(10) + b"\x80"
 _HEADER_BYTES = 16
 _DENSE_BYTES = _HEADER_BYTES + _REGISTERS * 6 // 8
-# With more registers in use, reading and writing the runs takes longer than the 12 KiB of the dense form.
+# With more non-zero registers, the sparse encoding is slower to process than the 12 KiB dense one.
 _SPARSE_REGISTERS_MAX = 100
 _SPARSE_VALUE_MAX = 32
 _RUNS = re.compile(rb"\0+|(.)\1{0,3}", re.DOTALL)
-# Base64 also cuts bytes into groups of 6 bits, and is much faster than a loop.
+# Base64 splits bytes into 6-bit groups much faster than a Python loop could.
 _LETTERS = (string.ascii_uppercase + string.ascii_lowercase + string.digits + "+/").encode()
 _FROM_LETTERS, _TO_LETTERS = bytes.maketrans(_LETTERS, bytes(range(64))), bytes.maketrans(bytes(range(64)), _LETTERS)
 _HIGH_BITS = int.from_bytes(b"\x80" * _REGISTERS)
-# Steps of work (`View.spend`).
+# Costs in steps (`View.spend`).
 _STEPS_TO_READ, _STEPS_TO_UNITE, _STEPS_TO_ESTIMATE, _RUNS_PER_STEP = 9, 10, 30, 32
-# Further work (`View.work`).
+# Costs in microseconds (`View.work`).
 _HASHED_BYTES_PER_US, _STORED_US = 16, 80
 
 
@@ -67,7 +67,7 @@ def pfadd(db: Database, args: Args) -> Reply:
 
 
 def _runs_of(db: Database, elements: Args) -> Iterator[tuple[int, int]]:
-    """Yield for each element its register, and the least value that this must have."""
+    """Yield the register index and the minimum register value for each element."""
     for element in elements:
         db.shared.view.work.spend(3 + len(element) // _HASHED_BYTES_PER_US)
         rest, index = divmod(_hash(element), _REGISTERS)
@@ -75,18 +75,18 @@ def _runs_of(db: Database, elements: Args) -> Iterator[tuple[int, int]]:
 
 
 def _stays_dense(value: bytes) -> bool:
-    """Return True if a value surely uses too many registers for the sparse form. A register is in two bytes at most."""
+    """Return whether a value is dense and certain to remain so. Each register spans at most two bytes."""
     if not value.startswith(_DENSE) or len(value) != _DENSE_BYTES:
         return False
     return _DENSE_BYTES - _HEADER_BYTES - value.count(0, _HEADER_BYTES) > 2 * _SPARSE_REGISTERS_MAX
 
 
 def _add_to_dense(db: Database, args: Args, value: bytes) -> int:
-    """Run PFADD without unpacking all registers. That would take ten times as long."""
+    """Run PFADD on the packed registers, which is ten times faster than unpacking them."""
     db.shared.view.spend(_STEPS_TO_READ)
     body, is_changed = bytearray(value[_HEADER_BYTES:]), False
     for index, run in _runs_of(db, args[1:]):
-        at, shift = index // 4 * 3, index % 4 * 6  # three bytes have four registers
+        at, shift = index // 4 * 3, index % 4 * 6  # four registers per three bytes
         four = int.from_bytes(body[at : at + 3], "little")
         if (more := run - (four >> shift & 0x3F)) > 0:
             body[at : at + 3], is_changed = (four + (more << shift)).to_bytes(3, "little"), True
@@ -107,7 +107,7 @@ def pfmerge(db: Database, args: Args) -> Reply:
     return "OK"
 
 
-# --- the format -------------------------------------------------------------------------------------------------------
+# --- encoding ---------------------------------------------------------------------------------------------------------
 
 
 def _registers(db: Database, value: bytes | None) -> bytes | None:
@@ -150,7 +150,7 @@ def _set(db: Database, name: bytes, value: bytes) -> None:
 
 
 def _code(run: bytes) -> bytes:
-    """Return the sparse form of a run of equal registers."""
+    """Return the sparse encoding of a run of equal registers."""
     repeats = len(run) - 1
     if run[0]:
         return bytes([0x80 | run[0] - 1 << 2 | repeats])
@@ -175,11 +175,11 @@ def _hash(element: bytes) -> int:
 
 
 def _union(db: Database, names: Args) -> bytes:
-    """Return the greatest value of each register in these keys. Raises `CommandError`."""
+    """Return the maximum of each register across the keys. Raises `CommandError`."""
     union = 0
     for registers in filter(None, (_registers(db, value_of(db, name)) for name in names)):
         db.shared.view.spend(_STEPS_TO_UNITE)
-        # One subtraction compares all registers. The high bit of a byte stays set where the other one is not smaller.
+        # Compare all registers in one subtraction: a byte's high bit stays set where `other` >= `union`.
         other = int.from_bytes(registers)
         chosen = (((other | _HIGH_BITS) - union & _HIGH_BITS) >> 7) * 0xFF
         union ^= (union ^ other) & chosen
@@ -187,7 +187,6 @@ def _union(db: Database, names: Args) -> bytes:
 
 
 def _estimate(registers: bytes) -> int:
-    """Return about how many different elements have led to these registers."""
     used = registers.translate(None, b"\0")
     if not used:
         return 0
@@ -200,7 +199,7 @@ def _estimate(registers: bytes) -> int:
 
 
 def _sigma(share: float) -> float:
-    """Return the correction for the fraction of registers that are 0. It must be below 1."""
+    """Return the correction for empty registers, given their fraction, which must be below 1."""
     total, weight = share, 1.0
     while share := share * share:  # at most 24 times
         total += share * weight
@@ -209,9 +208,9 @@ def _sigma(share: float) -> float:
 
 
 def _tau(share: float) -> float:
-    """Return the correction for full registers. `share` is that of the other registers."""
+    """Return the correction for saturated registers, given the fraction that is not saturated."""
     total, weight = 1 - share, 1.0
-    for _ in range(64):  # after that, a term is too small to change a double
+    for _ in range(64):  # further terms are below double precision
         share, weight = math.sqrt(share), weight / 2
         total -= (1 - share) * (1 - share) * weight
     return total / 3

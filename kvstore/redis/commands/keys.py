@@ -1,4 +1,4 @@
-"""The commands that work on keys of every type."""
+"""Generic commands, which work on keys of any type."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NAMES = {
     Kind.SORTED_SET: "zset",
     Kind.STREAM: "stream",
 }
-# Other writes wait for about 0.1 s while this many keys are deleted.
+# Deleting this many keys blocks other writes for about 0.1 s.
 FLUSHED_MAX = 5_000
 
 
@@ -149,7 +149,7 @@ def pexpiretime(db: Database, args: Args) -> Reply:
     return _deadline(db, args[0])
 
 
-# --- names ------------------------------------------------------------------------------------------------------------
+# --- renaming, copying and moving -------------------------------------------------------------------------------------
 
 
 def _rename(db: Database, args: Args, *, replaces: bool) -> bool:
@@ -232,14 +232,14 @@ def select(db: Database, args: Args) -> Reply:
 
 
 def database_number(text: bytes) -> int:
-    """Return the number of a database. Raises `CommandError` unless it is from 0 to 15."""
+    """Parse a database number. Raises `CommandError` unless it is between 0 and 15."""
     number = integer(text)
     if not 0 <= number < DATABASES:
         raise CommandError("ERR DB index is out of range")
     return number
 
 
-# --- all keys ---------------------------------------------------------------------------------------------------------
+# --- the whole keyspace -----------------------------------------------------------------------------------------------
 
 
 @command("KEYS", 2, NO_KEYS)
@@ -296,7 +296,7 @@ def flushall(db: Database, args: Args) -> Reply:
 
 @command("_FLUSHDB", 1, NO_KEYS, writes=True)
 def flush_some(db: Database, args: Args) -> Reply:
-    """Delete some keys, and return 1 if there may be more. Then the gateway repeats the command."""
+    """Delete a batch of keys. Return 1 if more may remain, in which case the gateway repeats the command."""
     return int(_flush([db], FLUSHED_MAX))
 
 
@@ -315,7 +315,7 @@ def _all(db: Database) -> list[Database]:
 
 
 def _flush(databases: Sequence[Database], most: int = sys.maxsize) -> bool:
-    """Delete the keys of databases, but not more than `most`. Returns whether there may be more."""
+    """Delete up to `limit` keys, and return whether more may remain."""
     is_part = most <= FLUSHED_MAX
     for db in databases:
         sizes = ((key.name, len(key.name) + len(key.value)) for key in db.scan())
@@ -333,8 +333,8 @@ def _flush(databases: Sequence[Database], most: int = sys.maxsize) -> bool:
 def time(db: Database, args: Args) -> Reply:
     shared = db.shared
     if db.now_ms > shared.committed_ms or not shared.is_time_logged:
-        raise TimeNotCommitted  # otherwise another node, or the next leader, could show an earlier time
-    # Rate limiters use the time as a member of a set. So the calls of one entry or batch get different times.
+        raise TimeNotCommitted  # otherwise another node, or the next leader, could report an earlier time
+    # Rate limiters use timestamps as set members, so calls within one entry or batch get distinct microseconds.
     work = shared.view.work
     microseconds = min(work.clock_reads, 999)
     work.clock_reads += 1

@@ -1,7 +1,6 @@
-"""The commands of lists. `elements.py` describes the layout.
+"""List commands. See `elements.py` for the storage layout.
 
-The blocking commands never wait here. If there is nothing to take, they return null, and the gateway runs them again
-when one of their keys has changed.
+Blocking commands return null instead of blocking, and the gateway retries them when one of their keys changes.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from kvstore.redis.storage.elements import insert, keep, members, names, pop, pu
 
 
 def _is_left(side: bytes) -> bool:
-    """Return whether an argument says LEFT. Raises `CommandError` unless it says LEFT or RIGHT."""
+    """Return True for LEFT and False for RIGHT. Raises `CommandError` for anything else."""
     side = side.upper()
     if side not in (b"LEFT", b"RIGHT"):
         raise syntax_error()
@@ -24,7 +23,7 @@ def _is_left(side: bytes) -> bool:
 
 
 def _span(key: Key, first: int, last: int) -> tuple[int, int]:
-    """Return the indexes from `first` to `last` as `[start, stop)`. Negative numbers count from the end."""
+    """Convert an inclusive index range to `[start, stop)`. Negative indexes count from the end."""
     count = key.table.count
     start = max(0, first + count if first < 0 else first)
     return start, min(count, (last + count if last < 0 else last) + 1)
@@ -71,7 +70,7 @@ def _pop(db: Database, key: Key, *, is_left: bool) -> bytes:
 
 
 def _pop_many(db: Database, key: Key, count: int, *, is_left: bool) -> list[bytes]:
-    """Remove and return up to `count` elements, the outermost first."""
+    """Remove and return up to `count` elements, in the order they are popped."""
     if count == 0:
         return []
     if count == 1:
@@ -163,7 +162,7 @@ def _move(db: Database, source: bytes, target: bytes, *, from_left: bool, to_lef
     other = db.make(target, Kind.LIST)
     element = pop(key, is_left=from_left)
     _push(db, other, [element], is_left=to_left)
-    db.notify("l", "lpop" if from_left else "rpop", source)  # Redis sends it after the push
+    db.notify("l", "lpop" if from_left else "rpop", source)  # Redis emits this event after the push
     return element
 
 
@@ -207,7 +206,7 @@ def lrange(db: Database, args: Args) -> Reply:
 
 
 def _name_at(key: Key, text: bytes) -> bytes | None:
-    """Return the name of the member with this index, or None if the list has no such index."""
+    """Return the member name at an index, or None if the index is out of range."""
     index = integer(text)
     count = key.table.count
     if index < 0:
@@ -249,8 +248,10 @@ def lpos(db: Database, args: Args) -> Reply:
 
 
 def _indexes(key: Key, wanted: bytes, rank: int, count: int, length: int) -> list[int]:
-    """Return the indexes of up to `count` elements that equal `wanted`, from the one with this rank on. If the rank is
-    negative, search from the end. Compare only `length` elements. For both numbers, 0 means all."""
+    """Return the indexes of up to `count` elements equal to `target`, starting with the `rank`-th match.
+
+    A negative rank searches from the end. At most `maxlen` elements are compared. 0 disables either limit.
+    """
     size, found, skipped = key.table.count, [], abs(rank) - 1
     for at, (_, element) in enumerate(scan(key, reverse=rank < 0)):
         if length and at >= length:
@@ -266,7 +267,7 @@ def _indexes(key: Key, wanted: bytes, rank: int, count: int, length: int) -> lis
     return found
 
 
-# --- changing ---------------------------------------------------------------------------------------------------------
+# --- modifying --------------------------------------------------------------------------------------------------------
 
 
 @command("LSET", 4, writes=True)

@@ -1,4 +1,4 @@
-"""Messages: PUBLISH, the settings of keyspace events, PING and ECHO."""
+"""PUBLISH, PING, ECHO and the keyspace notification setting."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from kvstore.redis.storage.database import Database
 
 @command("PUBLISH", 3, NO_KEYS, writes=True)
 def publish(db: Database, args: Args) -> Reply:
-    """Returns 0: the gateway knows how many clients have subscribed there."""
+    """Publish a message. Return 0, because only the gateway knows the number of subscribers."""
     db.shared.publish(args[0], args[1])
     return 0
 
 
 @command("_SET_EVENTS", 2, NO_KEYS, writes=True)
 def set_events(db: Database, args: Args) -> Reply:
-    """Set `notify-keyspace-events`. The gateway has checked the letters."""
+    """Set `notify-keyspace-events`. The gateway has already validated the flags."""
     db.shared.set_events(args[0].decode())
     return "OK"
 

@@ -1,4 +1,4 @@
-"""The commands that tell how a key is kept: OBJECT and MEMORY."""
+"""The introspection commands OBJECT and MEMORY."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from kvstore.redis.protocol.numbers import integer
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Database, Key, Kind
 
-# About what the store needs for a record besides the name and the value.
+# The approximate storage overhead per record, excluding its name and value.
 _RECORD_BYTES = 64
-# The number of members that are measured, unless the client asks for another one.
+# How many members MEMORY USAGE samples by default.
 _SAMPLES = 5
 
 
@@ -25,7 +25,7 @@ def _frequency(key: Key) -> Reply:
 
 
 def _encoding(key: Key) -> bytes:
-    """Return the name that Redis has for the form in which it would hold the key. Some programs look at it."""
+    """Return the encoding that Redis would report for the key, which some applications check."""
     if key.kind == Kind.STRING:
         try:
             integer(key.value)
@@ -42,7 +42,7 @@ def _encoding(key: Key) -> bytes:
 
 
 def _of_key(about: Callable[[Key], Reply]) -> tuple[int, Run]:
-    """Return a subcommand that gets one key. Without it, its reply is null."""
+    """Return the arity and handler of a subcommand that describes one key, or replies null if it is missing."""
 
     def run(db: Database, args: Args) -> Reply:
         key = db.find(args[1])
@@ -70,7 +70,7 @@ def memory(db: Database, args: Args) -> Reply:
 
 
 def _usage(db: Database, args: Args) -> Reply:
-    """Return about how many bytes the key takes on each node."""
+    """Estimate the key's size on each node, in bytes."""
     samples, options = _SAMPLES, args[2:]
     if options:
         if len(options) != 2 or options[0].upper() != b"SAMPLES":

@@ -1,9 +1,4 @@
-"""The commands of sets.
-
-| member | its name | its value |
-|---|---|---|
-| a member | the member | empty |
-"""
+"""Set commands. The key's table maps each member to an empty value."""
 
 from __future__ import annotations
 
@@ -38,7 +33,7 @@ def sadd(db: Database, args: Args) -> Reply:
 
 
 def _add(table: Table, member: bytes) -> bool:
-    """Add a member. Returns False if it is there already: then nothing changes, and WATCH sees no change."""
+    """Add a member and return whether it is new. An existing member is not rewritten, so WATCH is not triggered."""
     return table.get(member) is None and table.put(member, b"")
 
 
@@ -93,7 +88,7 @@ def smove(db: Database, args: Args) -> Reply:
     source.delete(member)
     db.notify("s", "srem", source_name)
     if not source.count:
-        delete(db, (source_name,))  # now, because Redis sends this event before the next one
+        delete(db, (source_name,))  # delete it now, because Redis emits `del` before `sadd`
     if _add(target, member):
         db.notify("s", "sadd", target_name)
     return 1
@@ -136,7 +131,7 @@ def _pop_many(db: Database, name: bytes, count: int) -> Members:
     members = Members(member for member, _ in table.choose_many(count, db.shared.random))
     db.notify("s", "spop", name)
     if len(members) == table.count:
-        delete(db, (name,))  # the whole key at once, not member by member
+        delete(db, (name,))  # cheaper than deleting each member
     else:
         for member in members:
             table.delete(member)
@@ -152,7 +147,7 @@ def _union(db: Database, names: Args) -> Iterable[bytes]:
 
 
 def _intersection(db: Database, names: Args) -> Iterator[bytes]:
-    """Yield the members that all sets have. This takes as long as the smallest set is large, for each of the sets."""
+    """Yield the members common to all sets, in O(size of the smallest set * number of sets)."""
     found = [_table(db, name) for name in names]
     tables = sorted((table for table in found if table is not None), key=lambda table: table.count)
     if len(tables) == len(found):
@@ -163,7 +158,7 @@ def _intersection(db: Database, names: Args) -> Iterator[bytes]:
 
 
 def _difference(db: Database, names: Args) -> Iterable[bytes]:
-    """Return the members of the first set that no other set has."""
+    """Return the members of the first set that are in none of the others."""
     first, *others = [_table(db, name) for name in names]
     left = {} if first is None else dict(first.items())
     for table in db.shared.view.work.each(others, 1 + len(left) // PASSED_PER_US):
@@ -179,8 +174,8 @@ def _difference(db: Database, names: Args) -> Iterable[bytes]:
 
 
 def _store(db: Database, event: str, name: bytes, members: Iterable[bytes]) -> int:
-    """Make the key a set of these members, of whatever type it was. Returns how many there are."""
-    found = list(members)  # before the old key goes, which may be one of the sets that they come from
+    """Replace the key, whatever its type, with a set of `members`. Return their count."""
+    found = list(members)  # read them first, because the destination may also be a source
     if not found:
         delete(db, (name,))
         return 0

@@ -1,4 +1,4 @@
-"""SORT: the elements of a list, a set or a sorted set in another order, or values of other keys that they name."""
+"""SORT and SORT_RO, for lists, sets and sorted sets."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from kvstore.work import paced
 
 # How many values follow each option.
 _VALUES = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
-# One step of work (`View.spend`).
+# See `View.spend` for steps.
 _GETS_PER_STEP = 2
-# Many elements may have the same long weight. Each of them reads or compares it.
+# Charged per element, because many elements may share one long weight, which is parsed or compared each time.
 _DIGITS_PER_US = 128
 
 
 class _Query(Struct):
-    """The arguments of SORT.
+    """The parsed options of SORT.
 
-    - `keeps_order`: the elements stay in the order of the key, because a BY names no other keys.
-    - `limit`: negative if there is none.
-    - `by`, `gets`: patterns, as in `_values_of`.
+    - `keeps_order`: skip sorting, because a BY pattern contains no `*`.
+    - `limit`: negative for no limit.
+    - `by`, `gets`: patterns for `_build_getter`.
     """
 
     is_reverse: bool = False
@@ -44,7 +44,7 @@ class _Query(Struct):
 
 
 def _read(options: Args, *, may_store: bool = True) -> _Query:
-    """Return what the options ask for. Raises `CommandError`."""
+    """Parse the options of SORT. Raises `CommandError`."""
     query, at = _Query(), 0
     while at < len(options):
         option = options[at].upper()
@@ -72,7 +72,10 @@ def _read(options: Args, *, may_store: bool = True) -> _Query:
 
 
 def _keys(args: Args) -> Args:
-    """Return the keys of a SORT, or none if a pattern can name any key. Then it needs access to the whole database."""
+    """Return the keys that SORT uses.
+
+    If a pattern can refer to arbitrary keys, return none, so that access to the whole database is required.
+    """
     try:
         query = _read(args[2:])
     except CommandError:
@@ -102,7 +105,7 @@ def sort_ro(db: Database, args: Args) -> Reply:
 
 
 def _find(db: Database, name: bytes, query: _Query) -> Sequence[bytes | None]:
-    """Return the elements that the query asks for, or the values that it gets for them."""
+    """Return the selected elements, or the values of their GET patterns."""
     key = db.find(name)
     if key is None:
         return []
@@ -113,7 +116,7 @@ def _find(db: Database, name: bytes, query: _Query) -> Sequence[bytes | None]:
     stop = size if query.limit < 0 else min(start + query.limit, size)
     if not query.keeps_order:
         elements = _sorted(db, _elements(key, 0, size), query)[start:stop]
-    elif key.kind == Kind.SET:  # it has no order
+    elif key.kind == Kind.SET:  # sets have no order to preserve
         elements = db.shared.view.work.sorted(_elements(key, 0, size), reverse=query.is_reverse)[start:stop]
     elif query.is_reverse:
         elements = list(_elements(key, size - stop, size - start))[::-1]
@@ -127,7 +130,7 @@ def _find(db: Database, name: bytes, query: _Query) -> Sequence[bytes | None]:
 
 
 def _elements(key: Key, start: int, stop: int) -> Iterable[bytes]:
-    """Return the elements with an index in `[start, stop)`. A set has no indexes: return all."""
+    """Return the elements with an index in `[start, stop)`, or all members of an unordered set."""
     if key.kind == Kind.LIST:
         return [element for _, element in members(key, start, stop)]
     if key.kind == Kind.SORTED_SET:
@@ -136,7 +139,7 @@ def _elements(key: Key, start: int, stop: int) -> Iterable[bytes]:
 
 
 def _sorted(db: Database, elements: Iterable[bytes], query: _Query) -> list[bytes]:
-    """Return the elements by their weights. Raises `CommandError` if a weight is not a number, but has to be one."""
+    """Sort the elements by weight. Without ALPHA, raises `CommandError` if a weight is not a number."""
     weight_of = _values_of(db, query.by)
 
     def text(element: bytes) -> tuple[bool, bytes]:
@@ -147,7 +150,7 @@ def _sorted(db: Database, elements: Iterable[bytes], query: _Query) -> list[byte
     def number(element: bytes) -> tuple[float, bytes]:
         weight = weight_of(element) or b"0"
         work.spend(len(weight) // _DIGITS_PER_US)
-        # As in Redis, there may be spaces before the number, but not after it.
+        # As in Redis, leading whitespace is allowed but trailing whitespace is not.
         score = scores.read_score(weight.lstrip(), "ERR One or more scores can't be converted into double")
         return score, element
 
@@ -157,10 +160,10 @@ def _sorted(db: Database, elements: Iterable[bytes], query: _Query) -> list[byte
 
 
 def _values_of(db: Database, pattern: bytes) -> Callable[[bytes], bytes | None]:
-    """Return a function that finds the value for an element, or None.
+    """Return a function that resolves a BY or GET pattern for an element, giving None if there is no value.
 
-    `#` is the element itself. Otherwise, the element takes the place of the star, and this is the name of a string. If
-    `->` and a field follow, it is the name of a hash.
+    `#` is the element itself. Otherwise the element replaces the `*` to form the name of a string key, or of a hash if
+    the pattern ends in `->field`.
     """
     if pattern == b"#":
         return lambda element: element

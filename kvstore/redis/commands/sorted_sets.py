@@ -1,4 +1,4 @@
-"""The commands of sorted sets. `scores.py` describes the layout."""
+"""Sorted set commands. See `scores.py` for the storage layout."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def zadd(db: Database, args: Args) -> Reply:
 
 
 def _is_refused(options: Set[bytes], old: bytes | None, new: bytes) -> bool:
-    """Return whether the options of ZADD do not allow this change of a score."""
+    """Return whether the NX, XX, GT or LT option prevents this score update."""
     if old is None:
         return b"XX" in options
     return b"NX" in options or (b"GT" in options and new <= old) or (b"LT" in options and new >= old)
@@ -98,7 +98,7 @@ def zincrby(db: Database, args: Args) -> Reply:
 
 
 def _increase(db: Database, name: bytes, member: bytes, increment: float, options: Set[bytes]) -> float | None:
-    """Add to the score of a member, and return the sum. Returns None if the options do not allow it."""
+    """Increment a member's score and return the new score, or None if the options prevent the update."""
     key = db.make(name, Kind.SORTED_SET)
     old = packed_of(key, member)
     if (b"XX" if old is None else b"NX") in options:
@@ -115,7 +115,7 @@ def _increase(db: Database, name: bytes, member: bytes, increment: float, option
     return score
 
 
-# To remove the lowest member takes a search for the next one. If ZREM has more members, it removes the lowest one last.
+# Removing the lowest member costs a seek for its successor, so a ZREM of more members than this removes it last.
 _REMOVED_IN_ORDER_MAX = 256
 
 
@@ -173,7 +173,7 @@ def zrandmember(db: Database, args: Args) -> Reply:
 
 @command("ZSCAN", -3)
 def zscan(db: Database, args: Args) -> Reply:
-    # A wrong cursor is the first error. Wrong options are an error only if the key is there.
+    # As in Redis, validate the cursor first, and the options only if the key exists.
     page(db.shared.view, args[1:2])
     key = db.find(args[0], Kind.SORTED_SET)
     if key is None:
@@ -184,7 +184,7 @@ def zscan(db: Database, args: Args) -> Reply:
     if key.table.is_small:
         found, cursor = dict(scan(key)), b"0"
     else:
-        # The order of names does not change with the scores. So each member that stays is in some page.
+        # Scan by member rather than by score, so that a score update cannot make the scan miss a member.
         members = key.table.scan(max(wanted.start, MEMBER))
         page_of = dict(islice(members, wanted.count + 1))
         names, cursor = cut(page_of, wanted.count)
@@ -194,9 +194,8 @@ def zscan(db: Database, args: Args) -> Reply:
     return [cursor, [part for member in fitting for part in (member, write_real(unpack(found[member])))]]
 
 
-# --- ranges: by rank, by score, or by the bytes of the members --------------------------------------------------------
-# Redis finds ranges of members only if all scores are the same, and says that the result is not specified otherwise.
-# Here the result is right for all scores.
+# --- ranges: by rank, by score or lexicographic ---
+# Redis leaves lexicographic ranges unspecified unless all scores are equal. Here they work for any scores.
 
 _Ends = tuple[bytes, bytes]
 _Select = Callable[[Key], Iterable[Scored]]
@@ -204,20 +203,20 @@ _RANK, _SCORE, _LEX = b"", b"BYSCORE", b"BYLEX"
 _AFTER_MEMBERS = b"u"
 
 
-# --- the ends of a range ----------------------------------------------------------------------------------------------
+# --- range bounds -----------------------------------------------------------------------------------------------------
 
 
 def _score_ends(low: bytes, high: bytes) -> _Ends:
-    """Return the names `[start, end)` of the members with a score from `low` to `high`. A score after `(` is left out.
+    """Parse a score range into table names `[start, end)`. Raises `CommandError`.
 
-    Raises `CommandError`.
+    A `(` prefix makes a bound exclusive.
     """
     start, end = _score(low), _score(high)
     return SCORE + (_next(start) if low[:1] == b"(" else start), SCORE + (end if high[:1] == b"(" else _next(end))
 
 
 def _score(text: bytes) -> bytes:
-    number = text.removeprefix(b"(").lstrip() or b"0"  # Redis also reads nothing as 0
+    number = text.removeprefix(b"(").lstrip() or b"0"  # Redis parses an empty string as 0
     return pack(real(number, "ERR min or max is not a float"))
 
 
@@ -226,13 +225,15 @@ def _next(packed: bytes) -> bytes:
 
 
 def _member_ends(low: bytes, high: bytes) -> _Ends:
-    """Return the names `[start, end)` of the members from `low` to `high`. Before each of these is `[`, or `(` to leave
-    it out. `-` alone is before all members, and `+` is after them. Raises `CommandError`."""
+    """Parse a lexicographic range into table names `[start, end)`. Raises `CommandError`.
+
+    A bound starts with `[` (inclusive) or `(` (exclusive). `-` and `+` mean unbounded.
+    """
     return _member(low, b"("), _member(high, b"[")
 
 
 def _member(text: bytes, after: bytes) -> bytes:
-    """Return the name at one end of a range. If the text begins with `after`, it is the one after the member."""
+    """Return the table name for one bound. If it starts with `after_marker`, the name sorts just after the member."""
     if text == b"-":
         return MEMBER
     if text == b"+":
@@ -250,10 +251,9 @@ _ALL_MEMBERS = _member_ends(b"-", b"+")
 
 
 def _selection(args: Args, by: bytes, *, reverse: bool, is_open: bool, stores: bool = False) -> tuple[_Select, bool]:
-    """Return the function that finds the members, and whether the client asks for their scores.
+    """Parse range bounds and options. Return a function that selects the members, and the WITHSCORES flag.
 
-    `args` are the ends of the range and the options. If `is_open`, options may change `by` and `reverse`. Raises
-    `CommandError`.
+    With `is_generic` (ZRANGE and ZRANGESTORE), options may override `by` and `reverse`. Raises `CommandError`.
     """
     skipped, limit, with_scores = 0, -1, False
     options = iter(args[2:])
@@ -285,7 +285,7 @@ def _selection(args: Args, by: bytes, *, reverse: bool, is_open: bool, stores: b
 
 
 def _score_page(key: Key, ends: _Ends, skipped: int, limit: int, *, reverse: bool) -> Iterable[Scored]:
-    """Return members of a range of scores, as `LIMIT skipped limit` asks."""
+    """Return the members in a score range, applying `LIMIT offset limit`."""
     if not key.table.is_far(skipped):
         return _cut(scan(key, *ends, reverse=reverse), skipped, limit)
     low, high = rank_of(key, ends[0]), rank_of(key, ends[1])
@@ -294,7 +294,7 @@ def _score_page(key: Key, ends: _Ends, skipped: int, limit: int, *, reverse: boo
 
 
 def _member_page(key: Key, ends: _Ends, skipped: int, limit: int, *, reverse: bool) -> Iterable[Scored]:
-    """Do the same for a range of members."""
+    """Return the members in a lexicographic range, applying `LIMIT offset limit`."""
     if key.table.is_far(skipped) and (scored := by_score(key, *ends)):
         return _score_page(key, scored, skipped, limit, reverse=reverse)
     return _cut(by_name(key, *ends, reverse=reverse), skipped, limit)
@@ -437,13 +437,12 @@ def zremrangebylex(db: Database, args: Args) -> Reply:
     return len(found)
 
 
-# --- taking the members with the lowest or the highest scores, as queues do -------------------------------------------
-# The blocking commands never wait here: if there is nothing to take, they return null. The gateway runs them again when
-# one of their keys has changed.
+# --- popping ---
+# Blocking commands return null instead of blocking, and the gateway retries them when one of their keys changes.
 
 
 def _pop(db: Database, name: bytes, size: int, *, is_highest: bool) -> list[tuple[bytes, float]]:
-    """Remove and return up to `size` members with their scores, the outermost first."""
+    """Remove and return up to `size` members with their scores, in the order they are popped."""
     key = db.find(name, Kind.SORTED_SET)
     if key is None or not size:
         return []
@@ -517,18 +516,19 @@ def bzmpop(db: Database, args: Args) -> Reply:
     return _pop_from_several(db, args[1:], args[0])
 
 
-# --- union, intersection and difference. The scores of a plain set among them are all 1 -------------------------------
-# A sum of doubles depends on their order. As in Redis, the scores of smaller sets are added first.
+# --- union, intersection and difference ---
+# Members of plain sets have a score of 1. Floating-point sums depend on the order of addition, so smaller sets are
+# added first, as in Redis.
 
 _SOURCES = Keys(counted_at=1)
 _TARGET_AND_SOURCES = Keys(1, 1, counted_at=2)
 
 
-# --- what a client asks for -------------------------------------------------------------------------------------------
+# --- arguments --------------------------------------------------------------------------------------------------------
 
 
 class _Source:
-    """One of the sets. The scores that it returns are multiplied by `weight`."""
+    """An input set, whose scores are multiplied by `weight`."""
 
     __slots__ = ("_is_plain", "_key", "size", "weight")
 
@@ -558,7 +558,7 @@ class _Source:
 
 
 def _or_zero(score: float) -> float:
-    """Return 0 if a score is not a number, because infinity was multiplied by 0, or subtracted from itself."""
+    """Replace NaN, which results from `inf * 0` or `inf - inf`, with 0."""
     return 0.0 if math.isnan(score) else score
 
 
@@ -570,7 +570,7 @@ _AGGREGATES: dict[bytes, Callable[[float, float], float]] = {b"SUM": _sum, b"MIN
 
 
 class _Query(Struct):
-    """`limit` is for ZINTERCARD. 0: none."""
+    """The parsed arguments of a set operation. `limit` is for ZINTERCARD, where 0 means no limit."""
 
     sources: list[_Source]
     aggregate: Callable[[float, float], float] = _sum
@@ -579,8 +579,7 @@ class _Query(Struct):
 
 
 def _query(db: Database, name: str, args: Args, *allowed: bytes) -> _Query:
-    """Return what a client asks for. `args` are the number of keys, the keys and the options, of which only some are
-    allowed. Raises `CommandError`."""
+    """Parse `numkeys key [key ...]`, followed by any of the `allowed` options. Raises `CommandError`."""
     size = integer(args[0])
     if size < 1:
         raise CommandError(f"ERR at least 1 input key is needed for '{name}' command")
@@ -628,7 +627,7 @@ def _union(query: _Query) -> dict[bytes, float]:
 
 
 def _intersection(query: _Query) -> Iterator[tuple[bytes, float]]:
-    """Yield the members that all sets have. This takes as long as the smallest set is large, for each of the sets."""
+    """Yield the members common to all sets, in O(size of the smallest set * number of sets)."""
     smallest, *others = _by_size(query)
     for member, total in smallest.items():
         for other in others:
@@ -641,7 +640,7 @@ def _intersection(query: _Query) -> Iterator[tuple[bytes, float]]:
 
 
 def _difference(db: Database, query: _Query) -> dict[bytes, float]:
-    """Return the members of the first set that no other set has."""
+    """Return the members of the first set that are in none of the others."""
     first, *others = query.sources
     left = dict(first.items())
     for other in db.shared.view.work.each(others, 2 + len(left) // PASSED_PER_US):

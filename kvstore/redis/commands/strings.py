@@ -1,4 +1,4 @@
-"""The commands of strings, which are also numbers."""
+"""String commands, including counters."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvstore.redis.storage.database import (
 from kvstore.work import Work, pace, paced
 
 _PAIRS = Keys(1, -1, 2)
-_DIGITS_PER_STEP = 512  # of work (`View.spend`)
+_DIGITS_PER_STEP = 512  # see `View.spend`
 
 
 def value_of(db: Database, name: bytes) -> bytes | None:
@@ -29,7 +29,7 @@ def value_of(db: Database, name: bytes) -> bytes | None:
 
 
 def span(first: int, last: int, size: int) -> tuple[int, int]:
-    """Return the places from `first` to `last` in a string as `[start, end)`. Negative numbers count from its end."""
+    """Convert an inclusive index range to `[start, end)` within `size`. Negative indexes count from the end."""
     start, last = (max(0, place + size if place < 0 else place) for place in (first, last))
     end = min(size, last + 1)
     return min(start, end), end
@@ -163,7 +163,7 @@ def getex(db: Database, args: Args) -> Reply:
         key.expire_at(deadline_ms)
         db.notify("g", "expire" if deadline_ms else "persist", args[0])
     elif option:
-        key.deadline_ms = deadline_ms  # it is equal, but `Database.prolong` knows a new deadline by its identity
+        key.deadline_ms = deadline_ms  # not a no-op: `Database.extend_ttls` recognises new deadlines by identity
     return key.value
 
 
@@ -223,7 +223,7 @@ def setrange(db: Database, args: Args) -> Reply:
 
 
 def _number(db: Database, name: bytes) -> bytes:
-    """Return the text of a number, which is 0 if there is no such key. Count the work to read a long one."""
+    """Return the unparsed value of a counter, or `0` if the key is missing. Charge for parsing a long value."""
     text = value_of(db, name)
     if text is not None and len(text) >= _DIGITS_PER_STEP:
         db.shared.view.spend(len(text) // _DIGITS_PER_STEP)
@@ -270,13 +270,13 @@ def incrbyfloat(db: Database, args: Args) -> Reply:
     return total
 
 
-# --- LCS: the longest common subsequence of two strings ---------------------------------------------------------------
-# The usual table has the length for each pair of prefixes. Here a row of it is one number, with a 0 bit where the
-# length rises. The method is from Heikki Hyyrö, "Bit-parallel LCS-length computation revisited" (2004).
+# --- LCS: the longest common subsequence of two strings ---
+# Each row of the usual dynamic programming table is stored as one integer, with a 0 bit wherever the length increases.
+# See Heikki Hyyrö, "Bit-parallel LCS-length computation revisited" (2004).
 
-# Redis's limit. The table then has 16 MiB here.
+# Redis's limit, at which our table takes 16 MiB.
 _CELLS_MAX = 1 << 27
-# One step of work (`View.spend`).
+# See `View.spend` for steps.
 _BYTES_PER_STEP, _CELLS_PER_STEP = 8, 10_000
 
 
@@ -314,7 +314,7 @@ def lcs(db: Database, args: Args) -> Reply:
 
 
 def _common_runs(left: bytes, right: bytes, work: Work) -> list[tuple[int, int, int]]:
-    """Return the segments of the subsequence, the last one first: where each begins in both strings, and its size."""
+    """Return the contiguous runs of the subsequence as (left start, right start, length), last run first."""
     common = work.each(set(left) & set(right), 1 + len(right) // 128)
     places = {byte: int(right.translate(b"0" * byte + b"1" + b"0" * (255 - byte))[::-1], 2) for byte in common}
     row = ones = (1 << len(right)) - 1

@@ -1,1 +1,1 @@
-"""Copies the keys of a Redis server into the store (`kvstore redis import`). Begin with `transfer.py`."""
+"""Imports keys from a Redis server (`kvstore redis import`). Start with `transfer.py`."""

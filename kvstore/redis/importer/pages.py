@@ -1,4 +1,4 @@
-"""Reads a key of a Redis server page by page, and returns the commands that write each page to another server."""
+"""Reads a key from the source server in pages, and builds the commands that write each page to the target."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from msgspec import Struct
 
 Command = tuple[bytes | str | int, ...]
 Ask = Callable[[Command], Any]
-"""Sends a command to the first server, and returns its reply. Raises `redis.ResponseError`."""
+"""Sends a command to the source server and returns its reply. Raises `redis.ResponseError`."""
 
 _MEMBERS_MAX = 500
-# A request to the store takes 1.5 MiB.
+# Well below the store's request limit of 1.5 MiB.
 _COMMAND_BYTES_MAX = 256 * 1024
 
 
 class Table(Struct, frozen=True):
-    """A type whose keys have members: the commands that read and write these, and how many arguments each has."""
+    """The commands that read and write a collection type. `width` is the number of arguments per member."""
 
     read: str
     write: str
@@ -33,15 +33,14 @@ TABLES = {
 
 
 def read_members(kind: str, name: bytes, at: int) -> Command:
-    """Return the command that reads a page of members. `at` is 0 for the first page."""
+    """Return the command that reads a page of members. `cursor` is 0 for the first page."""
     if kind == "list":
         return (TABLES[kind].read, name, at, at + _MEMBERS_MAX - 1)
     return (TABLES[kind].read, name, at, "COUNT", _MEMBERS_MAX)
 
 
 def write_members(kind: str, at: int, reply: Any, to: bytes) -> tuple[list[Command], int]:
-    """Return the commands that add a page of members to the key `to`, and where the next page begins. 0: that was the
-    last one."""
+    """Return the commands that add a page of members to `target`, and the next cursor (0 after the last page)."""
     if kind == "list":
         members, next_at = reply, at + len(reply) if len(reply) == _MEMBERS_MAX else 0
     else:
@@ -62,7 +61,7 @@ def write_members(kind: str, at: int, reply: Any, to: bytes) -> tuple[list[Comma
 
 
 def members_of(kind: str, name: bytes, to: bytes, ask: Ask) -> Iterator[list[Command]]:
-    """Yield the commands that add all members to the key `to`, page by page."""
+    """Yield the commands that copy a collection to the key `target`, one page at a time."""
     at = 0
     while True:
         commands, at = write_members(kind, at, ask(read_members(kind, name, at)), to)
@@ -75,8 +74,7 @@ def members_of(kind: str, name: bytes, to: bytes, ask: Ask) -> Iterator[list[Com
 
 
 def stream_of(name: bytes, to: bytes, ask: Ask) -> Iterator[list[Command]]:
-    """Yield the commands that make the stream `to`, page by page: its entries, its groups, their consumers, and what
-    these have not acknowledged yet."""
+    """Yield the commands that copy a stream to `target`, including its groups, consumers and pending entries."""
     yield [("XGROUP", "CREATE", to, "new", "0", "MKSTREAM"), ("XGROUP", "DESTROY", to, "new")]
     for page in _entries(ask, lambda first: ("XRANGE", name, first, "+", "COUNT", _MEMBERS_MAX)):
         yield [("XADD", to, entry_id, *fields) for entry_id, fields in page]
@@ -107,14 +105,14 @@ def _group_of(name: bytes, to: bytes, about: dict[bytes, Any], ask: Ask) -> Iter
 
 
 def _entries(ask: Ask, read: Callable[[bytes], Command]) -> Iterator[list[Any]]:
-    """Yield pages of entries. Each entry begins with its id. `read` returns the command for the page from an id on."""
+    """Yield pages of entries whose first item is an id. `page_command` builds the command that reads from an id."""
     last = b""
-    # Redis 5 cannot begin after an id.
+    # Redis 5 has no exclusive ranges, so filter out the last entry of the previous page.
     while page := [entry for entry in ask(read(last or b"-")) if entry[0] != last]:
         yield page
         last = page[-1][0]
 
 
 def _fields(reply: list[Any]) -> dict[bytes, Any]:
-    """Return names and values, which alternate, as a dict."""
+    """Convert a flat list of names and values to a dict."""
     return dict(zip(reply[::2], reply[1::2], strict=True))

@@ -1,10 +1,10 @@
-"""Copies keys from one Redis server to another, by ordinary commands.
+"""Copies keys from one Redis server to another using ordinary commands.
 
-Each of the two may be any server that speaks Redis's protocol. So keys can also be copied from a gateway to Redis.
+Either side can be any server that speaks the Redis protocol, so keys can also be copied from a gateway to Redis.
 
-A key appears in the target as a whole, with its time to live. A string is written by one command. Any other key is
-filled under another name, which is its own with `UNFINISHED` behind it, and then renamed. If this process is killed,
-the next run deletes the unfinished key.
+Each key appears in the target atomically, with its TTL. A string is written by a single command. Other types are built
+under a temporary name, ending in `STAGING_SUFFIX`, and then renamed. If the process is killed, the next run deletes the
+partial key.
 """
 
 from __future__ import annotations
@@ -28,35 +28,35 @@ from kvstore.redis.storage.database import STRING_BYTES_MAX
 T = TypeVar("T")
 
 UNFINISHED = b"\0import"
-# The longest strings have 1 MiB, so a page of them takes some hundred MB here.
+# Strings can be 1 MiB long, so a page of keys may take a few hundred MB of memory.
 _KEYS_MAX = 250
 _REPLY_S = 30.0
-# A gateway is unavailable for some seconds if the leader of the cluster dies, or if somebody starts it again.
+# A gateway is unavailable for a few seconds during a leader failover or a restart.
 _UNAVAILABLE_MAX_S = 60.0
 _PAUSE_S = 0.5
 _ATTEMPTS_MAX = 10
 
 
 class Server:
-    """One of the two servers, and the database that is used there."""
+    """A connection to one database on the source or target server."""
 
     def __init__(self, url: str, database: int = 0) -> None:
-        """If the URL names a database, it is that one. Raises `ValueError` if the URL is malformed."""
-        self._place = urlsplit(url).netloc.rpartition("@")[2]  # without a password
+        """Create the client. A database in the URL overrides `database`. Raises `ValueError` for a malformed URL."""
+        self._place = urlsplit(url).netloc.rpartition("@")[2]  # without credentials
         self._client = redis.Redis.from_url(
             url,
             db=database,
-            protocol=2,  # Redis 5 does not know version 3
-            retry=Retry(NoBackoff(), 0),  # `Transfer` knows better what can be retried
+            protocol=2,  # Redis 5 does not support RESP3
+            retry=Retry(NoBackoff(), 0),  # `Transfer` decides what is safe to retry
             socket_timeout=_REPLY_S,
         )
-        # They would drop digits of scores, and fields that an entry of a stream has twice.
+        # The callbacks would lose score precision, and duplicate fields in stream entries.
         self._client.response_callbacks.clear()
 
     def ask(self, *commands: Command) -> list[Any]:
-        """Return the replies to commands that are sent together. If a command fails, its reply is the error.
+        """Pipeline the commands and return their replies. A failed command's reply is its exception.
 
-        Raises `redis.ConnectionError` or `redis.TimeoutError` if some commands may have run and others not, and
+        Raises `redis.ConnectionError` or `redis.TimeoutError` if only some commands may have run, and
         `redis.OutOfMemoryError` if the server is full.
         """
         if not commands:
@@ -77,14 +77,14 @@ class Server:
         return replies
 
     def one(self, command: Command) -> Any:
-        """Return the reply to one command. Raises the same errors, and `redis.ResponseError` if it fails."""
+        """Run one command like `execute_many`, but raise `redis.ResponseError` if it fails."""
         (reply,) = self.ask(command)
         if isinstance(reply, Exception):
             raise reply
         return reply
 
     def run_id(self) -> bytes:
-        """Return a text that each server chooses anew when it starts."""
+        """Return the random id that the server generates on startup."""
         found = re.search(rb"run_id:(\w+)", self.one(("INFO", "server")))
         return b"" if found is None else found[1]
 
@@ -95,14 +95,14 @@ class Key(Struct, frozen=True):
 
     @property
     def unfinished(self) -> bytes:
-        """The name of the copy, until it is complete."""
+        """The temporary name under which the copy is built."""
         return self.name + UNFINISHED
 
 
 class Transfer:
-    """Copies keys, and counts them by their type. `failures` says why keys could not be copied.
+    """Copies keys and counts them by type. `failures` maps each key that could not be copied to the reason.
 
-    With `replaces`, a key replaces the one that the target has under its name. Otherwise the target keeps its own.
+    Keys that already exist in the target are skipped unless `overwrite` is set.
     """
 
     def __init__(self, source: Server, target: Server, database: int, *, replaces: bool) -> None:
@@ -116,9 +116,9 @@ class Transfer:
         self.failures: dict[Key, str] = {}
 
     def run(self, pattern: str) -> Iterator[int]:
-        """Copy all keys that fit the pattern. Yields the number of keys in each page, after it was copied.
+        """Copy all keys that match the pattern, yielding the size of each page once it is done.
 
-        Raises `redis.RedisError` if one of the servers cannot be used any more.
+        Raises `redis.RedisError` if either server becomes unusable.
         """
         at = b""
         while at != b"0":
@@ -130,10 +130,10 @@ class Transfer:
             yield len(names)
 
     def copy_libraries(self) -> None:
-        """Copy the libraries of functions, which all databases share. Raises the same errors as `run`."""
+        """Copy the function libraries, which all databases share. Raises the same errors as `run`."""
         (listed,) = self._surely(self._source.ask, ("FUNCTION", "LIST", "WITHCODE"))
         if isinstance(listed, Exception):
-            if not str(listed).startswith("unknown command"):  # Redis has functions since version 7
+            if not str(listed).startswith("unknown command"):  # functions were added in Redis 7
                 self._fail(Key(b"*", "library"), listed)
             return
         for fields in listed:
@@ -147,7 +147,7 @@ class Transfer:
                 self._count(key, [reply])
 
     def _surely(self, work: Callable[..., T], *arguments: Any) -> T:
-        """Return the result of `work`. If a connection fails, wait until both servers reply, and call it again."""
+        """Call `operation`. After a connection failure, wait until both servers respond and retry."""
         self._is_repeated = False
         for _ in range(_ATTEMPTS_MAX):
             try:
@@ -161,17 +161,16 @@ class Transfer:
 
     @property
     def _overwrites(self) -> bool:
-        """Whether a key may replace the one that is there. If a key is copied again because a connection has failed, it
-        replaces what the first attempt has written."""
+        """Whether to overwrite existing keys. A retry always does, to replace whatever the failed attempt wrote."""
         return self._replaces or self._is_repeated
 
     def _wait(self) -> None:
-        """Return as soon as both servers reply. Raises the last error if that takes too long."""
+        """Wait until both servers respond. Re-raises the last error on timeout."""
         until = time.monotonic() + _UNAVAILABLE_MAX_S
         while True:
             try:
                 for server in (self._source, self._target):
-                    server.ask(("EXISTS", UNFINISHED))  # unlike PING, this also needs the cluster behind a gateway
+                    server.ask(("EXISTS", UNFINISHED))  # unlike PING, this reaches the cluster behind a gateway
                 return
             except (redis.ConnectionError, redis.TimeoutError):
                 if time.monotonic() > until:
@@ -179,7 +178,7 @@ class Transfer:
                 time.sleep(_PAUSE_S)
 
     def _wanted(self, names: list[bytes]) -> list[Key]:
-        """Return the keys that have to be copied."""
+        """Return the keys that need copying, and record the skipped and unsupported ones."""
         kinds = self._source.ask(*[("TYPE", name) for name in names])
         there = [0] * len(names) if self._replaces else self._target.ask(*[("EXISTS", name) for name in names])
         wanted = []
@@ -191,12 +190,12 @@ class Transfer:
                 self.kept[key.kind] += 1
             elif key.kind in TABLES or key.kind in ("string", "stream"):
                 wanted.append(key)
-            elif key.kind != "none":  # which says that it was deleted in the meantime
-                self._fail(key, "its type is that of a module")
+            elif key.kind != "none":  # "none" means it was deleted after the scan
+                self._fail(key, "module types are not supported")
         return wanted
 
     def _copy_small(self, keys: list[Key]) -> list[Key]:
-        """Copy all keys that one command can write. Returns the others."""
+        """Copy the keys that fit in a single write command, and return the rest."""
         others = [key for key in keys if key.kind == "stream"]
         keys = [key for key in keys if key.kind != "stream"]
         values = self._source.ask(*[_first_page(key) for key in keys])
@@ -205,11 +204,11 @@ class Transfer:
         for key, value, ttl_ms in zip(keys, values, ttls, strict=True):
             if isinstance(value, Exception):
                 self._fail(key, value)
-            elif ttl_ms == -2:  # it was deleted in the meantime
+            elif ttl_ms == -2:  # deleted after the scan
                 continue
             elif key.kind == "string":
                 if len(value) > STRING_BYTES_MAX:
-                    self._fail(key, f"its value has more than {STRING_BYTES_MAX:,} bytes")
+                    self._fail(key, f"the value is larger than {STRING_BYTES_MAX:,} bytes")
                     continue
                 time_to_live = ("PX", max(1, ttl_ms)) if ttl_ms >= 0 else ()
                 written[key] = [("SET", key.name, value, *time_to_live, *(() if self._overwrites else ("NX",)))]
@@ -229,7 +228,7 @@ class Transfer:
         return others
 
     def _copy_large(self, key: Key) -> None:
-        """Copy a key by as many commands as it needs."""
+        """Copy a key one page at a time."""
         to, read = key.unfinished, self._source.one
         is_stream = key.kind == "stream"
         pages = stream_of(key.name, to, read) if is_stream else members_of(key.kind, key.name, to, read)
@@ -247,12 +246,12 @@ class Transfer:
             self._count(key, self._target.ask(*_finish(key, ttl_ms, replaces=self._overwrites)))
 
     def _count(self, key: Key, replies: list[Any]) -> None:
-        """Note what the commands have done that wrote a key."""
+        """Record a key as copied, skipped or failed, based on the replies to its writes."""
         errors = [reply for reply in replies if isinstance(reply, Exception)]
         if not errors:
-            # Only SET and RENAMENX tell that there is a key already.
+            # Only the reply to SET or RENAMENX shows whether the key already existed.
             (self.copied if replies[0 if len(replies) == 1 else -2] else self.kept)[key.kind] += 1
-        elif str(errors[0]) != "no such key":  # it has expired
+        elif str(errors[0]) != "no such key":  # "no such key" means it expired during the copy
             self._fail(key, errors[0])
 
     def _fail(self, key: Key, reason: Exception | str) -> None:
@@ -261,16 +260,16 @@ class Transfer:
 
 def _first_page(key: Key) -> Command:
     if key.kind == "string":
-        return ("GETRANGE", key.name, 0, STRING_BYTES_MAX)  # one byte more than may be written
+        return ("GETRANGE", key.name, 0, STRING_BYTES_MAX)  # one extra byte, to detect oversized values
     return read_members(key.kind, key.name, 0)
 
 
 def _finish(key: Key, ttl_ms: int, *, replaces: bool) -> list[Command]:
-    """Return the commands that give a key its time to live and its name."""
+    """Return the commands that set the TTL of a staged key and rename it into place."""
     commands: list[Command] = [
         ("RENAME" if replaces else "RENAMENX", key.unfinished, key.name),
         ("DEL", key.unfinished),
     ]
-    if ttl_ms != -1:  # which says that it does not expire
+    if ttl_ms != -1:  # -1 means no expiry
         commands.insert(0, ("PEXPIRE", key.unfinished, ttl_ms))
     return commands

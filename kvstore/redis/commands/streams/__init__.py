@@ -1,1 +1,1 @@
-"""The commands of streams. Begin with `entries.py`. Consumer groups are in `stream_groups.py`."""
+"""Stream commands. Start with `entries.py`. Consumer groups are in `stream_groups.py`."""

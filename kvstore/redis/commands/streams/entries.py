@@ -1,4 +1,4 @@
-"""The commands that work on the entries of a stream. `stream_records.py` shows how a stream is stored.
+"""Commands on stream entries. See `stream_records.py` for the storage layout.
 
 | module | commands |
 |---|---|
@@ -23,7 +23,7 @@ from kvstore.redis.storage.database import Database
 from kvstore.redis.storage.stream_ids import HIGHEST, LOWEST
 from kvstore.redis.storage.stream_records import ENTRIES_BYTES_MAX, Stream, encode, reply_bytes, shown
 
-# With `~`, whole blocks of entries are removed. Redis's blocks have up to 100 entries, or 4 KiB.
+# Approximate trimming (`~`) removes whole blocks. In Redis, a block holds up to 100 entries or 4 KiB.
 BLOCK_ENTRIES = 100
 _ROUGH_LIMIT = 100 * BLOCK_ENTRIES
 
@@ -32,9 +32,10 @@ _ROUGH_LIMIT = 100 * BLOCK_ENTRIES
 
 
 class _Trim(Struct):
-    """Says which of the oldest entries to remove: those up to the id `last`, until `length` entries are left.
+    """A trimming strategy: remove the oldest entries up to the id `last`, keeping at least `length` entries.
 
-    With `~`, `is_rough` is true. Then fewer may go, in blocks, and at most `limit` (0: any number).
+    `is_rough` selects approximate trimming (`~`), which removes only whole blocks, and at most `limit` entries (0 for
+    no limit).
     """
 
     length: int
@@ -44,7 +45,7 @@ class _Trim(Struct):
 
 
 def _trim(stream: Stream, wanted: _Trim) -> int:
-    """Remove entries, and return how many. The caller saves the stream."""
+    """Trim the stream and return the number of entries removed. The caller must save the stream."""
     entries = stream.entries
     count = entries.front.count
     excess = max(0, count - wanted.length)
@@ -72,7 +73,7 @@ def _in_blocks(excess: int, count: int) -> int:
 
 
 def _trim_option(args: Args, at: int) -> tuple[_Trim, int]:
-    """Return what MAXLEN or MINID at this place asks for, and the place after it. Raises `CommandError`."""
+    """Parse the MAXLEN or MINID option at `pos`. Return it and the next position. Raises `CommandError`."""
     name, mark = args[at].upper(), b""
     if len(args) > at + 2 and args[at + 1] in (b"~", b"="):
         at, mark = at + 1, args[at + 1]
@@ -87,8 +88,11 @@ def _trim_option(args: Args, at: int) -> tuple[_Trim, int]:
 
 
 class _Options(Struct):
-    """The options of XADD and XTRIM. `id_at` is the place of the id, and `new_id` what `read_new` returns for it, or
-    nothing for `*`."""
+    """The parsed options of XADD and XTRIM.
+
+    `makes` is false with NOMKSTREAM. `id_at` is the position of the id argument, and `new_id` its value from
+    `parse_partial` (empty for `*`).
+    """
 
     trim: _Trim | None = None
     makes: bool = True
@@ -134,7 +138,7 @@ def _options(args: Args, *, adds: bool) -> _Options:
 @command("XTRIM", -4, writes=True)
 def xtrim(db: Database, args: Args) -> Reply:
     trim = _options(args, adds=False).trim
-    assert trim is not None, "XTRIM without it is an error"
+    assert trim is not None, "the parser requires a trimming strategy for XTRIM"
     stream = Stream.find(db, args[0])
     count = 0 if stream is None else _trim(stream, trim)
     if stream is not None and count:
@@ -147,7 +151,7 @@ def xtrim(db: Database, args: Args) -> Reply:
 
 
 def _next_id(stream: Stream, given: bytes) -> bytes:
-    """Return the id of a new entry. `given` is what the client gives of it. Raises `CommandError`."""
+    """Return the id for a new entry, given the part that the client specified. Raises `CommandError`."""
     last_id = stream.state.last_id
     if last_id == HIGHEST:
         raise CommandError("ERR The stream has exhausted the last possible ID, unable to add more items")
@@ -181,7 +185,7 @@ def xadd(db: Database, args: Args) -> Reply:
     state.last_id = new_id
     state.added += 1
     trim, trimmed = options.trim, 0
-    # To look for old ids costs a search. With `~`, it is enough to do this when a block is full.
+    # Trimming by MINID costs a seek, so with `~` do it only once per block.
     if trim is not None and not (trim.is_rough and trim.last != HIGHEST and state.added % BLOCK_ENTRIES):
         trimmed = _trim(stream, trim)
     stream.save()
@@ -232,7 +236,7 @@ def xsetid(db: Database, args: Args) -> Reply:
     if -1 < added < count:
         raise CommandError("ERR The entries_added specified in XSETID is smaller than the target stream length")
     state = stream.state
-    if last_id < state.last_id:  # new entries could get ids in the middle of old blocks
+    if last_id < state.last_id:  # new ids could fall inside existing blocks
         stream_blocks.forget_all(stream)
     state.last_id = last_id
     state.added = state.added if added < 0 else added

@@ -1,11 +1,10 @@
-"""Groups of consumers that share the entries of a stream, and the entries that are pending.
+"""Consumer groups and their pending entries. See `stream_records.py` for the storage layout.
 
-A group delivers each entry to one of its consumers. The entry is then pending until the consumer acknowledges it.
-`stream_records.py` shows how all this is stored.
+A group delivers each entry to one of its consumers. The entry is then pending until it is acknowledged.
 
-If a group or a consumer with many pending entries is deleted, the sweep deletes their records later. Numbers are never
-used again, so nobody looks for these records. The exception is the row of a group that stays: there, the entries of a
-deleted consumer are *orphans*. All methods of `Group` hide them.
+Deleting a group or consumer with many pending entries leaves their records to the sweep. Group and consumer numbers are
+never reused, so these records are unreachable, with one exception: a deleted consumer's entries remain in its group's
+pending list as *orphans*. All methods of `Group` hide them.
 """
 
 from __future__ import annotations
@@ -41,14 +40,14 @@ from kvstore.redis.storage.stream_records import (
 
 _GROUPS, _CONSUMERS, _PENDING, _OWNED = b"g", b"c", b"p", b"o"
 UNKNOWN = -1
-# A scan of a group passes this many orphans. Then it goes on in the rows of the consumers, with a search for each.
+# After skipping this many orphans, a scan switches to merging the consumers' own lists, at one seek per consumer.
 _ORPHANS_MAX = 100
 
 
 class GroupState(Struct, array_like=True, gc=False):
     """The stored state of a group.
 
-    - `last_id`: the last entry that was delivered. The next one has a higher id.
+    - `last_id`: the id of the last delivered entry.
     - `entries_read`: how many entries were ever added up to `last_id`, or `UNKNOWN`.
     """
 
@@ -59,7 +58,7 @@ class GroupState(Struct, array_like=True, gc=False):
 
 
 class ConsumerState(Struct, array_like=True, gc=False):
-    """The stored state of a consumer. `seen_ms` is when it last asked for entries."""
+    """The stored state of a consumer. `seen_ms` is when it last read or claimed entries."""
 
     number: bytes
     seen_ms: int
@@ -67,9 +66,9 @@ class ConsumerState(Struct, array_like=True, gc=False):
 
 
 class Pending(Struct, array_like=True, gc=False):
-    """An entry that a consumer has got and not yet acknowledged.
+    """An entry that has been delivered but not yet acknowledged.
 
-    `owner` is the number of the consumer. It is empty if the record is older than the first cut of the stream's table.
+    `owner` is the consumer's number, or empty if the record predates the first cut of the stream's table.
     """
 
     consumer: bytes
@@ -78,7 +77,7 @@ class Pending(Struct, array_like=True, gc=False):
     owner: bytes = b""
 
     def encoded(self) -> bytes:
-        """Return the value of the member. An empty owner is left out."""
+        """Return the stored form, which omits an empty `owner`."""
         return encode(self if self.owner else (self.consumer, self.delivered_ms, self.deliveries))
 
 
@@ -88,7 +87,7 @@ _decode_pending = msgspec.msgpack.Decoder(Pending).decode
 
 
 class Consumer:
-    """A consumer, while a command uses it. `pending` has the ids of its pending entries."""
+    """A consumer loaded for one command. `pending` contains the ids of its pending entries."""
 
     __slots__ = ("name", "pending", "state")
 
@@ -99,7 +98,7 @@ class Consumer:
 
 
 class Group:
-    """A group, while a command uses it. Call `save` after all changes."""
+    """A group loaded for one command. Call `save` after modifying it."""
 
     __slots__ = ("_consumers", "_pending", "name", "state", "stream")
 
@@ -108,7 +107,7 @@ class Group:
         self.name = name
         self.state = state
         self._pending = Row(stream.table, _PENDING + state.number, state.pending)
-        self._consumers: dict[bytes, Consumer] = {}  # that the command uses
+        self._consumers: dict[bytes, Consumer] = {}  # the consumers loaded so far
 
     @classmethod
     def find(cls, stream: Stream, name: bytes) -> Group | None:
@@ -117,7 +116,7 @@ class Group:
 
     @classmethod
     def all(cls, stream: Stream) -> list[Group]:
-        """Return all groups of a stream, in the order of their names."""
+        """Return all groups of a stream, sorted by name."""
         found = stream.table.scan(_GROUPS, prefix_end(_GROUPS))
         return [cls(stream, name[len(_GROUPS) :], _decode_group(value)) for name, value in found]
 
@@ -126,7 +125,7 @@ class Group:
         cls(stream, name, GroupState(stream.new_number(), last_id, entries_read)).save()
 
     def save(self) -> None:
-        """Store the group, and the consumers that the command has used."""
+        """Store the group and its loaded consumers."""
         table = self.stream.table
         for consumer in self._consumers.values():
             consumer.pending.tidy()
@@ -135,7 +134,7 @@ class Group:
         table.put(_GROUPS + self.name, encode(self.state))
 
     def destroy(self) -> None:
-        """Delete the group with its consumers. This reads all consumers, but not their pending entries."""
+        """Delete the group and its consumers. Large pending lists are left to the sweep without being read."""
         table, consumers, prefix = self.stream.table, self.consumers(), self._consumer_prefix
         if self.stream.table.are_many(len(consumers) + self.state.pending.count):
             for consumer in consumers:
@@ -146,10 +145,10 @@ class Group:
             for consumer in consumers:
                 self.delete_consumer(consumer)
         table.delete(_GROUPS + self.name)
-        self.stream.new_number()  # clients that wait for the group notice this: see `news_of`
+        self.stream.new_number()  # wakes clients that are blocked on the group (see `wakeup_token`)
 
     def members(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the names and values of all that the stream's table has of this group."""
+        """Yield the name and value of every table member that belongs to this group."""
         yield _GROUPS + self.name, encode(self.state)
         for consumer in self.consumers():
             yield self._consumer_prefix + consumer.name, encode(consumer.state)
@@ -174,7 +173,7 @@ class Group:
         return None if value is None else Consumer(self.stream, name, _decode_consumer(value))
 
     def consumers(self) -> list[Consumer]:
-        """Return all consumers as they are stored, in the order of their names."""
+        """Return all consumers as stored, sorted by name."""
         prefix = self._consumer_prefix
         found = self.stream.table.scan(prefix, prefix_end(prefix))
         return [Consumer(self.stream, name[len(prefix) :], _decode_consumer(value)) for name, value in found]
@@ -186,7 +185,7 @@ class Group:
         return consumer
 
     def seen(self, name: bytes) -> Consumer:
-        """Return the consumer that asks for entries now. If there is none with this name, create it."""
+        """Update a consumer's last-seen time and return it, creating it if necessary."""
         consumer = self.consumer(name)
         if consumer is None:
             return self.create_consumer(name)
@@ -194,7 +193,7 @@ class Group:
         return consumer
 
     def delete_consumer(self, consumer: Consumer) -> None:
-        """Delete a consumer with its pending entries. Nobody will get these entries from this group again."""
+        """Delete a consumer and its pending entries, which the group will not redeliver."""
         table, front, count = self.stream.table, self.state.pending, consumer.state.pending.count
         table.delete(self._consumer_prefix + consumer.name)
         self._consumers.pop(consumer.name, None)
@@ -225,7 +224,7 @@ class Group:
     def scan(
         self, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, Pending]]:
-        """Yield the pending entries from `first` to `last`, in order. Do not change the stream meanwhile."""
+        """Yield the pending entries from `first` to `last`, in order. Do not modify the stream while iterating."""
         orphans = 0
         for entry_id, value in self._pending.scan(first, last, reverse=reverse):
             pending = _decode_pending(value)
@@ -240,14 +239,14 @@ class Group:
     def owned(
         self, consumer: Consumer, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, Pending]]:
-        """Yield only those of a consumer."""
+        """Yield one consumer's pending entries from `first` to `last`, in order."""
         for entry_id, _ in consumer.pending.scan(first, last, reverse=reverse):
             value = self._pending.get(entry_id)
-            assert value is not None, "the group has the pending entries of all its consumers"
+            assert value is not None, "a consumer's pending entry is missing from its group"
             yield entry_id, _decode_pending(value)
 
     def assign(self, entry_id: bytes, old: Pending | None, new: Pending) -> None:
-        """Make an entry pending. `old` is what `pending` returns for it."""
+        """Mark an entry as pending for `new.consumer`. `old` must be the result of `pending(entry_id)`."""
         if old is None or old.consumer != new.consumer:
             if old is not None:
                 self._owned_by(old).delete(entry_id)
@@ -255,11 +254,11 @@ class Group:
         if self.stream.table.was_cut:
             new.owner = self._consumers[new.consumer].state.number
             if old is None:
-                self.stream.table.drop(_PENDING + self.state.number + entry_id)  # an orphan
+                self.stream.table.drop(_PENDING + self.state.number + entry_id)  # remove any orphan
         self._pending.put(entry_id, new.encoded())
 
     def release(self, entry_id: bytes) -> bool:
-        """End that an entry is pending. Returns False if it is not."""
+        """Remove an entry from the pending lists. Return False if it was not pending."""
         pending = self.pending(entry_id)
         if pending is None:
             return False
@@ -269,13 +268,13 @@ class Group:
 
     def _owned_by(self, pending: Pending) -> Row:
         consumer = self.consumer(pending.consumer)
-        assert consumer is not None, "a deleted consumer has no pending entries"
+        assert consumer is not None, "a pending entry belongs to a deleted consumer"
         return consumer.pending
 
     # --- entries ------------------------------------------------------------------------------------------------------
 
     def pass_entry(self, entry_id: bytes) -> None:
-        """Note that an entry after `last_id` was delivered."""
+        """Record the delivery of a new entry."""
         state, stream = self.state, self.stream
         if state.entries_read != UNKNOWN and not stream.has_gap_after(entry_id):
             state.entries_read += 1
@@ -284,7 +283,7 @@ class Group:
         state.last_id = entry_id
 
     def lag(self) -> int | None:
-        """Return how many entries are not yet delivered, or None if this is not known."""
+        """Return the number of undelivered entries, or None if it is unknown."""
         state, stream = self.state, self.stream
         read = state.entries_read
         if not stream.state.added:
@@ -295,7 +294,7 @@ class Group:
 
 
 def members(db: Database, key: Key) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the members of a stream's table, without those that wait for the sweep."""
+    """Yield the members of a stream's table, excluding those awaiting the sweep."""
     for prefix in (ENTRIES, stream_blocks.BLOCKS):
         yield from key.table.scan(prefix, prefix_end(prefix))
     for group in Group.all(Stream(db, key)):
@@ -303,14 +302,17 @@ def members(db: Database, key: Key) -> Iterator[tuple[bytes, bytes]]:
 
 
 def orphan_of(owned: bytes) -> tuple[bytes, Callable[[bytes], bool]]:
-    """Return the id in a name of a deleted consumer's row, and a function that tells whether a `Pending` with this id
-    still is that consumer's."""
+    """Parse a name from a deleted consumer's pending list.
+
+    Return the entry id, and a predicate that tests whether the encoded `Pending` for that id is still an orphan of this
+    consumer.
+    """
     number, entry_id = owned[len(_OWNED) : -len(LOWEST)], owned[-len(LOWEST) :]
     return entry_id, lambda value: _decode_pending(value).owner in (b"", number)
 
 
 def find_group(db: Database, key_name: bytes, name: bytes, where: str = "") -> Group:
-    """Return the group. Raises `CommandError` if there is no such key or group. `where` ends the error's text."""
+    """Return the group. Raises `CommandError` if the key or group does not exist."""
     stream = Stream.find(db, key_name)
     group = None if stream is None else Group.find(stream, name)
     if group is None:
@@ -319,7 +321,6 @@ def find_group(db: Database, key_name: bytes, name: bytes, where: str = "") -> G
 
 
 def no_group(key_name: bytes, name: bytes) -> CommandError:
-    """Return the error for a stream that has no such group."""
     return CommandError(f"NOGROUP No such consumer group '{_text(name)}' for key name '{_text(key_name)}'")
 
 
@@ -327,11 +328,11 @@ def _text(name: bytes) -> str:
     return name.decode(errors="surrogateescape")
 
 
-# --- XGROUP, which makes, changes and deletes groups and their consumers ----------------------------------------------
+# --- XGROUP -----------------------------------------------------------------------------------------------------------
 
 
 def _options(args: Args, *, creates: bool) -> tuple[bool, int]:
-    """Return whether to make the stream, and how many entries the group has read."""
+    """Return the values of the MKSTREAM and ENTRIESREAD options."""
     makes, entries_read = False, UNKNOWN
     options = iter(args[4:])
     for argument in options:
@@ -439,9 +440,9 @@ def xgroup(db: Database, args: Args) -> Reply:
     return subcommand("XGROUP", args, _SUBCOMMANDS)(db, args)
 
 
-# --- the commands for pending entries: XACK, XPENDING, XCLAIM, XAUTOCLAIM ---------------------------------------------
+# --- pending entries: XACK, XPENDING, XCLAIM, XAUTOCLAIM --------------------------------------------------------------
 
-# XAUTOCLAIM looks at this many pending entries for each one that it may claim.
+# XAUTOCLAIM examines at most this many pending entries for each one that it may claim.
 _SEEN_PER_CLAIM = 10
 _CLAIMED, _CLAIMED_MAX = 100, INT64_MAX // 16
 
@@ -489,7 +490,7 @@ def xpending(db: Database, args: Args) -> Reply:
 
 
 def _summary(group: Group) -> Reply:
-    """Return how many entries are pending, the first and the last of them, and how many each consumer has."""
+    """Return the number of pending entries, their lowest and highest ids, and the count per consumer."""
     count = group.state.pending.count
     if not count:
         return [0, None, None, NO_LIST]
@@ -507,7 +508,7 @@ def _summary(group: Group) -> Reply:
 
 
 def _number(text: bytes, argument: str) -> int:
-    """Return a number. `argument` says in the error's text what it is for."""
+    """Parse an integer. `argument` describes it in the error message."""
     try:
         return integer(text)
     except CommandError:
@@ -519,7 +520,7 @@ def _is_idle(db: Database, pending: Pending, least_idle_ms: int) -> bool:
 
 
 class _Claim(Struct):
-    """The options of XCLAIM. If `deliveries` is negative, the number of deliveries grows by one."""
+    """The parsed options of XCLAIM. `deliveries` is negative if RETRYCOUNT is absent."""
 
     delivered_ms: int
     deliveries: int = -1
@@ -554,7 +555,7 @@ def _claim(db: Database, args: Args) -> _Claim:
 
 
 def _leading_ids(args: Args) -> list[bytes]:
-    """Return the ids before the first argument that is not one."""
+    """Parse ids up to the first argument that is not an id."""
     found = []
     for text in args:
         try:
@@ -630,8 +631,7 @@ def _count(text: bytes) -> int:
 def _claimable(
     db: Database, group: Group, first_id: bytes, least_idle_ms: int, count: int
 ) -> tuple[list[tuple[Entry, Pending]], list[bytes], bytes]:
-    """Return the pending entries that XAUTOCLAIM claims, the ids of those that were deleted from the stream, and the id
-    with which the next call begins."""
+    """Return the entries to claim, the pending ids that are no longer in the stream, and the next cursor."""
     claimed: list[tuple[Entry, Pending]] = []
     deleted: list[bytes] = []
     room_bytes = ENTRIES_BYTES_MAX

@@ -14,7 +14,7 @@ from kvstore.redis.storage import stream_ids
 from kvstore.redis.storage.database import Database
 from kvstore.redis.storage.stream_records import Stream, shown
 
-# How many entries XINFO STREAM FULL shows in each list.
+# The default length limit for each list in XINFO STREAM FULL.
 _SHOWN = 10
 
 _Info = dict[bytes, object]
@@ -32,7 +32,7 @@ def _about_stream(stream: Stream) -> _Info:
     blocks = -(-state.entries.count // BLOCK_ENTRIES)
     return {
         b"length": state.entries.count,
-        b"radix-tree-keys": blocks,  # of a fresh stream with small entries. There is no such tree here
+        b"radix-tree-keys": blocks,  # emulated: what Redis would report for a new stream with small entries
         b"radix-tree-nodes": blocks + 1,
         b"last-generated-id": stream_ids.written(state.last_id),
         b"max-deleted-entry-id": stream_ids.written(state.deleted_id),

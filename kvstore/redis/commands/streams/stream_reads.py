@@ -1,8 +1,8 @@
-"""XREAD and XREADGROUP, which return the entries of several streams after given ids.
+"""XREAD and XREADGROUP, which read entries from one or more streams.
 
-Here they never wait. If there is nothing, they return null, and the gateway runs them again when a key has changed.
+They return null instead of blocking, and the gateway retries them when one of their keys changes.
 
-A reply has only as many entries as fit into it. The client gets the others when it asks for the entries after these.
+A reply contains only as many entries as fit. The client receives the rest on its next read.
 """
 
 from __future__ import annotations
@@ -30,8 +30,13 @@ _NEW = HIGHEST  # XREADGROUP with `>`: the entries that the group has not yet de
 
 
 class _Reading(Struct):
-    """The arguments of a read. `ids` are texts, one for each key. Without a limit, `count` is None. Without BLOCK,
-    `wait_ms` is None. `room_bytes` is how much the reply can still hold. If it is negative, the reply is full."""
+    """The parsed arguments of a read.
+
+    - `ids`: one unparsed id per key.
+    - `count`: None for no limit.
+    - `wait_ms`: None without BLOCK.
+    - `room_bytes`: the space left in the reply, which is negative once it is full.
+    """
 
     keys: Args = ()
     ids: Args = ()
@@ -39,11 +44,11 @@ class _Reading(Struct):
     wait_ms: int | None = None
     group: bytes | None = None
     consumer: bytes = b""
-    is_pending: bool = True  # until it is acknowledged. False with NOACK
+    is_pending: bool = True  # false with NOACK
     room_bytes: int = ENTRIES_BYTES_MAX
 
     def take(self, entries: Iterable[Entry]) -> list[Entry]:
-        """Return as many of the entries as the client asks for, and as the reply has room for."""
+        """Return up to `count` entries, stopping when the reply is full."""
         found = []
         for entry in islice(entries, self.count):
             self.room_bytes -= reply_bytes(entry[1])
@@ -54,7 +59,7 @@ class _Reading(Struct):
 
 
 def _reading(args: Args) -> _Reading:
-    """Return what all arguments of a command ask for. Raises `CommandError`."""
+    """Parse `args`, which includes the command name. Raises `CommandError`."""
     has_group = args[0].upper() == b"XREADGROUP"
     found, at = _Reading(), 1
     while at < len(args):
@@ -152,7 +157,7 @@ def xread(db: Database, args: Args) -> Reply:
 @command("XREADGROUP", -7, Keys(other=_keys), writes=True, waits=_waits)
 def xreadgroup(db: Database, args: Args) -> Reply:
     wanted = _reading(counted((b"XREADGROUP", *args), db.shared.view.work))
-    assert wanted.group is not None, "XREADGROUP without it is an error"
+    assert wanted.group is not None, "the parser requires GROUP for XREADGROUP"
     groups: dict[bytes, Group] = {}
     after = []
     for name, text in zip(wanted.keys, wanted.ids, strict=True):
@@ -171,7 +176,7 @@ def xreadgroup(db: Database, args: Args) -> Reply:
             break
         group = groups[name]
         entries = _deliver_new(group, wanted) if last_id == _NEW else _deliver_again(group, wanted, last_id)
-        # An empty list says that the consumer has nothing pending. So there must be none if the reply is only full.
+        # An empty list means that nothing is pending, so omit the stream if the reply merely ran out of space.
         if entries or (last_id != _NEW and wanted.room_bytes >= 0):
             found.setdefault(name, []).extend(entries)
             group.save()
@@ -179,7 +184,7 @@ def xreadgroup(db: Database, args: Args) -> Reply:
 
 
 def _deliver_new(group: Group, wanted: _Reading) -> list[object]:
-    """Return entries that no consumer of the group has got yet, and make them pending."""
+    """Return entries that the group has not yet delivered, and mark them as pending unless NOACK is set."""
     stream, last_id = group.stream, group.state.last_id
     if last_id >= stream.state.last_id:
         return []
@@ -189,13 +194,13 @@ def _deliver_new(group: Group, wanted: _Reading) -> list[object]:
     for entry_id, _ in entries:
         group.pass_entry(entry_id)
         if wanted.is_pending:
-            # The entry is already pending if XGROUP SETID has set the group back.
+            # The entry may already be pending if XGROUP SETID has rewound the group.
             group.assign(entry_id, group.pending(entry_id), Pending(wanted.consumer, stream.now_ms, 1))
     return [shown(entry) for entry in entries]
 
 
 def _deliver_again(group: Group, wanted: _Reading, last_id: bytes) -> list[object]:
-    """Return the pending entries of the consumer after an id. If one was deleted from the stream, it has no fields."""
+    """Return the consumer's pending entries after `last_id`. Entries deleted from the stream have null fields."""
     stream = group.stream
     owned = group.seen(wanted.consumer).pending.scan(stream_ids.after(last_id))
     entries = wanted.take(stream.get(entry_id) or (entry_id, []) for entry_id, _ in owned)
