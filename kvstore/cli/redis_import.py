@@ -133,12 +133,12 @@ def _plan_transfers(source: _Address, target: _Address, *, replaces: bool) -> li
     for number in range(DATABASES) if source.database is None else (source.database,):
         server = source.open(number)
         try:
-            size = server.one(("DBSIZE",))
+            size = server.execute_one(("DBSIZE",))
         except redis.ResponseError:
             if number == source.database or not transfers:
                 raise
             break  # this server has fewer databases
-        transfers.append((Transfer(server, target.open(number), number, replaces=replaces), size))
+        transfers.append((Transfer(server, target.open(number), number, overwrite=replaces), size))
     return transfers
 
 
@@ -174,7 +174,7 @@ def _print_summary(transfers: list[Transfer], output: str) -> int:
     failures = []
     for transfer in transfers:
         copied += transfer.copied
-        skipped += transfer.kept
+        skipped += transfer.skipped
         for key, reason in transfer.failures.items():
             failures.append(Failure(transfer.database, key.name, key.kind, reason))
     if output == "json":

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from kvstore.redis.arguments.registry import ARG_US, COMMANDS, FEW_ARGS, SHORT_ARGS_MAX, Args, Command, counted
+from kvstore.redis.arguments.registry import (
+    ARG_US,
+    COMMANDS,
+    PREPAID_ARGS_MAX,
+    SHORT_ARGS_MAX,
+    Args,
+    Command,
+    meter_args,
+)
 from kvstore.redis.commands import (  # noqa: F401  # they add commands
     bits,
     geo,
@@ -44,7 +52,7 @@ def find(args: Args, *, is_hidden: bool = False) -> Command:
             shown += b"'%b' " % argument[: _SHOWN_BYTES_MAX - len(shown)]
         text = b"ERR unknown command '%b', with args beginning with: %b" % (args[0][:_SHOWN_BYTES_MAX], shown)
         raise CommandError(text.decode(errors="surrogateescape"))
-    if not found.takes(args):
+    if not found.accepts(args):
         raise wrong_count(found.name)
     return found
 
@@ -62,7 +70,7 @@ def run_one(shared: Shared, args: Args) -> Reply:
         # Most commands pass this test. It saves the calls of the other branch.
         if (
             found is not None
-            and (count == found.count or 0 < -found.count <= count <= FEW_ARGS)
+            and (count == found.count or 0 < -found.count <= count <= PREPAID_ARGS_MAX)
             and (shared.writes or not found.writes)
         ):
             work.spend(_SHORT_COMMAND_US if count <= SHORT_ARGS_MAX else _COMMAND_US + ARG_US * (count - 1))
@@ -72,7 +80,7 @@ def run_one(shared: Shared, args: Args) -> Reply:
             found = find(args)
             if found.writes and not shared.writes:
                 raise RequestRefused(f"ERR {found.name} writes, and this is a read")
-            reply = found.run(database, counted(args[1:], work))
+            reply = found.run(database, meter_args(args[1:], work))
     except CommandError as error:
         reply = error
     else:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from msgspec import Struct
 
 from kvstore.protocol.model import DATABASES, EFFECTS, Block, prefix_end
-from kvstore.redis.arguments.registry import COMMANDS, ONE, Args
+from kvstore.redis.arguments.registry import COMMANDS, ONE_KEY, Args
 from kvstore.redis.internal import effects
 from kvstore.redis.protocol.errors import RequestRefused
 from kvstore.redis.storage.database import MESSAGES
@@ -30,7 +30,7 @@ def touched(root: bytes, database: int, commands: Iterable[Args]) -> Iterator[To
     """
     for args in commands:
         command = COMMANDS.get(args[0].upper())
-        if command is None or not command.takes(args):
+        if command is None or not command.accepts(args):
             continue
         if command.name == "PUBLISH":
             yield Touched(root + MESSAGES, None, True)
@@ -43,7 +43,7 @@ def touched(root: bytes, database: int, commands: Iterable[Args]) -> Iterator[To
             yield Touched(root, prefix_end(root), command.writes)
             continue
         prefix = root + b"%d/" % database
-        keys = command.keys.of(args)
+        keys = command.keys.extract(args)
         for key in keys:
             yield Touched(prefix + key, None, command.writes)
         if not keys and command.name not in _NOTHING:
@@ -56,17 +56,17 @@ def written_records(root: bytes, block: Block) -> Iterator[bytes]:
     prefix = root + b"%d/" % block.database
     for args in block.commands:
         command = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper())
-        if command is None or not command.takes(args):
+        if command is None or not command.accepts(args):
             if args[0] == EFFECTS and len(args) == 2:
                 with suppress(RequestRefused):  # the block will be refused, so it writes nothing
                     yield from effects.unpack(args[1]).written
             continue
-        if command.keys is ONE and command.writes and command.name not in _ELSEWHERE:  # most commands
+        if command.keys is ONE_KEY and command.writes and command.name not in _ELSEWHERE:  # most commands
             yield prefix + args[1]
         elif command.name == "SELECT" and args[1] in _DATABASES:
             prefix = root + args[1] + b"/"
         elif command.writes:
-            for key in command.keys.of(args):
+            for key in command.keys.extract(args):
                 if command.name in _ELSEWHERE:
                     yield from [root + b"%d/%b" % (number, key) for number in range(DATABASES)]
                 else:

@@ -18,16 +18,16 @@ from kvstore.redis.storage.database import Database
 from kvstore.work import Work
 
 Args = Sequence[bytes]
-Run = Callable[[Database, Args], Reply]
-Waits = Callable[[Args], "float | None"]
+CommandHandler = Callable[[Database, Args], Reply]
+TimeoutParser = Callable[[Args], "float | None"]
 
 # Up to `PREPAID_ARGS_MAX` arguments are charged up front. `ARG_US` is the cost of parsing one number or option.
-FEW_ARGS, ARG_US = 512, 2
+PREPAID_ARGS_MAX, ARG_US = 512, 2
 SHORT_ARGS_MAX = 8
 """The base cost of a command covers this many arguments, which is enough for most calls."""
 
 
-class _ManyArgs(Sequence[bytes]):
+class _MeteredArgs(Sequence[bytes]):
     """A long argument list that charges work for each access, so that loops over it can yield."""
 
     __slots__ = ("_args", "_work")
@@ -43,29 +43,29 @@ class _ManyArgs(Sequence[bytes]):
         return iter(self._work.each(self._args, ARG_US))
 
     @overload
-    def __getitem__(self, at: int) -> bytes: ...
+    def __getitem__(self, index: int) -> bytes: ...
 
     @overload
-    def __getitem__(self, at: slice) -> Args: ...
+    def __getitem__(self, index: slice) -> Args: ...
 
-    def __getitem__(self, at: int | slice) -> bytes | Args:
-        if isinstance(at, slice):
-            part = self._args[at]
+    def __getitem__(self, index: int | slice) -> bytes | Args:
+        if isinstance(index, slice):
+            part = self._args[index]
             self._work.spend(len(part) // 64)
-            return counted(part, self._work)
+            return meter_args(part, self._work)
         self._work.spend(ARG_US)
-        return self._args[at]
+        return self._args[index]
 
 
-def counted(args: Args, work: Work) -> Args:
+def meter_args(args: Args, work: Work) -> Args:
     """Return `args`, charging for them up front if there are few and on access otherwise. Raises `TooMuchWork`."""
-    if len(args) > FEW_ARGS:
-        return _ManyArgs(args, work)
+    if len(args) > PREPAID_ARGS_MAX:
+        return _MeteredArgs(args, work)
     work.spend(ARG_US * len(args))
     return args
 
 
-class Keys(Struct, frozen=True):
+class KeySpec(Struct, frozen=True):
     """The positions of a command's key arguments. Position 0 is the command name.
 
     Every `step`-th argument from `first` to `last` is a key, and a negative `last` counts from the end. `counted_at` is
@@ -78,25 +78,25 @@ class Keys(Struct, frozen=True):
     counted_at: int = 0
     other: Callable[[Args], Args] | None = None
 
-    def of(self, args: Args) -> list[bytes]:
+    def extract(self, args: Args) -> list[bytes]:
         """Return the keys in `args`, which includes the command name."""
-        found: list[bytes] = []
+        keys: list[bytes] = []
         if self.first:
             last = self.last if self.last >= 0 else len(args) + self.last
-            found += args[self.first : last + 1 : self.step]
+            keys += args[self.first : last + 1 : self.step]
         # Limit the length, because int() raises on thousands of digits. The command rejects such a number anyway.
         if self.counted_at and len(args) > self.counted_at and re.fullmatch(rb"\d{1,18}", args[self.counted_at]):
-            found += args[self.counted_at + 1 : self.counted_at + 1 + int(args[self.counted_at])]
+            keys += args[self.counted_at + 1 : self.counted_at + 1 + int(args[self.counted_at])]
         if self.other is not None:
-            found += self.other(args)
-        return found
+            keys += self.other(args)
+        return keys
 
 
-NO_KEYS = Keys()
-ONE = Keys(1, 1)
-TWO = Keys(1, 2)
-ALL = Keys(1, -1)
-ALL_BUT_LAST = Keys(1, -2)
+NO_KEYS = KeySpec()
+ONE_KEY = KeySpec(1, 1)
+TWO_KEYS = KeySpec(1, 2)
+ALL_KEYS = KeySpec(1, -1)
+ALL_BUT_LAST = KeySpec(1, -2)
 
 
 class Command(Struct, frozen=True):
@@ -110,13 +110,13 @@ class Command(Struct, frozen=True):
     """
 
     name: str
-    run: Run
+    run: CommandHandler
     count: int
-    keys: Keys
+    keys: KeySpec
     writes: bool
-    waits: Waits | None
+    waits: TimeoutParser | None
 
-    def takes(self, args: Args) -> bool:
+    def accepts(self, args: Args) -> bool:
         """Return whether `args`, which includes the command name, satisfies the arity."""
         return len(args) == self.count if self.count >= 0 else len(args) >= -self.count
 
@@ -125,51 +125,53 @@ COMMANDS: dict[bytes, Command] = {}
 
 
 def command(
-    name: str, count: int, keys: Keys = ONE, *, writes: bool = False, waits: Waits | None = None
-) -> Callable[[Run], Run]:
+    name: str, arity: int, keys: KeySpec = ONE_KEY, *, writes: bool = False, waits: TimeoutParser | None = None
+) -> Callable[[CommandHandler], CommandHandler]:
     """Register a command handler, which is called with the arguments after the command name.
 
     Names that start with `_` are reserved for the gateway.
     """
 
-    def register(run: Run) -> Run:
-        COMMANDS[name.encode()] = Command(name, run, count, keys, writes, waits)
-        return run
+    def register(handler: CommandHandler) -> CommandHandler:
+        COMMANDS[name.encode()] = Command(name, handler, arity, keys, writes, waits)
+        return handler
 
     return register
 
 
-def misused(name: str, args: Args) -> CommandError:
+def subcommand_error(name: str, args: Args) -> CommandError:
     """Return the error for invalid arguments to the subcommand `args[0]`."""
-    return CommandError(f"ERR unknown subcommand or wrong number of arguments for '{_shown(args)}'. Try {name} HELP.")
+    return CommandError(
+        f"ERR unknown subcommand or wrong number of arguments for '{_subcommand_name(args)}'. Try {name} HELP."
+    )
 
 
-def _shown(args: Args) -> str:
+def _subcommand_name(args: Args) -> str:
     return args[0][:128].decode(errors="surrogateescape")
 
 
-def helpful(name: str, subcommands: Iterable[str]) -> list[str]:
+def help_reply(name: str, subcommands: Iterable[str]) -> list[str]:
     """Return the reply to the HELP subcommand."""
     return [f"{name} has these subcommands:", *subcommands, "HELP"]
 
 
-def subcommand(name: str, args: Args, known: Mapping[bytes, tuple[int, Run]]) -> Run:
+def find_subcommand(name: str, args: Args, subcommands: Mapping[bytes, tuple[int, CommandHandler]]) -> CommandHandler:
     """Return the handler for the subcommand `args[0]`, to be called with the same `args`. Raises `CommandError`.
 
     `subcommands` maps each name to its arity and handler. The arity counts both the command and the subcommand.
     """
-    count, run = known.get(args[0].upper(), (0, None))
+    arity, handler = subcommands.get(args[0].upper(), (0, None))
     if args[0].upper() == b"HELP":
-        count, run = 2, lambda db, args: helpful(name, [other.decode() for other in known])
-    if run is None:
-        raise CommandError(f"ERR unknown subcommand '{_shown(args)}'. Try {name} HELP.")
-    if len(args) + 1 != count and (count > 0 or len(args) + 1 < -count):
+        arity, handler = 2, lambda db, args: help_reply(name, [subcommand.decode() for subcommand in subcommands])
+    if handler is None:
+        raise CommandError(f"ERR unknown subcommand '{_subcommand_name(args)}'. Try {name} HELP.")
+    if len(args) + 1 != arity and (arity > 0 or len(args) + 1 < -arity):
         raise wrong_count(f"{name}|{args[0].decode()}")
-    return run
+    return handler
 
 
 # Commands that free space, which are accepted even when the store is full.
-_FREEING = {
+_FREEING_COMMANDS = {
     "BLMPOP", "BLPOP", "BRPOP", "BZMPOP", "BZPOPMAX", "BZPOPMIN", "DEL", "EXPIRE", "EXPIREAT", "FLUSHALL",
     "FLUSHDB", "GETDEL", "GETEX", "HDEL", "LMPOP", "LPOP", "LREM", "LTRIM", "MOVE", "PERSIST", "PEXPIRE",
     "PEXPIREAT", "RENAME", "RENAMENX", "RPOP", "SMOVE", "SPOP", "SREM", "UNLINK", "XACK", "XAUTOCLAIM", "XCLAIM",
@@ -181,14 +183,14 @@ UPLOAD, UPLOADED = b"_UPLOAD", b"_UPLOADED"
 ADDS_NOTHING, ALSO_FREES, ONLY_ADDS = b"-", b"~", b"+"
 
 
-def frees(args: Args) -> bool:
+def frees_space(args: Args) -> bool:
     """Return whether a command frees space, directly or indirectly (for example, by draining a queue)."""
     if args[0] in (UPLOAD, UPLOADED):
         return len(args) > 1 and args[1].startswith((ADDS_NOTHING, ALSO_FREES))
-    return args[0].upper().decode(errors="replace") in _FREEING
+    return args[0].upper().decode(errors="replace") in _FREEING_COMMANDS
 
 
-def grows(args: Args) -> bool:
+def may_grow(args: Args) -> bool:
     """Return whether a command may add persistent records.
 
     Script effects always count as growth. If a full store rejects them, the gateway sends the commands instead.
@@ -196,4 +198,4 @@ def grows(args: Args) -> bool:
     if args[0] == UPLOADED:
         return len(args) > 1 and not args[1].startswith(ADDS_NOTHING)
     command = COMMANDS.get(args[0].upper())
-    return args[0] in (UPLOAD, EFFECTS) or (command is not None and command.writes and not frees(args))
+    return args[0] in (UPLOAD, EFFECTS) or (command is not None and command.writes and not frees_space(args))

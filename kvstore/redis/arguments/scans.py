@@ -11,19 +11,19 @@ from itertools import islice
 
 from msgspec import Struct
 
-from kvstore.redis.arguments.patterns import matcher
+from kvstore.redis.arguments.patterns import build_matcher
 from kvstore.redis.arguments.registry import Args
 from kvstore.redis.protocol.errors import CommandError, syntax_error
 from kvstore.redis.protocol.numbers import integer
 from kvstore.redis.storage.view import View
 
-_COUNT = 10
+_DEFAULT_COUNT = 10
 # A larger page would keep a node busy for more than a few milliseconds.
 COUNT_MAX = 10_000
-NAME = b"@"
+CURSOR_PREFIX = b"@"
 
 
-class Page(Struct, frozen=True):
+class ScanOptions(Struct, frozen=True):
     """Parsed scan arguments: examine `count` names from `start`, and keep those that satisfy the predicate `fits`.
 
     `kind` is the TYPE filter, or empty.
@@ -35,15 +35,15 @@ class Page(Struct, frozen=True):
     kind: bytes = b""
 
 
-def page(view: View, args: Args) -> Page:
+def parse_scan_options(view: View, args: Args) -> ScanOptions:
     """Parse a cursor and the options that follow it. Raises `CommandError`."""
     cursor, start = args[0], b""
-    if cursor.startswith(NAME):
-        start = cursor[len(NAME) :]
+    if cursor.startswith(CURSOR_PREFIX):
+        start = cursor[len(CURSOR_PREFIX) :]
     elif not cursor.isdigit():
         raise CommandError("ERR invalid cursor")
-    count, kind = _COUNT, b""
-    fits: Callable[[bytes], object] = _any
+    count, kind = _DEFAULT_COUNT, b""
+    matches: Callable[[bytes], object] = _match_all
     options = iter(args[1:])
     for option in options:
         value = next(options, None)
@@ -54,19 +54,19 @@ def page(view: View, args: Args) -> Page:
             if count < 1:
                 raise syntax_error()
         elif option.upper() == b"MATCH":
-            fits = matcher(view, value)
+            matches = build_matcher(view, value)
         elif option.upper() == b"TYPE":
             kind = value.lower()
         else:
             raise syntax_error()
-    return Page(start, min(count, COUNT_MAX), fits, kind)
+    return ScanOptions(start, min(count, COUNT_MAX), matches, kind)
 
 
-def cut(names: Iterable[bytes], count: int) -> tuple[list[bytes], bytes]:
+def paginate(names: Iterable[bytes], count: int) -> tuple[list[bytes], bytes]:
     """Return the first `count` names, and the cursor of the next page."""
-    found = list(islice(names, count + 1))
-    return (found[:count], NAME + found[count]) if len(found) > count else (found, b"0")
+    page = list(islice(names, count + 1))
+    return (page[:count], CURSOR_PREFIX + page[count]) if len(page) > count else (page, b"0")
 
 
-def _any(name: bytes) -> bool:
+def _match_all(name: bytes) -> bool:
     return True

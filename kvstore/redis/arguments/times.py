@@ -11,38 +11,38 @@ from kvstore.redis.protocol.numbers import integer, real
 from kvstore.redis.storage.database import Database
 
 # Maps each option to its unit in milliseconds, and whether the time is relative.
-_OPTIONS = {b"EX": (1000, True), b"PX": (1, True), b"EXAT": (1000, False), b"PXAT": (1, False)}
+_EXPIRY_OPTIONS = {b"EX": (1000, True), b"PX": (1, True), b"EXAT": (1000, False), b"PXAT": (1, False)}
 
 
-def is_time_option(option: bytes) -> bool:
+def is_expiry_option(option: bytes) -> bool:
     """Return whether an upper-case option is EX, PX, EXAT or PXAT."""
-    return option in _OPTIONS
+    return option in _EXPIRY_OPTIONS
 
 
-def deadline(db: Database, command: str, option: bytes, text: bytes) -> int:
+def parse_deadline(db: Database, command: str, option: bytes, text: bytes) -> int:
     """Parse an expiry option into a deadline, in milliseconds of Redis time.
 
     Raises `CommandError` unless the value is positive.
     """
-    unit_ms, is_relative = _OPTIONS[option]
-    deadline_ms = deadline_or_past(db, command, unit_ms, text, is_relative=is_relative)
+    unit_ms, is_relative = _EXPIRY_OPTIONS[option]
+    deadline_ms = parse_signed_deadline(db, command, unit_ms, text, is_relative=is_relative)
     if integer(text) <= 0:
-        raise _invalid(command)
+        raise _invalid_expire_time(command)
     return deadline_ms
 
 
-def deadline_or_past(db: Database, command: str, unit_ms: int, text: bytes, *, is_relative: bool) -> int:
+def parse_signed_deadline(db: Database, command: str, unit_ms: int, text: bytes, *, is_relative: bool) -> int:
     """Parse a deadline for the EXPIRE family, which also accepts zero and negative values."""
     deadline_ms = time_ms = integer(text) * unit_ms
     if is_relative:
         deadline_ms += db.shared.lives_from_ms if time_ms > 0 else db.now_ms
         db.shared.relative_deadlines.append(deadline_ms)
     if time_ms < INT64_MIN or deadline_ms > INT64_MAX:
-        raise _invalid(command)
+        raise _invalid_expire_time(command)
     return deadline_ms
 
 
-def timeout(text: bytes) -> float:
+def parse_timeout(text: bytes) -> float:
     """Parse a timeout in seconds, where 0 means no timeout. Raises `CommandError`."""
     wait_ms = 1000 * real(text, "ERR timeout is not a float or out of range")
     if not -1 < wait_ms < INT64_MAX:
@@ -50,10 +50,10 @@ def timeout(text: bytes) -> float:
     return max(0, math.ceil(wait_ms)) / 1000
 
 
-def _invalid(command: str) -> CommandError:
+def _invalid_expire_time(command: str) -> CommandError:
     return CommandError(f"ERR invalid expire time in '{command}' command")
 
 
-def last_timeout(args: Args) -> float:
+def parse_trailing_timeout(args: Args) -> float:
     """Parse the last argument as a timeout. Raises `CommandError`."""
-    return timeout(args[-1])
+    return parse_timeout(args[-1])

@@ -9,9 +9,9 @@ from itertools import islice
 
 from msgspec import Struct
 
-from kvstore.redis.arguments.registry import Args, Keys, command
+from kvstore.redis.arguments.registry import Args, KeySpec, command
 from kvstore.redis.commands.keys import delete
-from kvstore.redis.commands.strings import span, value_of
+from kvstore.redis.commands.strings import clamp_range, get_string
 from kvstore.redis.protocol.errors import CommandError, syntax_error
 from kvstore.redis.protocol.numbers import integer, natural
 from kvstore.redis.protocol.reply import Reply
@@ -27,30 +27,30 @@ _SHIFTED_BYTES_PER_US = 256  # charged in addition, through `View.work`
 _OPERATORS = {b"AND": operator.and_, b"OR": operator.or_, b"XOR": operator.xor}
 
 
-def _offset(text: bytes, unit_bits: int = 1) -> int:
+def _parse_offset(text: bytes, unit_bits: int = 1) -> int:
     offset = natural(text, _BAD_OFFSET) * unit_bits
     if offset >= _OFFSET_END:
         raise CommandError(_BAD_OFFSET)
     return offset
 
 
-def _read(value: bytes | bytearray, start: int, end: int) -> int:
+def _read_bits(value: bytes | bytearray, start: int, end: int) -> int:
     """Return the bits in `[start, end)` as an integer. Bits past the end of the value are 0."""
     first, stop = start // 8, (end + 7) // 8
     return int.from_bytes(value[first:stop].ljust(stop - first, b"\0")) >> -end % 8 & (1 << end - start) - 1
 
 
-def _write(value: bytearray, start: int, end: int, number: int) -> None:
+def _write_bits(value: bytearray, start: int, end: int, number: int) -> None:
     """Set the bits in `[start, end)` to the low bits of `number`."""
     first, stop = start // 8, (end + 7) // 8
-    changed = _read(value, start, end) ^ number % (1 << end - start)
-    value[first:stop] = (int.from_bytes(value[first:stop]) ^ changed << -end % 8).to_bytes(stop - first)
+    flipped_bits = _read_bits(value, start, end) ^ number % (1 << end - start)
+    value[first:stop] = (int.from_bytes(value[first:stop]) ^ flipped_bits << -end % 8).to_bytes(stop - first)
 
 
 # --- single bits and bit fields ---------------------------------------------------------------------------------------
 
 
-class _Field(Struct, frozen=True):
+class _FieldOperation(Struct, frozen=True):
     """A GET, SET or INCRBY operation on the integer in bits `[start, end)`."""
 
     action: bytes
@@ -64,7 +64,7 @@ class _Field(Struct, frozen=True):
         """Return the new value for INCRBY and the old value otherwise, or None on an overflow in FAIL mode."""
         size = 1 << self.end - self.start
         low = -size // 2 if self.is_signed else 0
-        old = (_read(value, self.start, self.end) - low) % size + low
+        old = (_read_bits(value, self.start, self.end) - low) % size + low
         if self.action == b"GET":
             return old
         if self.action == b"INCRBY":
@@ -75,16 +75,16 @@ class _Field(Struct, frozen=True):
             if self.overflow == b"FAIL":
                 return None
             new = max(low, min(new, low + size - 1)) if self.overflow == b"SAT" else (new - low) % size + low
-        _write(value, self.start, self.end, new)
+        _write_bits(value, self.start, self.end, new)
         return new if self.action == b"INCRBY" else old
 
 
-def _fields(args: Args) -> list[_Field]:
+def _parse_operations(args: Args) -> list[_FieldOperation]:
     """Parse the arguments of BITFIELD. Raises `CommandError`."""
-    fields, overflow, words = [], b"WRAP", iter(args)
-    for action in map(bytes.upper, words):
+    operations, overflow, tokens = [], b"WRAP", iter(args)
+    for action in map(bytes.upper, tokens):
         count = {b"OVERFLOW": 1, b"GET": 2, b"SET": 3, b"INCRBY": 3}.get(action, 0)
-        values = list(islice(words, count))
+        values = list(islice(tokens, count))
         if not count or len(values) < count:
             raise syntax_error()
         if action == b"OVERFLOW":
@@ -92,26 +92,26 @@ def _fields(args: Args) -> list[_Field]:
             if overflow not in (b"WRAP", b"SAT", b"FAIL"):
                 raise CommandError("ERR Invalid OVERFLOW type specified")
             continue
-        kind, place = values[:2]
-        if not re.fullmatch(rb"[iu][1-9]\d?", kind) or int(kind[1:]) > 64 or kind == b"u64":
+        encoding, offset = values[:2]
+        if not re.fullmatch(rb"[iu][1-9]\d?", encoding) or int(encoding[1:]) > 64 or encoding == b"u64":
             raise CommandError(
                 "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
             )
-        width = int(kind[1:])
-        start = _offset(place[1:], width) if place.startswith(b"#") else _offset(place)
+        width = int(encoding[1:])
+        start = _parse_offset(offset[1:], width) if offset.startswith(b"#") else _parse_offset(offset)
         operand = 0 if action == b"GET" else integer(values[2])
-        fields.append(_Field(action, start, start + width, operand, kind.startswith(b"i"), overflow))
-    return fields
+        operations.append(_FieldOperation(action, start, start + width, operand, encoding.startswith(b"i"), overflow))
+    return operations
 
 
-def _run(db: Database, name: bytes, fields: list[_Field]) -> list[int | None]:
+def _apply_operations(db: Database, name: bytes, operations: list[_FieldOperation]) -> list[int | None]:
     """Pad the string to cover all writes, then apply the operations and return their results."""
-    old = value_of(db, name) or b""
-    size_bytes = max([(field.end + 7) // 8 for field in fields if field.action != b"GET"], default=0)
+    old = get_string(db, name) or b""
+    size_bytes = max([(operation.end + 7) // 8 for operation in operations if operation.action != b"GET"], default=0)
     if size_bytes > STRING_BYTES_MAX:
         raise value_too_long()
     value = bytearray(old.ljust(size_bytes, b"\0"))
-    results = [field.run(value) for field in db.shared.view.work.each(fields, 5)]
+    results = [operation.run(value) for operation in db.shared.view.work.each(operations, 5)]
     if value != old:
         db.make(name, Kind.STRING).set_value(bytes(value))
         db.notify("$", "setbit", name)
@@ -120,35 +120,35 @@ def _run(db: Database, name: bytes, fields: list[_Field]) -> list[int | None]:
 
 @command("GETBIT", 3)
 def getbit(db: Database, args: Args) -> Reply:
-    at = _offset(args[1])
-    return _read(value_of(db, args[0]) or b"", at, at + 1)
+    offset = _parse_offset(args[1])
+    return _read_bits(get_string(db, args[0]) or b"", offset, offset + 1)
 
 
 @command("SETBIT", 4, writes=True)
 def setbit(db: Database, args: Args) -> Reply:
-    at = _offset(args[1])
+    offset = _parse_offset(args[1])
     if args[2] not in (b"0", b"1"):
         raise CommandError("ERR bit is not an integer or out of range")
-    return _run(db, args[0], [_Field(b"SET", at, at + 1, int(args[2]))])[0]
+    return _apply_operations(db, args[0], [_FieldOperation(b"SET", offset, offset + 1, int(args[2]))])[0]
 
 
 @command("BITFIELD", -2, writes=True)
 def bitfield(db: Database, args: Args) -> Reply:
-    return _run(db, args[0], _fields(args[1:]))
+    return _apply_operations(db, args[0], _parse_operations(args[1:]))
 
 
 @command("BITFIELD_RO", -2)
 def bitfield_ro(db: Database, args: Args) -> Reply:
-    fields = _fields(args[1:])
-    if any(field.action != b"GET" for field in fields):
+    operations = _parse_operations(args[1:])
+    if any(operation.action != b"GET" for operation in operations):
         raise CommandError("ERR BITFIELD_RO only supports the GET subcommand")
-    return _run(db, args[0], fields)
+    return _apply_operations(db, args[0], operations)
 
 
 # --- bit ranges -------------------------------------------------------------------------------------------------------
 
 
-def _unit_bits(args: Args) -> int:
+def _parse_unit_bits(args: Args) -> int:
     """Parse the optional BIT or BYTE argument, and return the unit in bits."""
     unit = args[0].upper() if args else b"BYTE"
     if unit not in (b"BIT", b"BYTE"):
@@ -156,9 +156,9 @@ def _unit_bits(args: Args) -> int:
     return 1 if unit == b"BIT" else 8
 
 
-def _range(db: Database, value: bytes, first: int, last: int, unit_bits: int) -> tuple[int, int]:
+def _bit_range(db: Database, value: bytes, first: int, last: int, unit_bits: int) -> tuple[int, int]:
     """Convert an inclusive range of units to bit offsets `[start, end)`, and charge for reading them."""
-    start, end = (place * unit_bits for place in span(first, last, len(value) * 8 // unit_bits))
+    start, end = (index * unit_bits for index in clamp_range(first, last, len(value) * 8 // unit_bits))
     db.shared.view.spend((end - start) // 8 // _BYTES_PER_STEP)
     db.shared.view.work.spend((end - start) // 8 // _SHIFTED_BYTES_PER_US)
     return start, end
@@ -166,7 +166,7 @@ def _range(db: Database, value: bytes, first: int, last: int, unit_bits: int) ->
 
 @command("BITCOUNT", -2)
 def bitcount(db: Database, args: Args) -> Reply:
-    value = value_of(db, args[0])
+    value = get_string(db, args[0])
     if value is None:
         return 0
     if len(args) not in (1, 3, 4):
@@ -174,35 +174,35 @@ def bitcount(db: Database, args: Args) -> Reply:
     first, last = map(integer, args[1:3] or (b"0", b"-1"))
     if last < first < 0:
         return 0
-    return _read(value, *_range(db, value, first, last, _unit_bits(args[3:]))).bit_count()
+    return _read_bits(value, *_bit_range(db, value, first, last, _parse_unit_bits(args[3:]))).bit_count()
 
 
 @command("BITPOS", -3)
 def bitpos(db: Database, args: Args) -> Reply:
-    wanted = integer(args[1])
-    if wanted not in (0, 1):
+    bit = integer(args[1])
+    if bit not in (0, 1):
         raise CommandError("ERR The bit argument must be 1 or 0.")
-    value = value_of(db, args[0])
+    value = get_string(db, args[0])
     if value is None:
-        return -1 if wanted else 0
+        return -1 if bit else 0
     if len(args) > 5:
         raise syntax_error()
-    first, unit_bits, has_last = integer(args[2]) if len(args) > 2 else 0, _unit_bits(args[4:]), len(args) > 3
-    start, end = _range(db, value, first, integer(args[3]) if has_last else -1, unit_bits)
-    found = _read(value, start, end) ^ (0 if wanted else (1 << end - start) - 1)
-    if found:
-        return end - found.bit_length()
-    return -1 if wanted or has_last or start == end else end  # the string is implicitly padded with zeros
+    first, unit_bits, has_last = integer(args[2]) if len(args) > 2 else 0, _parse_unit_bits(args[4:]), len(args) > 3
+    start, end = _bit_range(db, value, first, integer(args[3]) if has_last else -1, unit_bits)
+    matching_bits = _read_bits(value, start, end) ^ (0 if bit else (1 << end - start) - 1)
+    if matching_bits:
+        return end - matching_bits.bit_length()
+    return -1 if bit or has_last or start == end else end  # the string is implicitly padded with zeros
 
 
-@command("BITOP", -4, Keys(2, -1), writes=True)
+@command("BITOP", -4, KeySpec(2, -1), writes=True)
 def bitop(db: Database, args: Args) -> Reply:
     action, target = args[0].upper(), args[1]
     if action != b"NOT" and action not in _OPERATORS:
         raise syntax_error()
     if action == b"NOT" and len(args) > 3:
         raise CommandError("ERR BITOP NOT must be called with a single source key.")
-    values = [value_of(db, name) or b"" for name in args[2:]]
+    values = [get_string(db, name) or b"" for name in args[2:]]
     size_bytes = max(map(len, values))
     if not size_bytes:
         delete(db, (target,))

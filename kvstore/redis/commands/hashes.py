@@ -7,7 +7,7 @@ from itertools import islice
 
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.redis.arguments.registry import Args, command
-from kvstore.redis.arguments.scans import cut, page
+from kvstore.redis.arguments.scans import paginate, parse_scan_options
 from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_count
 from kvstore.redis.protocol.numbers import decimal_sum, integer, random_count, real
 from kvstore.redis.protocol.reply import Pairs, Reply
@@ -15,7 +15,7 @@ from kvstore.redis.storage.database import Database, Kind
 from kvstore.redis.storage.table import Table
 
 
-def _table(db: Database, name: bytes) -> Table | None:
+def _find_table(db: Database, name: bytes) -> Table | None:
     key = db.find(name, Kind.HASH)
     return None if key is None else key.table
 
@@ -25,63 +25,63 @@ def _table(db: Database, name: bytes) -> Table | None:
 
 @command("HGET", 3)
 def hget(db: Database, args: Args) -> Reply:
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     return None if table is None else table.get(args[1])
 
 
 @command("HMGET", -3)
 def hmget(db: Database, args: Args) -> Reply:
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     return [None if table is None else table.get(field) for field in args[1:]]
 
 
 @command("HGETALL", 2)
 def hgetall(db: Database, args: Args) -> Reply:
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     return {} if table is None else dict(table.items())
 
 
 @command("HKEYS", 2)
 def hkeys(db: Database, args: Args) -> Reply:
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     return [] if table is None else [field for field, _ in table.items()]
 
 
 @command("HVALS", 2)
 def hvals(db: Database, args: Args) -> Reply:
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     return [] if table is None else [value for _, value in table.items()]
 
 
 @command("HLEN", 2)
 def hlen(db: Database, args: Args) -> Reply:
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     return 0 if table is None else table.count
 
 
 @command("HSTRLEN", 3)
 def hstrlen(db: Database, args: Args) -> Reply:
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     return 0 if table is None else len(table.get(args[1]) or b"")
 
 
 @command("HEXISTS", 3)
 def hexists(db: Database, args: Args) -> Reply:
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     return int(table is not None and table.get(args[1]) is not None)
 
 
 @command("HRANDFIELD", -2)
 def hrandfield(db: Database, args: Args) -> Reply:
     if len(args) == 1:
-        table = _table(db, args[0])
+        table = _find_table(db, args[0])
         return None if table is None else table.choose(db.shared.random())[0]
     count, with_values = random_count(args[1]), len(args) > 2
     if len(args) > 3 or (with_values and args[2].upper() != b"WITHVALUES"):
         raise syntax_error()
     if with_values and abs(count) > INT64_MAX // 2:
         raise CommandError("ERR value is out of range")
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     chosen = [] if table is None else table.choose_many(count, db.shared.random)
     return Pairs(chosen) if with_values else [field for field, _ in chosen]
 
@@ -98,45 +98,45 @@ def scan_members(db: Database, args: Args, kind: Kind) -> tuple[bytes, list[tupl
     `args` contains the key, the cursor and the options. Raises `CommandError`.
     """
     # As in Redis, validate the cursor first, and the options only if the key exists.
-    page(db.shared.view, args[1:2])
+    parse_scan_options(db.shared.view, args[1:2])
     key = db.find(args[0], kind)
     if key is None:
         return b"0", []
-    wanted = page(db.shared.view, args[1:])
-    if wanted.kind:
+    options = parse_scan_options(db.shared.view, args[1:])
+    if options.kind:
         raise syntax_error()
     if key.table.is_small:
         members, cursor = dict(key.table.items()), b"0"
         names = list(members)
     else:
-        members = dict(islice(key.table.scan(wanted.start), wanted.count + 1))
-        names, cursor = cut(members, wanted.count)
-    return cursor, [(name, members[name]) for name in names if wanted.fits(name)]
+        members = dict(islice(key.table.scan(options.start), options.count + 1))
+        names, cursor = paginate(members, options.count)
+    return cursor, [(name, members[name]) for name in names if options.fits(name)]
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
 
 
-def _set(db: Database, command_name: str, args: Args) -> int:
+def _set_fields(db: Database, command_name: str, args: Args) -> int:
     """Set fields, and return how many of them are new."""
     if not len(args) % 2:
         raise wrong_count(command_name)
     table = db.make(args[0], Kind.HASH).table
     count = 0
-    for at in range(1, len(args), 2):
-        count += table.put(args[at], args[at + 1])
+    for index in range(1, len(args), 2):
+        count += table.put(args[index], args[index + 1])
     db.notify("h", "hset", args[0])
     return count
 
 
 @command("HSET", -4, writes=True)
 def hset(db: Database, args: Args) -> Reply:
-    return _set(db, "hset", args)
+    return _set_fields(db, "hset", args)
 
 
 @command("HMSET", -4, writes=True)
 def hmset(db: Database, args: Args) -> Reply:
-    _set(db, "hmset", args)
+    _set_fields(db, "hmset", args)
     return "OK"
 
 
@@ -152,7 +152,7 @@ def hsetnx(db: Database, args: Args) -> Reply:
 
 @command("HDEL", -3, writes=True)
 def hdel(db: Database, args: Args) -> Reply:
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     count = 0 if table is None else sum([table.delete(field) for field in args[1:]])
     if count:
         db.notify("h", "hdel", args[0])

@@ -24,8 +24,8 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterator
 
 from kvstore.protocol.model import INT64_MAX
-from kvstore.redis.arguments.registry import ALL, Args, command
-from kvstore.redis.commands.strings import value_of
+from kvstore.redis.arguments.registry import ALL_KEYS, Args, command
+from kvstore.redis.commands.strings import get_string
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Database, Kind
@@ -34,7 +34,7 @@ from kvstore.work import pace
 _INDEX_BITS, _REST_BITS = 14, 50  # how a 64-bit hash is split
 _REGISTERS = 1 << _INDEX_BITS
 _DENSE, _SPARSE = b"HYLL\0", b"HYLL\1"
-_NOTHING_CACHED = bytes(10) + b"\x80"
+_NO_CACHED_COUNT = bytes(10) + b"\x80"
 _HEADER_BYTES = 16
 _DENSE_BYTES = _HEADER_BYTES + _REGISTERS * 6 // 8
 # With more non-zero registers, the sparse encoding is slower to process than the 12 KiB dense one.
@@ -42,31 +42,31 @@ _SPARSE_REGISTERS_MAX = 100
 _SPARSE_VALUE_MAX = 32
 _RUNS = re.compile(rb"\0+|(.)\1{0,3}", re.DOTALL)
 # Base64 splits bytes into 6-bit groups much faster than a Python loop could.
-_LETTERS = (string.ascii_uppercase + string.ascii_lowercase + string.digits + "+/").encode()
-_FROM_LETTERS, _TO_LETTERS = bytes.maketrans(_LETTERS, bytes(range(64))), bytes.maketrans(bytes(range(64)), _LETTERS)
+_BASE64 = (string.ascii_uppercase + string.ascii_lowercase + string.digits + "+/").encode()
+_FROM_BASE64, _TO_BASE64 = bytes.maketrans(_BASE64, bytes(range(64))), bytes.maketrans(bytes(range(64)), _BASE64)
 _HIGH_BITS = int.from_bytes(b"\x80" * _REGISTERS)
 # Costs in steps (`View.spend`).
-_STEPS_TO_READ, _STEPS_TO_UNITE, _STEPS_TO_ESTIMATE, _RUNS_PER_STEP = 9, 10, 30, 32
+_STEPS_TO_READ, _STEPS_TO_MERGE, _STEPS_TO_ESTIMATE, _RUNS_PER_STEP = 9, 10, 30, 32
 # Costs in microseconds (`View.work`).
-_HASHED_BYTES_PER_US, _STORED_US = 16, 80
+_HASHED_BYTES_PER_US, _STORE_US = 16, 80
 
 
 @command("PFADD", -2, writes=True)
 def pfadd(db: Database, args: Args) -> Reply:
-    value = value_of(db, args[0])
+    value = get_string(db, args[0])
     if value is not None and _stays_dense(value):
         return _add_to_dense(db, args, value)
-    old = _registers(db, value)
+    old = _decode_registers(db, value)
     registers = bytearray(old or _REGISTERS)
-    for index, run in _runs_of(db, args[1:]):
-        registers[index] = max(registers[index], run)
+    for index, run_length in _hash_elements(db, args[1:]):
+        registers[index] = max(registers[index], run_length)
     if bytes(registers) == old:
         return 0
-    _store(db, args[0], bytes(registers))
+    _store_registers(db, args[0], bytes(registers))
     return 1
 
 
-def _runs_of(db: Database, elements: Args) -> Iterator[tuple[int, int]]:
+def _hash_elements(db: Database, elements: Args) -> Iterator[tuple[int, int]]:
     """Yield the register index and the minimum register value for each element."""
     for element in elements:
         db.shared.view.work.spend(3 + len(element) // _HASHED_BYTES_PER_US)
@@ -85,39 +85,39 @@ def _add_to_dense(db: Database, args: Args, value: bytes) -> int:
     """Run PFADD on the packed registers, which is ten times faster than unpacking them."""
     db.shared.view.spend(_STEPS_TO_READ)
     body, is_changed = bytearray(value[_HEADER_BYTES:]), False
-    for index, run in _runs_of(db, args[1:]):
-        at, shift = index // 4 * 3, index % 4 * 6  # four registers per three bytes
-        four = int.from_bytes(body[at : at + 3], "little")
-        if (more := run - (four >> shift & 0x3F)) > 0:
-            body[at : at + 3], is_changed = (four + (more << shift)).to_bytes(3, "little"), True
+    for index, run_length in _hash_elements(db, args[1:]):
+        offset, shift = index // 4 * 3, index % 4 * 6  # four registers per three bytes
+        packed = int.from_bytes(body[offset : offset + 3], "little")
+        if (increase := run_length - (packed >> shift & 0x3F)) > 0:
+            body[offset : offset + 3], is_changed = (packed + (increase << shift)).to_bytes(3, "little"), True
     if is_changed:
-        _set(db, args[0], _DENSE + _NOTHING_CACHED + body)
+        _set_value(db, args[0], _DENSE + _NO_CACHED_COUNT + body)
     return int(is_changed)
 
 
-@command("PFCOUNT", -2, ALL)
+@command("PFCOUNT", -2, ALL_KEYS)
 def pfcount(db: Database, args: Args) -> Reply:
     db.shared.view.spend(_STEPS_TO_ESTIMATE)
-    return _estimate(_union(db, args))
+    return _estimate_cardinality(_union(db, args))
 
 
-@command("PFMERGE", -2, ALL, writes=True)
+@command("PFMERGE", -2, ALL_KEYS, writes=True)
 def pfmerge(db: Database, args: Args) -> Reply:
-    _store(db, args[0], _union(db, args))
+    _store_registers(db, args[0], _union(db, args))
     return "OK"
 
 
 # --- encoding ---------------------------------------------------------------------------------------------------------
 
 
-def _registers(db: Database, value: bytes | None) -> bytes | None:
+def _decode_registers(db: Database, value: bytes | None) -> bytes | None:
     """Return one byte for each register, or None if there is no value. Raises `CommandError`."""
     if value is None:
         return None
     db.shared.view.spend(_STEPS_TO_READ)
     body = value[_HEADER_BYTES:]
     if value.startswith(_DENSE) and len(value) == _DENSE_BYTES:
-        return b64encode(body[::-1])[::-1].translate(_FROM_LETTERS)
+        return b64encode(body[::-1])[::-1].translate(_FROM_BASE64)
     if not value.startswith(_SPARSE) or len(value) < _HEADER_BYTES:
         raise CommandError("WRONGTYPE Key is not a valid HyperLogLog string value.")
     db.shared.view.spend(len(body) // _RUNS_PER_STEP)
@@ -134,22 +134,22 @@ def _registers(db: Database, value: bytes | None) -> bytes | None:
     return bytes(registers)
 
 
-def _store(db: Database, name: bytes, registers: bytes) -> None:
-    used = registers.translate(None, b"\0")
-    db.shared.view.work.spend(_STORED_US + 3 * min(len(used), _SPARSE_REGISTERS_MAX))
-    if len(used) > _SPARSE_REGISTERS_MAX or max(used, default=0) > _SPARSE_VALUE_MAX:
-        value = _DENSE + _NOTHING_CACHED + b64decode(registers.translate(_TO_LETTERS)[::-1])[::-1]
+def _store_registers(db: Database, name: bytes, registers: bytes) -> None:
+    nonzero = registers.translate(None, b"\0")
+    db.shared.view.work.spend(_STORE_US + 3 * min(len(nonzero), _SPARSE_REGISTERS_MAX))
+    if len(nonzero) > _SPARSE_REGISTERS_MAX or max(nonzero, default=0) > _SPARSE_VALUE_MAX:
+        value = _DENSE + _NO_CACHED_COUNT + b64decode(registers.translate(_TO_BASE64)[::-1])[::-1]
     else:
-        value = _SPARSE + _NOTHING_CACHED + b"".join([_code(run[0]) for run in _RUNS.finditer(registers)])
-    _set(db, name, value)
+        value = _SPARSE + _NO_CACHED_COUNT + b"".join([_encode_run(run[0]) for run in _RUNS.finditer(registers)])
+    _set_value(db, name, value)
 
 
-def _set(db: Database, name: bytes, value: bytes) -> None:
+def _set_value(db: Database, name: bytes, value: bytes) -> None:
     db.make(name, Kind.STRING).set_value(value)
     db.notify("$", "pfadd", name)
 
 
-def _code(run: bytes) -> bytes:
+def _encode_run(run: bytes) -> bytes:
     """Return the sparse encoding of a run of equal registers."""
     repeats = len(run) - 1
     if run[0]:
@@ -163,13 +163,13 @@ def _code(run: bytes) -> bytes:
 def _hash(element: bytes) -> int:
     """Return MurmurHash64A of an element, with Redis's seed."""
     factor, mask = 0xC6A4A7935BD1E995, (1 << 64) - 1
-    state, whole = 0xADC83B19 ^ len(element) * factor & mask, len(element) // 8 * 8
-    for (word,) in struct.iter_unpack("<Q", element[:whole]):
+    state, aligned_bytes = 0xADC83B19 ^ len(element) * factor & mask, len(element) // 8 * 8
+    for (word,) in struct.iter_unpack("<Q", element[:aligned_bytes]):
         pace(1)
         mixed = word * factor & mask
         state = (state ^ (mixed ^ mixed >> 47) * factor) * factor & mask
-    if whole < len(element):
-        state = (state ^ int.from_bytes(element[whole:], "little")) * factor & mask
+    if aligned_bytes < len(element):
+        state = (state ^ int.from_bytes(element[aligned_bytes:], "little")) * factor & mask
     state = (state ^ state >> 47) * factor & mask
     return state ^ state >> 47
 
@@ -177,40 +177,40 @@ def _hash(element: bytes) -> int:
 def _union(db: Database, names: Args) -> bytes:
     """Return the maximum of each register across the keys. Raises `CommandError`."""
     union = 0
-    for registers in filter(None, (_registers(db, value_of(db, name)) for name in names)):
-        db.shared.view.spend(_STEPS_TO_UNITE)
+    for registers in filter(None, (_decode_registers(db, get_string(db, name)) for name in names)):
+        db.shared.view.spend(_STEPS_TO_MERGE)
         # Compare all registers in one subtraction: a byte's high bit stays set where `other` >= `union`.
         other = int.from_bytes(registers)
-        chosen = (((other | _HIGH_BITS) - union & _HIGH_BITS) >> 7) * 0xFF
-        union ^= (union ^ other) & chosen
+        mask = (((other | _HIGH_BITS) - union & _HIGH_BITS) >> 7) * 0xFF
+        union ^= (union ^ other) & mask
     return union.to_bytes(_REGISTERS)
 
 
-def _estimate(registers: bytes) -> int:
-    used = registers.translate(None, b"\0")
-    if not used:
+def _estimate_cardinality(registers: bytes) -> int:
+    nonzero = registers.translate(None, b"\0")
+    if not nonzero:
         return 0
-    total = _REGISTERS * _tau(1 - used.count(_REST_BITS + 1) / _REGISTERS)
+    total = _REGISTERS * _tau(1 - nonzero.count(_REST_BITS + 1) / _REGISTERS)
     for value in range(_REST_BITS, 0, -1):
-        total = (total + (used.count(value) if value in used else 0)) / 2
-    total += _REGISTERS * _sigma(1 - len(used) / _REGISTERS)
+        total = (total + (nonzero.count(value) if value in nonzero else 0)) / 2
+    total += _REGISTERS * _sigma(1 - len(nonzero) / _REGISTERS)
     alpha = 0.7213475204444817  # 1 / (2 ln 2)
     return min(INT64_MAX, round(alpha * _REGISTERS * _REGISTERS / total)) if total else INT64_MAX
 
 
-def _sigma(share: float) -> float:
+def _sigma(fraction: float) -> float:
     """Return the correction for empty registers, given their fraction, which must be below 1."""
-    total, weight = share, 1.0
-    while share := share * share:  # at most 24 times
-        total += share * weight
+    total, weight = fraction, 1.0
+    while fraction := fraction * fraction:  # at most 24 times
+        total += fraction * weight
         weight *= 2
     return total
 
 
-def _tau(share: float) -> float:
+def _tau(fraction: float) -> float:
     """Return the correction for saturated registers, given the fraction that is not saturated."""
-    total, weight = 1 - share, 1.0
+    total, weight = 1 - fraction, 1.0
     for _ in range(64):  # further terms are below double precision
-        share, weight = math.sqrt(share), weight / 2
-        total -= (1 - share) * (1 - share) * weight
+        fraction, weight = math.sqrt(fraction), weight / 2
+        total -= (1 - fraction) * (1 - fraction) * weight
     return total / 3

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from itertools import islice
 
 from kvstore.protocol.model import DATABASES
-from kvstore.redis.arguments.patterns import literal_start, matcher
-from kvstore.redis.arguments.registry import ALL, NO_KEYS, TWO, Args, command
-from kvstore.redis.arguments.scans import cut, page
-from kvstore.redis.arguments.times import deadline_or_past
+from kvstore.redis.arguments.patterns import build_matcher, literal_prefix
+from kvstore.redis.arguments.registry import ALL_KEYS, NO_KEYS, TWO_KEYS, Args, command
+from kvstore.redis.arguments.scans import paginate, parse_scan_options
+from kvstore.redis.arguments.times import parse_signed_deadline
 from kvstore.redis.commands.streams import stream_groups
 from kvstore.redis.protocol.errors import CommandError, no_such_key, syntax_error
 from kvstore.redis.protocol.numbers import integer
@@ -19,7 +19,7 @@ from kvstore.redis.storage import scores
 from kvstore.redis.storage.database import KEY_NAME_BYTES_MAX, Database, Kind, key_too_long
 from kvstore.redis.storage.view import TimeNotCommitted
 
-NAMES = {
+TYPE_NAMES = {
     Kind.STRING: "string",
     Kind.HASH: "hash",
     Kind.LIST: "list",
@@ -28,11 +28,11 @@ NAMES = {
     Kind.STREAM: "stream",
 }
 # Deleting this many keys blocks other writes for about 0.1 s.
-FLUSHED_MAX = 5_000
+FLUSH_BATCH_MAX = 5_000
 
 
-@command("DEL", -2, ALL, writes=True)
-@command("UNLINK", -2, ALL, writes=True)
+@command("DEL", -2, ALL_KEYS, writes=True)
+@command("UNLINK", -2, ALL_KEYS, writes=True)
 def delete(db: Database, args: Args) -> Reply:
     count = 0
     for name in args:
@@ -44,8 +44,8 @@ def delete(db: Database, args: Args) -> Reply:
     return count
 
 
-@command("EXISTS", -2, ALL)
-@command("TOUCH", -2, ALL)
+@command("EXISTS", -2, ALL_KEYS)
+@command("TOUCH", -2, ALL_KEYS)
 def exists(db: Database, args: Args) -> Reply:
     return sum(db.find(name) is not None for name in args)
 
@@ -53,7 +53,7 @@ def exists(db: Database, args: Args) -> Reply:
 @command("TYPE", 2)
 def type_(db: Database, args: Args) -> Reply:
     key = db.find(args[0])
-    return "none" if key is None else NAMES[Kind(key.kind)]
+    return "none" if key is None else TYPE_NAMES[Kind(key.kind)]
 
 
 # --- expiry -----------------------------------------------------------------------------------------------------------
@@ -69,16 +69,16 @@ def _expire(db: Database, command_name: str, args: Args, unit_ms: int, *, is_rel
         raise CommandError("ERR NX and XX, GT or LT options at the same time are not compatible")
     if {b"GT", b"LT"} <= options:
         raise CommandError("ERR GT and LT options at the same time are not compatible")
-    deadline_ms = deadline_or_past(db, command_name, unit_ms, args[1], is_relative=is_relative)
+    deadline_ms = parse_signed_deadline(db, command_name, unit_ms, args[1], is_relative=is_relative)
     key = db.find(args[0])
     if key is None:
         return 0
-    present = key.deadline_ms
+    current_ms = key.deadline_ms
     if (
-        (b"NX" in options and present)
-        or (b"XX" in options and not present)
-        or (b"GT" in options and (not present or deadline_ms <= present))
-        or (b"LT" in options and present and deadline_ms >= present)
+        (b"NX" in options and current_ms)
+        or (b"XX" in options and not current_ms)
+        or (b"GT" in options and (not current_ms or deadline_ms <= current_ms))
+        or (b"LT" in options and current_ms and deadline_ms >= current_ms)
     ):
         return 0
     if deadline_ms <= db.now_ms:
@@ -120,7 +120,7 @@ def persist(db: Database, args: Args) -> Reply:
     return 1
 
 
-def _deadline(db: Database, name: bytes) -> int:
+def _get_deadline(db: Database, name: bytes) -> int:
     """Return the deadline of a key in milliseconds, -1 if it has none, or -2 if there is no key."""
     key = db.find(name)
     return -2 if key is None else key.deadline_ms or -1
@@ -128,88 +128,88 @@ def _deadline(db: Database, name: bytes) -> int:
 
 @command("TTL", 2)
 def ttl(db: Database, args: Args) -> Reply:
-    deadline_ms = _deadline(db, args[0])
+    deadline_ms = _get_deadline(db, args[0])
     return deadline_ms if deadline_ms < 0 else (deadline_ms - db.now_ms + 500) // 1000
 
 
 @command("PTTL", 2)
 def pttl(db: Database, args: Args) -> Reply:
-    deadline_ms = _deadline(db, args[0])
+    deadline_ms = _get_deadline(db, args[0])
     return deadline_ms if deadline_ms < 0 else deadline_ms - db.now_ms
 
 
 @command("EXPIRETIME", 2)
 def expiretime(db: Database, args: Args) -> Reply:
-    deadline_ms = _deadline(db, args[0])
+    deadline_ms = _get_deadline(db, args[0])
     return deadline_ms if deadline_ms < 0 else (deadline_ms + 500) // 1000
 
 
 @command("PEXPIRETIME", 2)
 def pexpiretime(db: Database, args: Args) -> Reply:
-    return _deadline(db, args[0])
+    return _get_deadline(db, args[0])
 
 
 # --- renaming, copying and moving -------------------------------------------------------------------------------------
 
 
-def _rename(db: Database, args: Args, *, replaces: bool) -> bool:
+def _rename(db: Database, args: Args, *, overwrite: bool) -> bool:
     key = db.find(args[0])
     if key is None:
         raise no_such_key()
     if len(args[1]) > KEY_NAME_BYTES_MAX:
         raise key_too_long()
-    other = db.find(args[1])
-    if other is key:
-        return replaces
-    if other is not None:
-        if not replaces:
+    existing = db.find(args[1])
+    if existing is key:
+        return overwrite
+    if existing is not None:
+        if not overwrite:
             return False
-        db.remove(other)
+        db.remove(existing)
     db.rename(key, args[1])
     db.notify("g", "rename_from", args[0])
     db.notify("g", "rename_to", args[1])
     return True
 
 
-@command("RENAME", 3, TWO, writes=True)
+@command("RENAME", 3, TWO_KEYS, writes=True)
 def rename(db: Database, args: Args) -> Reply:
-    _rename(db, args, replaces=True)
+    _rename(db, args, overwrite=True)
     return "OK"
 
 
-@command("RENAMENX", 3, TWO, writes=True)
+@command("RENAMENX", 3, TWO_KEYS, writes=True)
 def renamenx(db: Database, args: Args) -> Reply:
-    return int(_rename(db, args, replaces=False))
+    return int(_rename(db, args, overwrite=False))
 
 
-@command("COPY", -3, TWO, writes=True)
+@command("COPY", -3, TWO_KEYS, writes=True)
 def copy(db: Database, args: Args) -> Reply:
-    target, replaces = db, False
+    target, overwrite = db, False
     options = iter(args[2:])
     for option in options:
         if option.upper() == b"REPLACE":
-            replaces = True
+            overwrite = True
         elif option.upper() == b"DB" and (number := next(options, None)) is not None:
-            target = db.shared.database(database_number(number))
+            target = db.shared.database(parse_database_number(number))
         else:
             raise syntax_error()
     if target is db and args[0] == args[1]:
         raise CommandError("ERR source and destination objects are the same")
     key = db.find(args[0])
-    if key is None or (not replaces and target.find(args[1]) is not None):
+    if key is None or (not overwrite and target.find(args[1]) is not None):
         return 0
-    made = target.replace(args[1], key.kind)
+    new_key = target.replace(args[1], key.kind)
     if key.kind == Kind.STRING:
-        made.set_value(key.value)
+        new_key.set_value(key.value)
     elif key.kind == Kind.SORTED_SET and key.table.was_cut:
         for member, packed in scores.scan(key):
-            scores.put(made, member, packed)
+            scores.put(new_key, member, packed)
     else:
         is_cut_stream = key.kind == Kind.STREAM and key.table.was_cut
-        for name, value in stream_groups.members(db, key) if is_cut_stream else key.table.items():
-            made.table.put(name, value)
-    made.set_info(key.info)
-    made.expire_at(key.deadline_ms)
+        for name, value in stream_groups.live_members(db, key) if is_cut_stream else key.table.items():
+            new_key.table.put(name, value)
+    new_key.set_info(key.info)
+    new_key.expire_at(key.deadline_ms)
     target.notify("g", "copy_to", args[1])
     target.settle()
     return 1
@@ -217,7 +217,7 @@ def copy(db: Database, args: Args) -> Reply:
 
 @command("MOVE", 3, writes=True)
 def move(db: Database, args: Args) -> Reply:
-    target = db.shared.database(database_number(args[1]))
+    target = db.shared.database(parse_database_number(args[1]))
     if target is db:
         raise CommandError("ERR source and destination objects are the same")
     if not copy(db, (args[0], args[0], b"DB", args[1])):
@@ -227,11 +227,11 @@ def move(db: Database, args: Args) -> Reply:
 
 @command("SELECT", 2, NO_KEYS)
 def select(db: Database, args: Args) -> Reply:
-    db.shared.selected = db.shared.database(database_number(args[0]))
+    db.shared.selected = db.shared.database(parse_database_number(args[0]))
     return "OK"
 
 
-def database_number(text: bytes) -> int:
+def parse_database_number(text: bytes) -> int:
     """Parse a database number. Raises `CommandError` unless it is between 0 and 15."""
     number = integer(text)
     if not 0 <= number < DATABASES:
@@ -244,25 +244,27 @@ def database_number(text: bytes) -> int:
 
 @command("KEYS", 2, NO_KEYS)
 def keys(db: Database, args: Args) -> Reply:
-    fits = matcher(db.shared.view, args[0])
-    start = literal_start(args[0])
-    found = []
-    for name in db.names(start):
-        if not name.startswith(start):
+    matches = build_matcher(db.shared.view, args[0])
+    prefix = literal_prefix(args[0])
+    names = []
+    for name in db.names(prefix):
+        if not name.startswith(prefix):
             break
-        if fits(name):
-            found.append(name)
-    return found
+        if matches(name):
+            names.append(name)
+    return names
 
 
 @command("SCAN", -2, NO_KEYS)
 def scan(db: Database, args: Args) -> Reply:
-    wanted = page(db.shared.view, args)
-    found, cursor = cut(db.names(wanted.start), wanted.count)
-    names = [name for name in found if wanted.fits(name)]
-    if wanted.kind:
-        kinds = [db.find(name) for name in names]
-        names = [key.name for key in kinds if key is not None and NAMES[Kind(key.kind)].encode() == wanted.kind]
+    options = parse_scan_options(db.shared.view, args)
+    page, cursor = paginate(db.names(options.start), options.count)
+    names = [name for name in page if options.fits(name)]
+    if options.kind:
+        candidates = [db.find(name) for name in names]
+        names = [
+            key.name for key in candidates if key is not None and TYPE_NAMES[Kind(key.kind)].encode() == options.kind
+        ]
     return [cursor, names]
 
 
@@ -282,51 +284,51 @@ def randomkey(db: Database, args: Args) -> Reply:
 
 @command("FLUSHDB", -1, NO_KEYS, writes=True)
 def flushdb(db: Database, args: Args) -> Reply:
-    _check_flush(args)
+    _check_flush_args(args)
     _flush([db])
     return "OK"
 
 
 @command("FLUSHALL", -1, NO_KEYS, writes=True)
 def flushall(db: Database, args: Args) -> Reply:
-    _check_flush(args)
-    _flush(_all(db))
+    _check_flush_args(args)
+    _flush(_all_databases(db))
     return "OK"
 
 
 @command("_FLUSHDB", 1, NO_KEYS, writes=True)
-def flush_some(db: Database, args: Args) -> Reply:
+def flushdb_batch(db: Database, args: Args) -> Reply:
     """Delete a batch of keys. Return 1 if more may remain, in which case the gateway repeats the command."""
-    return int(_flush([db], FLUSHED_MAX))
+    return int(_flush([db], FLUSH_BATCH_MAX))
 
 
 @command("_FLUSHALL", 1, NO_KEYS, writes=True)
-def flush_some_of_all(db: Database, args: Args) -> Reply:
-    return int(_flush(_all(db), FLUSHED_MAX))
+def flushall_batch(db: Database, args: Args) -> Reply:
+    return int(_flush(_all_databases(db), FLUSH_BATCH_MAX))
 
 
-def _check_flush(args: Args) -> None:
+def _check_flush_args(args: Args) -> None:
     if len(args) > 1 or (args and args[0].upper() not in (b"ASYNC", b"SYNC")):
         raise syntax_error()
 
 
-def _all(db: Database) -> list[Database]:
+def _all_databases(db: Database) -> list[Database]:
     return [db.shared.database(number) for number in range(DATABASES)]
 
 
-def _flush(databases: Sequence[Database], most: int = sys.maxsize) -> bool:
+def _flush(databases: Sequence[Database], limit: int = sys.maxsize) -> bool:
     """Delete up to `limit` keys, and return whether more may remain."""
-    is_part = most <= FLUSHED_MAX
+    is_batched = limit <= FLUSH_BATCH_MAX
     for db in databases:
         sizes = ((key.name, len(key.name) + len(key.value)) for key in db.scan())
-        part, has_more = db.shared.portion(sizes, most, lambda one: one[1] if is_part else 0)
-        found = [name for name, _ in part]
-        for name in found:
+        batch, has_more = db.shared.portion(sizes, limit, lambda item: item[1] if is_batched else 0)
+        names = [name for name, _ in batch]
+        for name in names:
             key = db.find(name)
             if key is not None:
                 db.remove(key)
-        most = 0 if has_more else most - len(found)
-    return not most
+        limit = 0 if has_more else limit - len(names)
+    return not limit
 
 
 @command("TIME", 1, NO_KEYS)

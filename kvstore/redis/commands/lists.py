@@ -5,8 +5,8 @@ Blocking commands return null instead of blocking, and the gateway retries them 
 
 from __future__ import annotations
 
-from kvstore.redis.arguments.registry import ALL_BUT_LAST, TWO, Args, Keys, command
-from kvstore.redis.arguments.times import last_timeout, timeout
+from kvstore.redis.arguments.registry import ALL_BUT_LAST, TWO_KEYS, Args, KeySpec, command
+from kvstore.redis.arguments.times import parse_timeout, parse_trailing_timeout
 from kvstore.redis.protocol.errors import CommandError, no_such_key, syntax_error, wrong_count
 from kvstore.redis.protocol.numbers import integer, natural
 from kvstore.redis.protocol.reply import NO_LIST, Reply
@@ -22,7 +22,7 @@ def _is_left(side: bytes) -> bool:
     return side == b"LEFT"
 
 
-def _span(key: Key, first: int, last: int) -> tuple[int, int]:
+def _index_range(key: Key, first: int, last: int) -> tuple[int, int]:
     """Convert an inclusive index range to `[start, stop)`. Negative indexes count from the end."""
     count = key.table.count
     start = max(0, first + count if first < 0 else first)
@@ -77,10 +77,12 @@ def _pop_many(db: Database, key: Key, count: int, *, is_left: bool) -> list[byte
         return [_pop(db, key, is_left=is_left)]
     size = key.table.count
     count = min(count, size)
-    taken, kept = ((0, count), (count, size)) if is_left else ((size - count, size), (0, size - count))
-    elements = [element for _, element in members(key, *taken)]
+    popped_range, remaining_range = (
+        ((0, count), (count, size)) if is_left else ((size - count, size), (0, size - count))
+    )
+    elements = [element for _, element in members(key, *popped_range)]
     db.notify("l", "lpop" if is_left else "rpop", key.name)
-    keep(db, key, *kept)
+    keep(db, key, *remaining_range)
     return elements if is_left else elements[::-1]
 
 
@@ -105,8 +107,8 @@ def rpop(db: Database, args: Args) -> Reply:
     return _pop_command(db, args, is_left=False)
 
 
-def _pop_first_found(db: Database, args: Args, *, is_left: bool) -> Reply:
-    timeout(args[-1])
+def _pop_first_nonempty(db: Database, args: Args, *, is_left: bool) -> Reply:
+    parse_timeout(args[-1])
     for name in args[:-1]:
         key = db.find(name, Kind.LIST)
         if key is not None:
@@ -114,42 +116,42 @@ def _pop_first_found(db: Database, args: Args, *, is_left: bool) -> Reply:
     return NO_LIST
 
 
-@command("BLPOP", -3, ALL_BUT_LAST, writes=True, waits=last_timeout)
+@command("BLPOP", -3, ALL_BUT_LAST, writes=True, waits=parse_trailing_timeout)
 def blpop(db: Database, args: Args) -> Reply:
-    return _pop_first_found(db, args, is_left=True)
+    return _pop_first_nonempty(db, args, is_left=True)
 
 
-@command("BRPOP", -3, ALL_BUT_LAST, writes=True, waits=last_timeout)
+@command("BRPOP", -3, ALL_BUT_LAST, writes=True, waits=parse_trailing_timeout)
 def brpop(db: Database, args: Args) -> Reply:
-    return _pop_first_found(db, args, is_left=False)
+    return _pop_first_nonempty(db, args, is_left=False)
 
 
-def _pop_from_several(db: Database, args: Args, wait: bytes = b"0") -> Reply:
-    names = natural(args[0], "ERR numkeys should be greater than 0", 1)
-    if len(args) < names + 2:
+def _multi_pop(db: Database, args: Args, timeout_arg: bytes = b"0") -> Reply:
+    key_count = natural(args[0], "ERR numkeys should be greater than 0", 1)
+    if len(args) < key_count + 2:
         raise syntax_error()
-    is_left = _is_left(args[names + 1])
-    count, options = 1, args[names + 2 :]
+    is_left = _is_left(args[key_count + 1])
+    count, options = 1, args[key_count + 2 :]
     if len(options) > 1 and options[0].upper() == b"COUNT":
         count, options = natural(options[1], "ERR count should be greater than 0", 1), options[2:]
     if options:
         raise syntax_error()
-    timeout(wait)
-    for name in args[1 : names + 1]:
+    parse_timeout(timeout_arg)
+    for name in args[1 : key_count + 1]:
         key = db.find(name, Kind.LIST)
         if key is not None:
             return [name, _pop_many(db, key, count, is_left=is_left)]
     return NO_LIST
 
 
-@command("LMPOP", -4, Keys(counted_at=1), writes=True)
+@command("LMPOP", -4, KeySpec(counted_at=1), writes=True)
 def lmpop(db: Database, args: Args) -> Reply:
-    return _pop_from_several(db, args)
+    return _multi_pop(db, args)
 
 
-@command("BLMPOP", -5, Keys(counted_at=2), writes=True, waits=lambda args: timeout(args[1]))
+@command("BLMPOP", -5, KeySpec(counted_at=2), writes=True, waits=lambda args: parse_timeout(args[1]))
 def blmpop(db: Database, args: Args) -> Reply:
-    return _pop_from_several(db, args[1:], args[0])
+    return _multi_pop(db, args[1:], args[0])
 
 
 # --- moving -----------------------------------------------------------------------------------------------------------
@@ -159,33 +161,33 @@ def _move(db: Database, source: bytes, target: bytes, *, from_left: bool, to_lef
     key = db.find(source, Kind.LIST)
     if key is None:
         return None
-    other = db.make(target, Kind.LIST)
+    target_key = db.make(target, Kind.LIST)
     element = pop(key, is_left=from_left)
-    _push(db, other, [element], is_left=to_left)
+    _push(db, target_key, [element], is_left=to_left)
     db.notify("l", "lpop" if from_left else "rpop", source)  # Redis emits this event after the push
     return element
 
 
-@command("LMOVE", 5, TWO, writes=True)
+@command("LMOVE", 5, TWO_KEYS, writes=True)
 def lmove(db: Database, args: Args) -> Reply:
     return _move(db, args[0], args[1], from_left=_is_left(args[2]), to_left=_is_left(args[3]))
 
 
-@command("RPOPLPUSH", 3, TWO, writes=True)
+@command("RPOPLPUSH", 3, TWO_KEYS, writes=True)
 def rpoplpush(db: Database, args: Args) -> Reply:
     return _move(db, args[0], args[1], from_left=False, to_left=True)
 
 
-@command("BLMOVE", 6, TWO, writes=True, waits=last_timeout)
+@command("BLMOVE", 6, TWO_KEYS, writes=True, waits=parse_trailing_timeout)
 def blmove(db: Database, args: Args) -> Reply:
     from_left, to_left = _is_left(args[2]), _is_left(args[3])
-    timeout(args[4])
+    parse_timeout(args[4])
     return _move(db, args[0], args[1], from_left=from_left, to_left=to_left)
 
 
-@command("BRPOPLPUSH", 4, TWO, writes=True, waits=last_timeout)
+@command("BRPOPLPUSH", 4, TWO_KEYS, writes=True, waits=parse_trailing_timeout)
 def brpoplpush(db: Database, args: Args) -> Reply:
-    timeout(args[2])
+    parse_timeout(args[2])
     return _move(db, args[0], args[1], from_left=False, to_left=True)
 
 
@@ -202,7 +204,7 @@ def llen(db: Database, args: Args) -> Reply:
 def lrange(db: Database, args: Args) -> Reply:
     first, last = integer(args[1]), integer(args[2])
     key = db.find(args[0], Kind.LIST)
-    return [] if key is None else [element for _, element in members(key, *_span(key, first, last))]
+    return [] if key is None else [element for _, element in members(key, *_index_range(key, first, last))]
 
 
 def _name_at(key: Key, text: bytes) -> bytes | None:
@@ -223,7 +225,7 @@ def lindex(db: Database, args: Args) -> Reply:
 
 @command("LPOS", -3)
 def lpos(db: Database, args: Args) -> Reply:
-    rank, count, length = 1, -1, 0
+    rank, count, maxlen = 1, -1, 0
     options = iter(args[2:])
     for argument in options:
         option, value = argument.upper(), next(options, None)
@@ -237,34 +239,34 @@ def lpos(db: Database, args: Args) -> Reply:
         elif option == b"COUNT" and value is not None:
             count = natural(value, "ERR COUNT can't be negative")
         elif option == b"MAXLEN" and value is not None:
-            length = natural(value, "ERR MAXLEN can't be negative")
+            maxlen = natural(value, "ERR MAXLEN can't be negative")
         else:
             raise syntax_error()
     key = db.find(args[0], Kind.LIST)
-    found = [] if key is None else _indexes(key, args[1], rank, abs(count), length)
+    indexes = [] if key is None else _find_indexes(key, args[1], rank, abs(count), maxlen)
     if count < 0:
-        return found[0] if found else None
-    return found
+        return indexes[0] if indexes else None
+    return indexes
 
 
-def _indexes(key: Key, wanted: bytes, rank: int, count: int, length: int) -> list[int]:
+def _find_indexes(key: Key, target: bytes, rank: int, count: int, maxlen: int) -> list[int]:
     """Return the indexes of up to `count` elements equal to `target`, starting with the `rank`-th match.
 
     A negative rank searches from the end. At most `maxlen` elements are compared. 0 disables either limit.
     """
-    size, found, skipped = key.table.count, [], abs(rank) - 1
-    for at, (_, element) in enumerate(scan(key, reverse=rank < 0)):
-        if length and at >= length:
+    size, indexes, to_skip = key.table.count, [], abs(rank) - 1
+    for offset, (_, element) in enumerate(scan(key, reverse=rank < 0)):
+        if maxlen and offset >= maxlen:
             break
-        if element != wanted:
+        if element != target:
             continue
-        if skipped:
-            skipped -= 1
+        if to_skip:
+            to_skip -= 1
             continue
-        found.append(at if rank > 0 else size - 1 - at)
-        if len(found) == count:
+        indexes.append(offset if rank > 0 else size - 1 - offset)
+        if len(indexes) == count:
             break
-    return found
+    return indexes
 
 
 # --- modifying --------------------------------------------------------------------------------------------------------
@@ -313,5 +315,5 @@ def ltrim(db: Database, args: Args) -> Reply:
     key = db.find(args[0], Kind.LIST)
     if key is not None:
         db.notify("l", "ltrim", args[0])
-        keep(db, key, *_span(key, first, last))
+        keep(db, key, *_index_range(key, first, last))
     return "OK"

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import islice
 
-from kvstore.redis.arguments.registry import Args, Keys, Run, command, subcommand
+from kvstore.redis.arguments.registry import Args, CommandHandler, KeySpec, command, find_subcommand
 from kvstore.redis.protocol.errors import CommandError, syntax_error
 from kvstore.redis.protocol.numbers import integer
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Database, Key, Kind
 
 # The approximate storage overhead per record, excluding its name and value.
-_RECORD_BYTES = 64
+_RECORD_OVERHEAD_BYTES = 64
 # How many members MEMORY USAGE samples by default.
-_SAMPLES = 5
+_DEFAULT_SAMPLES = 5
 
 
 def _frequency(key: Key) -> Reply:
@@ -41,37 +41,37 @@ def _encoding(key: Key) -> bytes:
     return b"skiplist" if key.kind == Kind.SORTED_SET else b"hashtable"
 
 
-def _of_key(about: Callable[[Key], Reply]) -> tuple[int, Run]:
+def _key_subcommand(describe: Callable[[Key], Reply]) -> tuple[int, CommandHandler]:
     """Return the arity and handler of a subcommand that describes one key, or replies null if it is missing."""
 
     def run(db: Database, args: Args) -> Reply:
         key = db.find(args[1])
-        return None if key is None else about(key)
+        return None if key is None else describe(key)
 
     return 3, run
 
 
-_OBJECT = {
-    b"ENCODING": _of_key(_encoding),
-    b"FREQ": _of_key(_frequency),
-    b"IDLETIME": _of_key(lambda key: 0),
-    b"REFCOUNT": _of_key(lambda key: 1),
+_OBJECT_SUBCOMMANDS = {
+    b"ENCODING": _key_subcommand(_encoding),
+    b"FREQ": _key_subcommand(_frequency),
+    b"IDLETIME": _key_subcommand(lambda key: 0),
+    b"REFCOUNT": _key_subcommand(lambda key: 1),
 }
 
 
-@command("OBJECT", -2, Keys(2, 2))
+@command("OBJECT", -2, KeySpec(2, 2))
 def object_(db: Database, args: Args) -> Reply:
-    return subcommand("OBJECT", args, _OBJECT)(db, args)
+    return find_subcommand("OBJECT", args, _OBJECT_SUBCOMMANDS)(db, args)
 
 
-@command("MEMORY", -2, Keys(2, 2))
+@command("MEMORY", -2, KeySpec(2, 2))
 def memory(db: Database, args: Args) -> Reply:
-    return subcommand("MEMORY", args, {b"USAGE": (-3, _usage)})(db, args)
+    return find_subcommand("MEMORY", args, {b"USAGE": (-3, _memory_usage)})(db, args)
 
 
-def _usage(db: Database, args: Args) -> Reply:
+def _memory_usage(db: Database, args: Args) -> Reply:
     """Estimate the key's size on each node, in bytes."""
-    samples, options = _SAMPLES, args[2:]
+    samples, options = _DEFAULT_SAMPLES, args[2:]
     if options:
         if len(options) != 2 or options[0].upper() != b"SAMPLES":
             raise syntax_error()
@@ -81,10 +81,10 @@ def _usage(db: Database, args: Args) -> Reply:
     key = db.find(args[1])
     if key is None:
         return None
-    size_bytes = _RECORD_BYTES + len(key.name) + len(key.value)
+    size_bytes = _RECORD_OVERHEAD_BYTES + len(key.name) + len(key.value)
     count = key.table.count
     if count:
-        record_bytes = 0 if key.table.is_small else _RECORD_BYTES
+        record_bytes = 0 if key.table.is_small else _RECORD_OVERHEAD_BYTES
         sizes = [record_bytes + len(name) + len(value) for name, value in islice(key.table.scan(), samples or None)]
         size_bytes += sum(sizes) * count // len(sizes)
     return size_bytes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
-from kvstore.redis.arguments.registry import ALL, TWO, Args, Keys, command
+from kvstore.redis.arguments.registry import ALL_KEYS, TWO_KEYS, Args, KeySpec, command
 from kvstore.redis.commands.hashes import scan_members
 from kvstore.redis.commands.keys import delete
 from kvstore.redis.protocol.errors import CommandError, syntax_error
@@ -15,7 +15,7 @@ from kvstore.redis.storage.database import Database, Kind
 from kvstore.redis.storage.table import PASSED_PER_US, Table
 
 
-def _table(db: Database, name: bytes) -> Table | None:
+def _find_table(db: Database, name: bytes) -> Table | None:
     key = db.find(name, Kind.SET)
     return None if key is None else key.table
 
@@ -39,7 +39,7 @@ def _add(table: Table, member: bytes) -> bool:
 
 @command("SREM", -3, writes=True)
 def srem(db: Database, args: Args) -> Reply:
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     count = 0 if table is None else sum([table.delete(member) for member in args[1:]])
     if count:
         db.notify("s", "srem", args[0])
@@ -48,19 +48,19 @@ def srem(db: Database, args: Args) -> Reply:
 
 @command("SCARD", 2)
 def scard(db: Database, args: Args) -> Reply:
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     return 0 if table is None else table.count
 
 
 @command("SISMEMBER", 3)
 def sismember(db: Database, args: Args) -> Reply:
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     return int(table is not None and table.get(args[1]) is not None)
 
 
 @command("SMISMEMBER", -3)
 def smismember(db: Database, args: Args) -> Reply:
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     return [int(table is not None and table.get(member) is not None) for member in args[1:]]
 
 
@@ -75,10 +75,10 @@ def sscan(db: Database, args: Args) -> Reply:
     return [cursor, [member for member, _ in members]]
 
 
-@command("SMOVE", 4, TWO, writes=True)
+@command("SMOVE", 4, TWO_KEYS, writes=True)
 def smove(db: Database, args: Args) -> Reply:
     source_name, target_name, member = args
-    source = _table(db, source_name)
+    source = _find_table(db, source_name)
     if source is None:
         return 0
     target = db.make(target_name, Kind.SET).table
@@ -102,10 +102,10 @@ def srandmember(db: Database, args: Args) -> Reply:
     if len(args) > 2:
         raise syntax_error()
     if len(args) == 1:
-        table = _table(db, args[0])
+        table = _find_table(db, args[0])
         return None if table is None else table.choose(db.shared.random())[0]
     count = random_count(args[1])
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     return [] if table is None else [member for member, _ in table.choose_many(count, db.shared.random)]
 
 
@@ -115,7 +115,7 @@ def spop(db: Database, args: Args) -> Reply:
         raise syntax_error()
     if len(args) == 2:
         return _pop_many(db, args[0], natural(args[1], "ERR value is out of range, must be positive"))
-    table = _table(db, args[0])
+    table = _find_table(db, args[0])
     if table is None:
         return None
     member, _ = table.choose(db.shared.random())
@@ -125,7 +125,7 @@ def spop(db: Database, args: Args) -> Reply:
 
 
 def _pop_many(db: Database, name: bytes, count: int) -> Members:
-    table = _table(db, name)
+    table = _find_table(db, name)
     if table is None or not count:
         return Members()
     members = Members(member for member, _ in table.choose_many(count, db.shared.random))
@@ -142,15 +142,15 @@ def _pop_many(db: Database, name: bytes, count: int) -> Members:
 
 
 def _union(db: Database, names: Args) -> Iterable[bytes]:
-    tables = [_table(db, name) for name in names]
+    tables = [_find_table(db, name) for name in names]
     return dict.fromkeys(member for table in tables if table is not None for member, _ in table.items())
 
 
 def _intersection(db: Database, names: Args) -> Iterator[bytes]:
     """Yield the members common to all sets, in O(size of the smallest set * number of sets)."""
-    found = [_table(db, name) for name in names]
-    tables = sorted((table for table in found if table is not None), key=lambda table: table.count)
-    if len(tables) == len(found):
+    sources = [_find_table(db, name) for name in names]
+    tables = sorted((table for table in sources if table is not None), key=lambda table: table.count)
+    if len(tables) == len(sources):
         smallest, *others = tables
         for member, _ in smallest.items():
             if all(table.get(member) is not None for table in others):
@@ -159,64 +159,64 @@ def _intersection(db: Database, names: Args) -> Iterator[bytes]:
 
 def _difference(db: Database, names: Args) -> Iterable[bytes]:
     """Return the members of the first set that are in none of the others."""
-    first, *others = [_table(db, name) for name in names]
-    left = {} if first is None else dict(first.items())
-    for table in db.shared.view.work.each(others, 1 + len(left) // PASSED_PER_US):
+    first, *others = [_find_table(db, name) for name in names]
+    remaining = {} if first is None else dict(first.items())
+    for table in db.shared.view.work.each(others, 1 + len(remaining) // PASSED_PER_US):
         if table is None:
             continue
-        if table.count < len(left):
-            gone = [member for member, _ in table.items()]
+        if table.count < len(remaining):
+            excluded = [member for member, _ in table.items()]
         else:
-            gone = [member for member in left if table.get(member) is not None]
-        for member in gone:
-            left.pop(member, None)
-    return left
+            excluded = [member for member in remaining if table.get(member) is not None]
+        for member in excluded:
+            remaining.pop(member, None)
+    return remaining
 
 
 def _store(db: Database, event: str, name: bytes, members: Iterable[bytes]) -> int:
     """Replace the key, whatever its type, with a set of `members`. Return their count."""
-    found = list(members)  # read them first, because the destination may also be a source
-    if not found:
+    result = list(members)  # read them first, because the destination may also be a source
+    if not result:
         delete(db, (name,))
         return 0
     table = db.replace(name, Kind.SET).table
-    for member in found:
+    for member in result:
         table.put(member, b"")
     db.notify("s", event, name)
-    return len(found)
+    return len(result)
 
 
-@command("SUNION", -2, ALL)
+@command("SUNION", -2, ALL_KEYS)
 def sunion(db: Database, args: Args) -> Reply:
     return Members(_union(db, args))
 
 
-@command("SINTER", -2, ALL)
+@command("SINTER", -2, ALL_KEYS)
 def sinter(db: Database, args: Args) -> Reply:
     return Members(_intersection(db, args))
 
 
-@command("SDIFF", -2, ALL)
+@command("SDIFF", -2, ALL_KEYS)
 def sdiff(db: Database, args: Args) -> Reply:
     return Members(_difference(db, args))
 
 
-@command("SUNIONSTORE", -3, ALL, writes=True)
+@command("SUNIONSTORE", -3, ALL_KEYS, writes=True)
 def sunionstore(db: Database, args: Args) -> Reply:
     return _store(db, "sunionstore", args[0], _union(db, args[1:]))
 
 
-@command("SINTERSTORE", -3, ALL, writes=True)
+@command("SINTERSTORE", -3, ALL_KEYS, writes=True)
 def sinterstore(db: Database, args: Args) -> Reply:
     return _store(db, "sinterstore", args[0], _intersection(db, args[1:]))
 
 
-@command("SDIFFSTORE", -3, ALL, writes=True)
+@command("SDIFFSTORE", -3, ALL_KEYS, writes=True)
 def sdiffstore(db: Database, args: Args) -> Reply:
     return _store(db, "sdiffstore", args[0], _difference(db, args[1:]))
 
 
-@command("SINTERCARD", -3, Keys(counted_at=1))
+@command("SINTERCARD", -3, KeySpec(counted_at=1))
 def sintercard(db: Database, args: Args) -> Reply:
     count = natural(args[0], "ERR numkeys should be greater than 0")
     if not count:

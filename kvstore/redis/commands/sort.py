@@ -7,7 +7,7 @@ from operator import itemgetter
 
 from msgspec import Struct
 
-from kvstore.redis.arguments.registry import Args, Keys, command
+from kvstore.redis.arguments.registry import Args, KeySpec, command
 from kvstore.redis.commands.keys import delete
 from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_type
 from kvstore.redis.protocol.numbers import integer
@@ -18,7 +18,7 @@ from kvstore.redis.storage.elements import members, push
 from kvstore.work import paced
 
 # How many values follow each option.
-_VALUES = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
+_OPTION_ARITY = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
 # See `View.spend` for steps.
 _GETS_PER_STEP = 2
 # Charged per element, because many elements may share one long weight, which is parsed or compared each time.
@@ -43,18 +43,18 @@ class _Query(Struct):
     target: bytes | None = None
 
 
-def _read(options: Args, *, may_store: bool = True) -> _Query:
+def _parse_query(options: Args, *, may_store: bool = True) -> _Query:
     """Parse the options of SORT. Raises `CommandError`."""
-    query, at = _Query(), 0
-    while at < len(options):
-        option = options[at].upper()
-        if option not in _VALUES or (option == b"STORE" and not may_store):
+    query, pos = _Query(), 0
+    while pos < len(options):
+        option = options[pos].upper()
+        if option not in _OPTION_ARITY or (option == b"STORE" and not may_store):
             raise syntax_error()
-        size = _VALUES[option]
-        values = options[at + 1 : at + 1 + size]
-        if len(values) < size:
+        arity = _OPTION_ARITY[option]
+        values = options[pos + 1 : pos + 1 + arity]
+        if len(values) < arity:
             raise syntax_error()
-        at += 1 + size
+        pos += 1 + arity
         if option == b"ALPHA":
             query.is_alpha = True
         elif option == b"LIMIT":
@@ -71,13 +71,13 @@ def _read(options: Args, *, may_store: bool = True) -> _Query:
     return query
 
 
-def _keys(args: Args) -> Args:
+def _extract_keys(args: Args) -> Args:
     """Return the keys that SORT uses.
 
     If a pattern can refer to arbitrary keys, return none, so that access to the whole database is required.
     """
     try:
-        query = _read(args[2:])
+        query = _parse_query(args[2:])
     except CommandError:
         return args[1:2]
     if any(b"*" in pattern for pattern in (query.by, *query.gets)):
@@ -85,26 +85,26 @@ def _keys(args: Args) -> Args:
     return [args[1]] if query.target is None else [args[1], query.target]
 
 
-@command("SORT", -2, Keys(other=_keys), writes=True)
+@command("SORT", -2, KeySpec(other=_extract_keys), writes=True)
 def sort(db: Database, args: Args) -> Reply:
-    query = _read(args[1:])
-    found = _find(db, args[0], query)
+    query = _parse_query(args[1:])
+    values = _run_query(db, args[0], query)
     if query.target is None:
-        return found
-    if found:
-        push(db.replace(query.target, Kind.LIST), [value or b"" for value in found], is_left=False)
+        return values
+    if values:
+        push(db.replace(query.target, Kind.LIST), [value or b"" for value in values], is_left=False)
         db.notify("l", "sortstore", query.target)
     else:
         delete(db, (query.target,))
-    return len(found)
+    return len(values)
 
 
-@command("SORT_RO", -2, Keys(other=_keys))
+@command("SORT_RO", -2, KeySpec(other=_extract_keys))
 def sort_ro(db: Database, args: Args) -> Reply:
-    return _find(db, args[0], _read(args[1:], may_store=False))
+    return _run_query(db, args[0], _parse_query(args[1:], may_store=False))
 
 
-def _find(db: Database, name: bytes, query: _Query) -> Sequence[bytes | None]:
+def _run_query(db: Database, name: bytes, query: _Query) -> Sequence[bytes | None]:
     """Return the selected elements, or the values of their GET patterns."""
     key = db.find(name)
     if key is None:
@@ -115,7 +115,7 @@ def _find(db: Database, name: bytes, query: _Query) -> Sequence[bytes | None]:
     start = min(query.skipped, size)
     stop = size if query.limit < 0 else min(start + query.limit, size)
     if not query.keeps_order:
-        elements = _sorted(db, _elements(key, 0, size), query)[start:stop]
+        elements = _sort_by_weight(db, _elements(key, 0, size), query)[start:stop]
     elif key.kind == Kind.SET:  # sets have no order to preserve
         elements = db.shared.view.work.sorted(_elements(key, 0, size), reverse=query.is_reverse)[start:stop]
     elif query.is_reverse:
@@ -125,7 +125,7 @@ def _find(db: Database, name: bytes, query: _Query) -> Sequence[bytes | None]:
     if not query.gets:
         return elements
     db.shared.view.spend(len(elements) * len(query.gets) // _GETS_PER_STEP)
-    getters = [_values_of(db, pattern) for pattern in query.gets]
+    getters = [_build_getter(db, pattern) for pattern in query.gets]
     return [get(element) for element in elements for get in paced(getters, 1)]
 
 
@@ -138,28 +138,28 @@ def _elements(key: Key, start: int, stop: int) -> Iterable[bytes]:
     return [member for member, _ in key.table.items()]
 
 
-def _sorted(db: Database, elements: Iterable[bytes], query: _Query) -> list[bytes]:
+def _sort_by_weight(db: Database, elements: Iterable[bytes], query: _Query) -> list[bytes]:
     """Sort the elements by weight. Without ALPHA, raises `CommandError` if a weight is not a number."""
-    weight_of = _values_of(db, query.by)
+    get_weight = _build_getter(db, query.by)
 
-    def text(element: bytes) -> tuple[bool, bytes]:
-        weight = weight_of(element)
+    def alpha_key(element: bytes) -> tuple[bool, bytes]:
+        weight = get_weight(element)
         work.spend(len(weight or b"") // _DIGITS_PER_US)
         return weight is not None, weight or b""
 
-    def number(element: bytes) -> tuple[float, bytes]:
-        weight = weight_of(element) or b"0"
+    def numeric_key(element: bytes) -> tuple[float, bytes]:
+        weight = get_weight(element) or b"0"
         work.spend(len(weight) // _DIGITS_PER_US)
         # As in Redis, leading whitespace is allowed but trailing whitespace is not.
         score = scores.read_score(weight.lstrip(), "ERR One or more scores can't be converted into double")
         return score, element
 
-    work, weigh = db.shared.view.work, text if query.is_alpha else number
-    weighed = [(weigh(element), element) for element in work.each(list(elements), 2)]
-    return [element for _, element in work.sorted(weighed, itemgetter(0), query.is_reverse)]
+    work, sort_key = db.shared.view.work, alpha_key if query.is_alpha else numeric_key
+    weighted = [(sort_key(element), element) for element in work.each(list(elements), 2)]
+    return [element for _, element in work.sorted(weighted, itemgetter(0), query.is_reverse)]
 
 
-def _values_of(db: Database, pattern: bytes) -> Callable[[bytes], bytes | None]:
+def _build_getter(db: Database, pattern: bytes) -> Callable[[bytes], bytes | None]:
     """Return a function that resolves a BY or GET pattern for an element, giving None if there is no value.
 
     `#` is the element itself. Otherwise the element replaces the `*` to form the name of a string key, or of a hash if
@@ -167,15 +167,15 @@ def _values_of(db: Database, pattern: bytes) -> Callable[[bytes], bytes | None]:
     """
     if pattern == b"#":
         return lambda element: element
-    start, star, end = pattern.partition(b"*")
+    prefix, star, suffix = pattern.partition(b"*")
     if not star:
         return lambda element: None
-    middle, _, field = end.partition(b"->")
+    hash_suffix, _, field = suffix.partition(b"->")
 
-    def value_of(element: bytes) -> bytes | None:
-        key = db.find(start + element + (middle if field else end))
+    def get_value(element: bytes) -> bytes | None:
+        key = db.find(prefix + element + (hash_suffix if field else suffix))
         if key is None or key.kind != (Kind.HASH if field else Kind.STRING):
             return None
         return key.table.get(field) if field else key.value
 
-    return value_of
+    return get_value

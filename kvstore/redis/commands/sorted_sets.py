@@ -9,9 +9,9 @@ from itertools import islice
 from msgspec import Struct
 
 from kvstore.protocol.model import INT64_MAX
-from kvstore.redis.arguments.registry import ALL_BUT_LAST, TWO, Args, Keys, command
-from kvstore.redis.arguments.scans import cut, page
-from kvstore.redis.arguments.times import last_timeout, timeout
+from kvstore.redis.arguments.registry import ALL_BUT_LAST, TWO_KEYS, Args, KeySpec, command
+from kvstore.redis.arguments.scans import paginate, parse_scan_options
+from kvstore.redis.arguments.times import parse_timeout, parse_trailing_timeout
 from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_type
 from kvstore.redis.protocol.numbers import integer, natural, random_count, real, write_real
 from kvstore.redis.protocol.reply import NO_LIST, Pairs, Reply
@@ -48,7 +48,7 @@ from kvstore.redis.storage.scores import (
 from kvstore.redis.storage.table import ALWAYS_FEW, PASSED_PER_US
 from kvstore.work import paced
 
-_OPTIONS = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
+_ZADD_OPTIONS = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
@@ -56,11 +56,11 @@ _OPTIONS = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
 
 @command("ZADD", -4, writes=True)
 def zadd(db: Database, args: Args) -> Reply:
-    options, at = set(), 1
-    while at < len(args) and (option := args[at].upper()) in _OPTIONS:
+    options, pos = set(), 1
+    while pos < len(args) and (option := args[pos].upper()) in _ZADD_OPTIONS:
         options.add(option)
-        at += 1
-    scores, members = args[at::2], args[at + 1 :: 2]
+        pos += 1
+    scores, members = args[pos::2], args[pos + 1 :: 2]
     if not scores or len(scores) != len(members):
         raise syntax_error()
     if options and options >= {b"NX", b"XX"}:
@@ -70,13 +70,13 @@ def zadd(db: Database, args: Args) -> Reply:
     if b"INCR" in options:
         if len(scores) > 1:
             raise CommandError("ERR INCR option supports a single increment-element pair")
-        return _increase(db, args[0], members[0], read_score(scores[0]), options)
+        return _increment_score(db, args[0], members[0], read_score(scores[0]), options)
     packed = [pack(read_score(score)) for score in scores]
     key = db.make(args[0], Kind.SORTED_SET)
     added = changed = 0
     for member, new in zip(members, packed, strict=True):
         old = packed_of(key, member)
-        if new != old and not _is_refused(options, old, new):
+        if new != old and not _should_skip(options, old, new):
             put(key, member, new, old)
             added += old is None
             changed += 1
@@ -85,7 +85,7 @@ def zadd(db: Database, args: Args) -> Reply:
     return changed if b"CH" in options else added
 
 
-def _is_refused(options: Set[bytes], old: bytes | None, new: bytes) -> bool:
+def _should_skip(options: Set[bytes], old: bytes | None, new: bytes) -> bool:
     """Return whether the NX, XX, GT or LT option prevents this score update."""
     if old is None:
         return b"XX" in options
@@ -94,10 +94,10 @@ def _is_refused(options: Set[bytes], old: bytes | None, new: bytes) -> bool:
 
 @command("ZINCRBY", 4, writes=True)
 def zincrby(db: Database, args: Args) -> Reply:
-    return _increase(db, args[0], args[2], read_score(args[1]), frozenset())
+    return _increment_score(db, args[0], args[2], read_score(args[1]), frozenset())
 
 
-def _increase(db: Database, name: bytes, member: bytes, increment: float, options: Set[bytes]) -> float | None:
+def _increment_score(db: Database, name: bytes, member: bytes, increment: float, options: Set[bytes]) -> float | None:
     """Increment a member's score and return the new score, or None if the options prevent the update."""
     key = db.make(name, Kind.SORTED_SET)
     old = packed_of(key, member)
@@ -107,7 +107,7 @@ def _increase(db: Database, name: bytes, member: bytes, increment: float, option
     if math.isnan(score):
         raise CommandError("ERR resulting score is not a number (NaN)")
     new = pack(score)
-    if _is_refused(options, old, new):
+    if _should_skip(options, old, new):
         return None
     if new != old:
         put(key, member, new, old)
@@ -116,14 +116,14 @@ def _increase(db: Database, name: bytes, member: bytes, increment: float, option
 
 
 # Removing the lowest member costs a seek for its successor, so a ZREM of more members than this removes it last.
-_REMOVED_IN_ORDER_MAX = 256
+_ZREM_IN_ORDER_MAX = 256
 
 
 @command("ZREM", -3, writes=True)
 def zrem(db: Database, args: Args) -> Reply:
     key = db.find(args[0], Kind.SORTED_SET)
     members = args[1:]
-    if key is not None and len(members) > _REMOVED_IN_ORDER_MAX:
+    if key is not None and len(members) > _ZREM_IN_ORDER_MAX:
         lowest = next(scan(key))[0]
         members = db.shared.view.work.sorted(members, key=lambda member: member == lowest)
     removed = 0 if key is None else sum([remove(key, member) for member in members])
@@ -158,14 +158,14 @@ def zrandmember(db: Database, args: Args) -> Reply:
         if key is not None and key.table.was_cut:
             return choose(key, -1, db.shared.random)[0][0]
         return None if key is None else key.table.choose(db.shared.random(), MEMBER)[0][len(MEMBER) :]
-    wanted, with_scores = random_count(args[1]), len(args) > 2
+    sample_size, with_scores = random_count(args[1]), len(args) > 2
     if len(args) > 3 or (with_scores and args[2].upper() != b"WITHSCORES"):
         raise syntax_error()
-    if with_scores and abs(wanted) > INT64_MAX // 2:
+    if with_scores and abs(sample_size) > INT64_MAX // 2:
         raise CommandError("ERR value is out of range")
     key = db.find(args[0], Kind.SORTED_SET)
-    found = [] if key is None else choose(key, wanted, db.shared.random)
-    chosen = db.shared.view.work.each(found, 2)
+    sample = [] if key is None else choose(key, sample_size, db.shared.random)
+    chosen = db.shared.view.work.each(sample, 2)
     if with_scores:
         return Pairs([(member, unpack(packed)) for member, packed in chosen])
     return [member for member, _ in chosen]
@@ -174,31 +174,31 @@ def zrandmember(db: Database, args: Args) -> Reply:
 @command("ZSCAN", -3)
 def zscan(db: Database, args: Args) -> Reply:
     # As in Redis, validate the cursor first, and the options only if the key exists.
-    page(db.shared.view, args[1:2])
+    parse_scan_options(db.shared.view, args[1:2])
     key = db.find(args[0], Kind.SORTED_SET)
     if key is None:
         return [b"0", []]
-    wanted = page(db.shared.view, args[1:])
-    if wanted.kind:
+    options = parse_scan_options(db.shared.view, args[1:])
+    if options.kind:
         raise syntax_error()
     if key.table.is_small:
-        found, cursor = dict(scan(key)), b"0"
+        scores, cursor = dict(scan(key)), b"0"
     else:
         # Scan by member rather than by score, so that a score update cannot make the scan miss a member.
-        members = key.table.scan(max(wanted.start, MEMBER))
-        page_of = dict(islice(members, wanted.count + 1))
-        names, cursor = cut(page_of, wanted.count)
-        values = ((name[len(MEMBER) :], page_of[name]) for name in names)
-        found = {member: value[:SCORE_BYTES] for member, value in values if not is_stale(key, member, value)}
-    fitting = [member for member in found if wanted.fits(member)]
-    return [cursor, [part for member in fitting for part in (member, write_real(unpack(found[member])))]]
+        members = key.table.scan(max(options.start, MEMBER))
+        candidates = dict(islice(members, options.count + 1))
+        names, cursor = paginate(candidates, options.count)
+        values = ((name[len(MEMBER) :], candidates[name]) for name in names)
+        scores = {member: value[:SCORE_BYTES] for member, value in values if not is_stale(key, member, value)}
+    matches = [member for member in scores if options.fits(member)]
+    return [cursor, [part for member in matches for part in (member, write_real(unpack(scores[member])))]]
 
 
 # --- ranges: by rank, by score or lexicographic ---
 # Redis leaves lexicographic ranges unspecified unless all scores are equal. Here they work for any scores.
 
-_Ends = tuple[bytes, bytes]
-_Select = Callable[[Key], Iterable[Scored]]
+_Bounds = tuple[bytes, bytes]
+_Selector = Callable[[Key], Iterable[Scored]]
 _RANK, _SCORE, _LEX = b"", b"BYSCORE", b"BYLEX"
 _AFTER_MEMBERS = b"u"
 
@@ -206,33 +206,35 @@ _AFTER_MEMBERS = b"u"
 # --- range bounds -----------------------------------------------------------------------------------------------------
 
 
-def _score_ends(low: bytes, high: bytes) -> _Ends:
+def _parse_score_range(low: bytes, high: bytes) -> _Bounds:
     """Parse a score range into table names `[start, end)`. Raises `CommandError`.
 
     A `(` prefix makes a bound exclusive.
     """
-    start, end = _score(low), _score(high)
-    return SCORE + (_next(start) if low[:1] == b"(" else start), SCORE + (end if high[:1] == b"(" else _next(end))
+    start, end = _parse_score_bound(low), _parse_score_bound(high)
+    return SCORE + (_next_score(start) if low[:1] == b"(" else start), SCORE + (
+        end if high[:1] == b"(" else _next_score(end)
+    )
 
 
-def _score(text: bytes) -> bytes:
+def _parse_score_bound(text: bytes) -> bytes:
     number = text.removeprefix(b"(").lstrip() or b"0"  # Redis parses an empty string as 0
     return pack(real(number, "ERR min or max is not a float"))
 
 
-def _next(packed: bytes) -> bytes:
+def _next_score(packed: bytes) -> bytes:
     return (int.from_bytes(packed, "big") + 1).to_bytes(8, "big")
 
 
-def _member_ends(low: bytes, high: bytes) -> _Ends:
+def _parse_lex_range(low: bytes, high: bytes) -> _Bounds:
     """Parse a lexicographic range into table names `[start, end)`. Raises `CommandError`.
 
     A bound starts with `[` (inclusive) or `(` (exclusive). `-` and `+` mean unbounded.
     """
-    return _member(low, b"("), _member(high, b"[")
+    return _parse_lex_bound(low, b"("), _parse_lex_bound(high, b"[")
 
 
-def _member(text: bytes, after: bytes) -> bytes:
+def _parse_lex_bound(text: bytes, after_marker: bytes) -> bytes:
     """Return the table name for one bound. If it starts with `after_marker`, the name sorts just after the member."""
     if text == b"-":
         return MEMBER
@@ -240,32 +242,34 @@ def _member(text: bytes, after: bytes) -> bytes:
         return _AFTER_MEMBERS
     if text[:1] not in (b"(", b"["):
         raise CommandError("ERR min or max not valid string range item")
-    return MEMBER + text[1:] + (b"\0" if text[:1] == after else b"")
+    return MEMBER + text[1:] + (b"\0" if text[:1] == after_marker else b"")
 
 
-_ALL_SCORES = _score_ends(b"-inf", b"inf")
-_ALL_MEMBERS = _member_ends(b"-", b"+")
+_ALL_SCORES = _parse_score_range(b"-inf", b"inf")
+_ALL_MEMBERS = _parse_lex_range(b"-", b"+")
 
 
 # --- reading ----------------------------------------------------------------------------------------------------------
 
 
-def _selection(args: Args, by: bytes, *, reverse: bool, is_open: bool, stores: bool = False) -> tuple[_Select, bool]:
+def _parse_selector(
+    args: Args, by: bytes, *, reverse: bool, is_generic: bool, stores: bool = False
+) -> tuple[_Selector, bool]:
     """Parse range bounds and options. Return a function that selects the members, and the WITHSCORES flag.
 
     With `is_generic` (ZRANGE and ZRANGESTORE), options may override `by` and `reverse`. Raises `CommandError`.
     """
-    skipped, limit, with_scores = 0, -1, False
+    offset, limit, with_scores = 0, -1, False
     options = iter(args[2:])
     for argument in options:
         option = argument.upper()
         if option == b"WITHSCORES" and not stores:
             with_scores = True
         elif option == b"LIMIT" and len(numbers := list(islice(options, 2))) == 2:
-            skipped, limit = integer(numbers[0]), integer(numbers[1])
-        elif option == b"REV" and is_open and not reverse:
+            offset, limit = integer(numbers[0]), integer(numbers[1])
+        elif option == b"REV" and is_generic and not reverse:
             reverse = True
-        elif option in (_SCORE, _LEX) and is_open and by == _RANK:
+        elif option in (_SCORE, _LEX) and is_generic and by == _RANK:
             by = option
         else:
             raise syntax_error()
@@ -278,46 +282,46 @@ def _selection(args: Args, by: bytes, *, reverse: bool, is_open: bool, stores: b
         return lambda key: ranked(key, *span(key, first, last), reverse=reverse), with_scores
     low, high = (args[1], args[0]) if reverse else args[:2]
     if by == _SCORE:
-        ends = _score_ends(low, high)
-        return lambda key: _score_page(key, ends, skipped, limit, reverse=reverse), with_scores
-    ends = _member_ends(low, high)
-    return lambda key: _member_page(key, ends, skipped, limit, reverse=reverse), with_scores
+        bounds = _parse_score_range(low, high)
+        return lambda key: _score_page(key, bounds, offset, limit, reverse=reverse), with_scores
+    bounds = _parse_lex_range(low, high)
+    return lambda key: _lex_page(key, bounds, offset, limit, reverse=reverse), with_scores
 
 
-def _score_page(key: Key, ends: _Ends, skipped: int, limit: int, *, reverse: bool) -> Iterable[Scored]:
+def _score_page(key: Key, bounds: _Bounds, offset: int, limit: int, *, reverse: bool) -> Iterable[Scored]:
     """Return the members in a score range, applying `LIMIT offset limit`."""
-    if not key.table.is_far(skipped):
-        return _cut(scan(key, *ends, reverse=reverse), skipped, limit)
-    low, high = rank_of(key, ends[0]), rank_of(key, ends[1])
+    if not key.table.is_far(offset):
+        return _apply_limit(scan(key, *bounds, reverse=reverse), offset, limit)
+    low, high = rank_of(key, bounds[0]), rank_of(key, bounds[1])
     start, stop = (count(key) - high, count(key) - low) if reverse else (low, high)
-    return ranked(key, start + skipped, stop if limit < 0 else min(stop, start + skipped + limit), reverse=reverse)
+    return ranked(key, start + offset, stop if limit < 0 else min(stop, start + offset + limit), reverse=reverse)
 
 
-def _member_page(key: Key, ends: _Ends, skipped: int, limit: int, *, reverse: bool) -> Iterable[Scored]:
+def _lex_page(key: Key, bounds: _Bounds, offset: int, limit: int, *, reverse: bool) -> Iterable[Scored]:
     """Return the members in a lexicographic range, applying `LIMIT offset limit`."""
-    if key.table.is_far(skipped) and (scored := by_score(key, *ends)):
-        return _score_page(key, scored, skipped, limit, reverse=reverse)
-    return _cut(by_name(key, *ends, reverse=reverse), skipped, limit)
+    if key.table.is_far(offset) and (score_bounds := by_score(key, *bounds)):
+        return _score_page(key, score_bounds, offset, limit, reverse=reverse)
+    return _apply_limit(by_name(key, *bounds, reverse=reverse), offset, limit)
 
 
-def _cut(found: Iterator[Scored], skipped: int, limit: int) -> Iterable[Scored]:
-    if skipped < 0:
+def _apply_limit(members: Iterator[Scored], offset: int, limit: int) -> Iterable[Scored]:
+    if offset < 0:
         return []
-    return islice(found, skipped, None if limit < 0 else min(skipped + limit, INT64_MAX))
+    return islice(members, offset, None if limit < 0 else min(offset + limit, INT64_MAX))
 
 
-def _range(db: Database, args: Args, by: bytes = _RANK, *, reverse: bool = False, is_open: bool = False) -> Reply:
-    select, with_scores = _selection(args[1:], by, reverse=reverse, is_open=is_open)
+def _range(db: Database, args: Args, by: bytes = _RANK, *, reverse: bool = False, is_generic: bool = False) -> Reply:
+    select, with_scores = _parse_selector(args[1:], by, reverse=reverse, is_generic=is_generic)
     key = db.find(args[0], Kind.SORTED_SET)
-    found = [] if key is None else select(key)
+    members = [] if key is None else select(key)
     if with_scores:
-        return Pairs([(member, unpack(packed)) for member, packed in found])
-    return [member for member, _ in found]
+        return Pairs([(member, unpack(packed)) for member, packed in members])
+    return [member for member, _ in members]
 
 
 @command("ZRANGE", -4)
 def zrange(db: Database, args: Args) -> Reply:
-    return _range(db, args, is_open=True)
+    return _range(db, args, is_generic=True)
 
 
 @command("ZREVRANGE", -4)
@@ -345,9 +349,9 @@ def zrevrangebylex(db: Database, args: Args) -> Reply:
     return _range(db, args, _LEX, reverse=True)
 
 
-@command("ZRANGESTORE", -5, TWO, writes=True)
+@command("ZRANGESTORE", -5, TWO_KEYS, writes=True)
 def zrangestore(db: Database, args: Args) -> Reply:
-    select, _ = _selection(args[2:], _RANK, reverse=False, is_open=True, stores=True)
+    select, _ = _parse_selector(args[2:], _RANK, reverse=False, is_generic=True, stores=True)
     key = db.find(args[1], Kind.SORTED_SET)
     return store(db, args[0], [] if key is None else list(select(key)), "zrangestore")
 
@@ -357,21 +361,21 @@ def zrangestore(db: Database, args: Args) -> Reply:
 
 @command("ZCOUNT", 4)
 def zcount(db: Database, args: Args) -> Reply:
-    ends = _score_ends(args[1], args[2])
+    bounds = _parse_score_range(args[1], args[2])
     key = db.find(args[0], Kind.SORTED_SET)
-    return count(key) if key is None or ends == _ALL_SCORES else count_between(key, *ends)
+    return count(key) if key is None or bounds == _ALL_SCORES else count_between(key, *bounds)
 
 
 @command("ZLEXCOUNT", 4)
 def zlexcount(db: Database, args: Args) -> Reply:
-    ends = _member_ends(args[1], args[2])
+    bounds = _parse_lex_range(args[1], args[2])
     key = db.find(args[0], Kind.SORTED_SET)
-    if key is None or ends == _ALL_MEMBERS:
+    if key is None or bounds == _ALL_MEMBERS:
         return count(key)
-    scored = by_score(key, *ends) if key.table.has_counts else None
-    if scored:
-        return count_between(key, *scored)
-    return sum(1 for _ in by_name(key, *ends)) if key.table.was_cut else key.table.count_between(*ends)
+    score_bounds = by_score(key, *bounds) if key.table.has_counts else None
+    if score_bounds:
+        return count_between(key, *score_bounds)
+    return sum(1 for _ in by_name(key, *bounds)) if key.table.was_cut else key.table.count_between(*bounds)
 
 
 def _rank(db: Database, args: Args, *, reverse: bool) -> int | None:
@@ -413,28 +417,28 @@ def zremrangebyrank(db: Database, args: Args) -> Reply:
 
 @command("ZREMRANGEBYSCORE", 4, writes=True)
 def zremrangebyscore(db: Database, args: Args) -> Reply:
-    ends = _score_ends(args[1], args[2])
+    bounds = _parse_score_range(args[1], args[2])
     key = db.find(args[0], Kind.SORTED_SET)
     if key is not None and not key.table.is_small:
-        return remove_between(db, key, *ends, "zremrangebyscore")
-    run = [] if key is None else list(scan(key, *ends))
-    if key is not None and run:
-        remove_run(db, key, run, "zremrangebyscore")
-    return len(run)
+        return remove_between(db, key, *bounds, "zremrangebyscore")
+    members = [] if key is None else list(scan(key, *bounds))
+    if key is not None and members:
+        remove_run(db, key, members, "zremrangebyscore")
+    return len(members)
 
 
 @command("ZREMRANGEBYLEX", 4, writes=True)
 def zremrangebylex(db: Database, args: Args) -> Reply:
-    ends = _member_ends(args[1], args[2])
+    bounds = _parse_lex_range(args[1], args[2])
     key = db.find(args[0], Kind.SORTED_SET)
-    if key is not None and not key.table.is_small and (scored := by_score(key, *ends)):
-        return remove_between(db, key, *scored, "zremrangebylex")
-    found = [] if key is None else list(by_name(key, *ends))
-    if key is not None and found:
+    if key is not None and not key.table.is_small and (score_bounds := by_score(key, *bounds)):
+        return remove_between(db, key, *score_bounds, "zremrangebylex")
+    members = [] if key is None else list(by_name(key, *bounds))
+    if key is not None and members:
         db.notify("z", "zremrangebylex", args[0])
-        for member, _ in found:
+        for member, _ in members:
             remove(key, member)
-    return len(found)
+    return len(members)
 
 
 # --- popping ---
@@ -454,8 +458,8 @@ def _pop_command(db: Database, args: Args, *, is_highest: bool) -> Reply:
     if len(args) > 2:
         raise syntax_error()
     if len(args) == 1:
-        found = _pop(db, args[0], 1, is_highest=is_highest)
-        return found[0] if found else []
+        popped = _pop(db, args[0], 1, is_highest=is_highest)
+        return popped[0] if popped else []
     size = natural(args[1], "ERR value is out of range, must be positive")
     return Pairs(_pop(db, args[0], size, is_highest=is_highest))
 
@@ -470,58 +474,58 @@ def zpopmax(db: Database, args: Args) -> Reply:
     return _pop_command(db, args, is_highest=True)
 
 
-def _pop_first_found(db: Database, args: Args, *, is_highest: bool) -> Reply:
-    timeout(args[-1])
+def _pop_first_nonempty(db: Database, args: Args, *, is_highest: bool) -> Reply:
+    parse_timeout(args[-1])
     for name in args[:-1]:
-        found = _pop(db, name, 1, is_highest=is_highest)
-        if found:
-            return [name, *found[0]]
+        popped = _pop(db, name, 1, is_highest=is_highest)
+        if popped:
+            return [name, *popped[0]]
     return NO_LIST
 
 
-@command("BZPOPMIN", -3, ALL_BUT_LAST, writes=True, waits=last_timeout)
+@command("BZPOPMIN", -3, ALL_BUT_LAST, writes=True, waits=parse_trailing_timeout)
 def bzpopmin(db: Database, args: Args) -> Reply:
-    return _pop_first_found(db, args, is_highest=False)
+    return _pop_first_nonempty(db, args, is_highest=False)
 
 
-@command("BZPOPMAX", -3, ALL_BUT_LAST, writes=True, waits=last_timeout)
+@command("BZPOPMAX", -3, ALL_BUT_LAST, writes=True, waits=parse_trailing_timeout)
 def bzpopmax(db: Database, args: Args) -> Reply:
-    return _pop_first_found(db, args, is_highest=True)
+    return _pop_first_nonempty(db, args, is_highest=True)
 
 
-def _pop_from_several(db: Database, args: Args, wait: bytes = b"0") -> Reply:
-    names = natural(args[0], "ERR numkeys should be greater than 0", 1)
-    end = args[names + 1].upper() if len(args) > names + 1 else b""
-    options = args[names + 2 :]
+def _multi_pop(db: Database, args: Args, timeout_arg: bytes = b"0") -> Reply:
+    key_count = natural(args[0], "ERR numkeys should be greater than 0", 1)
+    end = args[key_count + 1].upper() if len(args) > key_count + 1 else b""
+    options = args[key_count + 2 :]
     if end not in (b"MIN", b"MAX") or (options and (len(options) == 1 or options[0].upper() != b"COUNT")):
         raise syntax_error()
     size = natural(options[1], "ERR count should be greater than 0", 1) if options else 1
     if len(options) > 2:
         raise syntax_error()
-    timeout(wait)
-    for name in args[1 : names + 1]:
-        found = _pop(db, name, size, is_highest=end == b"MAX")
-        if found:
-            return [name, found]
+    parse_timeout(timeout_arg)
+    for name in args[1 : key_count + 1]:
+        popped = _pop(db, name, size, is_highest=end == b"MAX")
+        if popped:
+            return [name, popped]
     return NO_LIST
 
 
-@command("ZMPOP", -4, Keys(counted_at=1), writes=True)
+@command("ZMPOP", -4, KeySpec(counted_at=1), writes=True)
 def zmpop(db: Database, args: Args) -> Reply:
-    return _pop_from_several(db, args)
+    return _multi_pop(db, args)
 
 
-@command("BZMPOP", -5, Keys(counted_at=2), writes=True, waits=lambda args: timeout(args[1]))
+@command("BZMPOP", -5, KeySpec(counted_at=2), writes=True, waits=lambda args: parse_timeout(args[1]))
 def bzmpop(db: Database, args: Args) -> Reply:
-    return _pop_from_several(db, args[1:], args[0])
+    return _multi_pop(db, args[1:], args[0])
 
 
 # --- union, intersection and difference ---
 # Members of plain sets have a score of 1. Floating-point sums depend on the order of addition, so smaller sets are
 # added first, as in Redis.
 
-_SOURCES = Keys(counted_at=1)
-_TARGET_AND_SOURCES = Keys(1, 1, counted_at=2)
+_SOURCES = KeySpec(counted_at=1)
+_TARGET_AND_SOURCES = KeySpec(1, 1, counted_at=2)
 
 
 # --- arguments --------------------------------------------------------------------------------------------------------
@@ -547,7 +551,7 @@ class _Source:
                 yield member, self.weight
         else:
             for member, packed in in_any_order(self._key):
-                yield member, _or_zero(self.weight * unpack(packed))
+                yield member, _nan_to_zero(self.weight * unpack(packed))
 
     def get(self, member: bytes) -> float | None:
         """Return the score of a member, or None."""
@@ -557,13 +561,13 @@ class _Source:
         return None if score is None else self.weight * score
 
 
-def _or_zero(score: float) -> float:
+def _nan_to_zero(score: float) -> float:
     """Replace NaN, which results from `inf * 0` or `inf - inf`, with 0."""
     return 0.0 if math.isnan(score) else score
 
 
 def _sum(left: float, right: float) -> float:
-    return _or_zero(left + right)
+    return _nan_to_zero(left + right)
 
 
 _AGGREGATES: dict[bytes, Callable[[float, float], float]] = {b"SUM": _sum, b"MIN": min, b"MAX": max}
@@ -578,18 +582,18 @@ class _Query(Struct):
     limit: int = 0
 
 
-def _query(db: Database, name: str, args: Args, *allowed: bytes) -> _Query:
+def _parse_query(db: Database, name: str, args: Args, *allowed: bytes) -> _Query:
     """Parse `numkeys key [key ...]`, followed by any of the `allowed` options. Raises `CommandError`."""
-    size = integer(args[0])
-    if size < 1:
+    key_count = integer(args[0])
+    if key_count < 1:
         raise CommandError(f"ERR at least 1 input key is needed for '{name}' command")
-    if size > len(args) - 1:
+    if key_count > len(args) - 1:
         raise syntax_error()
-    keys = [db.find(key) for key in args[1 : size + 1]]
+    keys = [db.find(key) for key in args[1 : key_count + 1]]
     if any(key is not None and key.kind not in (Kind.SET, Kind.SORTED_SET) for key in paced(keys, 1)):
         raise wrong_type()
     query = _Query([_Source(key) for key in paced(keys, 2)])
-    options = iter(args[size + 1 :])
+    options = iter(args[key_count + 1 :])
     for argument in options:
         option = argument.upper()
         if option not in allowed:
@@ -597,8 +601,8 @@ def _query(db: Database, name: str, args: Args, *allowed: bytes) -> _Query:
         if option == b"WITHSCORES":
             query.with_scores = True
             continue
-        values = list(islice(options, size if option == b"WEIGHTS" else 1))
-        if option == b"WEIGHTS" and len(values) == size:
+        values = list(islice(options, key_count if option == b"WEIGHTS" else 1))
+        if option == b"WEIGHTS" and len(values) == key_count:
             for source, value in zip(query.sources, values, strict=True):
                 source.weight = read_score(value, "ERR weight value is not a float")
         elif option == b"AGGREGATE" and values and values[0].upper() in _AGGREGATES:
@@ -613,13 +617,13 @@ def _query(db: Database, name: str, args: Args, *allowed: bytes) -> _Query:
 # --- replies ----------------------------------------------------------------------------------------------------------
 
 
-def _by_size(query: _Query) -> list[_Source]:
+def _sources_by_size(query: _Query) -> list[_Source]:
     return sorted(query.sources, key=lambda source: source.size)
 
 
 def _union(query: _Query) -> dict[bytes, float]:
     scores: dict[bytes, float] = {}
-    for source in paced(_by_size(query), 1):
+    for source in paced(_sources_by_size(query), 1):
         for member, score in source.items():
             old = scores.get(member)
             scores[member] = score if old is None else query.aggregate(old, score)
@@ -628,7 +632,7 @@ def _union(query: _Query) -> dict[bytes, float]:
 
 def _intersection(query: _Query) -> Iterator[tuple[bytes, float]]:
     """Yield the members common to all sets, in O(size of the smallest set * number of sets)."""
-    smallest, *others = _by_size(query)
+    smallest, *others = _sources_by_size(query)
     for member, total in smallest.items():
         for other in others:
             score = other.get(member)
@@ -642,20 +646,24 @@ def _intersection(query: _Query) -> Iterator[tuple[bytes, float]]:
 def _difference(db: Database, query: _Query) -> dict[bytes, float]:
     """Return the members of the first set that are in none of the others."""
     first, *others = query.sources
-    left = dict(first.items())
-    for other in db.shared.view.work.each(others, 2 + len(left) // PASSED_PER_US):
-        if other.size < len(left):
-            gone = [member for member, _ in other.items()]
+    remaining = dict(first.items())
+    for other in db.shared.view.work.each(others, 2 + len(remaining) // PASSED_PER_US):
+        if other.size < len(remaining):
+            excluded = [member for member, _ in other.items()]
         else:
-            gone = [member for member in left if other.get(member) is not None]
-        for member in gone:
-            left.pop(member, None)
-    return left
+            excluded = [member for member in remaining if other.get(member) is not None]
+        for member in excluded:
+            remaining.pop(member, None)
+    return remaining
 
 
-def _reply(db: Database, query: _Query, scores: dict[bytes, float]) -> Reply:
-    found = db.shared.view.work.sorted([(score, member) for member, score in scores.items()])
-    return Pairs([(member, score) for score, member in found]) if query.with_scores else [member for _, member in found]
+def _build_reply(db: Database, query: _Query, scores: dict[bytes, float]) -> Reply:
+    ordered = db.shared.view.work.sorted([(score, member) for member, score in scores.items()])
+    return (
+        Pairs([(member, score) for score, member in ordered])
+        if query.with_scores
+        else [member for _, member in ordered]
+    )
 
 
 def _store(db: Database, name: bytes, scores: dict[bytes, float], event: str) -> int:
@@ -664,41 +672,41 @@ def _store(db: Database, name: bytes, scores: dict[bytes, float], event: str) ->
 
 @command("ZUNION", -3, _SOURCES)
 def zunion(db: Database, args: Args) -> Reply:
-    query = _query(db, "zunion", args, b"WEIGHTS", b"AGGREGATE", b"WITHSCORES")
-    return _reply(db, query, _union(query))
+    query = _parse_query(db, "zunion", args, b"WEIGHTS", b"AGGREGATE", b"WITHSCORES")
+    return _build_reply(db, query, _union(query))
 
 
 @command("ZINTER", -3, _SOURCES)
 def zinter(db: Database, args: Args) -> Reply:
-    query = _query(db, "zinter", args, b"WEIGHTS", b"AGGREGATE", b"WITHSCORES")
-    return _reply(db, query, dict(_intersection(query)))
+    query = _parse_query(db, "zinter", args, b"WEIGHTS", b"AGGREGATE", b"WITHSCORES")
+    return _build_reply(db, query, dict(_intersection(query)))
 
 
 @command("ZDIFF", -3, _SOURCES)
 def zdiff(db: Database, args: Args) -> Reply:
-    query = _query(db, "zdiff", args, b"WITHSCORES")
-    return _reply(db, query, _difference(db, query))
+    query = _parse_query(db, "zdiff", args, b"WITHSCORES")
+    return _build_reply(db, query, _difference(db, query))
 
 
 @command("ZINTERCARD", -3, _SOURCES)
 def zintercard(db: Database, args: Args) -> Reply:
-    query = _query(db, "zintercard", args, b"LIMIT")
+    query = _parse_query(db, "zintercard", args, b"LIMIT")
     return sum(1 for _ in islice(_intersection(query), query.limit or None))
 
 
 @command("ZUNIONSTORE", -4, _TARGET_AND_SOURCES, writes=True)
 def zunionstore(db: Database, args: Args) -> Reply:
-    query = _query(db, "zunionstore", args[1:], b"WEIGHTS", b"AGGREGATE")
+    query = _parse_query(db, "zunionstore", args[1:], b"WEIGHTS", b"AGGREGATE")
     return _store(db, args[0], _union(query), "zunionstore")
 
 
 @command("ZINTERSTORE", -4, _TARGET_AND_SOURCES, writes=True)
 def zinterstore(db: Database, args: Args) -> Reply:
-    query = _query(db, "zinterstore", args[1:], b"WEIGHTS", b"AGGREGATE")
+    query = _parse_query(db, "zinterstore", args[1:], b"WEIGHTS", b"AGGREGATE")
     return _store(db, args[0], dict(_intersection(query)), "zinterstore")
 
 
 @command("ZDIFFSTORE", -4, _TARGET_AND_SOURCES, writes=True)
 def zdiffstore(db: Database, args: Args) -> Reply:
-    query = _query(db, "zdiffstore", args[1:])
+    query = _parse_query(db, "zdiffstore", args[1:])
     return _store(db, args[0], _difference(db, query), "zdiffstore")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
-from kvstore.redis.arguments.registry import ALL, TWO, Args, Keys, command
-from kvstore.redis.arguments.times import deadline, is_time_option
+from kvstore.redis.arguments.registry import ALL_KEYS, TWO_KEYS, Args, KeySpec, command
+from kvstore.redis.arguments.times import is_expiry_option, parse_deadline
 from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_count
 from kvstore.redis.protocol.numbers import decimal_sum, integer
 from kvstore.redis.protocol.reply import Reply
@@ -18,19 +18,19 @@ from kvstore.redis.storage.database import (
 )
 from kvstore.work import Work, pace, paced
 
-_PAIRS = Keys(1, -1, 2)
+_KEY_VALUE_PAIRS = KeySpec(1, -1, 2)
 _DIGITS_PER_STEP = 512  # see `View.spend`
 
 
-def value_of(db: Database, name: bytes) -> bytes | None:
+def get_string(db: Database, name: bytes) -> bytes | None:
     """Return the value of a string, or None if there is no such key. Raises `CommandError(WRONGTYPE)`."""
     key = db.find(name, Kind.STRING)
     return None if key is None else key.value
 
 
-def span(first: int, last: int, size: int) -> tuple[int, int]:
+def clamp_range(first: int, last: int, size: int) -> tuple[int, int]:
     """Convert an inclusive index range to `[start, end)` within `size`. Negative indexes count from the end."""
-    start, last = (max(0, place + size if place < 0 else place) for place in (first, last))
+    start, last = (max(0, index + size if index < 0 else index) for index in (first, last))
     end = min(size, last + 1)
     return min(start, end), end
 
@@ -40,28 +40,28 @@ def span(first: int, last: int, size: int) -> tuple[int, int]:
 
 @command("GET", 2)
 def get(db: Database, args: Args) -> Reply:
-    return value_of(db, args[0])
+    return get_string(db, args[0])
 
 
-@command("MGET", -2, ALL)
+@command("MGET", -2, ALL_KEYS)
 def mget(db: Database, args: Args) -> Reply:
-    found = [db.find(name) for name in args]
-    return [key.value if key is not None and key.kind == Kind.STRING else None for key in found]
+    keys = [db.find(name) for name in args]
+    return [key.value if key is not None and key.kind == Kind.STRING else None for key in keys]
 
 
 @command("STRLEN", 2)
 def strlen(db: Database, args: Args) -> Reply:
-    return len(value_of(db, args[0]) or b"")
+    return len(get_string(db, args[0]) or b"")
 
 
 @command("GETRANGE", 4)
 @command("SUBSTR", 4)
 def getrange(db: Database, args: Args) -> Reply:
     first, last = integer(args[1]), integer(args[2])
-    value = value_of(db, args[0]) or b""
+    value = get_string(db, args[0]) or b""
     if first < 0 and last < 0 and first > last:
         return b""
-    return value[slice(*span(first, last, len(value)))]
+    return value[slice(*clamp_range(first, last, len(value)))]
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
@@ -91,13 +91,13 @@ def set_(db: Database, args: Args) -> Reply:
             returns_old = True
         elif option == b"KEEPTTL" and not time_option:
             keeps_ttl = True
-        elif is_time_option(option) and not time_option and not keeps_ttl:
+        elif is_expiry_option(option) and not time_option and not keeps_ttl:
             time_option, time = option, next(options, b"")
             if not time:
                 raise syntax_error()
         else:
             raise syntax_error()
-    deadline_ms = deadline(db, "set", time_option, time) if time_option else 0
+    deadline_ms = parse_deadline(db, "set", time_option, time) if time_option else 0
     old = db.find(name, Kind.STRING if returns_old else 0)
     old_value = old.value if old is not None and returns_old else None
     if (condition == b"NX" and old is not None) or (condition == b"XX" and old is None):
@@ -118,19 +118,19 @@ def setnx(db: Database, args: Args) -> Reply:
 
 @command("SETEX", 4, writes=True)
 def setex(db: Database, args: Args) -> Reply:
-    _set(db, args[0], args[2], deadline(db, "setex", b"EX", args[1]))
+    _set(db, args[0], args[2], parse_deadline(db, "setex", b"EX", args[1]))
     return "OK"
 
 
 @command("PSETEX", 4, writes=True)
 def psetex(db: Database, args: Args) -> Reply:
-    _set(db, args[0], args[2], deadline(db, "psetex", b"PX", args[1]))
+    _set(db, args[0], args[2], parse_deadline(db, "psetex", b"PX", args[1]))
     return "OK"
 
 
 @command("GETSET", 3, writes=True)
 def getset(db: Database, args: Args) -> Reply:
-    old = value_of(db, args[0])
+    old = get_string(db, args[0])
     _set(db, args[0], args[1])
     return old
 
@@ -149,8 +149,8 @@ def getdel(db: Database, args: Args) -> Reply:
 def getex(db: Database, args: Args) -> Reply:
     option = args[1].upper() if len(args) > 1 else b""
     deadline_ms = 0
-    if len(args) == 3 and is_time_option(option):
-        deadline_ms = deadline(db, "getex", option, args[2])
+    if len(args) == 3 and is_expiry_option(option):
+        deadline_ms = parse_deadline(db, "getex", option, args[2])
     elif len(args) > 2 or option not in (b"", b"PERSIST"):
         raise syntax_error()
     key = db.find(args[0], Kind.STRING)
@@ -167,7 +167,7 @@ def getex(db: Database, args: Args) -> Reply:
     return key.value
 
 
-@command("MSET", -3, _PAIRS, writes=True)
+@command("MSET", -3, _KEY_VALUE_PAIRS, writes=True)
 def mset(db: Database, args: Args) -> Reply:
     _check_pairs("mset", args)
     for name, value in zip(args[::2], args[1::2], strict=True):
@@ -175,7 +175,7 @@ def mset(db: Database, args: Args) -> Reply:
     return "OK"
 
 
-@command("MSETNX", -3, _PAIRS, writes=True)
+@command("MSETNX", -3, _KEY_VALUE_PAIRS, writes=True)
 def msetnx(db: Database, args: Args) -> Reply:
     _check_pairs("msetnx", args)
     if any(db.find(name) is not None for name in args[::2]):
@@ -195,7 +195,7 @@ def _check_pairs(name: str, args: Args) -> None:
 
 @command("APPEND", 3, writes=True)
 def append(db: Database, args: Args) -> Reply:
-    value = (value_of(db, args[0]) or b"") + args[1]
+    value = (get_string(db, args[0]) or b"") + args[1]
     if len(value) > STRING_BYTES_MAX:
         raise value_too_long()
     db.make(args[0], Kind.STRING).set_value(value)
@@ -205,15 +205,15 @@ def append(db: Database, args: Args) -> Reply:
 
 @command("SETRANGE", 4, writes=True)
 def setrange(db: Database, args: Args) -> Reply:
-    at, part = integer(args[1]), args[2]
-    if at < 0:
+    offset, patch = integer(args[1]), args[2]
+    if offset < 0:
         raise CommandError("ERR offset is out of range")
-    old = value_of(db, args[0]) or b""
-    if not part:
+    old = get_string(db, args[0]) or b""
+    if not patch:
         return len(old)
-    if at + len(part) > STRING_BYTES_MAX:
+    if offset + len(patch) > STRING_BYTES_MAX:
         raise value_too_long()
-    value = old[:at].ljust(at, b"\0") + part + old[at + len(part) :]
+    value = old[:offset].ljust(offset, b"\0") + patch + old[offset + len(patch) :]
     db.make(args[0], Kind.STRING).set_value(value)
     db.notify("$", "setrange", args[0])
     return len(value)
@@ -222,16 +222,16 @@ def setrange(db: Database, args: Args) -> Reply:
 # --- numbers ----------------------------------------------------------------------------------------------------------
 
 
-def _number(db: Database, name: bytes) -> bytes:
+def _get_counter(db: Database, name: bytes) -> bytes:
     """Return the unparsed value of a counter, or `0` if the key is missing. Charge for parsing a long value."""
-    text = value_of(db, name)
+    text = get_string(db, name)
     if text is not None and len(text) >= _DIGITS_PER_STEP:
         db.shared.view.spend(len(text) // _DIGITS_PER_STEP)
     return b"0" if text is None else text
 
 
-def _add(db: Database, name: bytes, increment: int) -> int:
-    total = integer(_number(db, name)) + increment
+def _increment(db: Database, name: bytes, increment: int) -> int:
+    total = integer(_get_counter(db, name)) + increment
     if not INT64_MIN <= total <= INT64_MAX:
         raise CommandError("ERR increment or decrement would overflow")
     db.make(name, Kind.STRING).set_value(b"%d" % total)
@@ -241,17 +241,17 @@ def _add(db: Database, name: bytes, increment: int) -> int:
 
 @command("INCR", 2, writes=True)
 def incr(db: Database, args: Args) -> Reply:
-    return _add(db, args[0], 1)
+    return _increment(db, args[0], 1)
 
 
 @command("DECR", 2, writes=True)
 def decr(db: Database, args: Args) -> Reply:
-    return _add(db, args[0], -1)
+    return _increment(db, args[0], -1)
 
 
 @command("INCRBY", 3, writes=True)
 def incrby(db: Database, args: Args) -> Reply:
-    return _add(db, args[0], integer(args[1]))
+    return _increment(db, args[0], integer(args[1]))
 
 
 @command("DECRBY", 3, writes=True)
@@ -259,12 +259,12 @@ def decrby(db: Database, args: Args) -> Reply:
     decrement = integer(args[1])
     if decrement == INT64_MIN:
         raise CommandError("ERR decrement would overflow")
-    return _add(db, args[0], -decrement)
+    return _increment(db, args[0], -decrement)
 
 
 @command("INCRBYFLOAT", 3, writes=True)
 def incrbyfloat(db: Database, args: Args) -> Reply:
-    total = decimal_sum(_number(db, args[0]), args[1])
+    total = decimal_sum(_get_counter(db, args[0]), args[1])
     db.make(args[0], Kind.STRING).set_value(total)
     db.notify("$", "incrbyfloat", args[0])
     return total
@@ -280,18 +280,18 @@ _CELLS_MAX = 1 << 27
 _BYTES_PER_STEP, _CELLS_PER_STEP = 8, 10_000
 
 
-@command("LCS", -3, TWO)
+@command("LCS", -3, TWO_KEYS)
 def lcs(db: Database, args: Args) -> Reply:
     keys = [db.find(name) for name in args[:2]]
     if any(key is not None and key.kind != Kind.STRING for key in keys):
         raise CommandError("ERR The specified keys must contain string values")
     left, right = (b"" if key is None else key.value for key in keys)
-    options, size_min, words = set(), 0, iter(args[2:])
-    for option in map(bytes.upper, words):
+    options, min_length, tokens = set(), 0, iter(args[2:])
+    for option in map(bytes.upper, tokens):
         if option in (b"IDX", b"LEN", b"WITHMATCHLEN"):
             options.add(option)
-        elif option == b"MINMATCHLEN" and (number := next(words, None)) is not None:
-            size_min = integer(number)
+        elif option == b"MINMATCHLEN" and (number := next(tokens, None)) is not None:
+            min_length = integer(number)
         else:
             raise syntax_error()
     if options >= {b"IDX", b"LEN"}:
@@ -304,11 +304,11 @@ def lcs(db: Database, args: Args) -> Reply:
     common = b"".join([left[start : start + size] for start, _, size in reversed(runs)])
     if b"IDX" not in options:
         return len(common) if b"LEN" in options else common
-    shown = 3 if b"WITHMATCHLEN" in options else 2
+    field_count = 3 if b"WITHMATCHLEN" in options else 2
     matches = [
-        [(in_left, in_left + size - 1), (in_right, in_right + size - 1), size][:shown]
-        for in_left, in_right, size in runs
-        if size >= size_min
+        [(left_pos, left_pos + size - 1), (right_pos, right_pos + size - 1), size][:field_count]
+        for left_pos, right_pos, size in runs
+        if size >= min_length
     ]
     return {b"matches": matches, b"len": len(common)}
 
@@ -316,23 +316,23 @@ def lcs(db: Database, args: Args) -> Reply:
 def _common_runs(left: bytes, right: bytes, work: Work) -> list[tuple[int, int, int]]:
     """Return the contiguous runs of the subsequence as (left start, right start, length), last run first."""
     common = work.each(set(left) & set(right), 1 + len(right) // 128)
-    places = {byte: int(right.translate(b"0" * byte + b"1" + b"0" * (255 - byte))[::-1], 2) for byte in common}
+    match_masks = {byte: int(right.translate(b"0" * byte + b"1" + b"0" * (255 - byte))[::-1], 2) for byte in common}
     row = ones = (1 << len(right)) - 1
     table, row_bytes = bytearray(), (len(right) + 7) // 8
     for byte in paced(left, 1 + row_bytes // 128):
-        matching = row & places.get(byte, 0)
+        matching = row & match_masks.get(byte, 0)
         row = (row + matching | row - matching) & ones
         table += row.to_bytes(row_bytes, "little")
     runs: list[tuple[int, int, int]] = []
-    in_left, in_right = len(left) - 1, len(right) - 1
-    while in_left >= 0 and in_right >= 0:
+    left_pos, right_pos = len(left) - 1, len(right) - 1
+    while left_pos >= 0 and right_pos >= 0:
         pace(1)
-        if left[in_left] == right[in_right]:
-            size = runs.pop()[2] if runs and runs[-1][:2] == (in_left + 1, in_right + 1) else 0
-            runs.append((in_left, in_right, size + 1))
-            in_left, in_right = in_left - 1, in_right - 1
-        elif table[in_left * row_bytes + in_right // 8] >> in_right % 8 & 1:
-            in_right -= 1
+        if left[left_pos] == right[right_pos]:
+            size = runs.pop()[2] if runs and runs[-1][:2] == (left_pos + 1, right_pos + 1) else 0
+            runs.append((left_pos, right_pos, size + 1))
+            left_pos, right_pos = left_pos - 1, right_pos - 1
+        elif table[left_pos * row_bytes + right_pos // 8] >> right_pos % 8 & 1:
+            right_pos -= 1
         else:
-            in_left -= 1
+            left_pos -= 1
     return runs

@@ -8,15 +8,15 @@ from typing import Any
 from msgspec import Struct
 
 Command = tuple[bytes | str | int, ...]
-Ask = Callable[[Command], Any]
+Execute = Callable[[Command], Any]
 """Sends a command to the source server and returns its reply. Raises `redis.ResponseError`."""
 
-_MEMBERS_MAX = 500
+_PAGE_SIZE = 500
 # Well below the store's request limit of 1.5 MiB.
 _COMMAND_BYTES_MAX = 256 * 1024
 
 
-class Table(Struct, frozen=True):
+class CollectionType(Struct, frozen=True):
     """The commands that read and write a collection type. `width` is the number of arguments per member."""
 
     read: str
@@ -24,95 +24,95 @@ class Table(Struct, frozen=True):
     width: int
 
 
-TABLES = {
-    "hash": Table("HSCAN", "HSET", 2),
-    "list": Table("LRANGE", "RPUSH", 1),
-    "set": Table("SSCAN", "SADD", 1),
-    "zset": Table("ZSCAN", "ZADD", 2),
+COLLECTION_TYPES = {
+    "hash": CollectionType("HSCAN", "HSET", 2),
+    "list": CollectionType("LRANGE", "RPUSH", 1),
+    "set": CollectionType("SSCAN", "SADD", 1),
+    "zset": CollectionType("ZSCAN", "ZADD", 2),
 }
 
 
-def read_members(kind: str, name: bytes, at: int) -> Command:
+def build_page_read(kind: str, name: bytes, cursor: int) -> Command:
     """Return the command that reads a page of members. `cursor` is 0 for the first page."""
     if kind == "list":
-        return (TABLES[kind].read, name, at, at + _MEMBERS_MAX - 1)
-    return (TABLES[kind].read, name, at, "COUNT", _MEMBERS_MAX)
+        return (COLLECTION_TYPES[kind].read, name, cursor, cursor + _PAGE_SIZE - 1)
+    return (COLLECTION_TYPES[kind].read, name, cursor, "COUNT", _PAGE_SIZE)
 
 
-def write_members(kind: str, at: int, reply: Any, to: bytes) -> tuple[list[Command], int]:
+def build_page_writes(kind: str, cursor: int, reply: Any, target: bytes) -> tuple[list[Command], int]:
     """Return the commands that add a page of members to `target`, and the next cursor (0 after the last page)."""
     if kind == "list":
-        members, next_at = reply, at + len(reply) if len(reply) == _MEMBERS_MAX else 0
+        members, next_cursor = reply, cursor + len(reply) if len(reply) == _PAGE_SIZE else 0
     else:
-        members, next_at = reply[1], int(reply[0])
+        members, next_cursor = reply[1], int(reply[0])
     if kind == "zset":
         members = members[::-1]  # ZADD takes each score before its member
-    table = TABLES[kind]
+    collection = COLLECTION_TYPES[kind]
     commands: list[list[bytes]] = []
     size_bytes = 0
-    for place in range(0, len(members), table.width):
-        member = members[place : place + table.width]
+    for index in range(0, len(members), collection.width):
+        member = members[index : index + collection.width]
         size_bytes += sum(map(len, member))
         if not commands or size_bytes > _COMMAND_BYTES_MAX:
             commands.append([])
             size_bytes = sum(map(len, member))
         commands[-1] += member
-    return [(table.write, to, *arguments) for arguments in commands], next_at
+    return [(collection.write, target, *arguments) for arguments in commands], next_cursor
 
 
-def members_of(kind: str, name: bytes, to: bytes, ask: Ask) -> Iterator[list[Command]]:
+def collection_commands(kind: str, name: bytes, target: bytes, execute: Execute) -> Iterator[list[Command]]:
     """Yield the commands that copy a collection to the key `target`, one page at a time."""
-    at = 0
+    cursor = 0
     while True:
-        commands, at = write_members(kind, at, ask(read_members(kind, name, at)), to)
+        commands, cursor = build_page_writes(kind, cursor, execute(build_page_read(kind, name, cursor)), target)
         yield commands
-        if not at:
+        if not cursor:
             return
 
 
 # --- streams ----------------------------------------------------------------------------------------------------------
 
 
-def stream_of(name: bytes, to: bytes, ask: Ask) -> Iterator[list[Command]]:
+def stream_commands(name: bytes, target: bytes, execute: Execute) -> Iterator[list[Command]]:
     """Yield the commands that copy a stream to `target`, including its groups, consumers and pending entries."""
-    yield [("XGROUP", "CREATE", to, "new", "0", "MKSTREAM"), ("XGROUP", "DESTROY", to, "new")]
-    for page in _entries(ask, lambda first: ("XRANGE", name, first, "+", "COUNT", _MEMBERS_MAX)):
-        yield [("XADD", to, entry_id, *fields) for entry_id, fields in page]
-    about = _fields(ask(("XINFO", "STREAM", name)))
-    numbers: Command = ()
-    if b"entries-added" in about:  # since Redis 7
-        numbers = ("ENTRIESADDED", about[b"entries-added"], "MAXDELETEDID", about[b"max-deleted-entry-id"])
-    yield [("XSETID", to, about[b"last-generated-id"], *numbers)]
-    for group in map(_fields, ask(("XINFO", "GROUPS", name))):
-        yield from _group_of(name, to, group, ask)
+    yield [("XGROUP", "CREATE", target, "new", "0", "MKSTREAM"), ("XGROUP", "DESTROY", target, "new")]
+    for page in _iter_pages(execute, lambda first: ("XRANGE", name, first, "+", "COUNT", _PAGE_SIZE)):
+        yield [("XADD", target, entry_id, *fields) for entry_id, fields in page]
+    info = _pairs_to_dict(execute(("XINFO", "STREAM", name)))
+    options: Command = ()
+    if b"entries-added" in info:  # since Redis 7
+        options = ("ENTRIESADDED", info[b"entries-added"], "MAXDELETEDID", info[b"max-deleted-entry-id"])
+    yield [("XSETID", target, info[b"last-generated-id"], *options)]
+    for group in map(_pairs_to_dict, execute(("XINFO", "GROUPS", name))):
+        yield from _group_commands(name, target, group, execute)
 
 
-def _group_of(name: bytes, to: bytes, about: dict[bytes, Any], ask: Ask) -> Iterator[list[Command]]:
-    group, read = about[b"name"], about.get(b"entries-read")
-    numbers: Command = () if read is None else ("ENTRIESREAD", read)
+def _group_commands(name: bytes, target: bytes, info: dict[bytes, Any], execute: Execute) -> Iterator[list[Command]]:
+    group, entries_read = info[b"name"], info.get(b"entries-read")
+    options: Command = () if entries_read is None else ("ENTRIESREAD", entries_read)
     yield [
-        ("XGROUP", "CREATE", to, group, about[b"last-delivered-id"], *numbers),
+        ("XGROUP", "CREATE", target, group, info[b"last-delivered-id"], *options),
         *[
-            ("XGROUP", "CREATECONSUMER", to, group, _fields(consumer)[b"name"])
-            for consumer in ask(("XINFO", "CONSUMERS", name, group))
+            ("XGROUP", "CREATECONSUMER", target, group, _pairs_to_dict(consumer)[b"name"])
+            for consumer in execute(("XINFO", "CONSUMERS", name, group))
         ],
     ]
-    for page in _entries(ask, lambda first: ("XPENDING", name, group, first, "+", _MEMBERS_MAX)):
+    for page in _iter_pages(execute, lambda first: ("XPENDING", name, group, first, "+", _PAGE_SIZE)):
         yield [
-            ("XCLAIM", to, group, consumer, 0, entry_id, "IDLE", idle_ms, "RETRYCOUNT", count, "FORCE", "JUSTID")
+            ("XCLAIM", target, group, consumer, 0, entry_id, "IDLE", idle_ms, "RETRYCOUNT", count, "FORCE", "JUSTID")
             for entry_id, consumer, idle_ms, count in page
         ]
 
 
-def _entries(ask: Ask, read: Callable[[bytes], Command]) -> Iterator[list[Any]]:
+def _iter_pages(execute: Execute, page_command: Callable[[bytes], Command]) -> Iterator[list[Any]]:
     """Yield pages of entries whose first item is an id. `page_command` builds the command that reads from an id."""
-    last = b""
+    last_id = b""
     # Redis 5 has no exclusive ranges, so filter out the last entry of the previous page.
-    while page := [entry for entry in ask(read(last or b"-")) if entry[0] != last]:
+    while page := [entry for entry in execute(page_command(last_id or b"-")) if entry[0] != last_id]:
         yield page
-        last = page[-1][0]
+        last_id = page[-1][0]
 
 
-def _fields(reply: list[Any]) -> dict[bytes, Any]:
+def _pairs_to_dict(reply: list[Any]) -> dict[bytes, Any]:
     """Convert a flat list of names and values to a dict."""
     return dict(zip(reply[::2], reply[1::2], strict=True))

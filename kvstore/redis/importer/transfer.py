@@ -22,18 +22,25 @@ from msgspec import Struct
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvstore.redis.importer.pages import TABLES, Command, members_of, read_members, stream_of, write_members
+from kvstore.redis.importer.pages import (
+    COLLECTION_TYPES,
+    Command,
+    build_page_read,
+    build_page_writes,
+    collection_commands,
+    stream_commands,
+)
 from kvstore.redis.storage.database import STRING_BYTES_MAX
 
 T = TypeVar("T")
 
-UNFINISHED = b"\0import"
+STAGING_SUFFIX = b"\0import"
 # Strings can be 1 MiB long, so a page of keys may take a few hundred MB of memory.
-_KEYS_MAX = 250
-_REPLY_S = 30.0
+_KEYS_PER_PAGE = 250
+_REPLY_TIMEOUT_S = 30.0
 # A gateway is unavailable for a few seconds during a leader failover or a restart.
 _UNAVAILABLE_MAX_S = 60.0
-_PAUSE_S = 0.5
+_RETRY_DELAY_S = 0.5
 _ATTEMPTS_MAX = 10
 
 
@@ -42,18 +49,18 @@ class Server:
 
     def __init__(self, url: str, database: int = 0) -> None:
         """Create the client. A database in the URL overrides `database`. Raises `ValueError` for a malformed URL."""
-        self._place = urlsplit(url).netloc.rpartition("@")[2]  # without credentials
+        self._address = urlsplit(url).netloc.rpartition("@")[2]  # without credentials
         self._client = redis.Redis.from_url(
             url,
             db=database,
             protocol=2,  # Redis 5 does not support RESP3
             retry=Retry(NoBackoff(), 0),  # `Transfer` decides what is safe to retry
-            socket_timeout=_REPLY_S,
+            socket_timeout=_REPLY_TIMEOUT_S,
         )
         # The callbacks would lose score precision, and duplicate fields in stream entries.
         self._client.response_callbacks.clear()
 
-    def ask(self, *commands: Command) -> list[Any]:
+    def execute_many(self, *commands: Command) -> list[Any]:
         """Pipeline the commands and return their replies. A failed command's reply is its exception.
 
         Raises `redis.ConnectionError` or `redis.TimeoutError` if only some commands may have run, and
@@ -72,21 +79,21 @@ class Server:
                 if isinstance(reply, redis.ResponseError) and str(reply).startswith("outcome unknown"):
                     raise redis.ConnectionError(str(reply))
         except redis.RedisError as error:
-            error.add_note(self._place)
+            error.add_note(self._address)
             raise
         return replies
 
-    def one(self, command: Command) -> Any:
+    def execute_one(self, command: Command) -> Any:
         """Run one command like `execute_many`, but raise `redis.ResponseError` if it fails."""
-        (reply,) = self.ask(command)
+        (reply,) = self.execute_many(command)
         if isinstance(reply, Exception):
             raise reply
         return reply
 
     def run_id(self) -> bytes:
         """Return the random id that the server generates on startup."""
-        found = re.search(rb"run_id:(\w+)", self.one(("INFO", "server")))
-        return b"" if found is None else found[1]
+        match = re.search(rb"run_id:(\w+)", self.execute_one(("INFO", "server")))
+        return b"" if match is None else match[1]
 
 
 class Key(Struct, frozen=True):
@@ -94,9 +101,9 @@ class Key(Struct, frozen=True):
     kind: str
 
     @property
-    def unfinished(self) -> bytes:
+    def staging_name(self) -> bytes:
         """The temporary name under which the copy is built."""
-        return self.name + UNFINISHED
+        return self.name + STAGING_SUFFIX
 
 
 class Transfer:
@@ -105,14 +112,14 @@ class Transfer:
     Keys that already exist in the target are skipped unless `overwrite` is set.
     """
 
-    def __init__(self, source: Server, target: Server, database: int, *, replaces: bool) -> None:
+    def __init__(self, source: Server, target: Server, database: int, *, overwrite: bool) -> None:
         self.database = database
         self._source = source
         self._target = target
-        self._replaces = replaces
-        self._is_repeated = False
+        self._overwrite = overwrite
+        self._is_retry = False
         self.copied: Counter[str] = Counter()
-        self.kept: Counter[str] = Counter()
+        self.skipped: Counter[str] = Counter()
         self.failures: dict[Key, str] = {}
 
     def run(self, pattern: str) -> Iterator[int]:
@@ -120,156 +127,166 @@ class Transfer:
 
         Raises `redis.RedisError` if either server becomes unusable.
         """
-        at = b""
-        while at != b"0":
-            page = ("SCAN", at or b"0", "MATCH", pattern, "COUNT", _KEYS_MAX)
-            at, names = self._surely(self._source.one, page)
-            keys = self._surely(self._wanted, names)
-            for key in self._surely(self._copy_small, keys):
-                self._surely(self._copy_large, key)
+        cursor = b""
+        while cursor != b"0":
+            scan_command = ("SCAN", cursor or b"0", "MATCH", pattern, "COUNT", _KEYS_PER_PAGE)
+            cursor, names = self._with_retries(self._source.execute_one, scan_command)
+            keys = self._with_retries(self._select_keys, names)
+            for key in self._with_retries(self._copy_small, keys):
+                self._with_retries(self._copy_large, key)
             yield len(names)
 
     def copy_libraries(self) -> None:
         """Copy the function libraries, which all databases share. Raises the same errors as `run`."""
-        (listed,) = self._surely(self._source.ask, ("FUNCTION", "LIST", "WITHCODE"))
-        if isinstance(listed, Exception):
-            if not str(listed).startswith("unknown command"):  # functions were added in Redis 7
-                self._fail(Key(b"*", "library"), listed)
+        (libraries,) = self._with_retries(self._source.execute_many, ("FUNCTION", "LIST", "WITHCODE"))
+        if isinstance(libraries, Exception):
+            if not str(libraries).startswith("unknown command"):  # functions were added in Redis 7
+                self._record_failure(Key(b"*", "library"), libraries)
             return
-        for fields in listed:
+        for fields in libraries:
             library = dict(zip(fields[::2], fields[1::2], strict=True))
             key = Key(library[b"library_name"], "library")
-            load = ("FUNCTION", "LOAD", *(("REPLACE",) if self._replaces else ()), library[b"library_code"])
-            (reply,) = self._surely(self._target.ask, load)
+            load = ("FUNCTION", "LOAD", *(("REPLACE",) if self._overwrite else ()), library[b"library_code"])
+            (reply,) = self._with_retries(self._target.execute_many, load)
             if re.fullmatch("Library .* already exists", str(reply)):
-                self.kept[key.kind] += 1
+                self.skipped[key.kind] += 1
             else:
-                self._count(key, [reply])
+                self._record_result(key, [reply])
 
-    def _surely(self, work: Callable[..., T], *arguments: Any) -> T:
+    def _with_retries(self, operation: Callable[..., T], *arguments: Any) -> T:
         """Call `operation`. After a connection failure, wait until both servers respond and retry."""
-        self._is_repeated = False
+        self._is_retry = False
         for _ in range(_ATTEMPTS_MAX):
             try:
-                return work(*arguments)
+                return operation(*arguments)
             except redis.AuthenticationError:
                 raise
             except (redis.ConnectionError, redis.TimeoutError):
-                self._wait()
-                self._is_repeated = True
-        return work(*arguments)
+                self._wait_for_servers()
+                self._is_retry = True
+        return operation(*arguments)
 
     @property
-    def _overwrites(self) -> bool:
+    def _should_overwrite(self) -> bool:
         """Whether to overwrite existing keys. A retry always does, to replace whatever the failed attempt wrote."""
-        return self._replaces or self._is_repeated
+        return self._overwrite or self._is_retry
 
-    def _wait(self) -> None:
+    def _wait_for_servers(self) -> None:
         """Wait until both servers respond. Re-raises the last error on timeout."""
-        until = time.monotonic() + _UNAVAILABLE_MAX_S
+        deadline = time.monotonic() + _UNAVAILABLE_MAX_S
         while True:
             try:
                 for server in (self._source, self._target):
-                    server.ask(("EXISTS", UNFINISHED))  # unlike PING, this reaches the cluster behind a gateway
+                    server.execute_many(
+                        ("EXISTS", STAGING_SUFFIX)
+                    )  # unlike PING, this reaches the cluster behind a gateway
                 return
             except (redis.ConnectionError, redis.TimeoutError):
-                if time.monotonic() > until:
+                if time.monotonic() > deadline:
                     raise
-                time.sleep(_PAUSE_S)
+                time.sleep(_RETRY_DELAY_S)
 
-    def _wanted(self, names: list[bytes]) -> list[Key]:
+    def _select_keys(self, names: list[bytes]) -> list[Key]:
         """Return the keys that need copying, and record the skipped and unsupported ones."""
-        kinds = self._source.ask(*[("TYPE", name) for name in names])
-        there = [0] * len(names) if self._replaces else self._target.ask(*[("EXISTS", name) for name in names])
-        wanted = []
-        for name, kind, is_there in zip(names, kinds, there, strict=True):
+        kinds = self._source.execute_many(*[("TYPE", name) for name in names])
+        exists_replies = (
+            [0] * len(names) if self._overwrite else self._target.execute_many(*[("EXISTS", name) for name in names])
+        )
+        keys = []
+        for name, kind, exists in zip(names, kinds, exists_replies, strict=True):
             key = Key(name, "?" if isinstance(kind, Exception) else kind.decode())
             if isinstance(kind, Exception):
-                self._fail(key, kind)
-            elif is_there == 1:
-                self.kept[key.kind] += 1
-            elif key.kind in TABLES or key.kind in ("string", "stream"):
-                wanted.append(key)
+                self._record_failure(key, kind)
+            elif exists == 1:
+                self.skipped[key.kind] += 1
+            elif key.kind in COLLECTION_TYPES or key.kind in ("string", "stream"):
+                keys.append(key)
             elif key.kind != "none":  # "none" means it was deleted after the scan
-                self._fail(key, "module types are not supported")
-        return wanted
+                self._record_failure(key, "module types are not supported")
+        return keys
 
     def _copy_small(self, keys: list[Key]) -> list[Key]:
         """Copy the keys that fit in a single write command, and return the rest."""
-        others = [key for key in keys if key.kind == "stream"]
+        large_keys = [key for key in keys if key.kind == "stream"]
         keys = [key for key in keys if key.kind != "stream"]
-        values = self._source.ask(*[_first_page(key) for key in keys])
-        ttls = self._source.ask(*[("PTTL", key.name) for key in keys])
-        written: dict[Key, list[Command]] = {}
+        values = self._source.execute_many(*[_first_page_command(key) for key in keys])
+        ttls = self._source.execute_many(*[("PTTL", key.name) for key in keys])
+        writes: dict[Key, list[Command]] = {}
         for key, value, ttl_ms in zip(keys, values, ttls, strict=True):
             if isinstance(value, Exception):
-                self._fail(key, value)
+                self._record_failure(key, value)
             elif ttl_ms == -2:  # deleted after the scan
                 continue
             elif key.kind == "string":
                 if len(value) > STRING_BYTES_MAX:
-                    self._fail(key, f"the value is larger than {STRING_BYTES_MAX:,} bytes")
+                    self._record_failure(key, f"the value is larger than {STRING_BYTES_MAX:,} bytes")
                     continue
-                time_to_live = ("PX", max(1, ttl_ms)) if ttl_ms >= 0 else ()
-                written[key] = [("SET", key.name, value, *time_to_live, *(() if self._overwrites else ("NX",)))]
+                ttl_args = ("PX", max(1, ttl_ms)) if ttl_ms >= 0 else ()
+                writes[key] = [("SET", key.name, value, *ttl_args, *(() if self._should_overwrite else ("NX",)))]
             else:
-                commands, next_at = write_members(key.kind, 0, value, key.unfinished)
-                if next_at or len(commands) > 1:
-                    others.append(key)
+                commands, next_cursor = build_page_writes(key.kind, 0, value, key.staging_name)
+                if next_cursor or len(commands) > 1:
+                    large_keys.append(key)
                 else:
-                    written[key] = [
-                        ("DEL", key.unfinished),
+                    writes[key] = [
+                        ("DEL", key.staging_name),
                         *commands,
-                        *_finish(key, ttl_ms, replaces=self._overwrites),
+                        *_commit_commands(key, ttl_ms, overwrite=self._should_overwrite),
                     ]
-        replies = iter(self._target.ask(*chain.from_iterable(written.values())))
-        for key, sent in written.items():
-            self._count(key, [next(replies) for _ in sent])
-        return others
+        replies = iter(self._target.execute_many(*chain.from_iterable(writes.values())))
+        for key, key_commands in writes.items():
+            self._record_result(key, [next(replies) for _ in key_commands])
+        return large_keys
 
     def _copy_large(self, key: Key) -> None:
         """Copy a key one page at a time."""
-        to, read = key.unfinished, self._source.one
+        staging_name, read = key.staging_name, self._source.execute_one
         is_stream = key.kind == "stream"
-        pages = stream_of(key.name, to, read) if is_stream else members_of(key.kind, key.name, to, read)
+        pages = (
+            stream_commands(key.name, staging_name, read)
+            if is_stream
+            else collection_commands(key.kind, key.name, staging_name, read)
+        )
         try:
-            self._target.one(("DEL", to))
+            self._target.execute_one(("DEL", staging_name))
             for commands in pages:
-                for reply in self._target.ask(*commands):
+                for reply in self._target.execute_many(*commands):
                     if isinstance(reply, Exception):
                         raise reply
-            ttl_ms = self._source.one(("PTTL", key.name))
+            ttl_ms = self._source.execute_one(("PTTL", key.name))
         except redis.ResponseError as error:
-            self._target.ask(("DEL", to))
-            self._fail(key, error)
+            self._target.execute_many(("DEL", staging_name))
+            self._record_failure(key, error)
         else:
-            self._count(key, self._target.ask(*_finish(key, ttl_ms, replaces=self._overwrites)))
+            self._record_result(
+                key, self._target.execute_many(*_commit_commands(key, ttl_ms, overwrite=self._should_overwrite))
+            )
 
-    def _count(self, key: Key, replies: list[Any]) -> None:
+    def _record_result(self, key: Key, replies: list[Any]) -> None:
         """Record a key as copied, skipped or failed, based on the replies to its writes."""
         errors = [reply for reply in replies if isinstance(reply, Exception)]
         if not errors:
             # Only the reply to SET or RENAMENX shows whether the key already existed.
-            (self.copied if replies[0 if len(replies) == 1 else -2] else self.kept)[key.kind] += 1
+            (self.copied if replies[0 if len(replies) == 1 else -2] else self.skipped)[key.kind] += 1
         elif str(errors[0]) != "no such key":  # "no such key" means it expired during the copy
-            self._fail(key, errors[0])
+            self._record_failure(key, errors[0])
 
-    def _fail(self, key: Key, reason: Exception | str) -> None:
+    def _record_failure(self, key: Key, reason: Exception | str) -> None:
         self.failures[key] = str(reason)
 
 
-def _first_page(key: Key) -> Command:
+def _first_page_command(key: Key) -> Command:
     if key.kind == "string":
         return ("GETRANGE", key.name, 0, STRING_BYTES_MAX)  # one extra byte, to detect oversized values
-    return read_members(key.kind, key.name, 0)
+    return build_page_read(key.kind, key.name, 0)
 
 
-def _finish(key: Key, ttl_ms: int, *, replaces: bool) -> list[Command]:
+def _commit_commands(key: Key, ttl_ms: int, *, overwrite: bool) -> list[Command]:
     """Return the commands that set the TTL of a staged key and rename it into place."""
     commands: list[Command] = [
-        ("RENAME" if replaces else "RENAMENX", key.unfinished, key.name),
-        ("DEL", key.unfinished),
+        ("RENAME" if overwrite else "RENAMENX", key.staging_name, key.name),
+        ("DEL", key.staging_name),
     ]
     if ttl_ms != -1:  # -1 means no expiry
-        commands.insert(0, ("PEXPIRE", key.unfinished, ttl_ms))
+        commands.insert(0, ("PEXPIRE", key.staging_name, ttl_ms))
     return commands

@@ -22,7 +22,7 @@ from typing import cast
 from msgspec import Struct, msgpack
 
 from kvstore.protocol.model import RESULT_BYTES_MAX, prefix_end
-from kvstore.redis.arguments.registry import ALL, NO_KEYS, Args, Keys, command
+from kvstore.redis.arguments.registry import ALL_KEYS, NO_KEYS, Args, KeySpec, command
 from kvstore.redis.protocol.numbers import integer
 from kvstore.redis.protocol.reply import Reply, ReplyTooLarge
 from kvstore.redis.storage import elements, scores
@@ -68,13 +68,13 @@ decode_raw = msgpack.Decoder(Raw).decode
 decode_changes = msgpack.Decoder(Changes).decode
 
 
-@command("_CHANGES", -2, Keys(2, -1))
+@command("_CHANGES", -2, KeySpec(2, -1))
 def changes(db: Database, args: Args) -> Reply:
     read = db.shared.read_changes
     return None if read is None else read(integer(args[0]), [db.prefix + name for name in args[1:]])
 
 
-@command("_RECORDS", -1, ALL)
+@command("_RECORDS", -1, ALL_KEYS)
 def records(db: Database, args: Args) -> Reply:
     found: list[Reply] = [db.now_ms]
     view, prefix = db.shared.view, db.prefix
@@ -130,7 +130,7 @@ def members_at(db: Database, args: Args) -> Reply:
     return values
 
 
-@command("_ENDS", -3, Keys(2, -1))
+@command("_ENDS", -3, KeySpec(2, -1))
 def ends(db: Database, args: Args) -> Reply:
     """Return a list for each range: its start and its end, then the key and the value of each record in it."""
     count, noted = int(args[0]), _NotedScans(db.shared.view)
@@ -196,6 +196,6 @@ def keys(db: Database, args: Args) -> Reply:
     return page
 
 
-@command("_REVISIONS", -2, ALL)
+@command("_REVISIONS", -2, ALL_KEYS)
 def revisions(db: Database, args: Args) -> Reply:
     return [db.revision(name) for name in args]

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from kvstore.protocol.model import prefix_end
 from kvstore.redis.arguments.registry import NO_KEYS, Args, command
-from kvstore.redis.commands.streams.stream_groups import orphan_of
+from kvstore.redis.commands.streams.stream_groups import parse_orphan
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.cuts import GARBAGE, Garbage, Linked, decode_garbage, encode_garbage
 from kvstore.redis.storage.database import EXPIRY, Database
@@ -99,7 +99,7 @@ def _swept(view: View, table: bytes, garbage: Garbage, key: bytes, value: bytes)
     keys, size_bytes = [key], len(key) + len(value)
     if garbage.linked:
         name, _ = member_of(key[len(table) + len(garbage.tag) :], value)
-        end, is_stale = stale_of(name, garbage.tag) if garbage.linked == Linked.MEMBER else orphan_of(name)
+        end, is_stale = stale_of(name, garbage.tag) if garbage.linked == Linked.MEMBER else parse_orphan(name)
         place = place_of(garbage.links + end)
         linked_key = table + garbage.links_tag + place
         if (linked := view.get(linked_key)) is not None:

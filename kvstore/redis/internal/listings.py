@@ -15,9 +15,9 @@ from hashlib import sha256
 from typing import Any
 
 from kvstore.protocol.model import prefix_end
-from kvstore.redis.arguments.patterns import literal_start, matcher
+from kvstore.redis.arguments.patterns import build_matcher, literal_prefix
 from kvstore.redis.arguments.registry import Args
-from kvstore.redis.arguments.scans import NAME
+from kvstore.redis.arguments.scans import CURSOR_PREFIX
 from kvstore.redis.storage.database import Database, Shared
 
 LISTED = b"_LISTED"
@@ -39,10 +39,10 @@ class Listings:
         """Note a command of `LISTING` that has succeeded. The cursors of SCAN are those of the store."""
         name, start, end, pattern = args[0].upper(), b"", b"", b"*"
         if name == b"KEYS":
-            pattern, start = args[1], literal_start(args[1])
+            pattern, start = args[1], literal_prefix(args[1])
             end = prefix_end(start)
         elif name == b"SCAN":
-            start, end = (cursor[1:] if cursor.startswith(NAME) else b"" for cursor in (args[1], reply[0]))
+            start, end = (cursor[1:] if cursor.startswith(CURSOR_PREFIX) else b"" for cursor in (args[1], reply[0]))
             pattern = dict(zip(map(bytes.upper, args[2::2]), args[3::2], strict=True)).get(b"MATCH", pattern)
             if start:  # the pages of one scan become one range
                 start = self._starts.pop((database, pattern, start), start)
@@ -60,7 +60,7 @@ class Listings:
 
 def digest(db: Database, start: bytes, end: bytes, pattern: bytes) -> bytes:
     """Return the SHA-256 of the names in a range that fit a pattern. Raises `TooMuchWork`."""
-    fits, found = matcher(db.shared.view, pattern), sha256()
+    fits, found = build_matcher(db.shared.view, pattern), sha256()
     for name in db.names(start):
         if end and name >= end:
             break

@@ -38,7 +38,15 @@ from kvstore.protocol.model import (
     Block,
     WatchedKey,
 )
-from kvstore.redis.arguments.registry import ADDS_NOTHING, ALSO_FREES, ONLY_ADDS, UPLOAD, UPLOADED, frees, grows
+from kvstore.redis.arguments.registry import (
+    ADDS_NOTHING,
+    ALSO_FREES,
+    ONLY_ADDS,
+    UPLOAD,
+    UPLOADED,
+    frees_space,
+    may_grow,
+)
 from kvstore.redis.protocol.errors import RequestRefused
 from kvstore.redis.storage.database import Kind, Shared
 
@@ -78,7 +86,7 @@ def commands_for(block: Block, token: bytes) -> Iterator[tuple[bytes, ...]]:
 
 def _mark_of(names: Iterable[bytes]) -> bytes:
     """Return the mark for an upload whose commands have these names."""
-    kinds = {(grows((name,)), frees((name,))) for name in names}
+    kinds = {(may_grow((name,)), frees_space((name,))) for name in names}
     if (True, False) not in kinds:
         return ADDS_NOTHING
     return ALSO_FREES if (False, True) in kinds else ONLY_ADDS

@@ -6,7 +6,7 @@ keys. Then a key of another type is not an error: the client waits until it has 
 
 from __future__ import annotations
 
-from kvstore.redis.arguments.registry import COMMANDS, Args, Keys, command
+from kvstore.redis.arguments.registry import COMMANDS, Args, KeySpec, command
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Database, Kind
@@ -17,28 +17,28 @@ _MOVES = frozenset({"BLMOVE", "BRPOPLPUSH"})  # they do not wait for their secon
 def awaited(args: Args) -> list[bytes]:
     """Return the keys for which a command waits. The first of `args` is its name."""
     found = COMMANDS[args[0].upper()]
-    keys = found.keys.of(args)
+    keys = found.keys.extract(args)
     return keys[:1] if found.name in _MOVES else keys
 
 
 def _keys(args: Args) -> Args:
     found = COMMANDS.get(args[1].upper())
-    return () if found is None or found.waits is None else found.keys.of(args[1:])
+    return () if found is None or found.waits is None else found.keys.extract(args[1:])
 
 
-@command("_READ_AGAIN", -2, Keys(other=_keys))
+@command("_READ_AGAIN", -2, KeySpec(other=_keys))
 def read_again(db: Database, args: Args) -> Reply:
     return _run(db, args, writes=False)
 
 
-@command("_WRITE_AGAIN", -2, Keys(other=_keys), writes=True)
+@command("_WRITE_AGAIN", -2, KeySpec(other=_keys), writes=True)
 def write_again(db: Database, args: Args) -> Reply:
     return _run(db, args, writes=True)
 
 
 def _run(db: Database, args: Args, *, writes: bool) -> Reply:
     found = COMMANDS.get(args[0].upper())
-    if found is None or found.waits is None or found.writes != writes or not found.takes(args):
+    if found is None or found.waits is None or found.writes != writes or not found.accepts(args):
         raise CommandError("ERR this command cannot wait")
     kind = Kind.STREAM if found.name[0] == "X" else Kind.SORTED_SET if found.name[:2] == "BZ" else Kind.LIST
     keys = [db.find(name) for name in awaited(args)]

@@ -24,7 +24,7 @@ from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKey
 from kvstore.redis.arguments import registry
-from kvstore.redis.arguments.registry import SHORT_ARGS_MAX, counted
+from kvstore.redis.arguments.registry import SHORT_ARGS_MAX, meter_args
 from kvstore.redis.internal import effects, listings, uploads
 from kvstore.redis.node import counts
 from kvstore.redis.node.changes import read_changes
@@ -86,7 +86,7 @@ class Moment(Struct, frozen=True):
 
     - `now_ms`: Redis time, or what it would be now. None: only the log can tell.
     - `committed`: the Redis time of the state.
-    - `counted`: the counts of keys before the entry, or at the start of the read.
+    - `meter_args`: the counts of keys before the entry, or at the start of the read.
     - `context`: only reads have it.
     """
 
@@ -301,7 +301,7 @@ def _check_rights(rights: Rights, root: bytes, block: Block, work: Work, *, writ
         raise RequestRefused(f"NOPERM only an admin key may run Redis commands outside of {REDIS_ROOT.decode()}")
     # If a block brings its own time, even a command that reads can delete a key as expired.
     writes_all = writes and block.at_ms > 0
-    commands = (args if len(args) <= SHORT_ARGS_MAX else counted(args, work) for args in paced(block.commands, 1))
+    commands = (args if len(args) <= SHORT_ARGS_MAX else meter_args(args, work) for args in paced(block.commands, 1))
     for record in touched(root, block.database, commands):
         work.spend(2)
         may = rights.writes.contains(record.start, record.end) if record.is_written or writes_all else True

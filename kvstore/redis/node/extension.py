@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from kvstore.protocol.codec import ClockStamp
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import EFFECTS, Block, RunCommands
-from kvstore.redis.arguments.registry import COMMANDS, UPLOAD, UPLOADED, frees, grows
+from kvstore.redis.arguments.registry import COMMANDS, UPLOAD, UPLOADED, frees_space, may_grow
 from kvstore.redis.node import counts, time
 from kvstore.redis.node.clock import RedisClock
 from kvstore.redis.node.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
@@ -79,10 +79,10 @@ class RedisExtension:
         return True
 
     def growth(self, request: RunCommands) -> Literal["none", "mixed", "only"]:
-        growing = [block for block in request.blocks if any(map(grows, block.commands))]
+        growing = [block for block in request.blocks if any(map(may_grow, block.commands))]
         if not growing:
             return "none"
-        return "mixed" if all(any(map(frees, block.commands)) for block in growing) else "only"
+        return "mixed" if all(any(map(frees_space, block.commands)) for block in growing) else "only"
 
     def load(self, stored: Position, records: Records) -> Position:
         counted = convert(stored.command_counts, counts.RedisCounts) if stored.command_counts else counts.of(records)

@@ -74,20 +74,20 @@ def fill(server: Server) -> None:
         ("XGROUP", "CREATE", "empty stream", "group", 0, "MKSTREAM"),
         *[("SET", f"user:{number}", number) for number in range(300)],  # more than a page
     ]
-    errors = [reply for reply in server.ask(*commands) if isinstance(reply, Exception)]
+    errors = [reply for reply in server.execute_many(*commands) if isinstance(reply, Exception)]
     assert errors == []
 
 
 def content(server: Server) -> dict[bytes, Any]:
     """Return all keys, with everything that a copy must have as well."""
     found = {}
-    for name in server.one(("KEYS", "*")):
-        kind, ttl_ms = server.ask(("TYPE", name), ("PTTL", name))
+    for name in server.execute_one(("KEYS", "*")):
+        kind, ttl_ms = server.execute_many(("TYPE", name), ("PTTL", name))
         if kind == b"stream":
             value: Any = stream_content(server, name)
         else:
             command, *rest = SHOWN[kind]
-            value = server.one((command, name, *rest))
+            value = server.execute_one((command, name, *rest))
             if kind == b"hash":
                 value = dict(zip(value[::2], value[1::2], strict=True))
             elif kind == b"set":
@@ -97,13 +97,13 @@ def content(server: Server) -> dict[bytes, Any]:
 
 
 def stream_content(server: Server, name: bytes) -> list[Any]:
-    about = server.one(("XINFO", "STREAM", name))
-    found = [server.one(("XRANGE", name, "-", "+"))]
+    about = server.execute_one(("XINFO", "STREAM", name))
+    found = [server.execute_one(("XRANGE", name, "-", "+"))]
     for field in (b"last-generated-id", b"max-deleted-entry-id", b"entries-added"):
         found.append(about[about.index(field) + 1])
-    for group in server.one(("XINFO", "GROUPS", name)):
-        consumers = server.one(("XINFO", "CONSUMERS", name, group[1]))
-        pending = server.one(("XPENDING", name, group[1], "-", "+", 10 * MANY))
+    for group in server.execute_one(("XINFO", "GROUPS", name)):
+        consumers = server.execute_one(("XINFO", "CONSUMERS", name, group[1]))
+        pending = server.execute_one(("XPENDING", name, group[1], "-", "+", 10 * MANY))
         without_idle_times = [(entry_id, consumer, count) for entry_id, consumer, _, count in pending]
         found.append((group, [consumer[:4] for consumer in consumers], without_idle_times))
     return found
@@ -117,20 +117,22 @@ async def command(*words: str) -> int:
 async def test_everything_arrives_and_can_go_back(source: str, target: str, tmp_path: Path) -> None:
     server, gateway = Server(source), Server(target)
     await asyncio.to_thread(fill, server)
-    await asyncio.to_thread(Server(source, 3).one, ("SET", "another", "database"))
+    await asyncio.to_thread(Server(source, 3).execute_one, ("SET", "another", "database"))
     assert await command(source, "--to", target) == 0
     before = await asyncio.to_thread(content, server)
     assert await asyncio.to_thread(content, gateway) == before
-    assert await asyncio.to_thread(Server(target, 3).one, ("GET", "another")) == b"database"
-    await asyncio.to_thread(server.one, ("FLUSHALL",))
+    assert await asyncio.to_thread(Server(target, 3).execute_one, ("GET", "another")) == b"database"
+    await asyncio.to_thread(server.execute_one, ("FLUSHALL",))
     assert await command(f"{target}/0", "--to", source) == 0
     assert await asyncio.to_thread(content, server) == before
 
 
 async def test_a_second_run_keeps_what_is_there(source: str, target: str, capsys: pytest.CaptureFixture[str]) -> None:
     server, gateway = Server(source), Server(target)
-    await asyncio.to_thread(server.ask, ("SET", "a", 1), ("RPUSH", "b", 1), ("SET", "c", 1), ("SET", "d", "x" * 2**21))
-    await asyncio.to_thread(gateway.ask, ("SET", "a", 2), ("RPUSH", "b", 2))
+    await asyncio.to_thread(
+        server.execute_many, ("SET", "a", 1), ("RPUSH", "b", 1), ("SET", "c", 1), ("SET", "d", "x" * 2**21)
+    )
+    await asyncio.to_thread(gateway.execute_many, ("SET", "a", 2), ("RPUSH", "b", 2))
     assert await command(source, "--to", target, "--output", "json") == 1
     assert json.loads(capsys.readouterr().out) == {
         "copied": {"string": 1},
@@ -146,9 +148,9 @@ async def test_a_second_run_keeps_what_is_there(source: str, target: str, capsys
         ],
     }
     shown = ("GET", "a"), ("LRANGE", "b", 0, -1)
-    assert await asyncio.to_thread(gateway.ask, *shown) == [b"2", [b"2"]]
+    assert await asyncio.to_thread(gateway.execute_many, *shown) == [b"2", [b"2"]]
     assert await command(source, "--to", target, "--match", "[ab]", "--replace") == 0
-    assert await asyncio.to_thread(gateway.ask, *shown) == [b"1", [b"1"]]
+    assert await asyncio.to_thread(gateway.execute_many, *shown) == [b"1", [b"1"]]
 
 
 class Failing(Server):
@@ -157,12 +159,12 @@ class Failing(Server):
     calls_left = 0
     runs_before = 0
 
-    def ask(self, *commands: Command) -> list[Any]:
+    def execute_many(self, *commands: Command) -> list[Any]:
         self.calls_left -= 1
         if self.calls_left == 0:
-            super().ask(*commands[: self.runs_before])
+            super().execute_many(*commands[: self.runs_before])
             raise redis.ConnectionError
-        return super().ask(*commands)
+        return super().execute_many(*commands)
 
 
 async def test_a_lost_connection_loses_nothing(source: str, target: str) -> None:
@@ -173,18 +175,18 @@ async def test_a_lost_connection_loses_nothing(source: str, target: str) -> None
         ("PEXPIRE", "b", 10**6),
         ("XADD", "c", "1-1", "a", 1),
     ]
-    await asyncio.to_thread(server.ask, *small, ("RPUSH", "d", *range(MANY // 2)))
+    await asyncio.to_thread(server.execute_many, *small, ("RPUSH", "d", *range(MANY // 2)))
     before = await asyncio.to_thread(content, server)
     for runs_before in (2, 1000):
         for call in range(1, 100):
-            await asyncio.to_thread(gateway.one, ("FLUSHDB",))
+            await asyncio.to_thread(gateway.execute_one, ("FLUSHDB",))
             gateway.calls_left, gateway.runs_before = call, runs_before
-            transfer = Transfer(server, gateway, 0, replaces=False)
+            transfer = Transfer(server, gateway, 0, overwrite=False)
             await asyncio.to_thread(list, transfer.run("*"))
             is_over = gateway.calls_left > 0
             gateway.calls_left = 0
             assert await asyncio.to_thread(content, gateway) == before, f"call {call}, after {runs_before} commands"
-            assert (transfer.copied.total(), transfer.kept.total(), transfer.failures) == (4, 0, {})
+            assert (transfer.copied.total(), transfer.skipped.total(), transfer.failures) == (4, 0, {})
             if is_over:
                 break
 
@@ -200,7 +202,7 @@ async def test_a_wrong_address_is_an_error(source: str, target: str, monkeypatch
 
 
 async def test_a_missing_password_is_explained(source: str, target: str, capsys: pytest.CaptureFixture[str]) -> None:
-    await asyncio.to_thread(Server(source).one, ("CONFIG", "SET", "requirepass", "a-password"))
+    await asyncio.to_thread(Server(source).execute_one, ("CONFIG", "SET", "requirepass", "a-password"))
     assert await command(source, "--to", target) == 1
     assert "into REDIS_URL" in capsys.readouterr().err
 
@@ -208,9 +210,9 @@ async def test_a_missing_password_is_explained(source: str, target: str, capsys:
 async def test_libraries_are_copied_like_keys(source: str, target: str) -> None:
     for number, options, expected in ((1, (), 1), (2, (), 1), (3, ("--replace",), 3)):
         code = f"#!lua name=lib\nredis.register_function('f', function() return {number} end)"
-        await asyncio.to_thread(Server(source).one, ("FUNCTION", "LOAD", "REPLACE", code))
+        await asyncio.to_thread(Server(source).execute_one, ("FUNCTION", "LOAD", "REPLACE", code))
         assert await command(source, "--to", target, *options) == 0
-        assert await asyncio.to_thread(Server(target).one, ("FCALL", "f", 0)) == expected
+        assert await asyncio.to_thread(Server(target).execute_one, ("FCALL", "f", 0)) == expected
 
 
 @pytest.mark.parametrize("url", ["redis://[::1", "redis://127.0.0.1:1/²", "redis://127.0.0.1:1/db1"])
@@ -219,6 +221,6 @@ async def test_a_malformed_url_is_wrong_usage(url: str) -> None:
 
 
 async def test_a_database_that_is_named_by_a_parameter_is_copied_once(source: str, target: str) -> None:
-    await asyncio.to_thread(Server(source, 3).one, ("SET", "a", "1"))
+    await asyncio.to_thread(Server(source, 3).execute_one, ("SET", "a", "1"))
     assert await command(f"{source}?db=3", "--to", target) == 0
-    assert [await asyncio.to_thread(Server(target, number).one, ("DBSIZE",)) for number in (0, 3)] == [0, 1]
+    assert [await asyncio.to_thread(Server(target, number).execute_one, ("DBSIZE",)) for number in (0, 3)] == [0, 1]

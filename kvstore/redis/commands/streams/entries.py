@@ -25,13 +25,13 @@ from kvstore.redis.storage.stream_records import ENTRIES_BYTES_MAX, Stream, enco
 
 # Approximate trimming (`~`) removes whole blocks. In Redis, a block holds up to 100 entries or 4 KiB.
 BLOCK_ENTRIES = 100
-_ROUGH_LIMIT = 100 * BLOCK_ENTRIES
+_DEFAULT_TRIM_LIMIT = 100 * BLOCK_ENTRIES
 
 
 # --- trimming ---------------------------------------------------------------------------------------------------------
 
 
-class _Trim(Struct):
+class _TrimStrategy(Struct):
     """A trimming strategy: remove the oldest entries up to the id `last`, keeping at least `length` entries.
 
     `is_rough` selects approximate trimming (`~`), which removes only whole blocks, and at most `limit` entries (0 for
@@ -44,47 +44,47 @@ class _Trim(Struct):
     limit: int = 0
 
 
-def _trim(stream: Stream, wanted: _Trim) -> int:
+def _trim(stream: Stream, strategy: _TrimStrategy) -> int:
     """Trim the stream and return the number of entries removed. The caller must save the stream."""
     entries = stream.entries
     count = entries.front.count
-    excess = max(0, count - wanted.length)
-    if wanted.is_rough:
-        excess = _in_blocks(min(excess, wanted.limit or excess), count)
+    excess = max(0, count - strategy.length)
+    if strategy.is_rough:
+        excess = _round_to_blocks(min(excess, strategy.limit or excess), count)
     if not excess:
         return 0
-    members = islice(entries.scan(last=wanted.last), excess)
-    run = stream.table.few(members)
-    if run is None:
-        if wanted.last != HIGHEST:
-            excess = min(excess, stream_blocks.count_up_to(stream, wanted.last))
-        if excess := _in_blocks(excess, count) if wanted.is_rough else excess:
+    members = islice(entries.scan(last=strategy.last), excess)
+    batch = stream.table.few(members)
+    if batch is None:
+        if strategy.last != HIGHEST:
+            excess = min(excess, stream_blocks.count_up_to(stream, strategy.last))
+        if excess := _round_to_blocks(excess, count) if strategy.is_rough else excess:
             stream_blocks.cut(stream, excess)
         return excess
-    found = [entry_id for entry_id, _ in run]
-    if wanted.is_rough:
-        del found[_in_blocks(len(found), count) :]
-    entries.delete_first(found)
-    return len(found)
+    entry_ids = [entry_id for entry_id, _ in batch]
+    if strategy.is_rough:
+        del entry_ids[_round_to_blocks(len(entry_ids), count) :]
+    entries.delete_first(entry_ids)
+    return len(entry_ids)
 
 
-def _in_blocks(excess: int, count: int) -> int:
+def _round_to_blocks(excess: int, count: int) -> int:
     return excess if excess == count else excess - excess % BLOCK_ENTRIES
 
 
-def _trim_option(args: Args, at: int) -> tuple[_Trim, int]:
+def _parse_trim_strategy(args: Args, pos: int) -> tuple[_TrimStrategy, int]:
     """Parse the MAXLEN or MINID option at `pos`. Return it and the next position. Raises `CommandError`."""
-    name, mark = args[at].upper(), b""
-    if len(args) > at + 2 and args[at + 1] in (b"~", b"="):
-        at, mark = at + 1, args[at + 1]
-    value = args[at + 1]
+    name, modifier = args[pos].upper(), b""
+    if len(args) > pos + 2 and args[pos + 1] in (b"~", b"="):
+        pos, modifier = pos + 1, args[pos + 1]
+    value = args[pos + 1]
     if name == b"MINID":
         first = stream_ids.read(value)
-        return _Trim(0, stream_ids.before(first) if first != LOWEST else LOWEST, mark == b"~"), at + 2
+        return _TrimStrategy(0, stream_ids.before(first) if first != LOWEST else LOWEST, modifier == b"~"), pos + 2
     length = integer(value)
     if length < 0:
         raise CommandError("ERR The MAXLEN argument must be >= 0.")
-    return _Trim(length, HIGHEST, mark == b"~"), at + 2
+    return _TrimStrategy(length, HIGHEST, modifier == b"~"), pos + 2
 
 
 class _Options(Struct):
@@ -94,50 +94,50 @@ class _Options(Struct):
     `parse_partial` (empty for `*`).
     """
 
-    trim: _Trim | None = None
+    trim: _TrimStrategy | None = None
     makes: bool = True
     id_at: int = 0
     new_id: bytes = b""
 
 
-def _options(args: Args, *, adds: bool) -> _Options:
-    found, at, limit = _Options(), 1, -1
-    while at < len(args):
-        option, has_value = args[at].upper(), at + 1 < len(args)
-        if adds and option == b"*":
+def _parse_options(args: Args, *, is_xadd: bool) -> _Options:
+    options, pos, limit = _Options(), 1, -1
+    while pos < len(args):
+        option, has_value = args[pos].upper(), pos + 1 < len(args)
+        if is_xadd and option == b"*":
             break
         if option in (b"MAXLEN", b"MINID") and has_value:
-            if found.trim is not None:
+            if options.trim is not None:
                 raise CommandError("ERR syntax error, MAXLEN and MINID options at the same time are not compatible")
-            found.trim, at = _trim_option(args, at)
+            options.trim, pos = _parse_trim_strategy(args, pos)
         elif option == b"LIMIT" and has_value:
-            limit = integer(args[at + 1])
+            limit = integer(args[pos + 1])
             if limit < 0:
                 raise CommandError("ERR The LIMIT argument must be >= 0.")
-            at += 2
-        elif not adds:
+            pos += 2
+        elif not is_xadd:
             raise syntax_error()
         elif option == b"NOMKSTREAM":
-            found.makes = False
-            at += 1
+            options.makes = False
+            pos += 1
         else:
-            found.new_id = stream_ids.read_new(args[at])
+            options.new_id = stream_ids.read_new(args[pos])
             break
-    found.id_at = at
-    if limit > 0 and found.trim is None:
+    options.id_at = pos
+    if limit > 0 and options.trim is None:
         raise CommandError("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy")
-    if not adds and found.trim is None:
+    if not is_xadd and options.trim is None:
         raise CommandError("ERR syntax error, XTRIM must be called with a trimming strategy")
-    if limit >= 0 and (found.trim is None or not found.trim.is_rough):
+    if limit >= 0 and (options.trim is None or not options.trim.is_rough):
         raise CommandError("ERR syntax error, LIMIT cannot be used without the special ~ option")
-    if found.trim is not None:
-        found.trim.limit = limit if limit >= 0 else _ROUGH_LIMIT
-    return found
+    if options.trim is not None:
+        options.trim.limit = limit if limit >= 0 else _DEFAULT_TRIM_LIMIT
+    return options
 
 
 @command("XTRIM", -4, writes=True)
 def xtrim(db: Database, args: Args) -> Reply:
-    trim = _options(args, adds=False).trim
+    trim = _parse_options(args, is_xadd=False).trim
     assert trim is not None, "the parser requires a trimming strategy for XTRIM"
     stream = Stream.find(db, args[0])
     count = 0 if stream is None else _trim(stream, trim)
@@ -150,23 +150,23 @@ def xtrim(db: Database, args: Args) -> Reply:
 # --- adding and deleting ----------------------------------------------------------------------------------------------
 
 
-def _next_id(stream: Stream, given: bytes) -> bytes:
+def _next_id(stream: Stream, id_prefix: bytes) -> bytes:
     """Return the id for a new entry, given the part that the client specified. Raises `CommandError`."""
     last_id = stream.state.last_id
     if last_id == HIGHEST:
         raise CommandError("ERR The stream has exhausted the last possible ID, unable to add more items")
-    new_id = given
-    if len(given) < len(last_id):
-        earliest = given + bytes(8) if given else stream_ids.of_time(stream.now_ms)
+    new_id = id_prefix
+    if len(id_prefix) < len(last_id):
+        earliest = id_prefix + bytes(8) if id_prefix else stream_ids.of_time(stream.now_ms)
         new_id = max(earliest, stream_ids.after(last_id))
-    if new_id <= last_id or not new_id.startswith(given):
+    if new_id <= last_id or not new_id.startswith(id_prefix):
         raise CommandError("ERR The ID specified in XADD is equal or smaller than the target stream top item")
     return new_id
 
 
 @command("XADD", -5, writes=True)
 def xadd(db: Database, args: Args) -> Reply:
-    options = _options(args, adds=True)
+    options = _parse_options(args, is_xadd=True)
     fields = args[options.id_at + 1 :]
     if not fields or len(fields) % 2:
         raise wrong_count("xadd")
@@ -257,10 +257,10 @@ def xlen(db: Database, args: Args) -> Reply:
 
 def _range(db: Database, name: bytes, first: bytes, last: bytes, options: Args, *, reverse: bool) -> Reply:
     first_id, last_id, count = stream_ids.read_first(first), stream_ids.read_last(last), None
-    for at in range(0, len(options), 2):
-        if options[at].upper() != b"COUNT" or at + 1 == len(options):
+    for pos in range(0, len(options), 2):
+        if options[pos].upper() != b"COUNT" or pos + 1 == len(options):
             raise syntax_error()
-        count = max(0, integer(options[at + 1]))
+        count = max(0, integer(options[pos + 1]))
     stream = Stream.find(db, name)
     if stream is None:
         return []

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Struct, field
 
 from kvstore.protocol.model import INT64_MAX, prefix_end
-from kvstore.redis.arguments.registry import Args, Keys, command, misused, subcommand
+from kvstore.redis.arguments.registry import Args, KeySpec, command, find_subcommand, subcommand_error
 from kvstore.redis.protocol.errors import CommandError, syntax_error
 from kvstore.redis.protocol.numbers import integer, natural
 from kvstore.redis.protocol.reply import NO_LIST, Reply
@@ -76,7 +76,7 @@ class Pending(Struct, array_like=True, gc=False):
     deliveries: int
     owner: bytes = b""
 
-    def encoded(self) -> bytes:
+    def to_bytes(self) -> bytes:
         """Return the stored form, which omits an empty `owner`."""
         return encode(self if self.owner else (self.consumer, self.delivered_ms, self.deliveries))
 
@@ -117,8 +117,8 @@ class Group:
     @classmethod
     def all(cls, stream: Stream) -> list[Group]:
         """Return all groups of a stream, sorted by name."""
-        found = stream.table.scan(_GROUPS, prefix_end(_GROUPS))
-        return [cls(stream, name[len(_GROUPS) :], _decode_group(value)) for name, value in found]
+        members = stream.table.scan(_GROUPS, prefix_end(_GROUPS))
+        return [cls(stream, name[len(_GROUPS) :], _decode_group(value)) for name, value in members]
 
     @classmethod
     def create(cls, stream: Stream, name: bytes, last_id: bytes, entries_read: int) -> None:
@@ -152,9 +152,9 @@ class Group:
         yield _GROUPS + self.name, encode(self.state)
         for consumer in self.consumers():
             yield self._consumer_prefix + consumer.name, encode(consumer.state)
-            for entry_id, pending in self.owned(consumer):
+            for entry_id, pending in self.scan_consumer(consumer):
                 yield _OWNED + consumer.state.number + entry_id, b""
-                yield _PENDING + self.state.number + entry_id, pending.encoded()
+                yield _PENDING + self.state.number + entry_id, pending.to_bytes()
 
     # --- consumers ----------------------------------------------------------------------------------------------------
 
@@ -175,8 +175,8 @@ class Group:
     def consumers(self) -> list[Consumer]:
         """Return all consumers as stored, sorted by name."""
         prefix = self._consumer_prefix
-        found = self.stream.table.scan(prefix, prefix_end(prefix))
-        return [Consumer(self.stream, name[len(prefix) :], _decode_consumer(value)) for name, value in found]
+        members = self.stream.table.scan(prefix, prefix_end(prefix))
+        return [Consumer(self.stream, name[len(prefix) :], _decode_consumer(value)) for name, value in members]
 
     def create_consumer(self, name: bytes) -> Consumer:
         state = ConsumerState(self.stream.new_number(), self.stream.now_ms)
@@ -184,7 +184,7 @@ class Group:
         self.stream.notify("xgroup-createconsumer")
         return consumer
 
-    def seen(self, name: bytes) -> Consumer:
+    def touch_consumer(self, name: bytes) -> Consumer:
         """Update a consumer's last-seen time and return it, creating it if necessary."""
         consumer = self.consumer(name)
         if consumer is None:
@@ -194,13 +194,13 @@ class Group:
 
     def delete_consumer(self, consumer: Consumer) -> None:
         """Delete a consumer and its pending entries, which the group will not redeliver."""
-        table, front, count = self.stream.table, self.state.pending, consumer.state.pending.count
+        table, pending_state, count = self.stream.table, self.state.pending, consumer.state.pending.count
         table.delete(self._consumer_prefix + consumer.name)
         self._consumers.pop(consumer.name, None)
         if self.stream.table.are_many(count):
             consumer.pending.discard(Linked.PENDING, _PENDING + self.state.number)
-            front.count -= count
-            front.low, front.gone = next(self.scan(), (LOWEST,))[0], 0
+            pending_state.count -= count
+            pending_state.low, pending_state.gone = next(self.scan(), (LOWEST,))[0], 0
         else:
             for entry_id in [entry_id for entry_id, _ in consumer.pending.scan()]:
                 self._pending.delete(entry_id)
@@ -232,11 +232,11 @@ class Group:
                 yield entry_id, pending
             elif (orphans := orphans + 1) == _ORPHANS_MAX:
                 first, last = (first, entry_id) if reverse else (entry_id, last)
-                rows = [self.owned(consumer, first, last, reverse=reverse) for consumer in self.consumers()]
-                yield from merge(*rows, key=itemgetter(0), reverse=reverse)
+                scans = [self.scan_consumer(consumer, first, last, reverse=reverse) for consumer in self.consumers()]
+                yield from merge(*scans, key=itemgetter(0), reverse=reverse)
                 return
 
-    def owned(
+    def scan_consumer(
         self, consumer: Consumer, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, Pending]]:
         """Yield one consumer's pending entries from `first` to `last`, in order."""
@@ -249,13 +249,13 @@ class Group:
         """Mark an entry as pending for `new.consumer`. `old` must be the result of `pending(entry_id)`."""
         if old is None or old.consumer != new.consumer:
             if old is not None:
-                self._owned_by(old).delete(entry_id)
-            self._owned_by(new).put(entry_id, b"")
+                self._owner_pending_ids(old).delete(entry_id)
+            self._owner_pending_ids(new).put(entry_id, b"")
         if self.stream.table.was_cut:
             new.owner = self._consumers[new.consumer].state.number
             if old is None:
                 self.stream.table.drop(_PENDING + self.state.number + entry_id)  # remove any orphan
-        self._pending.put(entry_id, new.encoded())
+        self._pending.put(entry_id, new.to_bytes())
 
     def release(self, entry_id: bytes) -> bool:
         """Remove an entry from the pending lists. Return False if it was not pending."""
@@ -263,17 +263,17 @@ class Group:
         if pending is None:
             return False
         self._pending.delete(entry_id)
-        self._owned_by(pending).delete(entry_id)
+        self._owner_pending_ids(pending).delete(entry_id)
         return True
 
-    def _owned_by(self, pending: Pending) -> Row:
+    def _owner_pending_ids(self, pending: Pending) -> Row:
         consumer = self.consumer(pending.consumer)
         assert consumer is not None, "a pending entry belongs to a deleted consumer"
         return consumer.pending
 
     # --- entries ------------------------------------------------------------------------------------------------------
 
-    def pass_entry(self, entry_id: bytes) -> None:
+    def advance_to(self, entry_id: bytes) -> None:
         """Record the delivery of a new entry."""
         state, stream = self.state, self.stream
         if state.entries_read != UNKNOWN and not stream.has_gap_after(entry_id):
@@ -285,15 +285,15 @@ class Group:
     def lag(self) -> int | None:
         """Return the number of undelivered entries, or None if it is unknown."""
         state, stream = self.state, self.stream
-        read = state.entries_read
+        entries_read = state.entries_read
         if not stream.state.added:
             return 0
-        if read == UNKNOWN or stream.has_gap_after(state.last_id):
-            read = stream.position(state.last_id)
-        return None if read == UNKNOWN else stream.state.added - read
+        if entries_read == UNKNOWN or stream.has_gap_after(state.last_id):
+            entries_read = stream.position(state.last_id)
+        return None if entries_read == UNKNOWN else stream.state.added - entries_read
 
 
-def members(db: Database, key: Key) -> Iterator[tuple[bytes, bytes]]:
+def live_members(db: Database, key: Key) -> Iterator[tuple[bytes, bytes]]:
     """Yield the members of a stream's table, excluding those awaiting the sweep."""
     for prefix in (ENTRIES, stream_blocks.BLOCKS):
         yield from key.table.scan(prefix, prefix_end(prefix))
@@ -301,54 +301,58 @@ def members(db: Database, key: Key) -> Iterator[tuple[bytes, bytes]]:
         yield from group.members()
 
 
-def orphan_of(owned: bytes) -> tuple[bytes, Callable[[bytes], bool]]:
+def parse_orphan(name: bytes) -> tuple[bytes, Callable[[bytes], bool]]:
     """Parse a name from a deleted consumer's pending list.
 
     Return the entry id, and a predicate that tests whether the encoded `Pending` for that id is still an orphan of this
     consumer.
     """
-    number, entry_id = owned[len(_OWNED) : -len(LOWEST)], owned[-len(LOWEST) :]
+    number, entry_id = name[len(_OWNED) : -len(LOWEST)], name[-len(LOWEST) :]
     return entry_id, lambda value: _decode_pending(value).owner in (b"", number)
 
 
-def find_group(db: Database, key_name: bytes, name: bytes, where: str = "") -> Group:
+def find_group(db: Database, key_name: bytes, name: bytes, error_suffix: str = "") -> Group:
     """Return the group. Raises `CommandError` if the key or group does not exist."""
     stream = Stream.find(db, key_name)
     group = None if stream is None else Group.find(stream, name)
     if group is None:
-        raise CommandError(f"NOGROUP No such key '{_text(key_name)}' or consumer group '{_text(name)}'{where}")
+        raise CommandError(
+            f"NOGROUP No such key '{_decode_name(key_name)}' or consumer group '{_decode_name(name)}'{error_suffix}"
+        )
     return group
 
 
-def no_group(key_name: bytes, name: bytes) -> CommandError:
-    return CommandError(f"NOGROUP No such consumer group '{_text(name)}' for key name '{_text(key_name)}'")
+def no_such_group(key_name: bytes, name: bytes) -> CommandError:
+    return CommandError(
+        f"NOGROUP No such consumer group '{_decode_name(name)}' for key name '{_decode_name(key_name)}'"
+    )
 
 
-def _text(name: bytes) -> str:
+def _decode_name(name: bytes) -> str:
     return name.decode(errors="surrogateescape")
 
 
 # --- XGROUP -----------------------------------------------------------------------------------------------------------
 
 
-def _options(args: Args, *, creates: bool) -> tuple[bool, int]:
+def _parse_group_options(args: Args, *, is_create: bool) -> tuple[bool, int]:
     """Return the values of the MKSTREAM and ENTRIESREAD options."""
-    makes, entries_read = False, UNKNOWN
+    create_stream, entries_read = False, UNKNOWN
     options = iter(args[4:])
     for argument in options:
         option = argument.upper()
-        if creates and option == b"MKSTREAM":
-            makes = True
+        if is_create and option == b"MKSTREAM":
+            create_stream = True
         elif option == b"ENTRIESREAD" and (value := next(options, None)) is not None:
             entries_read = integer(value)
             if entries_read < UNKNOWN:
                 raise CommandError("ERR value for ENTRIESREAD must be positive or -1")
         else:
-            raise misused("XGROUP", args)
-    return makes, entries_read
+            raise subcommand_error("XGROUP", args)
+    return create_stream, entries_read
 
 
-def _stream(db: Database, name: bytes) -> Stream:
+def _require_stream(db: Database, name: bytes) -> Stream:
     stream = Stream.find(db, name)
     if stream is None:
         raise CommandError(
@@ -358,18 +362,18 @@ def _stream(db: Database, name: bytes) -> Stream:
     return stream
 
 
-def _group(db: Database, args: Args) -> Group:
-    group = Group.find(_stream(db, args[1]), args[2])
+def _require_group(db: Database, args: Args) -> Group:
+    group = Group.find(_require_stream(db, args[1]), args[2])
     if group is None:
-        raise no_group(args[1], args[2])
+        raise no_such_group(args[1], args[2])
     return group
 
 
 def _create(db: Database, args: Args) -> Reply:
-    makes, entries_read = _options(args, creates=True)
-    stream = Stream.find(db, args[1]) if makes else _stream(db, args[1])
+    create_stream, entries_read = _parse_group_options(args, is_create=True)
+    stream = Stream.find(db, args[1]) if create_stream else _require_stream(db, args[1])
     if len(args) > 7:
-        raise misused("XGROUP", args)
+        raise subcommand_error("XGROUP", args)
     if args[3] != b"$":
         last_id = stream_ids.read(args[3])
     else:
@@ -384,10 +388,10 @@ def _create(db: Database, args: Args) -> Reply:
 
 
 def _set_id(db: Database, args: Args) -> Reply:
-    _, entries_read = _options(args, creates=False)
-    group = _group(db, args)
+    _, entries_read = _parse_group_options(args, is_create=False)
+    group = _require_group(db, args)
     if len(args) not in (4, 6):
-        raise misused("XGROUP", args)
+        raise subcommand_error("XGROUP", args)
     group.state.last_id = group.stream.state.last_id if args[3] == b"$" else stream_ids.read_any(args[3])
     group.state.entries_read = entries_read
     group.save()
@@ -396,7 +400,7 @@ def _set_id(db: Database, args: Args) -> Reply:
 
 
 def _destroy(db: Database, args: Args) -> Reply:
-    stream = _stream(db, args[1])
+    stream = _require_stream(db, args[1])
     group = Group.find(stream, args[2])
     if group is None:
         return 0
@@ -406,7 +410,7 @@ def _destroy(db: Database, args: Args) -> Reply:
 
 
 def _create_consumer(db: Database, args: Args) -> Reply:
-    group = _group(db, args)
+    group = _require_group(db, args)
     if group.consumer(args[3]) is not None:
         return 0
     group.create_consumer(args[3])
@@ -415,7 +419,7 @@ def _create_consumer(db: Database, args: Args) -> Reply:
 
 
 def _delete_consumer(db: Database, args: Args) -> Reply:
-    group = _group(db, args)
+    group = _require_group(db, args)
     consumer = group.consumer(args[3])
     if consumer is None:
         return 0
@@ -435,16 +439,16 @@ _SUBCOMMANDS = {
 }
 
 
-@command("XGROUP", -2, Keys(2, 2), writes=True)
+@command("XGROUP", -2, KeySpec(2, 2), writes=True)
 def xgroup(db: Database, args: Args) -> Reply:
-    return subcommand("XGROUP", args, _SUBCOMMANDS)(db, args)
+    return find_subcommand("XGROUP", args, _SUBCOMMANDS)(db, args)
 
 
 # --- pending entries: XACK, XPENDING, XCLAIM, XAUTOCLAIM --------------------------------------------------------------
 
 # XAUTOCLAIM examines at most this many pending entries for each one that it may claim.
-_SEEN_PER_CLAIM = 10
-_CLAIMED, _CLAIMED_MAX = 100, INT64_MAX // 16
+_ATTEMPTS_PER_CLAIM = 10
+_DEFAULT_CLAIM_COUNT, _CLAIM_COUNT_MAX = 100, INT64_MAX // 16
 
 
 @command("XACK", -4, writes=True)
@@ -466,48 +470,48 @@ def xack(db: Database, args: Args) -> Reply:
 @command("XPENDING", -3)
 def xpending(db: Database, args: Args) -> Reply:
     if len(args) == 2:
-        return _summary(find_group(db, args[0], args[1]))
+        return _pending_summary(find_group(db, args[0], args[1]))
     if not 5 <= len(args) <= 8:
         raise syntax_error()
-    least_idle_ms, range_ = 0, args[2:]
-    if range_[0].upper() == b"IDLE":
-        least_idle_ms, range_ = integer(range_[1]), range_[2:]
-        if len(range_) < 3:
+    min_idle_ms, range_args = 0, args[2:]
+    if range_args[0].upper() == b"IDLE":
+        min_idle_ms, range_args = integer(range_args[1]), range_args[2:]
+        if len(range_args) < 3:
             raise syntax_error()
-    count = max(0, integer(range_[2]))
-    first, last = stream_ids.read_first(range_[0]), stream_ids.read_last(range_[1])
+    count = max(0, integer(range_args[2]))
+    first, last = stream_ids.read_first(range_args[0]), stream_ids.read_last(range_args[1])
     group = find_group(db, args[0], args[1])
-    if len(range_) < 4:
-        found = group.scan(first, last)
+    if len(range_args) < 4:
+        entries = group.scan(first, last)
     else:
-        consumer = group.consumer(range_[3])
-        found = iter(()) if consumer is None else group.owned(consumer, first, last)
-    idle = (one for one in found if _is_idle(db, one[1], least_idle_ms))
+        consumer = group.consumer(range_args[3])
+        entries = iter(()) if consumer is None else group.scan_consumer(consumer, first, last)
+    idle_entries = (entry for entry in entries if _is_idle(db, entry[1], min_idle_ms))
     return [
         [stream_ids.written(entry_id), pending.consumer, max(0, db.now_ms - pending.delivered_ms), pending.deliveries]
-        for entry_id, pending in islice(idle, count)
+        for entry_id, pending in islice(idle_entries, count)
     ]
 
 
-def _summary(group: Group) -> Reply:
+def _pending_summary(group: Group) -> Reply:
     """Return the number of pending entries, their lowest and highest ids, and the count per consumer."""
     count = group.state.pending.count
     if not count:
         return [0, None, None, NO_LIST]
     first, last = next(group.scan())[0], next(group.scan(reverse=True))[0]
-    consumers = [(one.name, one.state.pending.count) for one in group.consumers()]
+    consumers = [(consumer.name, consumer.state.pending.count) for consumer in group.consumers()]
     return [
         count,
         stream_ids.written(first),
         stream_ids.written(last),
-        [[name, b"%d" % owned] for name, owned in consumers if owned],
+        [[name, b"%d" % pending_count] for name, pending_count in consumers if pending_count],
     ]
 
 
 # --- claiming ---------------------------------------------------------------------------------------------------------
 
 
-def _number(text: bytes, argument: str) -> int:
+def _parse_int_argument(text: bytes, argument: str) -> int:
     """Parse an integer. `argument` describes it in the error message."""
     try:
         return integer(text)
@@ -515,11 +519,11 @@ def _number(text: bytes, argument: str) -> int:
         raise CommandError(f"ERR Invalid {argument}") from None
 
 
-def _is_idle(db: Database, pending: Pending, least_idle_ms: int) -> bool:
-    return least_idle_ms <= 0 or db.now_ms - pending.delivered_ms >= least_idle_ms
+def _is_idle(db: Database, pending: Pending, min_idle_ms: int) -> bool:
+    return min_idle_ms <= 0 or db.now_ms - pending.delivered_ms >= min_idle_ms
 
 
-class _Claim(Struct):
+class _ClaimOptions(Struct):
     """The parsed options of XCLAIM. `deliveries` is negative if RETRYCOUNT is absent."""
 
     delivered_ms: int
@@ -529,63 +533,63 @@ class _Claim(Struct):
     only_ids: bool = False
 
 
-def _claim(db: Database, args: Args) -> _Claim:
-    found = _Claim(db.now_ms)
+def _parse_claim_options(db: Database, args: Args) -> _ClaimOptions:
+    claim = _ClaimOptions(db.now_ms)
     options = iter(args)
     for argument in options:
         option = argument.upper()
         if option == b"FORCE":
-            found.is_forced = True
+            claim.is_forced = True
         elif option == b"JUSTID":
-            found.only_ids = True
+            claim.only_ids = True
         elif option in (b"IDLE", b"TIME", b"RETRYCOUNT", b"LASTID") and (value := next(options, None)) is not None:
             if option == b"LASTID":
-                found.last_id = stream_ids.read(value)
+                claim.last_id = stream_ids.read(value)
                 continue
-            number = _number(value, f"{option.decode()} option argument for XCLAIM")
+            number = _parse_int_argument(value, f"{option.decode()} option argument for XCLAIM")
             if option == b"RETRYCOUNT":
-                found.deliveries = number
+                claim.deliveries = number
             else:
-                found.delivered_ms = db.now_ms - number if option == b"IDLE" else number
+                claim.delivered_ms = db.now_ms - number if option == b"IDLE" else number
         else:
             raise CommandError(f"ERR Unrecognized XCLAIM option '{argument.decode(errors='surrogateescape')}'")
-    if not 0 <= found.delivered_ms <= db.now_ms:
-        found.delivered_ms = db.now_ms
-    return found
+    if not 0 <= claim.delivered_ms <= db.now_ms:
+        claim.delivered_ms = db.now_ms
+    return claim
 
 
-def _leading_ids(args: Args) -> list[bytes]:
+def _parse_leading_ids(args: Args) -> list[bytes]:
     """Parse ids up to the first argument that is not an id."""
-    found = []
+    entry_ids = []
     for text in args:
         try:
-            found.append(stream_ids.read(text))
+            entry_ids.append(stream_ids.read(text))
         except CommandError:
             break
-    return found
+    return entry_ids
 
 
 @command("XCLAIM", -6, writes=True)
 def xclaim(db: Database, args: Args) -> Reply:
     group = find_group(db, args[0], args[1])
-    consumer, least_idle_ms = args[2], _number(args[3], "min-idle-time argument for XCLAIM")
-    entry_ids = _leading_ids(args[4:])
-    wanted = _claim(db, args[4 + len(entry_ids) :])
+    consumer, min_idle_ms = args[2], _parse_int_argument(args[3], "min-idle-time argument for XCLAIM")
+    entry_ids = _parse_leading_ids(args[4:])
+    options = _parse_claim_options(db, args[4 + len(entry_ids) :])
     claimed: list[object] = []
-    is_changed = wanted.last_id > group.state.last_id
+    is_changed = options.last_id > group.state.last_id
     if is_changed:
-        group.state.last_id = wanted.last_id
+        group.state.last_id = options.last_id
     for entry_id in entry_ids:
         entry, old = group.stream.get(entry_id), group.pending(entry_id)
         if entry is None:
             is_changed |= group.release(entry_id)
-        elif wanted.is_forced if old is None else _is_idle(db, old, least_idle_ms):
-            deliveries = (1 if old is None else old.deliveries) + (not wanted.only_ids)
-            if wanted.deliveries >= 0:
-                deliveries = wanted.deliveries
-            group.seen(consumer)
-            group.assign(entry_id, old, Pending(consumer, wanted.delivered_ms, deliveries))
-            claimed.append(stream_ids.written(entry_id) if wanted.only_ids else shown(entry))
+        elif options.is_forced if old is None else _is_idle(db, old, min_idle_ms):
+            deliveries = (1 if old is None else old.deliveries) + (not options.only_ids)
+            if options.deliveries >= 0:
+                deliveries = options.deliveries
+            group.touch_consumer(consumer)
+            group.assign(entry_id, old, Pending(consumer, options.delivered_ms, deliveries))
+            claimed.append(stream_ids.written(entry_id) if options.only_ids else shown(entry))
     if claimed or is_changed:
         group.save()
     return claimed
@@ -593,23 +597,23 @@ def xclaim(db: Database, args: Args) -> Reply:
 
 @command("XAUTOCLAIM", -6, writes=True)
 def xautoclaim(db: Database, args: Args) -> Reply:
-    consumer, least_idle_ms = args[2], _number(args[3], "min-idle-time argument for XAUTOCLAIM")
-    first_id, count, only_ids = stream_ids.read_first(args[4]), _CLAIMED, False
+    consumer, min_idle_ms = args[2], _parse_int_argument(args[3], "min-idle-time argument for XAUTOCLAIM")
+    first_id, count, only_ids = stream_ids.read_first(args[4]), _DEFAULT_CLAIM_COUNT, False
     options = iter(args[5:])
     for argument in options:
         option = argument.upper()
         if option == b"JUSTID":
             only_ids = True
         elif option == b"COUNT" and (value := next(options, None)) is not None:
-            count = _count(value)
+            count = _parse_claim_count(value)
         else:
             raise syntax_error()
     group = find_group(db, args[0], args[1])
-    claimed, deleted, next_id = _claimable(db, group, first_id, least_idle_ms, count)
+    claimed, deleted, next_id = _find_claimable(db, group, first_id, min_idle_ms, count)
     for entry_id in deleted:
         group.release(entry_id)
     for (entry_id, _), old in claimed:
-        group.seen(consumer)
+        group.touch_consumer(consumer)
         group.assign(entry_id, old, Pending(consumer, db.now_ms, old.deliveries + (not only_ids)))
     if claimed or deleted:
         group.save()
@@ -620,30 +624,30 @@ def xautoclaim(db: Database, args: Args) -> Reply:
     ]
 
 
-def _count(text: bytes) -> int:
+def _parse_claim_count(text: bytes) -> int:
     error = "ERR COUNT must be > 0"
     count = natural(text, error)
-    if not 0 < count <= _CLAIMED_MAX:
+    if not 0 < count <= _CLAIM_COUNT_MAX:
         raise CommandError(error)
     return count
 
 
-def _claimable(
-    db: Database, group: Group, first_id: bytes, least_idle_ms: int, count: int
+def _find_claimable(
+    db: Database, group: Group, first_id: bytes, min_idle_ms: int, count: int
 ) -> tuple[list[tuple[Entry, Pending]], list[bytes], bytes]:
     """Return the entries to claim, the pending ids that are no longer in the stream, and the next cursor."""
     claimed: list[tuple[Entry, Pending]] = []
     deleted: list[bytes] = []
-    room_bytes = ENTRIES_BYTES_MAX
-    for seen, (entry_id, pending) in enumerate(group.scan(first_id)):
-        if len(claimed) + len(deleted) == count or seen == _SEEN_PER_CLAIM * count:
+    remaining_bytes = ENTRIES_BYTES_MAX
+    for attempts, (entry_id, pending) in enumerate(group.scan(first_id)):
+        if len(claimed) + len(deleted) == count or attempts == _ATTEMPTS_PER_CLAIM * count:
             return claimed, deleted, entry_id
         entry = group.stream.get(entry_id)
         if entry is None:
             deleted.append(entry_id)
-        elif _is_idle(db, pending, least_idle_ms):
-            room_bytes -= reply_bytes(entry[1])
-            if room_bytes < 0:
+        elif _is_idle(db, pending, min_idle_ms):
+            remaining_bytes -= reply_bytes(entry[1])
+            if remaining_bytes < 0:
                 return claimed, deleted, entry_id
             claimed.append((entry, pending))
     return claimed, deleted, LOWEST

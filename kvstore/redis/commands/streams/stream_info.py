@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from itertools import islice
 
-from kvstore.redis.arguments.registry import Args, Keys, command, misused, subcommand
+from kvstore.redis.arguments.registry import Args, KeySpec, command, find_subcommand, subcommand_error
 from kvstore.redis.commands.streams.entries import BLOCK_ENTRIES
-from kvstore.redis.commands.streams.stream_groups import UNKNOWN, Consumer, Group, no_group
+from kvstore.redis.commands.streams.stream_groups import UNKNOWN, Consumer, Group, no_such_group
 from kvstore.redis.protocol.errors import no_such_key
 from kvstore.redis.protocol.numbers import integer
 from kvstore.redis.protocol.reply import Reply
@@ -15,19 +15,19 @@ from kvstore.redis.storage.database import Database
 from kvstore.redis.storage.stream_records import Stream, shown
 
 # The default length limit for each list in XINFO STREAM FULL.
-_SHOWN = 10
+_DEFAULT_COUNT = 10
 
 _Info = dict[bytes, object]
 
 
-def _stream(db: Database, name: bytes) -> Stream:
+def _require_stream(db: Database, name: bytes) -> Stream:
     stream = Stream.find(db, name)
     if stream is None:
         raise no_such_key()
     return stream
 
 
-def _about_stream(stream: Stream) -> _Info:
+def _stream_summary(stream: Stream) -> _Info:
     state = stream.state
     blocks = -(-state.entries.count // BLOCK_ENTRIES)
     return {
@@ -41,11 +41,11 @@ def _about_stream(stream: Stream) -> _Info:
     }
 
 
-def _about_group(group: Group) -> _Info:
-    read = group.state.entries_read
+def _group_summary(group: Group) -> _Info:
+    entries_read = group.state.entries_read
     return {
         b"last-delivered-id": stream_ids.written(group.state.last_id),
-        b"entries-read": None if read == UNKNOWN else read,
+        b"entries-read": None if entries_read == UNKNOWN else entries_read,
         b"lag": group.lag(),
     }
 
@@ -53,27 +53,27 @@ def _about_group(group: Group) -> _Info:
 # --- XINFO STREAM with FULL -------------------------------------------------------------------------------------------
 
 
-def _all_of_group(group: Group, count: int | None) -> _Info:
+def _group_details(group: Group, count: int | None) -> _Info:
     return {
         b"name": group.name,
-        **_about_group(group),
+        **_group_summary(group),
         b"pel-count": group.state.pending.count,
         b"pending": [
             [stream_ids.written(entry_id), pending.consumer, pending.delivered_ms, pending.deliveries]
             for entry_id, pending in islice(group.scan(), count)
         ],
-        b"consumers": [_all_of_consumer(group, consumer, count) for consumer in group.consumers()],
+        b"consumers": [_consumer_details(group, consumer, count) for consumer in group.consumers()],
     }
 
 
-def _all_of_consumer(group: Group, consumer: Consumer, count: int | None) -> _Info:
+def _consumer_details(group: Group, consumer: Consumer, count: int | None) -> _Info:
     return {
         b"name": consumer.name,
         b"seen-time": consumer.state.seen_ms,
         b"pel-count": consumer.state.pending.count,
         b"pending": [
             [stream_ids.written(entry_id), pending.delivered_ms, pending.deliveries]
-            for entry_id, pending in islice(group.owned(consumer), count)
+            for entry_id, pending in islice(group.scan_consumer(consumer), count)
         ],
     }
 
@@ -82,24 +82,24 @@ def _all_of_consumer(group: Group, consumer: Consumer, count: int | None) -> _In
 
 
 def _info_stream(db: Database, args: Args) -> Reply:
-    stream, options = _stream(db, args[1]), args[2:]
+    stream, options = _require_stream(db, args[1]), args[2:]
     if not options:
         first, last = next(stream.range(), None), next(stream.range(reverse=True), None)
         return {
-            **_about_stream(stream),
+            **_stream_summary(stream),
             b"groups": len(Group.all(stream)),
             b"first-entry": None if first is None else shown(first),
             b"last-entry": None if last is None else shown(last),
         }
     names = [option.upper() for option in options[:2]]
     if len(options) == 2 or len(options) > 3 or names not in ([b"FULL"], [b"FULL", b"COUNT"]):
-        raise misused("XINFO", args)
-    count = integer(options[2]) if len(options) == 3 else _SHOWN
-    limit = (count if count > 0 else _SHOWN) if count else None
+        raise subcommand_error("XINFO", args)
+    count = integer(options[2]) if len(options) == 3 else _DEFAULT_COUNT
+    limit = (count if count > 0 else _DEFAULT_COUNT) if count else None
     return {
-        **_about_stream(stream),
+        **_stream_summary(stream),
         b"entries": [shown(entry) for entry in islice(stream.range(), limit)],
-        b"groups": [_all_of_group(group, limit) for group in Group.all(stream)],
+        b"groups": [_group_details(group, limit) for group in Group.all(stream)],
     }
 
 
@@ -109,16 +109,16 @@ def _info_groups(db: Database, args: Args) -> Reply:
             b"name": group.name,
             b"consumers": len(group.consumers()),
             b"pending": group.state.pending.count,
-            **_about_group(group),
+            **_group_summary(group),
         }
-        for group in Group.all(_stream(db, args[1]))
+        for group in Group.all(_require_stream(db, args[1]))
     ]
 
 
 def _info_consumers(db: Database, args: Args) -> Reply:
-    group = Group.find(_stream(db, args[1]), args[2])
+    group = Group.find(_require_stream(db, args[1]), args[2])
     if group is None:
-        raise no_group(args[1], args[2])
+        raise no_such_group(args[1], args[2])
     return [
         {
             b"name": consumer.name,
@@ -132,6 +132,6 @@ def _info_consumers(db: Database, args: Args) -> Reply:
 _SUBCOMMANDS = {b"STREAM": (-3, _info_stream), b"GROUPS": (3, _info_groups), b"CONSUMERS": (4, _info_consumers)}
 
 
-@command("XINFO", -2, Keys(2, 2))
+@command("XINFO", -2, KeySpec(2, 2))
 def xinfo(db: Database, args: Args) -> Reply:
-    return subcommand("XINFO", args, _SUBCOMMANDS)(db, args)
+    return find_subcommand("XINFO", args, _SUBCOMMANDS)(db, args)

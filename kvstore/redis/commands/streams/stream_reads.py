@@ -12,7 +12,7 @@ from itertools import islice
 
 from msgspec import Struct
 
-from kvstore.redis.arguments.registry import Args, Keys, command, counted
+from kvstore.redis.arguments.registry import Args, KeySpec, command, meter_args
 from kvstore.redis.commands.streams.stream_groups import Group, Pending, find_group
 from kvstore.redis.protocol.errors import CommandError, syntax_error
 from kvstore.redis.protocol.numbers import integer
@@ -23,13 +23,13 @@ from kvstore.redis.storage.stream_ids import HIGHEST
 from kvstore.redis.storage.stream_records import ENTRIES_BYTES_MAX, Entry, Stream, reply_bytes, shown
 from kvstore.work import paced
 
-_NEW = HIGHEST  # XREADGROUP with `>`: the entries that the group has not yet delivered
+_UNDELIVERED = HIGHEST  # XREADGROUP with `>`: the entries that the group has not yet delivered
 
 
 # --- arguments --------------------------------------------------------------------------------------------------------
 
 
-class _Reading(Struct):
+class _ReadRequest(Struct):
     """The parsed arguments of a read.
 
     - `ids`: one unparsed id per key.
@@ -49,56 +49,56 @@ class _Reading(Struct):
 
     def take(self, entries: Iterable[Entry]) -> list[Entry]:
         """Return up to `count` entries, stopping when the reply is full."""
-        found = []
+        selected = []
         for entry in islice(entries, self.count):
             self.room_bytes -= reply_bytes(entry[1])
             if self.room_bytes < 0:
                 break
-            found.append(entry)
-        return found
+            selected.append(entry)
+        return selected
 
 
-def _reading(args: Args) -> _Reading:
+def _parse_request(args: Args) -> _ReadRequest:
     """Parse `args`, which includes the command name. Raises `CommandError`."""
     has_group = args[0].upper() == b"XREADGROUP"
-    found, at = _Reading(), 1
-    while at < len(args):
-        option, values = args[at].upper(), len(args) - at - 1
-        if option == b"BLOCK" and values:
-            found.wait_ms = _milliseconds(args[at + 1])
-            at += 2
-        elif option == b"COUNT" and values:
-            count = integer(args[at + 1])
-            found.count = count if count > 0 else None
-            at += 2
-        elif option == b"STREAMS" and values:
-            if values % 2:
+    request, pos = _ReadRequest(), 1
+    while pos < len(args):
+        option, remaining = args[pos].upper(), len(args) - pos - 1
+        if option == b"BLOCK" and remaining:
+            request.wait_ms = _parse_timeout_ms(args[pos + 1])
+            pos += 2
+        elif option == b"COUNT" and remaining:
+            count = integer(args[pos + 1])
+            request.count = count if count > 0 else None
+            pos += 2
+        elif option == b"STREAMS" and remaining:
+            if remaining % 2:
                 raise CommandError(
                     "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified."
                 )
-            middle = at + 1 + values // 2
-            found.keys, found.ids = args[at + 1 : middle], args[middle:]
+            middle = pos + 1 + remaining // 2
+            request.keys, request.ids = args[pos + 1 : middle], args[middle:]
             break
-        elif option == b"GROUP" and values > 1:
+        elif option == b"GROUP" and remaining > 1:
             if not has_group:
-                raise _only_with_group("GROUP")
-            found.group, found.consumer = args[at + 1], args[at + 2]
-            at += 3
+                raise _xreadgroup_only_error("GROUP")
+            request.group, request.consumer = args[pos + 1], args[pos + 2]
+            pos += 3
         elif option == b"NOACK":
             if not has_group:
-                raise _only_with_group("NOACK")
-            found.is_pending = False
-            at += 1
+                raise _xreadgroup_only_error("NOACK")
+            request.is_pending = False
+            pos += 1
         else:
             raise syntax_error()
-    if not found.keys:
+    if not request.keys:
         raise syntax_error()
-    if has_group and found.group is None:
+    if has_group and request.group is None:
         raise CommandError("ERR Missing GROUP option for XREADGROUP")
-    return found
+    return request
 
 
-def _milliseconds(text: bytes) -> int:
+def _parse_timeout_ms(text: bytes) -> int:
     try:
         wait_ms = integer(text)
     except CommandError:
@@ -108,30 +108,30 @@ def _milliseconds(text: bytes) -> int:
     return wait_ms
 
 
-def _only_with_group(option: str) -> CommandError:
+def _xreadgroup_only_error(option: str) -> CommandError:
     return CommandError(f"ERR The {option} option is only supported by XREADGROUP. You called XREAD instead.")
 
 
-def _keys(args: Args) -> Args:
+def _extract_keys(args: Args) -> Args:
     try:
-        return _reading(args).keys
+        return _parse_request(args).keys
     except CommandError:
         return ()
 
 
-def _waits(args: Args) -> float | None:
-    wait_ms = _reading(args).wait_ms
+def _block_timeout(args: Args) -> float | None:
+    wait_ms = _parse_request(args).wait_ms
     return None if wait_ms is None else wait_ms / 1000
 
 
 # --- XREAD ------------------------------------------------------------------------------------------------------------
 
 
-@command("XREAD", -4, Keys(other=_keys), waits=_waits)
+@command("XREAD", -4, KeySpec(other=_extract_keys), waits=_block_timeout)
 def xread(db: Database, args: Args) -> Reply:
-    wanted = _reading(counted((b"XREAD", *args), db.shared.view.work))
+    request = _parse_request(meter_args((b"XREAD", *args), db.shared.view.work))
     streams = []
-    for name, text in zip(wanted.keys, wanted.ids, strict=True):
+    for name, text in zip(request.keys, request.ids, strict=True):
         stream = Stream.find(db, name)
         if text == b"$":
             last_id = HIGHEST if stream is None else stream.state.last_id
@@ -142,68 +142,68 @@ def xread(db: Database, args: Args) -> Reply:
         else:
             last_id = stream_ids.read(text)
         streams.append((name, stream, last_id))
-    found = Named()
+    reply = Named()
     for name, stream, last_id in paced(streams, 2):
         if stream is not None and last_id < stream.state.last_id:
-            entries = wanted.take(stream.range(stream_ids.after(last_id)))
+            entries = request.take(stream.range(stream_ids.after(last_id)))
             if entries:
-                found.setdefault(name, []).extend(map(shown, entries))
-    return found or NO_LIST
+                reply.setdefault(name, []).extend(map(shown, entries))
+    return reply or NO_LIST
 
 
 # --- XREADGROUP -------------------------------------------------------------------------------------------------------
 
 
-@command("XREADGROUP", -7, Keys(other=_keys), writes=True, waits=_waits)
+@command("XREADGROUP", -7, KeySpec(other=_extract_keys), writes=True, waits=_block_timeout)
 def xreadgroup(db: Database, args: Args) -> Reply:
-    wanted = _reading(counted((b"XREADGROUP", *args), db.shared.view.work))
-    assert wanted.group is not None, "the parser requires GROUP for XREADGROUP"
+    request = _parse_request(meter_args((b"XREADGROUP", *args), db.shared.view.work))
+    assert request.group is not None, "the parser requires GROUP for XREADGROUP"
     groups: dict[bytes, Group] = {}
-    after = []
-    for name, text in zip(wanted.keys, wanted.ids, strict=True):
+    last_ids = []
+    for name, text in zip(request.keys, request.ids, strict=True):
         if name not in groups:
-            groups[name] = find_group(db, name, wanted.group, " in XREADGROUP with GROUP option")
+            groups[name] = find_group(db, name, request.group, " in XREADGROUP with GROUP option")
         if text == b"$":
             raise CommandError(
                 "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this "
                 "consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return "
                 "an empty result set."
             )
-        after.append(_NEW if text == b">" else stream_ids.read(text))
-    found = Named()
-    for name, last_id in zip(wanted.keys, after, strict=True):
-        if wanted.room_bytes < 0:
+        last_ids.append(_UNDELIVERED if text == b">" else stream_ids.read(text))
+    reply = Named()
+    for name, last_id in zip(request.keys, last_ids, strict=True):
+        if request.room_bytes < 0:
             break
         group = groups[name]
-        entries = _deliver_new(group, wanted) if last_id == _NEW else _deliver_again(group, wanted, last_id)
+        entries = _deliver_new(group, request) if last_id == _UNDELIVERED else _redeliver(group, request, last_id)
         # An empty list means that nothing is pending, so omit the stream if the reply merely ran out of space.
-        if entries or (last_id != _NEW and wanted.room_bytes >= 0):
-            found.setdefault(name, []).extend(entries)
+        if entries or (last_id != _UNDELIVERED and request.room_bytes >= 0):
+            reply.setdefault(name, []).extend(entries)
             group.save()
-    return found or NO_LIST
+    return reply or NO_LIST
 
 
-def _deliver_new(group: Group, wanted: _Reading) -> list[object]:
+def _deliver_new(group: Group, request: _ReadRequest) -> list[object]:
     """Return entries that the group has not yet delivered, and mark them as pending unless NOACK is set."""
     stream, last_id = group.stream, group.state.last_id
     if last_id >= stream.state.last_id:
         return []
-    entries = wanted.take(stream.range(stream_ids.after(last_id)))
+    entries = request.take(stream.range(stream_ids.after(last_id)))
     if entries:
-        group.seen(wanted.consumer)
+        group.touch_consumer(request.consumer)
     for entry_id, _ in entries:
-        group.pass_entry(entry_id)
-        if wanted.is_pending:
+        group.advance_to(entry_id)
+        if request.is_pending:
             # The entry may already be pending if XGROUP SETID has rewound the group.
-            group.assign(entry_id, group.pending(entry_id), Pending(wanted.consumer, stream.now_ms, 1))
+            group.assign(entry_id, group.pending(entry_id), Pending(request.consumer, stream.now_ms, 1))
     return [shown(entry) for entry in entries]
 
 
-def _deliver_again(group: Group, wanted: _Reading, last_id: bytes) -> list[object]:
+def _redeliver(group: Group, request: _ReadRequest, last_id: bytes) -> list[object]:
     """Return the consumer's pending entries after `last_id`. Entries deleted from the stream have null fields."""
     stream = group.stream
-    owned = group.seen(wanted.consumer).pending.scan(stream_ids.after(last_id))
-    entries = wanted.take(stream.get(entry_id) or (entry_id, []) for entry_id, _ in owned)
+    pending_ids = group.touch_consumer(request.consumer).pending.scan(stream_ids.after(last_id))
+    entries = request.take(stream.get(entry_id) or (entry_id, []) for entry_id, _ in pending_ids)
     for entry_id, fields in entries:
         pending = group.pending(entry_id)
         if fields and pending is not None:

@@ -20,7 +20,7 @@ from typing import Protocol
 import msgspec
 
 from kvstore.protocol.errors import KvError, Refused
-from kvstore.redis.arguments.patterns import pattern
+from kvstore.redis.arguments.patterns import compile_glob
 from kvstore.redis.gateway.cluster.matching import CHANNEL_BYTES_MAX, check_patterns, pattern_weight
 from kvstore.redis.gateway.cluster.store import Store
 from kvstore.redis.gateway.cluster.timing import run_metered, wait_for_turn
@@ -154,7 +154,7 @@ class Channels:
         async with store.matching_lock:
             for name in names:
                 started_at, compiled = self._time.now(), self._compiled.get(name)
-                regex = compiled or pattern(name)
+                regex = compiled or compile_glob(name)
                 if compiled is None and name in self._compiled:
                     self._compiled[name] = regex
                 if regex.fullmatch(channel):

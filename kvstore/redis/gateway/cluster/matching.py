@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from kvstore.redis.arguments.patterns import pattern
+from kvstore.redis.arguments.patterns import compile_glob
 from kvstore.redis.protocol.errors import CommandError
 
 # A pattern of this size takes a few milliseconds to compile.
@@ -35,4 +35,4 @@ def matching_names(patterns: Sequence[bytes], names: Collection[bytes]) -> set[b
     check_patterns(patterns)
     if sum(pattern_weight(glob) - 1 for glob in patterns) * sum(map(len, names)) > _COMPARISONS_MAX:
         raise CommandError("ERR too many names to match against this pattern; shorten the part after its first `*`")
-    return {name for glob in patterns for name in filter(pattern(glob).fullmatch, names)}
+    return {name for glob in patterns for name in filter(compile_glob(glob).fullmatch, names)}

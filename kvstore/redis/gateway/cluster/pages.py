@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Callable, Sequence
 
 from kvstore.protocol.errors import OutcomeUnknown, Unavailable
 from kvstore.protocol.model import AT, Block, RunCommands
-from kvstore.redis.arguments.patterns import literal_start
-from kvstore.redis.arguments.scans import COUNT_MAX, NAME
+from kvstore.redis.arguments.patterns import literal_prefix
+from kvstore.redis.arguments.scans import COUNT_MAX, CURSOR_PREFIX
 from kvstore.redis.gateway.cluster.store import TIMEOUT_S, Store, rejection_reply
 from kvstore.redis.gateway.resp.replies import split
 from kvstore.redis.gateway.resp.requests import Command
@@ -102,7 +102,7 @@ class PagedReader:
     async def _scan(self, name: bytes, argument: bytes) -> AsyncIterator[Page]:
         """Yield a command's pages by scanning. `argument` is the key, or the pattern in the case of KEYS."""
         is_keys = name == b"KEYS"
-        cursor = prefix = NAME + (literal_start(argument) if is_keys else b"")
+        cursor = prefix = CURSOR_PREFIX + (literal_prefix(argument) if is_keys else b"")
         while cursor.startswith(prefix):
             scan_args = (cursor, b"MATCH", argument) if is_keys else (argument, cursor)
             reply = await self._read_page(_SCANS[name], *scan_args, b"COUNT", b"%d" % self._page_size)

@@ -295,9 +295,9 @@ def command(connection: Connection, args: Command) -> bytes:
         return connection.encode([_describe_command(name.upper()) for name in (rest or _command_names())])
     if subcommand == b"GETKEYS" and rest:
         spec = COMMANDS.get(rest[0].upper())
-        if spec is None or not spec.takes(rest):
+        if spec is None or not spec.accepts(rest):
             raise CommandError("ERR Invalid command specified")
-        keys = spec.keys.of(rest)
+        keys = spec.keys.extract(rest)
         if not keys:
             raise CommandError("ERR The command has no key arguments")
         return connection.encode(keys)

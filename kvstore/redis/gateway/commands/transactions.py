@@ -126,7 +126,7 @@ class _Execution:
             keys: list[bytes] = []
             for args in self._store_commands:
                 name = args[0].upper()
-                keys += declared_keys(args) if name in LUA_COMMANDS else COMMANDS[name].keys.of(args)
+                keys += declared_keys(args) if name in LUA_COMMANDS else COMMANDS[name].keys.extract(args)
             until = connection.until
             script_run = ScriptRun(
                 connection.database, connection.protocol, commands, keys, self._on_reply, until, self._watched

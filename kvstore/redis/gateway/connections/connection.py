@@ -33,8 +33,8 @@ from msgspec import Struct
 from kvstore.protocol.addresses import is_loopback
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import BLOCK_ARGUMENTS_MAX, BLOCK_BYTES_MAX, BLOCK_COMMANDS_MAX, Block, WatchedKey
-from kvstore.redis.arguments.registry import COMMANDS, helpful
-from kvstore.redis.commands.keys import database_number
+from kvstore.redis.arguments.registry import COMMANDS, help_reply
+from kvstore.redis.commands.keys import parse_database_number
 from kvstore.redis.gateway.cluster.pages import PagedReader, can_paginate
 from kvstore.redis.gateway.cluster.store import (
     INTERNAL_ERROR,
@@ -121,7 +121,7 @@ class Handler(Struct, frozen=True):
         try:
             if not isinstance(self.needs, Permission) and len(args) == 2 and args[1].upper() == b"HELP":
                 names = sorted(name.decode() for name in self.needs if name)
-                return connection.encode(helpful(args[0].decode().upper(), names))
+                return connection.encode(help_reply(args[0].decode().upper(), names))
             return self.handle(connection, args)
         except CommandError as failure:
             return error(failure.text)
@@ -514,7 +514,7 @@ class Connection(asyncio.Protocol):
 
     def select(self, number: bytes) -> None:
         """Switch to another database. Raises `CommandError`."""
-        self.database = database_number(number)
+        self.database = parse_database_number(number)
 
     @property
     def is_subscribed(self) -> bool:
@@ -701,7 +701,7 @@ class Connection(asyncio.Protocol):
             elif reply == block_replies.TOO_LARGE and can_paginate(commands[0]):
                 self.run_async(self._read_in_pages(commands[0], on_reply))
             elif reply == block_replies.TOO_LARGE:
-                keys = COMMANDS[commands[0][0].upper()].keys.of(commands[0])
+                keys = COMMANDS[commands[0][0].upper()].keys.extract(commands[0])
                 self.run_in_sandbox(
                     ScriptRun(self.database, self.protocol, commands, keys, on_sandbox_reply, self.until)
                 )

@@ -25,7 +25,7 @@ from lupa import lua51
 from msgspec import Struct
 
 import kvstore.redis.run  # noqa: F401  # registers the commands
-from kvstore.redis.arguments.registry import COMMANDS, Waits
+from kvstore.redis.arguments.registry import COMMANDS, TimeoutParser
 from kvstore.redis.gateway.scripts.libraries import Function, Library
 from kvstore.redis.gateway.scripts.lua_values import from_lua, to_bytes, to_int64, to_lua, to_str
 from kvstore.redis.protocol.errors import CommandError, RequestRefused
@@ -423,7 +423,7 @@ def _library_name(code: bytes) -> bytes:
     return name
 
 
-def _has_block_option(parse_timeout: Waits, args: tuple[bytes, ...]) -> bool:
+def _has_block_option(parse_timeout: TimeoutParser, args: tuple[bytes, ...]) -> bool:
     try:
         return parse_timeout(args) is not None
     except CommandError:  # the command itself reports this error
@@ -434,7 +434,7 @@ def _invalid_call_error(args: tuple[bytes, ...]) -> CommandError:
     """Return the error for an unknown or forbidden command, or for a wrong number of arguments."""
     name = args[0].upper()
     command = None if name.startswith(b"_") else COMMANDS.get(name)
-    if command is not None and not command.takes(args):
+    if command is not None and not command.accepts(args):
         return CommandError("ERR Wrong number of args calling Redis command from script")
     if name in _NOT_IN_SCRIPTS:
         return CommandError("ERR This Redis command is not allowed from script")

@@ -70,7 +70,7 @@ def test_a_list_can_be_sorted_in_its_place() -> None:
 def test_which_keys_it_uses() -> None:
     """A pattern can name any key. Then there are no certain ones, and the command needs access to all."""
     keys = COMMANDS[b"SORT"].keys
-    assert keys.of([b"SORT", b"l"]) == [b"l"]
-    assert keys.of([b"SORT", b"l", b"BY", b"nosort", b"GET", b"#", b"store", b"m"]) == [b"l", b"m"]
-    assert keys.of([b"SORT", b"l", b"get", b"secret:*"]) == []
-    assert keys.of([b"SORT", b"l", b"BY", b"secret:*->f", b"STORE", b"m"]) == []
+    assert keys.extract([b"SORT", b"l"]) == [b"l"]
+    assert keys.extract([b"SORT", b"l", b"BY", b"nosort", b"GET", b"#", b"store", b"m"]) == [b"l", b"m"]
+    assert keys.extract([b"SORT", b"l", b"get", b"secret:*"]) == []
+    assert keys.extract([b"SORT", b"l", b"BY", b"secret:*->f", b"STORE", b"m"]) == []

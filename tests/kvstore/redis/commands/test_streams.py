@@ -192,11 +192,11 @@ def test_a_new_id_has_the_time_of_the_request_but_never_goes_back() -> None:
 def test_the_gateway_learns_keys_and_waiting_times() -> None:
     args = [b"xreadgroup", b"GROUP", b"streams", b"c", b"BLOCK", b"1500", b"STREAMS", b"a", b"b", b">", b">"]
     found = COMMANDS[b"XREADGROUP"]
-    assert found.keys.of(args) == [b"a", b"b"]
+    assert found.keys.extract(args) == [b"a", b"b"]
     assert found.waits is not None
     assert found.waits(args) == 1.5
     assert found.waits([b"XREADGROUP", b"GROUP", b"g", b"c", b"STREAMS", b"a", b">"]) is None
-    assert COMMANDS[b"XREAD"].keys.of([b"XREAD", b"STREAMS", b"a", b"b", b"0"]) == []
+    assert COMMANDS[b"XREAD"].keys.extract([b"XREAD", b"STREAMS", b"a", b"b", b"0"]) == []
 
 
 def test_a_reply_has_only_as_many_entries_as_fit() -> None:

@@ -197,7 +197,7 @@ def answered(commands: Sequence[Command], replies: Sequence[bytes]) -> Iterator[
 @needs_redis
 @pytest.mark.parametrize("protocol", [2, 3])
 async def test_random_commands(tmp_path: Path, protocol: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keys, "FLUSHED_MAX", 5)  # so that FLUSHDB takes several requests
+    monkeypatch.setattr(keys, "FLUSH_BATCH_MAX", 5)  # so that FLUSHDB takes several requests
     chance = Chance(protocol)
     async with both(tmp_path) as connect:
         connections = await connect()
