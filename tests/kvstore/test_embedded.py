@@ -248,5 +248,5 @@ async def test_blocking_code_with_an_asyncio_client_is_told_what_to_write(tmp_pa
 async def test_a_condition_or_operation_without_a_list_is_told_what_to_write(tmp_path: Path) -> None:
     async with kvstore.open_embedded(tmp_path / "data") as kv:
         for arguments in ({"compare": kvstore.absent(b"a")}, {"success": kvstore.Delete(b"a")}):
-            with pytest.raises(TypeError, match="need lists"):
+            with pytest.raises(TypeError, match="must be lists"):
                 await kv.txn(**arguments)  # type: ignore[arg-type]

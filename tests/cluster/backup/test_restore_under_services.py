@@ -86,4 +86,4 @@ async def test_the_services_go_on_with_a_restored_store(tmp_path: Path) -> None:
         assert shop.fallen() == []
         assert shop.outcries() == []
         # A request that was in flight may repeat these words in its error.
-        assert len(re.findall(r'"event":"cluster \w+ has taken the place', shop.services["orders 1"].log())) == 1
+        assert len(re.findall(r'"event":"cluster \w+ has replaced cluster', shop.services["orders 1"].log())) == 1

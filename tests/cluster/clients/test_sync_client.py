@@ -139,7 +139,7 @@ def test_a_callback_may_not_wait_for_its_own_client(kv: SyncClient, p: bytes) ->
     with kv.lease(1.0, on_lost=lost) as lease:
         kv.revoke_lease(lease.id)
         assert heard.wait(PATIENCE_S)
-    assert "must not wait" in str(told[0])
+    assert "must not make blocking calls" in str(told[0])
 
 
 def test_a_closed_blocking_client_raises(endpoints: str) -> None:

@@ -85,7 +85,7 @@ def test_a_part_keeps_its_client_open(
 ) -> None:
     kv = kvstore.open_embedded_sync(tmp_path)
     kv.put(b"a", b"")
-    part, closes = make(kv), kv._thread()._when_dropped
+    part, closes = make(kv), kv._thread()._finalizer
     del kv
     assert closes.alive
     use(part)

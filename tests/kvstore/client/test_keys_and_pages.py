@@ -98,7 +98,7 @@ async def test_pages_stay_inside_their_prefix(kv: Client) -> None:
             cursor_after(prefix, prefix, not reverse),
         ]
         for cursor in (*others, first.cursor[:-1], "é", "A" * 100_000):
-            with pytest.raises(ValueError, match="this cursor"):
+            with pytest.raises(ValueError, match="invalid cursor"):
                 await kv.page(("b",), reverse=reverse, cursor=cursor)
-    with pytest.raises(ValueError, match="this cursor"):  # no key comes after this one
+    with pytest.raises(ValueError, match="invalid cursor"):  # no key comes after this one
         await kv.page(b"\xff", cursor=cursor_after(b"\xff", b"\xff" * KEY_BYTES_MAX, False))

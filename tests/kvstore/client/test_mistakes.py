@@ -132,7 +132,7 @@ async def test_a_write_beside_the_transaction_raises_in_its_function(kv: Client)
             kv.delete_prefix("a"),
             kv.run_transaction(body),
         ):
-            with pytest.raises(RuntimeError, match="no part of it"):
+            with pytest.raises(RuntimeError, match="bypass the enclosing transaction"):
                 await asyncio.ensure_future(stray)
         async with kv.lock("lock"):
             await kv.txn(success=[Put("meant", "")])
@@ -147,9 +147,9 @@ async def test_a_write_beside_the_transaction_raises_in_its_function(kv: Client)
 def test_a_write_beside_the_transaction_raises_only_in_its_thread(tmp_path: Path) -> None:
     def body(txn: SyncTransaction) -> None:
         pool.submit(kv.put, "other", "").result()
-        with pytest.raises(RuntimeError, match="no part of it"):
+        with pytest.raises(RuntimeError, match="bypass the enclosing transaction"):
             kv.put("a", "")
-        with pytest.raises(RuntimeError, match="no part of it"):
+        with pytest.raises(RuntimeError, match="bypass the enclosing transaction"):
             kv.run_transaction(body)
 
     with kvstore.open_embedded(tmp_path, timeout_s=PATIENCE_S) as kv, ThreadPoolExecutor(1) as pool:

@@ -168,7 +168,7 @@ def test_a_callback_cannot_close_its_own_client_and_breaks_nothing(kv: SyncClien
     with kv.lease(1.0, on_lost=lost) as lease:
         kv.revoke_lease(lease.id)
         assert heard.wait(PATIENCE_S)
-    assert "must not wait" in str(told[0])
+    assert "must not make blocking calls" in str(told[0])
     kv.put(b"a", b"")
 
 
@@ -176,7 +176,7 @@ def test_a_callback_that_exits_does_not_end_the_client(kv: SyncClient, caplog: p
     """The callback wants to end the process. But it would end the thread that makes all calls."""
     with kv.lease(1.0, on_lost=sys.exit) as lease:
         kv.revoke_lease(lease.id)
-        block_until(lambda: "cannot end the process" in caplog.text)
+        block_until(lambda: "cannot exit the process" in caplog.text)
         kv.put(b"a", b"")
 
 

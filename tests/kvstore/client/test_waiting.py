@@ -217,7 +217,7 @@ def test_blocking_code_is_named_as_the_cause_of_a_lost_lease(
     store.run(work())
     told = [record.getMessage() for record in caplog.records]
     assert len(told) == lines
-    assert all("the event loop stood still" in line and "asyncio.to_thread" in line for line in told)
+    assert all("the event loop was blocked" in line and "asyncio.to_thread" in line for line in told)
 
 
 async def kept(store: Store, lives: list[int]) -> None:
@@ -237,9 +237,7 @@ def test_a_granted_lease_is_kept_through_an_outage_until_it_may_have_ended(store
     assert not keeping.done()
     store.is_down = True
     store.time.advance(90.0)
-    with pytest.raises(
-        Unavailable, match=r"lease 7 succeeded within its whole time to live, 60 s.*no node knows a leader"
-    ):
+    with pytest.raises(Unavailable, match=r"lease 7 succeeded within its TTL of 60 s.*no node knows a leader"):
         keeping.result()
 
 

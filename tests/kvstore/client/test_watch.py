@@ -39,7 +39,7 @@ class FakeLink:
     def send(self, frame: codec.ClientFrame, receiver: Stream) -> None:
         self.heard.append(frame)
 
-    def tell(self, frame: codec.ClientFrame) -> None:
+    def send_one_way(self, frame: codec.ClientFrame) -> None:
         self.heard.append(frame)
 
     def forget(self, frame_id: int) -> None: ...
@@ -62,7 +62,7 @@ class Setup:
             remove_waiter=self.parked.remove,
             next_id=lambda: next(ids),
             failed=lambda _link, code, _hint: self.failed.append(code),
-            why_waiting=lambda _route: SimpleNamespace(text="nobody is there"),
+            wait_reason=lambda _route: SimpleNamespace(text="nobody is there"),
         )
         loop: Any = VirtualLoop(self.time.call_later, self.time.monotonic, self._wrong)
         what = WatchOptions(b"k", None, from_revision, False, True, True, future)
@@ -88,7 +88,7 @@ class Setup:
     def take(self) -> None:
         """Let the reader take the first events that are ready."""
         _, _, size_bytes = self.stream.ready.popleft()
-        self.stream.taken(size_bytes)
+        self.stream.mark_consumed(size_bytes)
 
     @property
     def credits(self) -> list[int]:
@@ -160,7 +160,7 @@ def test_a_revision_is_completed_by_a_frame_without_events() -> None:
     setup.tell(7, event(7, b"k1"), more=True)
     setup.tell(8, size_bytes=0)
     assert setup.ready == [((event(7, b"k1"),), 8)]
-    assert setup.stream.next == 9
+    assert setup.stream.next_revision == 9
 
 
 def test_an_incomplete_revision_gets_room_when_earlier_events_are_read() -> None:
@@ -235,11 +235,11 @@ def test_progress_from_before_the_watch_stood_is_ignored() -> None:
     setup.lose()
     setup.stream.on_frame(codec.WatchProgress(0, 50, ()))
     setup.stand(7)
-    assert setup.stream.next == 7
+    assert setup.stream.next_revision == 7
     setup.stream.on_frame(codec.WatchProgress(0, 60, (setup.asked.id,)))
-    assert setup.stream.next == 7, "the node says that it is behind"
+    assert setup.stream.next_revision == 7, "the node says that it is behind"
     setup.stream.on_frame(codec.WatchProgress(0, 60, ()))
-    assert setup.stream.next == 61
+    assert setup.stream.next_revision == 61
 
 
 def test_progress_within_a_revision_completes_nothing() -> None:
@@ -247,7 +247,7 @@ def test_progress_within_a_revision_completes_nothing() -> None:
     setup.stand(7)
     setup.tell(7, event(7), more=True)
     setup.stream.on_frame(codec.WatchProgress(0, 9, ()))
-    assert setup.stream.next == 7
+    assert setup.stream.next_revision == 7
 
 
 def test_a_watch_leaves_a_node_that_refuses_it() -> None:
@@ -354,7 +354,7 @@ async def test_events_that_were_read_are_credited_in_portions() -> None:
     setup = Setup()
     setup.stand(1)
     for _ in range(3):
-        setup.stream.taken(WINDOW_BYTES // 8)
+        setup.stream.mark_consumed(WINDOW_BYTES // 8)
     assert setup.credits == [WINDOW_BYTES // 4]
     setup.stream.close(KvError("enough"))
     assert isinstance(setup.links[0].heard[-1], codec.WatchCancel)
@@ -380,7 +380,7 @@ def test_an_ended_watch_asks_no_node() -> None:
     setup.time.advance(10 * TIMEOUT_S)
     assert setup.stream.error is None, "only its reader is slow; no node was asked in vain"
     setup.stream.close(KvError("enough"))
-    setup.stream.taken(WINDOW_BYTES)
+    setup.stream.mark_consumed(WINDOW_BYTES)
     assert not setup.links[1].heard
 
 

@@ -150,5 +150,5 @@ async def test_sizes_are_exact_and_a_huge_group_hides_no_other(tmp_path: Path, m
         assert not (await kv.sizes(records_max=1))[-1].complete
         assert [(one.prefix, one.records) for one in await kv.sizes(("t/x",))] == [(key_bytes(("t/x",)), 21)]
 
-        monkeypatch.setattr(sizes, "_SHOWN_MAX", 1)
+        monkeypatch.setattr(sizes, "_GROUPS_MAX", 1)
         assert [one.records for one in await kv.sizes()] == [200, len(keys) - 200]

@@ -97,9 +97,9 @@ class LeaseSuite(ClientSuite):
 
     async def test_invalid_leases_are_refused(self, kv: Client) -> None:
         for ttl_s in (0.0, 0.999, 1e12, float("nan")):
-            with pytest.raises(ValueError, match="must live at least"):
+            with pytest.raises(ValueError, match="TTL must be at least"):
                 await kv.grant_lease(ttl_s)
-            with pytest.raises(ValueError, match="must live at least"):
+            with pytest.raises(ValueError, match="TTL must be at least"):
                 kv.lease(ttl_s)
         async with refused("lease_not_found"):
             await kv.put(b"a", b"1", lease=12345)

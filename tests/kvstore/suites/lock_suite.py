@@ -283,7 +283,7 @@ class LockSuite(ClientSuite):
                     make(wait_s=wait_s)
             with pytest.raises(TypeError, match="wait_s must be a number"):
                 make(wait_s="1")
-            with pytest.raises(ValueError, match="must live at least"):
+            with pytest.raises(ValueError, match="TTL must be at least"):
                 make(ttl_s=0.5)
             with pytest.raises(TypeError, match="ttl_s must be a number"):
                 make(ttl_s="1")

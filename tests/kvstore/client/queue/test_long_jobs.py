@@ -424,6 +424,6 @@ async def test_watches_that_fail_as_soon_as_they_stand_do_not_count_as_working(
     client.failing, now_ms = ("events",), 1000
     worker = Worker(client, unstable.Queue(QUEUE.prefix, partitions=1, clock_ms=lambda: now_ms), {"kind": counted})
     async with running(worker):
-        await becomes(lambda: "the watch of jobs has ended" in caplog.text, "a failure")
+        await becomes(lambda: "job watch failed" in caplog.text, "a failure")
         now_ms = 9000
-        await becomes(lambda: "cannot work" in caplog.text, "it has given up")
+        await becomes(lambda: "worker is unhealthy" in caplog.text, "it has given up")

@@ -54,7 +54,7 @@ async def test_a_client_goes_on_with_the_new_cluster_and_says_so_once(
         assert newest <= 1, "no read waits for a revision of the previous cluster"
         cluster.elect(cluster.nodes[2])
         await kv.put(b"c", b"3")
-    told = [record.message for record in caplog.records if "has taken the place" in record.message]
+    told = [record.message for record in caplog.records if "has replaced cluster" in record.message]
     assert len(told) == 1
     assert "restored" in told[0]
 
@@ -72,7 +72,7 @@ async def test_after_a_change_of_clusters_only_writes_that_may_have_run_end_as_u
         reading = asyncio.ensure_future(kv.get(b"a", level="local"))
         await asyncio.sleep(0)
         store = await start_another(cluster)
-        with pytest.raises(OutcomeUnknown, match="another cluster has taken the place"):
+        with pytest.raises(OutcomeUnknown, match="was replaced by another cluster"):
             await doubtful
         assert sorted([(await one).value for one in waiting]) == list(range(1, 11))
         assert await reading is None
@@ -117,7 +117,7 @@ async def test_a_client_does_not_switch_back_and_forth_during_a_restore(cluster:
 
         def is_refused() -> bool:
             links(kv)[0].open(asyncio.get_running_loop().time())
-            return links(kv)[0].refusal is not None
+            return links(kv)[0].rejection is not None
 
         await until(is_refused)
         await kv.put(b"a", b"2")
@@ -139,7 +139,7 @@ async def test_a_foreign_cluster_at_an_unused_endpoint_is_ignored(cluster: FakeC
             await stop(cluster)
             await until(lambda: links(kv)[0].state is not LinkState.READY)
             writing = asyncio.ensure_future(kv.put(b"a", b"2", timeout=PATIENCE_S))
-            await until(lambda: links(kv)[1].refusal)
+            await until(lambda: links(kv)[1].rejection)
             assert not writing.done(), "its own cluster may come back"
             await cluster.nodes[0].start()
             await writing
@@ -167,13 +167,13 @@ async def test_a_foreign_cluster_at_a_learned_address_is_ignored(cluster: FakeCl
     given, learned = cluster.nodes[:2]
     async with kvstore.connect(given.address) as kv:
         await kv.put(b"a", b"1")
-        await until(lambda: [link.address for link in links(kv) if link.seen_in_cluster and not link.given])
+        await until(lambda: [link.address for link in links(kv) if link.seen_in_cluster and not link.is_configured])
         await stop(cluster)
         await until(lambda: all(link.state is not LinkState.READY for link in links(kv)))
         cluster.cluster_id = "another"
         await learned.start()
         writing = asyncio.ensure_future(kv.put(b"a", b"2", timeout=PATIENCE_S))
-        await until(lambda: any(link.refusal for link in links(kv)))
+        await until(lambda: any(link.rejection for link in links(kv)))
         cluster.cluster_id = "fake-cluster"
         await given.start()
         await writing

@@ -127,8 +127,8 @@ async def test_without_a_leader_the_error_lists_what_each_node_says(cluster: Fak
         if wrote_before:
             # Requests that were sent before the loss was noticed are in doubt.
             await until(lambda: not kv._loop_state().dispatcher.leader_ready)
-        reasons = [f"{node.address}: {node.name} knows no leader" for node in cluster.nodes[1:]]
-        reasons.append("nothing listens at")
+        reasons = [f"{node.address}: {node.name} has no leader" for node in cluster.nodes[1:]]
+        reasons.append("nothing is listening at")
         await look_for_leader(kv, *reasons)
         for _ in range(2):
             with pytest.raises(Unavailable) as caught:
@@ -145,12 +145,12 @@ async def test_the_error_names_a_failed_disk_first(cluster: FakeCluster, monkeyp
     status = msgspec.structs.replace(failed.status(), role="failed", storage_error="the disk is full")
     monkeypatch.setattr(failed, "status", lambda: status)
     async with kvstore.connect(cluster.endpoints) as kv:
-        await look_for_leader(kv, "the disk is full", "knows no leader")
+        await look_for_leader(kv, "the disk is full", "has no leader")
         with pytest.raises(Unavailable) as caught:
             await kv.put(b"a", b"2", timeout=0.1)
         assert caught.value.code == "storage_failed"
         text = caught.value.message
-        assert 0 < text.index(f"{failed.address}: the disk is full") < text.index("knows no leader")
+        assert 0 < text.index(f"{failed.address}: the disk is full") < text.index("has no leader")
         with pytest.raises(Unavailable) as caught:
             await kv.transfer_leader("n2", timeout=0.1)
         assert caught.value.code == "storage_failed"
@@ -192,7 +192,7 @@ async def test_without_any_node_a_call_is_unavailable() -> None:
             await kv.put(b"a", b"1")
         assert asyncio.get_running_loop().time() >= deadline_s
         assert caught.value.code == "timeout"
-        assert "nothing listens at" in caught.value.message
+        assert "nothing is listening at" in caught.value.message
         with pytest.raises(Unavailable):
             await kv.get(b"a", level="local")
 
@@ -384,12 +384,12 @@ async def test_an_old_configuration_removes_no_known_member(cluster: FakeCluster
         await kv.put(b"a", b"1")
         pool, status = kv._loop_state().pool, await kv.status()
         await until(lambda: len(pool._links) == len(cluster.nodes) and pool._leader_term > 0)
-        (link,) = [link for link in pool._links.values() if link.given]
+        (link,) = [link for link in pool._links.values() if link.is_configured]
         learned = set(pool._links)
         alone = tuple(member for member in status.members if member.client_address == link.address)
-        pool.learn(link, msgspec.structs.replace(status, term=0, role="follower", members=alone))
+        pool.on_status(link, msgspec.structs.replace(status, term=0, role="follower", members=alone))
         assert set(pool._links) == learned
-        pool.learn(link, msgspec.structs.replace(status, members=alone))
+        pool.on_status(link, msgspec.structs.replace(status, members=alone))
         assert {address for address in pool._links if pool._links[address].channel is None} <= {link.address}
 
 

@@ -22,7 +22,7 @@ def test_a_url_and_plain_addresses_say_the_same(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("kvstore://", "write the URL as"),
+        ("kvstore://", "invalid URL"),
         ("kvstore://host", "host:port"),
         ("http://10.0.0.1:7421", "a URL: kvstore://"),
         ("kvstore://10.0.0.1:7421?colour=red", "unknown parameter 'colour'"),
@@ -81,7 +81,7 @@ def test_a_url_may_hold_an_access_key(tmp_path: Path) -> None:
     file.write_text(f"shop:{SECRET}\n")
     for url in (f"kvstore://10.0.0.1:7421?secret_file={file}", f"kvstore://shop@10.0.0.1:7421?secret_file={file}"):
         assert key_of(url) == cluster.credentials
-    with pytest.raises(ValueError, match="another access key"):
+    with pytest.raises(ValueError, match="different access keys"):
         parse_cluster(f"kvstore://mail@10.0.0.1:7421?secret_file={file}")
     file.write_text(f"KVSTORE_URL=kvstore://shop:{SECRET}@10.0.0.1:7421,10.0.0.2:7421\n")
     with pytest.raises(ValueError, match="one line with NAME:SECRET"):
@@ -99,7 +99,7 @@ def test_a_url_may_hold_an_access_key(tmp_path: Path) -> None:
 async def test_a_secret_does_not_leave_this_machine_unencrypted() -> None:
     url = f"kvstore://shop:{SECRET}@10.0.0.1:7421"
     async with kvstore.connect(url) as kv:
-        with pytest.raises(Refused, match="would travel there unencrypted") as caught:
+        with pytest.raises(Refused, match="would be sent unencrypted") as caught:
             await kv.get(b"a")
         assert caught.value.code == "tls_required"
         assert "hush" not in str(caught.value)

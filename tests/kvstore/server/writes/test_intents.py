@@ -206,13 +206,13 @@ def test_the_reads_of_a_gateway_that_is_told_early_see_the_writes_before_its_int
     async def use(kv: Client) -> None:
         await kv.run_commands(request(b"SET", b"n", b"0"), writes=True)
         first, second = WriteIntent(kv, Random(1)), WriteIntent(kv, Random(2))
-        await first.take([b"redis/0/n"], 5, 0)
-        taking = asyncio.ensure_future(second.take([b"redis/0/n"], 5, 0))
+        await first.acquire([b"redis/0/n"], 5, 0)
+        taking = asyncio.ensure_future(second.acquire([b"redis/0/n"], 5, 0))
         commit = first.commit(request(b"INCR", b"n"), 5)
         await taking
         assert not commit.done()
         assert (await second.read(request(b"GET", b"n"), 5)).answers == (b"$1\r\n1\r\n",)
-        second.end()
+        second.release()
         await commit
 
     cluster.do(use(cluster.client(*NAMES)))
@@ -229,9 +229,9 @@ def test_a_request_without_room_for_its_markers_ignores_the_intent(
     async def use(kv: Client) -> None:
         largest = request(100_000 + REQUEST_BYTES_MAX - room_bytes - len(encode_request(request(100_000))))
         intent = WriteIntent(kv, Random(1))
-        await intent.take([b"redis/0/n"], 5, 0)
+        await intent.acquire([b"redis/0/n"], 5, 0)
         assert (await kv.run_commands(largest, writes=True)).answers == (answer, b"+OK\r\n", b"+OK\r\n")
         assert any(node._intents.granted for node in cluster.nodes.values()), "the connection was closed"
-        intent.end()
+        intent.release()
 
     cluster.do(use(cluster.client(*NAMES)))

@@ -160,7 +160,7 @@ def test_an_intent_does_not_let_a_script_disturb_the_intent_for_another_key(worl
     world.loop("both", own, (b"EVAL", b"redis.call('INCR', KEYS[1]); return redis.call('INCR', 'b')", b"1", b"a"))
     world.seconds_for("both", 3)
     world.stop("set")
-    world.cluster.do(WriteIntent(other.backend.default_store.client, Random(1)).take([b"redis/0/b"], 1, 0))
+    world.cluster.do(WriteIntent(other.backend.default_store.client, Random(1)).acquire([b"redis/0/b"], 1, 0))
     assert world.seconds_for("both", 2) > HOLD_S_MIN / 2
 
 
@@ -229,7 +229,7 @@ def test_a_script_needs_no_right_to_write(world: World, script: bytes, monkeypat
 def test_a_gateway_that_stops_in_its_intent_delays_only_its_keys_and_not_for_long(world: World, pop: Command) -> None:
     own, stopped = world.gateway(), world.gateway()
     world.cluster.do(world.ask(own, (b"RPUSH", b"jobs", *[b"job"] * 9), OTHER))
-    world.cluster.do(WriteIntent(stopped.backend.default_store.client, Random(1)).take([b"redis/0/jobs"], 1, 0))
+    world.cluster.do(WriteIntent(stopped.backend.default_store.client, Random(1)).acquire([b"redis/0/jobs"], 1, 0))
     for name, command in ("pop", pop), ("push", PUSH), ("other", OTHER), ("set", (b"SET", b"a", b"1")):
         for _ in range(3):
             world.loop(name, own, command)
