@@ -154,7 +154,7 @@ async def test_a_cluster_that_was_stopped_cleanly_goes_on_and_its_backup_restore
     for key in ("", f"kvstore://shop:{'s' * 43}@"):
         code, output = await old_command(cluster, "get", "a", endpoints=key + cluster.endpoints)
         assert code, output
-        assert "speaks protocol 2, and the client 1" in output
+        assert "speaks protocol 2, but the client speaks 1" in output
 
     async with kvstore.open_embedded(await restored(cluster), timeout_s=PATIENCE_S) as kv:
         assert await keys_of(kv) == [b"a", b"b", b"c", b"d"]

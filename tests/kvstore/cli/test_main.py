@@ -63,10 +63,10 @@ def test_the_error_names_an_invalid_peer(text: str) -> None:
         (("--listen", "0.0.0.0:1", "--client-listen", "127.0.0.1:2"), "--listen, and there is no --advertise"),
         (("--listen", "[::]:1", "--client-listen", "127.0.0.1:2"), "is a wildcard address"),
         (("--listen", "127.0.0.1:1", "--client-listen", "127.0.0.1:0"), "there is no --client-advertise"),
-        (("--listen", "[::1:1", "--client-listen", "127.0.0.1:2"), "others cannot connect to '[::1:1'"),
+        (("--listen", "[::1:1", "--client-listen", "127.0.0.1:2"), "other machines cannot connect to '[::1:1'"),
         (
             ("--listen", "127.0.0.1:1", "--client-listen", "127.0.0.1:2", "--advertise", "nonsense"),
-            "--advertise: others cannot connect to 'nonsense'",
+            "--advertise: other machines cannot connect to 'nonsense'",
         ),
     ],
 )

@@ -132,7 +132,7 @@ def test_a_gap_in_the_log_stops_the_machine(node: Node, index: int) -> None:
 def test_an_undecodable_entry_stops_the_machine(node: Node, payload: bytes) -> None:
     with pytest.raises(InternalError, match="entry 1 is damaged"):
         node.machine.apply(1, 1, DATA, payload)
-    with pytest.raises(InternalError, match="this node applies no more entries: entry 1 failed"):
+    with pytest.raises(InternalError, match="this node has stopped applying entries: entry 1 failed"):
         node.machine.apply(1, 1, NOOP, b"")
     assert node.machine.applied_index == 0
 
