@@ -161,7 +161,9 @@ async def test_a_full_disk_is_named_by_every_write_after_it(tmp_path: Path, monk
         fresh = Client(("embedded",), connector=EmbeddedConnector(store._embedded_connector.node))
         async with fresh:
             for kv in (store, fresh, store, fresh):
-                with pytest.raises(Unavailable, match=r"No space left.*Free some, and it goes on by itself") as caught:
+                with pytest.raises(
+                    Unavailable, match=r"No space left.*Free some, and it will resume automatically"
+                ) as caught:
                     await kv.put(b"a", b"3", timeout=0.3)
                 assert caught.value.code == "storage_failed"
             record = await fresh.get(b"a", level="local")

@@ -770,14 +770,14 @@ def test_a_response_with_the_result_of_another_entry(monkeypatch: pytest.MonkeyP
             done(result, None)
 
     cluster = running()
-    monkeypatch.setattr(Proposals, "applied", applied)
+    monkeypatch.setattr(Proposals, "on_applied", applied)
     with violates("responses", "another request"):
         cluster.commit("four", "five")
 
 
 def test_a_refused_entry_that_is_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = running()
-    monkeypatch.setattr(Proposals, "appended", lambda self, _entries: _reject(self._queue))
+    monkeypatch.setattr(Proposals, "on_appended", lambda self, _entries: _reject(self._queue))
     cluster.propose(cluster.nodes["a"], "four")
     with violates("responses", "refuses an entry for good"):
         cluster.time.advance(0.1)
@@ -825,7 +825,7 @@ def test_an_engine_with_other_voters() -> None:
 
 def test_two_changes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = running()
-    monkeypatch.setattr(Changes, "_under_way", lambda _self: False)
+    monkeypatch.setattr(Changes, "_is_change_blocked", lambda _self: False)
     cluster.isolate("a")
     for name in ("d", "e"):
         cluster.nodes["a"].add_learner(Member(name, f"{name}:1", "", f"id-{name}", False), Answer())

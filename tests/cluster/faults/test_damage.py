@@ -238,7 +238,7 @@ async def test_a_refused_start_leaves_every_file_unchanged(tmp_path: Path) -> No
             cluster.start("n1")
             assert await asyncio.to_thread(node.reap) == REFUSED_TO_START
             assert contents(node.data_dir) == before
-        assert f"restore a backup. First keep the damaged directory with `mv {node.data_dir} " in node.log()
+        assert f"restore a backup. First preserve the damaged directory with `mv {node.data_dir} " in node.log()
 
 
 async def test_a_node_that_cannot_know_its_peers_does_not_claim_to_have_the_only_copy(tmp_path: Path) -> None:

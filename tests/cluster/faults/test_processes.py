@@ -42,7 +42,7 @@ async def test_a_stopping_leader_first_hands_leadership_over(tmp_path: Path) -> 
         assert await cluster.leader(other_than=leader) != leader
         assert cluster.nodes[leader].reap() == 0
         _, _, after = cluster.nodes[leader].log().partition('"stopping"')
-        assert '"follows"' in after, "the others elected a leader only after the old one was gone"
+        assert '"became follower"' in after, "the others elected a leader only after the old one was gone"
         record = await client.get(b"k")
         assert record is not None
         assert record.value == b"v"

@@ -34,7 +34,7 @@ async def test_a_thousand_idle_connections_do_not_stop_nodes_with_256_descriptor
                         cluster.kill(follower)
                         cluster.start(follower)
             await cluster.converged()
-        assert not any("stops taking part" in node.log() for node in cluster.nodes.values())
+        assert not any("is leaving consensus" in node.log() for node in cluster.nodes.values())
 
 
 async def test_a_node_without_a_descriptor_left_comes_back_by_itself(tmp_path: Path) -> None:
@@ -52,7 +52,7 @@ async def test_a_node_without_a_descriptor_left_comes_back_by_itself(tmp_path: P
                 added += 1
                 assert (await client.add(b"n", 1)).value == added
                 await client.put(b"k", bytes(10_000))
-                return "stops taking part" in node.log()
+                return "is leaving consensus" in node.log()
 
             await until(stopped, PATIENCE_S, "a node cannot open a file")
             assert "Too many open files" in node.log()

@@ -339,7 +339,7 @@ class ScriptedPeer:
     def accept(self, identity: Identity) -> tuple[str, str] | None:
         return None
 
-    judge = accept
+    check_peer = accept
 
     def peer_up(self, name: str) -> None:
         return

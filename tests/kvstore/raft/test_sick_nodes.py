@@ -165,7 +165,7 @@ def test_a_node_whose_sync_hangs_leaves_consensus_and_the_leader_names_it() -> N
     for _ in range(UNSYNCED_ENTRIES_MAX + 1):
         cluster.write(within_s=0.1)
     cluster.until(lambda: cluster.nodes["c"].failure, within_s=11.0)
-    assert "disk hangs" in cluster.nodes["c"].status().storage_error
+    assert "disk is not responding" in cluster.nodes["c"].status().storage_error
     assert cluster.nodes["a"].status().alarms == ("follower_stalled:c",)
 
 

@@ -41,7 +41,7 @@ def test_a_passing_shortage_does_not_count_as_a_broken_disk(error: Exception) ->
     failure = StorageFailure(error)
     assert failure.missing_resource
     assert failure.code == "storage_failed"
-    assert "goes on by itself" in failure.message
+    assert "will resume automatically" in failure.message
 
 
 @pytest.mark.parametrize("error", [OSError(errno.EIO, ""), OSError(errno.EROFS, ""), RuntimeError("a bug"), OSError()])

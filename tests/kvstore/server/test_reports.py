@@ -115,7 +115,7 @@ async def test_a_client_is_told_only_what_its_key_may_see(tmp_path: Path, monkey
             assert seen == {("app", "Put", b""), ("app", "CountSizes", b"app/")}
             report = await root.report()
             assert {b"inbox/1", b"app/of-root"} <= {one.key for one in report.slowest}
-            assert "leads" in {one.event for one in report.events}
+            assert "became leader" in {one.event for one in report.events}
             assert b"value" not in codec.encode_result(report)
 
 

@@ -85,7 +85,7 @@ class Conduct:
 
     def _listen(self, raft: Any) -> None:
         build_engine, tick, peer_down, send = raft._build_engine, raft._tick, raft.peer_down, raft._transport.send
-        act, excuse_silence = raft._act, raft._extend_peer_timeouts
+        act, excuse_silence = raft._run_actions, raft._extend_peer_timeouts
 
         def excusing(blocked_at: float) -> None:
             if (now := raft._env.clock.monotonic()) - blocked_at > _BLOCKED_S:
@@ -117,7 +117,7 @@ class Conduct:
                 self._watch._judge(self._asks_for_votes, messages.decode(body))
             return send(peer, body)  # type: ignore[no-any-return]
 
-        raft._act, raft._extend_peer_timeouts = acting, excusing
+        raft._run_actions, raft._extend_peer_timeouts = acting, excusing
         raft._build_engine, raft._tick, raft.peer_down, raft._transport.send = building, ticking, losing, sending
         self._listen_to_guard()
 
@@ -157,7 +157,7 @@ class Conduct:
 
     def _listen_to_replicas(self) -> None:
         replicas = self._raft._replicas
-        append_not_sent, snapshot_sent = replicas.on_append_dropped, replicas._sent
+        append_not_sent, snapshot_sent = replicas.on_append_dropped, replicas._on_snapshot_sent
 
         def leaving(peer: str, first_unsent: int) -> None:
             self._sent.pop(peer, None)
@@ -167,7 +167,7 @@ class Conduct:
             self._sent.pop(peer, None)
             snapshot_sent(peer, *outcome)
 
-        replicas.on_append_dropped, replicas._sent = leaving, installed
+        replicas.on_append_dropped, replicas._on_snapshot_sent = leaving, installed
 
     # --- received messages --------------------------------------------------------------------------------------------
 

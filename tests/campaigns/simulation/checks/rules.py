@@ -269,7 +269,9 @@ class Checks:
         segment: str = getattr(watch.machine, "damaged_segment", "")  # rereading an unloaded entry from it may fail
         if failure.code == _REMOVED:
             # The node may not have heard yet that it was added again.
-            knows = watch.node_id not in self.ledger.removed or watch.configuration().holds(watch.name, watch.node_id)
+            knows = watch.node_id not in self.ledger.removed or watch.configuration().has_member(
+                watch.name, watch.node_id
+            )
             if knows and self.ledger.is_member(watch.name, watch.node_id):
                 message = f"{watch.name} believes that it was removed, but it is a member: {failure.message}"
                 self.note(Broken("node stopped", message, self.ledger.configuration_index))

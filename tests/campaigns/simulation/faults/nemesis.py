@@ -104,7 +104,15 @@ NEED_TWO = frozenset({"delay", "slow link", "reset", "duplicate", "one way", "gr
 # After the planned duration of the run, faults are this many times rarer.
 PEACE = 4.0
 # An ambush waits for a log line with one of these words.
-MOMENTS = ("leads", "leads", "follows", "membership change", "installing a snapshot", "log restarts", "up")
+MOMENTS = (
+    "became leader",
+    "became leader",
+    "became follower",
+    "membership change",
+    "installing a snapshot",
+    "resetting the log",
+    "up",
+)
 # At most this many old messages of a node are delivered again when two nodes connect again.
 KEPT_MESSAGES = 12
 # A disk stays full until a write found no space, but no longer than this. Meanwhile, freed space is filled up
@@ -1223,7 +1231,7 @@ class Nemesis:
 
         world.later(MAROONED_S * 0.9, collect)
         world.later(MAROONED_S + CALL_BACK_S, call_back, CALL_BACKS_MAX)
-        world.later(MAROONED_S, world.ambush, "leads", again)
+        world.later(MAROONED_S, world.ambush, "became leader", again)
         self._tell("deposed, and called back", name=name)
         return True
 

@@ -206,7 +206,7 @@ def print_outcome(console: Console, outcome: Outcome, seconds: float) -> None:
 _LINE = re.compile(r"(?P<time> *[\d.]+)  (?P<who>\S+) +(?P<what>.*?)(?P<fields>  \w+=.*)?$", re.DOTALL)
 _NODES = ("cyan", "magenta", "yellow", "blue", "green", "bright_cyan", "bright_magenta")
 _OTHERS = {"faults": "red", "checks": "bold red", "operator": "bold", "world": "bold"}
-_TELLING = re.compile(r"VIOLATION|leads|killed|power lost|stopped|refused to start|heals|removed|installed")
+_TELLING = re.compile(r"VIOLATION|became leader|killed|power lost|stopped|refused to start|heals|removed|installed")
 
 
 def coloured(line: str) -> Text:

@@ -404,7 +404,7 @@ def test_after_a_full_disk_the_log_must_be_opened_again() -> None:
     assert acknowledged > 30
     assert wal.failed is caught.value
     for _ in range(2):
-        with pytest.raises(OSError, match="failed before") as again:
+        with pytest.raises(OSError, match="already failed") as again:
             wal.sync()
         assert again.value.errno == errno.ENOSPC
     position = wal.position
@@ -440,7 +440,7 @@ def test_a_failed_sync_is_not_repeated() -> None:
     with pytest.raises(OSError, match="Input/output error"):
         wal.sync()
     syncs = files.sync_count
-    with pytest.raises(OSError, match="failed before") as again:
+    with pytest.raises(OSError, match="already failed") as again:
         wal.start_sync()
     assert again.value.errno == errno.EIO
     assert files.sync_count == syncs
@@ -476,7 +476,7 @@ def test_a_sync_that_fails_in_its_thread_fails_the_log() -> None:
         work()
     with pytest.raises(AssertionError):
         wal.finish_sync()
-    with pytest.raises(OSError, match="failed before"):
+    with pytest.raises(OSError, match="already failed"):
         wal.sync()
 
 

@@ -109,7 +109,7 @@ def test_a_batch_torn_at_every_byte_is_cut_to_whole_records() -> None:
         assert wal.durable_index == wal.last_index
         seen[wal.last_index] = seen.get(wal.last_index, 0) + len(log)
         for line in log:
-            assert "cut off at offset" in line
+            assert "truncated at offset" in line
         # New entries replace the lost ones, whatever came after them before.
         last = wal.last_index
         wal.append(b"after the tear", last + 1, 3)
@@ -184,7 +184,7 @@ def test_old_records_after_a_torn_tail_never_come_back() -> None:
     wal = open_wal(files, log, segment_bytes=1 << 21)
     assert wal.entries == [entry(1, 1, 100_000)]
     [line] = log
-    assert "bytes of a batch that was not synced" in line
+    assert "bytes of a batch were not synced" in line
     wal.append(*entry(2, 2, second_bytes))
     wal.sync()
     files.crash()

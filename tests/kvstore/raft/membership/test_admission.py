@@ -120,9 +120,9 @@ def test_a_node_that_was_never_admitted_gets_no_connection(victim: str, is_alone
 
 def test_a_handshake_for_one_node_is_worthless_at_another() -> None:
     cluster, leader = identified()
-    assert cluster.nodes["b"].check_peer(leader._introduce("b")) is None
-    assert cluster.nodes["b"].check_peer(leader._introduce("c")) is not None
-    assert cluster.nodes["b"].check_peer(replace(leader._introduce("b"), peer_address="evil:1")) is not None
+    assert cluster.nodes["b"].check_peer(leader._identity_for("b")) is None
+    assert cluster.nodes["b"].check_peer(leader._identity_for("c")) is not None
+    assert cluster.nodes["b"].check_peer(replace(leader._identity_for("b"), peer_address="evil:1")) is not None
 
 
 @pytest.mark.parametrize("has_restarted", [False, True])

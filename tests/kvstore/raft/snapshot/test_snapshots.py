@@ -59,7 +59,7 @@ def test_a_flush_between_a_snapshot_and_the_entries_after_it(
     monkeypatch.setattr("kvstore.raft.replicas.LOG_MARGIN_BYTES", log_bytes_max)
     monkeypatch.setattr("kvstore.raft.replicas.LOG_PER_SNAPSHOT_BYTE", 0)
     cluster, leader, node = lagging()
-    sent = leader._replicas._sent
+    sent = leader._replicas._on_snapshot_sent
     snapshots = []
 
     def sent_late(peer: str, error: KvError | None, checkpoint: Checkpoint | None) -> None:
@@ -71,18 +71,18 @@ def test_a_flush_between_a_snapshot_and_the_entries_after_it(
 
         def flushed() -> None:
             sent(peer, None, checkpoint)
-            leader._flush._ended(leader.machine.flush(), None)
+            leader._flush._on_flush_done(leader.machine.flush(), None)
 
         for number in range(100, 110):
             cluster.propose(leader, number)
         leader.propose(b"the last before the flush", lambda _result, _error: cluster.time.call_soon(flushed))
 
-    monkeypatch.setattr(leader._replicas, "_sent", sent_late)
+    monkeypatch.setattr(leader._replicas, "_on_snapshot_sent", sent_late)
     cluster.until(lambda: node.machine.applied_index == leader.machine.applied_index > 30, within_s=4 * RETRY_S)
     assert cluster.machine("c").payloads == cluster.machine("a").payloads
     cluster.time.advance(0.5)
     assert len(snapshots) == (1 if log_bytes_max else 2)
-    leader._flush._ended(leader.machine.flush(), None)
+    leader._flush._on_flush_done(leader.machine.flush(), None)
     assert cluster.wal("a").first_index == leader.machine.applied_index, "the log is not kept for any peer any more"
 
 
@@ -100,7 +100,7 @@ def slow_snapshots(monkeypatch: pytest.MonkeyPatch, writes_per_link: float) -> t
     cluster.commit("x" * 200_000)
     cluster.make_lag("c")
     cluster.machine("a").flush_every = 2
-    sent, snapshots = leader._replicas._sent, []
+    sent, snapshots = leader._replicas._on_snapshot_sent, []
 
     def sent_slowly(peer: str, error: KvError | None, checkpoint: Checkpoint | None) -> None:
         assert checkpoint is not None
@@ -109,7 +109,7 @@ def slow_snapshots(monkeypatch: pytest.MonkeyPatch, writes_per_link: float) -> t
             cluster.time.call_later(step / 10, cluster.propose, leader, f"{step:{int(10_000 * writes_per_link)}}")
         cluster.time.call_later(2.0, sent, peer, error, checkpoint)
 
-    monkeypatch.setattr(leader._replicas, "_sent", sent_slowly)
+    monkeypatch.setattr(leader._replicas, "_on_snapshot_sent", sent_slowly)
     return cluster, snapshots
 
 
@@ -119,7 +119,9 @@ def test_a_peer_whose_link_is_faster_than_the_writes_needs_one_snapshot(monkeypa
     leader, wal = cluster.nodes["a"], cluster.wal("a")
     send = leader._snapshots.send
     # The snapshot is known to be on its way for a heartbeat at least.
-    monkeypatch.setattr(leader._snapshots, "send", lambda *asked: (send(*asked), leader._snapshots._pace.sent(2**24)))
+    monkeypatch.setattr(
+        leader._snapshots, "send", lambda *asked: (send(*asked), leader._snapshots._limiter.consume(2**24))
+    )
     cluster.start("c")
     cluster.until(lambda: wal.size_bytes > 150_000)
     assert sum(len(payload) for payload, _, _ in wal.entries if isinstance(payload, bytes)) < 50_000
@@ -145,7 +147,7 @@ def test_one_turn_reads_few_entries_from_the_disk(monkeypatch: pytest.MonkeyPatc
         read[-1] += 1
         return decode_payload(seed, record, position)
 
-    monkeypatch.setattr("kvstore.raft.log.wal.payload_of", counted)
+    monkeypatch.setattr("kvstore.raft.log.wal.decode_payload", counted)
     monkeypatch.setattr(leader._outbox, "end_iteration", lambda: (end_iteration(), read.append(0)))
     cluster.start("c")
     cluster.until(lambda: cluster.machine("c").payloads == cluster.machine("a").payloads)

@@ -459,7 +459,7 @@ def test_waiting_data_is_bounded_when_the_receivers_disk_is_slow(world: World, p
     while "n2" not in sender.results:
         world.time.advance(0.01)
         waiting = sum(stream.get_write_buffer_size() + stream._inbox_bytes for stream in world.network.streams)
-        partial = receiver.snapshots.receiver._partial
+        partial = receiver.snapshots.receiver._transfer
         most = max(most, waiting + (partial.waiting_bytes if partial else 0))
     assert sender.results["n2"][0] is None
     assert most < 16 * MIB

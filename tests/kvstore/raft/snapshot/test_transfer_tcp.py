@@ -33,7 +33,7 @@ class Node:
     def accept(self, identity: Identity) -> tuple[str, str] | None:
         return None
 
-    judge = accept
+    check_peer = accept
 
     def peer_up(self, name: str) -> None:
         self.ups.add(name)
@@ -90,7 +90,7 @@ async def test_a_snapshot_arrives_complete_though_its_connection_breaks(pair: tu
     for part in (0.2, 0.6):
 
         def is_far_enough(part: float = part) -> bool:
-            partial = receiver.snapshots.receiver._partial
+            partial = receiver.snapshots.receiver._transfer
             return partial is not None and sum(partial.positions) > part * 20 * MIB
 
         await until(is_far_enough)
@@ -106,7 +106,7 @@ async def test_a_snapshot_arrives_complete_though_its_connection_breaks(pair: tu
 async def test_finish_waits_for_the_threads(pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     sender.snapshots.send("n2", lambda error, checkpoint: pytest.fail("nobody is told after stop"))
-    await until(lambda: receiver.snapshots.receiver._partial)
+    await until(lambda: receiver.snapshots.receiver._transfer)
     await asyncio.gather(sender.snapshots.finish(), receiver.snapshots.finish())
     assert sender.state_names() == ["CURRENT", "state-0"]
     receiver.directory.sweep()

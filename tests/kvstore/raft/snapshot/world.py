@@ -112,7 +112,7 @@ class Node:
     def accept(self, identity: Identity) -> tuple[str, str] | None:
         return None
 
-    judge = accept
+    check_peer = accept
 
     def peer_up(self, name: str) -> None:
         pass

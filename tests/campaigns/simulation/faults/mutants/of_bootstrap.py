@@ -24,13 +24,13 @@ def majority_bootstraps_a_cluster(patches: Patches) -> None:
     """A cluster is bootstrapped when a majority of its initial members is empty."""
 
     def decide(self: Bootstrap) -> None:
-        if 2 * len(self._node_ids) > len(self._others) + 1:
+        if 2 * len(self._node_ids) > len(self._peers) + 1:
             is_late = self._reminder.is_pending and self._conflicts
-            if (self._proposed() or is_late) and not self._bootstrapped.done():
+            if (self._own_proposal() or is_late) and not self._bootstrapped.done():
                 self._bootstrapped.set_result(tuple(sorted(self._node_ids.values())))
 
     patches.replace(Bootstrap, "_check_agreement", decide)
-    patches.rewrite(Bootstrap, "on_cluster_mismatch", ("= conflict\n", "= conflict\n        self._decide()\n"))
+    patches.rewrite(Bootstrap, "on_cluster_mismatch", ("= conflict\n", "= conflict\n        self._check_agreement()\n"))
 
 
 @mutant("D30c", aim="empty disks")

@@ -31,7 +31,7 @@ def no_pre_vote(patches: Patches) -> None:
         "tick",
         (
             "elections.start_pre_vote(engine.term + 1, self.name, now)",
-            "elections.postpone(now)\n    return [Campaign()]",
+            "elections.reset_deadline(now)\n    return [Campaign()]",
         ),
     )
 

@@ -97,7 +97,7 @@ def new_segment_has_its_name_at_once(patches: Patches) -> None:
     patches.rewrite(
         Wal,
         "_create_segment",
-        ('temp_path = f"{self._directory}/{_TEMPORARY}"', "temp_path = batch.segment.path"),
+        ('temp_path = f"{self._directory}/{_TEMP_NAME}"', "temp_path = batch.segment.path"),
         ("self._files.rename(temp_path, batch.segment.path)", "pass"),
     )
 
