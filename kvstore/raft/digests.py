@@ -24,7 +24,10 @@ class Digests:
         already_differing = set(self.differing)
         for name, peer_digest in self._peers.items():
             if self.own is not None and peer_digest.index == self.own.index:
-                (self.differing.discard if peer_digest.digest == self.own.digest else self.differing.add)(name)
+                if peer_digest.digest == self.own.digest:
+                    self.differing.discard(name)
+                else:
+                    self.differing.add(name)
         return sorted(self.differing - already_differing)
 
     def set_members(self, names: Collection[str]) -> None:

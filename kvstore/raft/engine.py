@@ -373,7 +373,10 @@ class Engine:
     def set_connected(self, peer: str, connected: bool) -> None:
         """Enable or disable sending to a peer."""
         nodes: set[Node] = self._core._SyncObj__connectedNodes
-        (nodes.add if connected else nodes.discard)(self._node(peer))
+        if connected:
+            nodes.add(self._node(peer))
+        else:
+            nodes.discard(self._node(peer))
 
     def mark_alive(self, peer: str) -> None:
         """Mark a peer as alive without an acknowledgement, for example while it receives a snapshot."""

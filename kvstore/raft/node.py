@@ -367,10 +367,14 @@ class RaftNode:
         was_stalled = sync.last_s > SYNC_STALL_S and now - sync.slow_at < SYNC_HANG_S  # expires on an idle node
         was_stalled |= self._stalls.update_alarm(now, sync.median_s, sync.ended_at)
         is_stalled = was_stalled or now - sync.started_at > SYNC_STALL_S or self._flush_delay(now) > 1
-        own_alarms = (f"{DISK_STALLED}:{self.config.name}",) * is_stalled + (REPLICAS_DIFFER,) * bool(
-            self._digests.differing
-        )
-        return own_alarms + (f"{STATE_DAMAGED}:{self.config.name}",) * self._has_damage_alarm() + self._replicas.alarms
+        alarms = []
+        if is_stalled:
+            alarms.append(f"{DISK_STALLED}:{self.config.name}")
+        if self._digests.differing:
+            alarms.append(REPLICAS_DIFFER)
+        if self._has_damage_alarm():
+            alarms.append(f"{STATE_DAMAGED}:{self.config.name}")
+        return (*alarms, *self._replicas.alarms)
 
     def _has_damage_alarm(self) -> bool:
         """Return whether there is damage, or a record of repaired damage that no operator has deleted yet."""

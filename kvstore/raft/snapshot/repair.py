@@ -151,7 +151,9 @@ class Repair:
         Raises OSError, `StartupError`, or `CancelledError` after `cancel`.
         """
         self._log.error("repairing the damaged state", reason=self.damage, is_confirmed=is_confirmed)
-        timeout_s = math.inf if not is_io_error(self.damage) else REOPEN_S if is_confirmed else 0
+        timeout_s = math.inf
+        if is_io_error(self.damage):
+            timeout_s = REOPEN_S if is_confirmed else 0
         try:
             await self._transport.start()
             self._transport.set_peers(self._roster.addresses(), self._roster.fallback_addresses())
@@ -178,8 +180,12 @@ class Repair:
             self._limited_log.warning("waiting for a snapshot from a healthy voter", "repair", if_none=self._advice)
 
     def _end(self, error: BaseException | None) -> None:
-        if not self._repaired.done():
-            self._repaired.set_exception(error) if error else self._repaired.set_result(None)
+        if self._repaired.done():
+            return
+        if error:
+            self._repaired.set_exception(error)
+        else:
+            self._repaired.set_result(None)
 
     # --- called by the receiver ---------------------------------------------------------------------------------------
 

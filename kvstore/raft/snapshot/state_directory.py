@@ -173,12 +173,9 @@ class StateDirectory:
 
         The pointer is switched before the old files are moved, so a crash leaves either the old state or the new one.
         """
-        files, directory, existing = self._files, self._directory, self.quarantined()
-        quarantine = next(
-            candidate for number in count(1) if (candidate := f"{directory}/{_QUARANTINE}{number}") not in existing
-        )
-        names = files.list_dir(directory)
-        replacement = next(name for number in count(1) if (name := f"state-{number}") not in names)
+        files, directory = self._files, self._directory
+        quarantine = _first_unused(f"{directory}/{_QUARANTINE}", self.quarantined())
+        replacement = _first_unused("state-", files.list_dir(directory))
         files.make_dirs(quarantine)
         files.rename(path, f"{directory}/{replacement}")
         self.switch(f"{directory}/{replacement}")
@@ -201,6 +198,11 @@ class StateDirectory:
     def _point_to(self, name: str) -> None:
         self._files.replace(f"{self._directory}/{_POINTER}", _encode(name))
         self._current = name
+
+
+def _first_unused(prefix: str, taken: list[str]) -> str:
+    candidates = (f"{prefix}{number}" for number in count(1))
+    return next(candidate for candidate in candidates if candidate not in taken)
 
 
 def _encode(name: str) -> bytes:

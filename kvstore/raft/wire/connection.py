@@ -416,11 +416,11 @@ class Connection(asyncio.Protocol):
         elif kind == (_Kind.WELCOME if self.dialled else _Kind.HELLO) and not self.is_open:
             self._handle_handshake(body)
         else:
-            self._close_malformed(f"unexpected frame of kind {kind}", "malformed_frame")
+            self._close_malformed(f"unexpected frame of kind {kind}")
 
     def _handle_handshake(self, body: bytes) -> None:
         if len(body) < _PREFIX.size or not body.startswith(MAGIC):
-            self._close_malformed("not a kvstore peer handshake", "malformed_frame")
+            self._close_malformed("not a kvstore peer handshake")
             return
         version = _PREFIX.unpack_from(body)[1]
         if version != PROTOCOL_VERSION:
@@ -451,11 +451,11 @@ class Connection(asyncio.Protocol):
         try:
             return decoder.decode(body)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            self._close_malformed(f"could not decode the handshake: {error}", "malformed_frame")
+            self._close_malformed(f"could not decode the handshake: {error}")
             return None
 
-    def _close_malformed(self, message: str, code: str) -> None:
-        self.close(Refused(message, code=code), notify_peer=True)
+    def _close_malformed(self, message: str) -> None:
+        self.close(Refused(message, code="malformed_frame"), notify_peer=True)
 
     # --- timeouts -----------------------------------------------------------------------------------------------------
 

@@ -237,11 +237,13 @@ class Transport:
             if connection.is_open:
                 assert connection.peer_identity is not None
                 rejection = self._handler.check_peer(connection.peer_identity)
-                if rejection is not None:
+                if rejection is None:
+                    continue
+                if connection.purpose is Purpose.RELAY:
                     # Close a relay gracefully, so that it receives the response to the request that removed it.
-                    (connection.close if connection.purpose is Purpose.RELAY else connection.abort)(
-                        error_for(*rejection)
-                    )
+                    connection.close(error_for(*rejection))
+                else:
+                    connection.abort(error_for(*rejection))
 
     def disconnect(self, peer: str, error: KvError) -> None:
         """Abort a peer's incoming message connection, which forces a new handshake."""
