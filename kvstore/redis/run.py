@@ -13,7 +13,7 @@ from kvstore.redis.arguments.registry import (
     Command,
     meter_args,
 )
-from kvstore.redis.commands import (  # noqa: F401  # they add commands
+from kvstore.redis.commands import (  # noqa: F401  # imported to register their commands
     bits,
     geo,
     hashes,
@@ -28,21 +28,20 @@ from kvstore.redis.commands import (  # noqa: F401  # they add commands
     strings,
 )
 from kvstore.redis.commands.streams import entries, stream_groups, stream_info, stream_reads  # noqa: F401  # as above
-from kvstore.redis.internal import copies, expiry, waiting  # noqa: F401  # they add commands
+from kvstore.redis.internal import copies, expiry, waiting  # noqa: F401  # as above
 from kvstore.redis.protocol.errors import CommandError, RequestRefused, wrong_count
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Shared
 
 _SHOWN_BYTES_MAX = 128
-# The work of the simplest command, with its reply.
+# The base cost of a command, including its reply.
 _COMMAND_US = 8
-# The work of a short command with its arguments, without keys, members and records.
+# The cost of a short command including its arguments. Keys, members and records are charged separately.
 _SHORT_COMMAND_US = 4
 
 
 def find(args: Args, *, is_hidden: bool = False) -> Command:
-    """Return the command that the arguments name. Raises `CommandError` if there is none, if `is_hidden`, or if
-    it takes another number of arguments."""
+    """Look up the command `args[0]`. Raises `CommandError` if it is unknown or hidden, or the arity is wrong."""
     found = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper())
     if found is None or is_hidden:
         shown = b""
@@ -58,16 +57,16 @@ def find(args: Args, *, is_hidden: bool = False) -> Command:
 
 
 def find_public(args: Args) -> Command:
-    """Return the command like `find`, but refuse those that only the gateway sends. Their names begin with `_`."""
+    """Look up a command like `find_command`, but treat internal commands (which start with `_`) as unknown."""
     return find(args, is_hidden=args[0][:1] == b"_")
 
 
 def run_one(shared: Shared, args: Args) -> Reply:
-    """Run a command on the selected database, and return its reply. An error of the command is a reply as well."""
+    """Run a command on the selected database and return its reply. A `CommandError` is returned, not raised."""
     database, work = shared.selected, shared.view.work
     try:
         found, count = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper()), len(args)
-        # Most commands pass this test. It saves the calls of the other branch.
+        # Fast path for the common case, which inlines the checks of the other branch.
         if (
             found is not None
             and (count == found.count or 0 < -found.count <= count <= PREPAID_ARGS_MAX)
@@ -91,9 +90,9 @@ def run_one(shared: Shared, args: Args) -> Reply:
 
 
 def run_all(shared: Shared, commands: Sequence[Args]) -> Iterator[Reply]:
-    """Run commands one after the other, and yield their replies. After the last one, write what they have changed.
+    """Run commands in order and yield their replies, then save their changes.
 
-    An error of one command does not keep the next from running, as in Redis.
+    As in Redis, a failed command does not stop the following ones.
     """
     for args in commands:
         yield run_one(shared, args)

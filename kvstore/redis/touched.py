@@ -1,4 +1,4 @@
-"""The records that a command reads and writes, by its arguments alone. Access keys allow or deny these."""
+"""Determines from its arguments which records a command accesses, for permission checks."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ class Touched(Struct, frozen=True):
 
 
 def touched(root: bytes, database: int, commands: Iterable[Args]) -> Iterator[Touched]:
-    """Yield what the commands touch. An unknown command touches nothing.
+    """Yield the records that the commands access, skipping invalid commands.
 
-    A command without keys, such as KEYS, touches its whole database. Records that belong to a key, such as its members,
-    are left out.
+    A command without key arguments, such as KEYS, accesses its whole database. A key's auxiliary records, such as its
+    members, are omitted.
     """
     for args in commands:
         command = COMMANDS.get(args[0].upper())
@@ -37,7 +37,7 @@ def touched(root: bytes, database: int, commands: Iterable[Args]) -> Iterator[To
             continue
         if command.name in _ELSEWHERE:
             if command.name == "SELECT" and args[1].isdigit():
-                if args[1] in _DATABASES:  # `SELECT 01` fails, so the database stays
+                if args[1] in _DATABASES:  # `SELECT 01` fails and leaves the selection unchanged
                     database = int(args[1])
                 continue
             yield Touched(root, prefix_end(root), command.writes)
@@ -51,14 +51,16 @@ def touched(root: bytes, database: int, commands: Iterable[Args]) -> Iterator[To
 
 
 def written_records(root: bytes, block: Block) -> Iterator[bytes]:
-    """Yield the records of the keys that a block names in commands that write. For COPY and MOVE, yield those of all
-    databases. This is faster than `touched`, and too rough to decide on rights."""
+    """Yield the record keys named by a block's write commands. For COPY and MOVE, yield them in every database.
+
+    This is faster than `touched_records`, but too imprecise for permission checks.
+    """
     prefix = root + b"%d/" % block.database
     for args in block.commands:
         command = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper())
         if command is None or not command.accepts(args):
             if args[0] == EFFECTS and len(args) == 2:
-                with suppress(RequestRefused):  # the block will be refused, so it writes nothing
+                with suppress(RequestRefused):  # the block will be rejected, so it writes nothing
                     yield from effects.unpack(args[1]).written
             continue
         if command.keys is ONE_KEY and command.writes and command.name not in _ELSEWHERE:  # most commands
@@ -74,7 +76,7 @@ def written_records(root: bytes, block: Block) -> Iterator[bytes]:
 
 
 _DATABASES = frozenset(b"%d" % number for number in range(DATABASES))
-# Commands that may use another database than the one that was selected.
+# Commands that may access a database other than the selected one.
 _ELSEWHERE = frozenset(
     {"SELECT", "COPY", "MOVE", "FLUSHALL", "_EXPIRE", "_FLUSHALL", "_NEXT_CHORE", "_SET_EVENTS", "_SWEEP"}
 )

@@ -1,1 +1,1 @@
-"""Commands that only a gateway may send: for scripts, uploads and expiry. `expiry.py` is the simplest one."""
+"""Commands that only a gateway may send, for scripts, uploads, blocking and expiry. `expiry.py` is the simplest."""

@@ -1,16 +1,16 @@
-"""Commands with which the gateway copies records, to run scripts on them. Clients cannot send them.
+"""Internal commands that fetch raw records, so that the gateway can run scripts on a local copy.
 
 | command | returns |
 |---|---|
-| `_RECORDS key …` | the time in ms, then for each key its record (or null) and its revision |
-| `_MEMBERS key revision start end reverse count` | members of a large key, or null if it has another revision |
-| `_MEMBERS_AT key revision place …` | the value (or null) of each of these members, or null as above |
-| `_ENDS count key …` | ranges with up to `count` members at the ends of large lists and sorted sets |
-| `_KEYS start count` | for each key of the database: its name, record and revision |
-| `_CHANGES revision key …` | packed `Changes`, or null if the client may not read and write all keys |
-| `_REVISIONS key …` | the revisions of the keys, for WATCH |
+| `_RECORDS key …` | the time in ms, then each key's record (or null) and revision |
+| `_MEMBERS key revision start end reverse count` | members of a large key, or null if its revision differs |
+| `_MEMBERS_AT key revision suffix …` | each member's value (or null), or null if the revision differs |
+| `_ENDS count key …` | ranges of up to `count` members at the ends of large lists and sorted sets |
+| `_KEYS start count` | the name, record and revision of each key in the database |
+| `_CHANGES revision key …` | packed `Changes`, or null unless the client may read and write all keys |
+| `_REVISIONS key …` | the keys' revisions, for WATCH |
 
-`start`, `end` and `place` are the ends of record keys. An empty `end` means: no upper bound.
+`start`, `end` and `suffix` are record key suffixes. An empty `end` means no upper bound.
 """
 
 from __future__ import annotations
@@ -30,27 +30,27 @@ from kvstore.redis.storage.database import Database, Key, Kind, Stored, decode_r
 from kvstore.redis.storage.table import Large, Table, members_of
 from kvstore.redis.storage.view import View
 
-# Nobody knows whether a script will need the members of `_ENDS`. So they may take only about a millisecond.
+# `_ENDS` is a speculative prefetch, so limit it to about a millisecond of work.
 _ENDS_BYTES_MAX = 128 * 1024
-_END_OVERHEAD_BYTES = 64  # of a member
+_END_OVERHEAD_BYTES = 64
 _NAME_BYTES_PER_US = 32
 
 
 class Raw(Struct, array_like=True, gc=False):
-    """Records as they are stored. None: there is no such record. `revisions` leaves out those of members."""
+    """Records in their stored form, with None for a missing record. `revisions` omits member records."""
 
     records: dict[bytes, bytes | None]
     revisions: dict[bytes, int]
 
 
 class Changes(Struct, array_like=True, gc=False):
-    """The records at `revision`. `cluster_id` and `version` are those of the cluster.
+    """The reply to `_CHANGES`, as of `revision`. `version` is the cluster version.
 
-    - `checksums`: those of history (`Fingerprint`) at the revision that was named, and at `revision`.
-    - `changed`: a packed `Raw` for each log entry after the revision that was named. None: the node cannot tell.
-    - `asked`: a packed `Raw` with the keys that were named, and the settings.
-    - `now_ms`, `leapt_ms`: those of `Shared`.
-    - `late_ms`: how much later the real time may be. None: the time is not sure.
+    - `changed`: a packed `RawRecords` for each log entry after the requested revision, or None if unavailable.
+    - `asked`: a packed `RawRecords` with the requested keys and the settings.
+    - `now_ms`, `leapt_ms`: as in `SharedState`.
+    - `late_ms`: how far real time may be ahead of `now_ms`, or None if the time is uncertain.
+    - `checksums`: the history checksums (`Fingerprint`) at the requested revision and at `revision`.
     """
 
     revision: int
@@ -80,7 +80,7 @@ def records(db: Database, args: Args) -> Reply:
     view, prefix = db.shared.view, db.prefix
     for name in args:
         record, stored = _stored(db, name)
-        if stored is None or not stored.deadline_ms:  # a key without a deadline is as its record says
+        if stored is None or not stored.deadline_ms:  # no expiry check is needed
             found += (record, view.revision(prefix + name) if record else 0)
             continue
         is_there = db.find(name) is not None
@@ -89,7 +89,7 @@ def records(db: Database, args: Args) -> Reply:
 
 
 def _stored(db: Database, name: bytes) -> tuple[bytes, Stored] | tuple[None, None]:
-    """Return the record of a key and its content, even if it has expired. This is faster than `Database.find`."""
+    """Return a key's raw and decoded record, even if it has expired. This is faster than `Database.find`."""
     view = db.shared.view
     record = view.get(db.prefix + name)
     if record is None:
@@ -104,7 +104,7 @@ def _stored(db: Database, name: bytes) -> tuple[bytes, Stored] | tuple[None, Non
 def members(db: Database, args: Args) -> Reply:
     name, revision, start, end, reverse, count = args
     key = _key_at(db, name, int(revision))
-    # Without an id, the prefix would be that of the members of all keys.
+    # Without an id, the prefix would match the members of every key.
     if key is None or not key.table.stored_id:
         return None
     prefix = members_of(db.shared.root, key.table.stored_id)
@@ -132,7 +132,7 @@ def members_at(db: Database, args: Args) -> Reply:
 
 @command("_ENDS", -3, KeySpec(2, -1))
 def ends(db: Database, args: Args) -> Reply:
-    """Return a list for each range: its start and its end, then the key and the value of each record in it."""
+    """Return one flat list per range: its start and end, followed by the key and value of each record."""
     count, noted = int(args[0]), _NotedScans(db.shared.view)
     for name in args[1:]:
         _, stored = _stored(db, name)
@@ -142,7 +142,7 @@ def ends(db: Database, args: Args) -> Reply:
             continue
         key = Key(name, stored.kind, Table(cast(View, noted), db.shared.root, stored.body))
         key.info = stored.info
-        # Queues take the lowest scores.
+        # Only the low end of a sorted set is prefetched, because queues pop from there.
         for reverse in (False, True) if key.kind == Kind.LIST and key.table.count > count else (False,):
             for _ in islice(outermost(key, reverse), count):
                 pass
@@ -150,7 +150,7 @@ def ends(db: Database, args: Args) -> Reply:
 
 
 def outermost(key: Key, reverse: bool) -> Iterator[bytes]:
-    """Yield the elements of a list, or the members of a sorted set, from one end on. Other types have none."""
+    """Iterate over a list from either end, or over a sorted set from its low end. Yield nothing otherwise."""
     if key.kind == Kind.LIST:
         return (element for _, element in elements.scan(key, reverse=reverse))
     if key.kind == Kind.SORTED_SET and not reverse:
@@ -159,7 +159,7 @@ def outermost(key: Key, reverse: bool) -> Iterator[bytes]:
 
 
 class _NotedScans:
-    """The part of a `View` that the scan of a table needs. It notes the records, and finds no more if it has enough."""
+    """A minimal `View` that records what table scans read, and ends them at `_ENDS_BYTES_MAX`."""
 
     def __init__(self, view: View) -> None:
         self._view = view
@@ -184,7 +184,7 @@ class _NotedScans:
 
 
 def _key_at(db: Database, name: bytes, revision: int) -> Key | None:
-    """Return the key if it has this revision. Otherwise its members may differ from those that the gateway has."""
+    """Return the key if it is still at `revision`, so that its members are consistent with the gateway's copy."""
     return db.find(name) if db.revision(name) == revision else None
 
 

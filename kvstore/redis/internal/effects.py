@@ -1,11 +1,11 @@
-"""The effects of scripts: the records that they have read, and those that they have written.
+"""Script effects: the read set and write set of a batch of scripts.
 
-A gateway runs scripts on a copy of the records. It could then send their commands, and each node would run them again.
-But to write the resulting records takes a node less than half as long. So the gateway sends the block
-`_EFFECTS packed`, if it can (`redis/gateway/scripts/mirror.py`).
+A gateway runs scripts on a copy of the records. It could send their commands for every node to run again, but writing
+the resulting records takes less than half as long. Where possible, it therefore sends `_EFFECTS packed` instead
+(`redis/gateway/scripts/mirror.py`).
 
-A node cannot tell what such records mean. So the client must be allowed to read and write all records of the root.
-It could then write the same records with a transaction.
+A node cannot interpret these records, so the client must have read and write access to the entire root. Such a client
+could write the same records in a transaction anyway.
 """
 
 from __future__ import annotations
@@ -16,15 +16,17 @@ from msgspec import DecodeError, Meta, Struct, msgpack
 
 from kvstore.redis.protocol.errors import RequestRefused
 
-# A node checks and writes this much in some tens of milliseconds. Larger effects are mostly larger than their commands.
+# Checking and writing this much takes a node tens of milliseconds. Beyond that, the commands are usually smaller.
 RECORDS_MAX, PACKED_BYTES_MAX = 4096, 256 * 1024
 
 
 class Effects(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
-    """`written` has the new value of each record, or None if it is deleted. It takes effect only if:
+    """A conditional write. `written` maps each record key to its new value, or to None for a deletion.
 
-    - each record in `read` has this revision. 0: there is no such record;
-    - Redis time is sure, and is in `[from_ms, until_ms)`. So the same keys have expired as when the scripts ran.
+    It is applied only if:
+
+    - each record in `read` is still at the given revision (0 for a missing record), and
+    - Redis time is certain and within `[from_ms, until_ms)`, so the same keys have expired as when the scripts ran.
     """
 
     read: Annotated[dict[bytes, int], Meta(max_length=RECORDS_MAX)]
@@ -45,7 +47,7 @@ def packed_if_small(effects: Effects) -> bytes | None:
 
 
 def unpack(packed: bytes) -> Effects:
-    """Return the effects that `packed_if_small` has encoded. Raises `RequestRefused`."""
+    """Decode the result of `pack_if_small`. Raises `RequestRefused`."""
     if len(packed) > PACKED_BYTES_MAX:
         raise RequestRefused(f"ERR the effects of scripts may have {PACKED_BYTES_MAX} bytes")
     try:

@@ -1,6 +1,6 @@
-"""Deletes what has expired, and members that belong to no key. The gateway sends these commands regularly.
+"""Cleanup commands, which the gateway sends periodically to delete expired keys and unreferenced members.
 
-A key that has expired is hidden from that moment. It is deleted by the next command that uses it, or here.
+A key is hidden as soon as it expires. It is deleted here, or by the next write request that accesses it.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from kvstore.redis.storage.scores import stale_of
 from kvstore.redis.storage.table import member_of, members_of, place_of
 from kvstore.redis.storage.view import View
 
-# Keys and members that one command deletes. It takes some milliseconds.
+# Batch sizes for expired keys and swept members. A batch takes a few milliseconds.
 _EXPIRED_MAX = 500
 _SWEPT_MAX = 2_000
-# The sweep does that much for each of the first ranges that wait. So it gets faster if it falls behind. But other
-# writes wait for it, so one step ends after some hundred milliseconds.
+# The sweep deletes one batch from each of several ranges, so it speeds up when it falls behind. It blocks other writes,
+# so these limits end a step after a few hundred milliseconds.
 _RANGES_MAX, _ALL_SWEPT_MAX, _ALL_SWEPT_BYTES_MAX = 48, 16_000, 8 * 1024 * 1024
 _ID_BYTES = 12
 
 
 @command("_NEXT_CHORE", 1, NO_KEYS)
 def next_cleanup(db: Database, args: Args) -> Reply:
-    """Return in how many milliseconds a key may expire. 0: there is something to do now. -1: there is nothing."""
+    """Return the milliseconds until the next expiry check, 0 if cleanup is due, or -1 if none is scheduled."""
     shared = db.shared
     for _ in shared.view.scan(shared.root + GARBAGE, prefix_end(shared.root + GARBAGE)):
         return 0
@@ -43,7 +43,7 @@ def next_cleanup(db: Database, args: Args) -> Reply:
 
 @command("_EXPIRE", 1, NO_KEYS, writes=True)
 def expire(db: Database, args: Args) -> Reply:
-    """Delete keys that have expired. Returns how many records of the expiry index are done."""
+    """Delete a batch of expired keys, and return the number of expiry index entries processed."""
     shared = db.shared
     start = shared.root + EXPIRY
     end = start + (db.now_ms + 1).to_bytes(8, "big")
@@ -55,17 +55,17 @@ def expire(db: Database, args: Args) -> Reply:
     for entry in due:
         number, _, name = entry[len(start) + 8 :].partition(b"/")
         shared.database(int(number)).look_again(name)
-        if shared.view.get(entry) is not None:  # somebody has deleted the key without Redis commands
+        if shared.view.get(entry) is not None:  # the key was deleted directly, bypassing Redis commands
             shared.view.delete(entry)
     return len(due)
 
 
 @command("_SWEEP", 1, NO_KEYS, writes=True)
 def sweep(db: Database, args: Args) -> Reply:
-    """Delete members that belong to no key any more. Returns how many records that were, or 0 if nothing waits."""
+    """Delete a batch of unreferenced members. Return the number of records changed, or 0 if there is no garbage."""
     shared, view = db.shared, db.shared.view
     notes = shared.root + GARBAGE
-    # All is read first, because a scan has to look through what the request has written.
+    # Read everything before writing, because each scan must also search the request's own writes.
     changes: dict[bytes, bytes | None] = {}
     size_bytes = 0
     for note, value in islice(view.scan(notes, prefix_end(notes)), _RANGES_MAX):
@@ -78,7 +78,7 @@ def sweep(db: Database, args: Args) -> Reply:
         for keys, read_bytes in found:
             size_bytes += read_bytes
             changes.update(dict.fromkeys(keys))
-        # The next step begins at a record. So it does not have to skip the deleted ones, and `cuts.py` relies on it.
+        # Resume at an existing record. This avoids skipping tombstones, and `cuts.py` relies on it.
         following = next(records, None)
         changes[note] = following and encode_garbage(replace(garbage, start=following[0][len(prefix) :]))
         if len(changes) >= _ALL_SWEPT_MAX or size_bytes >= _ALL_SWEPT_BYTES_MAX:
@@ -92,9 +92,9 @@ def sweep(db: Database, args: Args) -> Reply:
 
 
 def _swept(view: View, table: bytes, garbage: Garbage, key: bytes, value: bytes) -> tuple[list[bytes], int]:
-    """Return the keys to delete for the record of a removed member, and the bytes that were read for them.
+    """Return the record keys to delete for a removed member, and the number of bytes read.
 
-    The linked record goes too, unless it was written again since. It may be much larger than the first one.
+    They include the linked record, which may be much larger, unless it has since been rewritten.
     """
     keys, size_bytes = [key], len(key) + len(value)
     if garbage.linked:

@@ -1,12 +1,12 @@
-"""Lets the commit of a script check the keys that the script has listed with KEYS, SCAN, DBSIZE or RANDOMKEY.
+"""Phantom detection for scripts that list keys with KEYS, SCAN, DBSIZE or RANDOMKEY.
 
-The revisions of the keys that a script has read do not show a key that somebody has added meanwhile (a phantom). So for
-each range that was listed, the block begins with the command `_LISTED database start end pattern digest`, which has no
-reply. The block runs only if the names in `[start, end)` that fit the pattern still have this digest. Otherwise it gets
-`block_replies.CHANGED`. An empty `end` means: no upper bound.
+The revisions in a script's read set cannot reveal a key that was added concurrently. The script's block therefore
+starts with one `_LISTED database start end pattern digest` command per listed range, which produces no reply. The block
+runs only if the names in `[start, end)` that match the pattern still have this digest, and otherwise returns
+`block_replies.CHANGED`. An empty `end` means no upper bound.
 
-For example, `KEYS p*` gives `_LISTED 0 p q p* …`. It conflicts if `p7` is added, is deleted or expires. It does not
-conflict if `p7` gets another value, or if `x` is added.
+For example, `KEYS p*` produces `_LISTED 0 p q p* …`. It conflicts if `p7` is added, is deleted or expires, but not if
+the value of `p7` changes or `x` is added.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from kvstore.redis.storage.database import Database, Shared
 
 LISTED = b"_LISTED"
 LISTING = frozenset({b"DBSIZE", b"KEYS", b"RANDOMKEY", b"SCAN"})
-"""The commands whose reply depends on keys that they do not name. SORT reads each key of its patterns by name, and the
-nodes run FLUSHDB and FLUSHALL again."""
+"""Commands whose reply depends on keys that are not in their arguments. SORT is excluded because it looks up each key
+by name, and FLUSHDB and FLUSHALL because the nodes run them again."""
 
 
 class Listings:
-    """The ranges that some scripts have listed."""
+    """The key ranges listed by a batch of scripts."""
 
     def __init__(self) -> None:
         self._starts: dict[tuple[int, bytes, bytes], bytes] = {}  # by database, pattern and end
@@ -36,7 +36,7 @@ class Listings:
         return bool(self._starts)
 
     def note(self, database: int, args: Args, reply: Any) -> None:
-        """Note a command of `LISTING` that has succeeded. The cursors of SCAN are those of the store."""
+        """Record the range that a successful listing command covered. SCAN cursors must be in their internal form."""
         name, start, end, pattern = args[0].upper(), b"", b"", b"*"
         if name == b"KEYS":
             pattern, start = args[1], literal_prefix(args[1])
@@ -44,14 +44,14 @@ class Listings:
         elif name == b"SCAN":
             start, end = (cursor[1:] if cursor.startswith(CURSOR_PREFIX) else b"" for cursor in (args[1], reply[0]))
             pattern = dict(zip(map(bytes.upper, args[2::2]), args[3::2], strict=True)).get(b"MATCH", pattern)
-            if start:  # the pages of one scan become one range
+            if start:  # merge consecutive pages into one range
                 start = self._starts.pop((database, pattern, start), start)
-        elif name == b"RANDOMKEY" and reply is not None:  # any key that exists is a right reply
+        elif name == b"RANDOMKEY" and reply is not None:  # the reply stays valid as long as that key exists
             start, end = reply, reply + b"\0"
         self._starts[database, pattern, end] = min(start, self._starts.get((database, pattern, end), start))
 
     def commands(self, before: Shared) -> list[tuple[bytes, ...]]:
-        """Return the commands that check the ranges. `before` are the keys as they were before the scripts."""
+        """Return the `_LISTED` commands for all ranges. `before` is the state before the scripts ran."""
         return [
             (LISTED, b"%d" % number, start, end, pattern, digest(before.database(number), start, end, pattern))
             for (number, pattern, end), start in self._starts.items()
@@ -59,7 +59,7 @@ class Listings:
 
 
 def digest(db: Database, start: bytes, end: bytes, pattern: bytes) -> bytes:
-    """Return the SHA-256 of the names in a range that fit a pattern. Raises `TooMuchWork`."""
+    """Return the SHA-256 of the names in a range that match a pattern. Raises `TooMuchWork`."""
     fits, found = build_matcher(db.shared.view, pattern), sha256()
     for name in db.names(start):
         if end and name >= end:

@@ -1,21 +1,22 @@
-"""Blocks that are too large for one request. The gateway uploads such a block in chunks, and then has it run.
+"""Chunked uploads, for blocks that are too large for one request.
 
-So no frame and no log entry is larger for them, and the requests of others go between the chunks. The block still runs
-as a whole, at one moment. `kvstore/redis/node/commands.py` takes two commands for this. Each is alone in its block:
+Chunking keeps frames and log entries small, and lets other requests run between the chunks. The block itself still runs
+atomically. `kvstore/redis/node/commands.py` handles two commands, each sent in a block of its own:
 
-| command | does |
+| command | effect |
 |---|---|
-| `_UPLOAD name number chunk` | stores a chunk. Chunks count from 0. Returns 1, or 0 if those before it are gone |
-| `_UPLOADED name digest` | deletes the chunks, and runs their commands in its own place, with their watched keys |
+| `_UPLOAD name number chunk` | stores a chunk, numbered from 0. Returns 1, or 0 if earlier chunks are missing |
+| `_UPLOADED name digest` | deletes the chunks, and runs the uploaded commands with their watched keys |
 
-The chunks are the members of a key in a database that no client can select. Its name begins with the number of the
-access key, so no other key can use it. It has a time to live, so it goes even if its gateway dies. `digest` is the
-SHA-256 of all chunks. So a block never runs in part, nor with commands that somebody has put into its records.
+The chunks are the members of a key in a database that clients cannot select. The key's name starts with the access
+key's number, which keeps uploads private, and a TTL removes it if the gateway dies. `digest` is the SHA-256 of all
+chunks, so an incomplete or tampered block never runs.
 
-The first byte of `name` tells the quota whether the commands add or free records. If that is false, they do not run.
+The first byte of `name` declares to the quota check whether the commands add or free records. An upload with a false
+declaration is rejected.
 
-Together, the chunks are a stream of frames (`codec.py`). Each frame is a short list of arguments and watched keys. A
-null ends a command. So a node decodes a block of any size in short steps.
+The concatenated chunks form a stream of frames (`codec.py`), so a node can decode a block of any size incrementally.
+Each frame is a short list of arguments and watched keys, in which a null terminates a command.
 """
 
 from __future__ import annotations
@@ -58,11 +59,11 @@ GONE = "ERR not run: the store has got only a part of this large command in time
 _DATABASE = -1
 # Much longer than a gateway waits for a block.
 _LIFE_MS = 30_000
-# A log entry with a chunk is sent and synced in a few milliseconds.
+# Small enough for its log entry to be replicated and synced in a few milliseconds.
 _CHUNK_BYTES = 512 * 1024
-# An argument takes up to 5 bytes more in a frame. A watched key takes up to 16.
+# Framing adds up to 5 bytes per argument, and up to 16 per watched key.
 _CHUNKS_MAX = (BLOCK_BYTES_MAX + 8 * BLOCK_ARGUMENTS_MAX) // _CHUNK_BYTES
-# A frame ends with the item that reaches one of these limits. It is decoded in less than a millisecond.
+# A frame ends once it reaches either limit, so that it decodes in under a millisecond.
 _FRAME_ITEMS, _FRAME_BYTES = 4096, 256 * 1024
 _ITEMS_PER_US, _BYTES_PER_US, _HASHED_BYTES_PER_US = 8, 512, 512
 # No command has a longer name.
@@ -73,9 +74,10 @@ _decode = msgspec.msgpack.Decoder(Annotated[list[_Item], msgspec.Meta(max_length
 
 
 def commands_for(block: Block, token: bytes) -> Iterator[tuple[bytes, ...]]:
-    """Yield the commands that upload a block, and then the one that runs it. `token` is unique, with at most 31 bytes.
+    """Yield the commands that upload a block, and then the one that runs it.
 
-    Raises `RequestRefused` before the first one if the block is too large.
+    `token` must be unique and at most 31 bytes long. Raises `RequestRefused` before yielding anything if the block is
+    too large.
     """
     name, digest = _mark_of({args[0][:_NAME_BYTES_MAX] for args in block.commands}) + token, sha256()
     for number, chunk in enumerate(_chunks(block)):
@@ -85,7 +87,7 @@ def commands_for(block: Block, token: bytes) -> Iterator[tuple[bytes, ...]]:
 
 
 def _mark_of(names: Iterable[bytes]) -> bytes:
-    """Return the mark for an upload whose commands have these names."""
+    """Return the quota marker for an upload with these command names."""
     kinds = {(may_grow((name,)), frees_space((name,))) for name in names}
     if (True, False) not in kinds:
         return ADDS_NOTHING
@@ -109,7 +111,7 @@ def _chunks(block: Block) -> Iterator[bytes]:
 
 
 def too_long(size_bytes: int) -> str:
-    """Return the error for an argument that no key can hold."""
+    """Return the error message for an argument that is too large to store."""
     return f"ERR an argument of {size_bytes} bytes is too large: a value or a member may have 1 MiB; split it"
 
 
@@ -127,7 +129,7 @@ def _frames(block: Block) -> Iterator[list[_Item]]:
 
 
 def add(shared: Shared, owner: int, name: bytes, number: int, chunk: bytes) -> bool:
-    """Store a chunk. Returns False if the chunks before it are gone. Raises `RequestRefused`."""
+    """Store a chunk. Return False if earlier chunks are missing. Raises `RequestRefused`."""
     if number >= _CHUNKS_MAX or len(chunk) > _CHUNK_BYTES:
         raise RequestRefused(TOO_LARGE)
     db, name = shared.database(_DATABASE), _key_name(owner, name)
@@ -141,7 +143,7 @@ def add(shared: Shared, owner: int, name: bytes, number: int, chunk: bytes) -> b
 
 
 def take(shared: Shared, owner: int, name: bytes, digest: bytes, block: Block) -> Block:
-    """Delete an upload, and return `block` with its commands and watched keys. Raises `RequestRefused`."""
+    """Delete an upload, and return `block` with the uploaded commands and watched keys. Raises `RequestRefused`."""
     db, work = shared.database(_DATABASE), shared.view.work
     key = db.find(_key_name(owner, name))
     if key is None:

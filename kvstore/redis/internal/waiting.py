@@ -1,7 +1,7 @@
-"""Runs a command again whose client waits, such as that of BLPOP.
+"""Internal commands that retry a blocking command, such as BLPOP.
 
-The gateway runs such a command once as it is. If there is nothing to return, it runs it again after each change of the
-keys. Then a key of another type is not an error: the client waits until it has the right type.
+The gateway first runs the command unchanged. If it returns nothing, the gateway retries it whenever one of its keys
+changes. On a retry, a key of the wrong type is treated as missing, so the client keeps waiting (except in XREADGROUP).
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Database, Kind
 
-_MOVES = frozenset({"BLMOVE", "BRPOPLPUSH"})  # they do not wait for their second key
+_MOVES = frozenset({"BLMOVE", "BRPOPLPUSH"})  # these block only on their source key
 
 
 def awaited(args: Args) -> list[bytes]:
-    """Return the keys for which a command waits. The first of `args` is its name."""
+    """Return the keys that a command blocks on. `args` includes the command name."""
     found = COMMANDS[args[0].upper()]
     keys = found.keys.extract(args)
     return keys[:1] if found.name in _MOVES else keys

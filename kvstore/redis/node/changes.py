@@ -1,5 +1,4 @@
-"""Tells a gateway which Redis records have changed, so that it can keep a mirror of some
-(`redis/gateway/scripts/mirror.py`)."""
+"""Reports changed records to a gateway, to keep its mirror up to date (`redis/gateway/scripts/mirror.py`)."""
 
 from __future__ import annotations
 
@@ -19,9 +18,9 @@ from kvstore.state.mvcc import ReadView
 from kvstore.state.storage.layout import HEADER_BYTES, unpack_mod_revision
 from kvstore.work import pace
 
-# If more has changed, it is cheaper for a gateway to read its keys anew. This much takes a node some milliseconds.
+# This much takes a node a few milliseconds. Beyond it, re-reading the keys is cheaper for the gateway.
 _CHANGES_MAX, _CHANGED_BYTES_MAX = 2048, 256 * 1024
-# The keys that a gateway names. If they are larger, it reads them without its mirror.
+# If the requested keys are larger than this, the gateway reads them without its mirror.
 _ASKED_BYTES_MAX = 512 * 1024
 _RECORD_US = 4
 _MEMBERS = members_of(REDIS_ROOT, b"")
@@ -30,11 +29,11 @@ _MEMBERS = members_of(REDIS_ROOT, b"")
 def read_changes(
     view: ReadView, context: ReadContext, time: RedisTime, now_ms: int, after: int, keys: list[bytes]
 ) -> bytes:
-    """Return the packed `Changes` after a revision, with the records of these keys.
+    """Return the packed `Changes` since revision `after`, including the current records of `keys`.
 
-    `time` is that of the state, and `now_ms` that of the read. Raises `ReplyTooLarge` and `TooMuchWork`.
+    `time` is the committed Redis time, and `now_ms` the time of the read. Raises `ReplyTooLarge` or `TooMuchWork`.
     """
-    # A recovery loses the last revisions, and then compacts them. The gateway may have seen them.
+    # A recovery loses the latest revisions and then compacts them, but the gateway may already have seen them.
     changed = _changed(context.feed.recent_batches(after, view.revision)) if view.is_readable(after) else None
     asked, size_bytes = {}, 0
     for key in view.budget.work.each([*keys, REDIS_ROOT + SETTINGS], _RECORD_US):
@@ -54,7 +53,7 @@ def read_changes(
 
 
 def _changed(batches: list[RecentBatch] | None) -> list[bytes] | None:
-    """Return the packed Redis records that each batch has changed, or None if they are too many."""
+    """Return the packed Redis records that each batch changed, or None if they are unavailable or too large."""
     if batches is None or sum([len(batch.changes) for batch in batches]) > _CHANGES_MAX:
         return None
     found, size_bytes = [], 0

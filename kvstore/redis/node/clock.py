@@ -1,4 +1,4 @@
-"""Gives Redis time (`redis/node/time.py`) its input: the stamps of log entries, and the time of reads."""
+"""The clock behind Redis time (`redis/node/time.py`)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvstore.state.extension import RealTime
 
 
 class RedisClock:
-    """Each node has one."""
+    """A node's source of timestamps for log entries and reads."""
 
     __slots__ = ("_applied", "_applied_at_ms", "_monotonic", "_real_time", "_stamped_at_ms")
 
@@ -22,16 +22,16 @@ class RedisClock:
         self._applied_at_ms = self._stamped_at_ms = self._steady_ms()
 
     def observe(self, applied: RedisTime | None) -> None:
-        """Take the Redis time of the state."""
+        """Record the Redis time of the applied state."""
         if applied is not self._applied:
             self._applied, self._applied_at_ms = applied, self._steady_ms()
 
     def leadership_changed(self) -> None:
-        """Count the elapsed time from now. Other leaders may have stamped entries until now."""
+        """Reset the elapsed time, because another leader may have been stamping entries until now."""
         self._stamped_at_ms = self._steady_ms()
 
     def stamp(self) -> ClockStamp | None:
-        """Return the stamp for the next entry, or None if the clocks of a majority are not known."""
+        """Return the stamp for the next entry, or None without clock readings from a majority."""
         bounds = self._real_time()
         if bounds is None:
             return None
@@ -39,18 +39,19 @@ class RedisClock:
         return ClockStamp(*bounds, self._stamped_at_ms - before_ms)
 
     def now_ms(self) -> int | None:
-        """Return the time for a read. None: this node is not sure of it, so the read must go through the log."""
+        """Return the time for a read, or None if it is too uncertain and the read must go through the log."""
         bounds = self._real_time()
         if bounds is None or self._applied is None:
             return None
-        steady_ms = self._applied.now_ms + self._steady_ms() - self._applied_at_ms - 1  # 1: rounding
+        steady_ms = self._applied.now_ms + self._steady_ms() - self._applied_at_ms - 1  # -1 for rounding
         low_ms, high_ms = bounds
         now_ms = max(low_ms, steady_ms)
         if self._applied.is_sure:
             return now_ms if high_ms - now_ms <= DOUBT_MS_MAX else None
-        # The leader was uncertain, so this node may be too. But it may reach other clocks, so it takes no leap alone.
+        # The leader's time was uncertain, so uncertainty is acceptable here too. This node may see different clocks,
+        # however, and must not leap ahead on its own.
         return now_ms if now_ms - steady_ms <= DOUBT_MS_MAX else None
 
     def _steady_ms(self) -> int:
-        """Return the reading of a clock that is never faster than real time."""
+        """Return the monotonic time, scaled down so that it never runs faster than real time."""
         return int(self._monotonic() * 1000 * (1 - DRIFT))

@@ -1,9 +1,9 @@
-"""Runs Redis commands (`kvstore/redis/`) on the state.
+"""Runs blocks of Redis commands against the state machine.
 
-Each block is a request of its own: it takes effect as a whole or not at all, takes a revision if it changes something,
-and has its own budget (`budget.py`). A block may write a record many times. The state gets only the last version.
+Each block is a separate request: it is atomic, gets its own revision if it changes anything, and has its own budget
+(`budget.py`). Writes are buffered, so only the last version of each record is stored.
 
-Access keys allow or deny a block by the keys that its commands name.
+Permissions are checked against the keys in the commands' arguments.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ from kvstore.state.storage.layout import HEADER_BYTES, unpack_mod_revision
 from kvstore.state.txn import count_read, count_replaced, next_record
 from kvstore.work import WORK_US_MAX, TooMuchWork, Work, pace, paced
 
-# Fewer records need not be counted, unless they are large: no transaction may write more than this.
+# Up to a transaction's worth of written records is not charged to the budget, unless the records are large.
 _FEW_RECORDS = model.TXN_OPERATIONS_MAX
-# A script gets the largest record with its key and revision. These also have to fit, and take less than 8 KiB.
+# A script must be able to fetch the largest record along with its key and revision, which take less than 8 KiB.
 _REPLY_BYTES_MAX = model.RESULT_BYTES_MAX + 8 * 1024
-# The leader cannot pause while it checks a request. It looks at this many arguments, which takes about 20 ms.
+# The leader cannot yield while screening a request. Inspecting this many arguments takes about 20 ms.
 _LOOKED_AT_MAX = 20_000
 _REPLY_BYTES_PER_US, _UNPACKED_BYTES_PER_US, _STORED_BYTES_PER_US = 32, 128, 1024
-# When the blocks of an entry have written this much, further ones are sent back.
+# Once an entry has written this much, its remaining blocks are returned for a retry.
 _ENTRY_BYTES_MAX = 8 * 1024 * 1024
 _DAMAGED = block_replies.REFUSED + DAMAGED.encode()
 _OVER_WORK_LIMIT = (
@@ -68,26 +68,26 @@ _TOO_MANY_RECORDS = (
 )
 _MISUSED = "ERR this command of the gateway has wrong arguments, or is in the wrong kind of request"
 _COMPACTED = "ERR the store has compacted its history during this long read; send it again"
-# The commands of the gateway that are about their block, and not about keys.
+# Internal commands that apply to a whole block rather than to keys.
 _OF_BLOCKS = frozenset({model.AT, registry.UPLOAD, registry.UPLOADED})
-# The work of a block without its commands, and that to read or write a record by its key.
+# The fixed cost of a block, and the cost of reading or writing one record.
 _BLOCK_US, _RECORD_US = 10, 3
-_EFFECT_US = 6  # to check or write one record of effects
-# A scan looks through this many written records one by one. If there are more, they are kept in order.
+_EFFECT_US = 6  # per record checked or written by script effects
+# A scan searches up to this many buffered writes linearly. Beyond that, their keys are kept sorted.
 _UNORDERED_MAX = 256
-# To put a key among this many others takes one microsecond.
+# Inserting into a sorted list of this many keys takes one microsecond.
 _MOVED_PER_US = 8192
-_STATISTICS_US = 100  # with keys in all databases
+_STATISTICS_US = 100  # worst case, with keys in all databases
 NO_PERMISSION = "NOPERM this user has no permissions to access one of the keys used as arguments"
 
 
 class Moment(Struct, frozen=True):
-    """The time at which blocks run, and what they may do.
+    """The environment in which blocks run.
 
-    - `now_ms`: Redis time, or what it would be now. None: only the log can tell.
-    - `committed`: the Redis time of the state.
-    - `meter_args`: the counts of keys before the entry, or at the start of the read.
-    - `context`: only reads have it.
+    - `now_ms`: the current Redis time, or None if it can only be determined through the log.
+    - `committed`: the Redis time of the applied state.
+    - `counted`: the key counts before the entry, or at the start of the read.
+    - `context`: set only for reads.
     """
 
     now_ms: int | None
@@ -98,18 +98,18 @@ class Moment(Struct, frozen=True):
 
 
 def run_writes(view: Overlay, request: RunCommands, moment: Moment) -> bytes:
-    """Run the blocks of a log entry's request. Returns the encoded result."""
+    """Run the blocks of a logged request, and return the encoded result."""
     return _run_blocks(view, request, view.leases.rights, moment)
 
 
 def run_reads(view: Overlay, request: RunCommands, rights: Rights, moment: Moment) -> bytes:
-    """Run blocks that change nothing. They share a budget, like those of an entry. Returns the encoded result."""
+    """Run read-only blocks, which share a budget as they would in a log entry. Return the encoded result."""
     view.budget = Budget(is_entry=True)
     return _run_blocks(view, request, rights, moment)
 
 
 def is_forbidden(request: RunCommands, rights: Rights) -> bool:
-    """Return whether the client surely may run none of the blocks. To be cheap, this looks only at their first keys."""
+    """Return whether every block is certain to be denied. For speed, only the first few keys are checked."""
     if request.root != REDIS_ROOT and not rights.is_admin:
         return True
     words = 0
@@ -154,7 +154,7 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
             reply = _OVER_WORK_LIMIT
             if not isinstance(view.budget.too_much_work(), Refused):
                 reply = block_replies.AGAIN
-            elif not moment.writes:  # the gateway can read it in parts
+            elif not moment.writes:  # the gateway can read it in pages
                 reply = block_replies.TOO_LARGE
         except RequestRefused as error:
             reply = block_replies.REFUSED + error.text.encode()
@@ -166,9 +166,9 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
         except Unavailable:  # the entry has no budget left
             reply = block_replies.AGAIN
         except (OSError, MemoryError, KvError):
-            raise  # the machine or its disk fails, and another replica may do better
+            raise  # a local machine or disk failure, which other replicas may not share
         except Exception:
-            # Any client with the right to write may put anything into these records. It must not stop the nodes.
+            # Any client with write access can corrupt these records, and that must not crash the nodes.
             reply = _DAMAGED
         records.close()
         results.append(reply)
@@ -177,13 +177,13 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
 
 
 def _is_full(view: Overlay) -> bool:
-    """Return True if an entry takes no further block, because it would take too much memory, or too long to write."""
+    """Return whether another block would make the entry use too much memory or take too long to write."""
     budget = view.budget
     return budget.is_entry and (len(view.changes) > CHANGES_PER_ENTRY_MAX or budget.written_bytes > _ENTRY_BYTES_MAX)
 
 
 def _run_large(view: Overlay, records: _Records, root: bytes, block: Block, rights: Rights, moment: Moment) -> bytes:
-    """Run a block that is a part of something larger than a request: of a read in pages, or of an upload."""
+    """Run a block that is part of a paginated read or an upload."""
     match block.commands[0]:
         case (model.AT, revision) if isinstance(view, ReadView) and revision[:20].isdigit():
             present, wanted = view.revision, int(revision[:20])
@@ -211,7 +211,7 @@ def _run_large(view: Overlay, records: _Records, root: bytes, block: Block, righ
 
 
 def _write_effects(records: _Records, root: bytes, args: tuple[bytes, ...], rights: Rights, moment: Moment) -> bool:
-    """Write the records of `model.EFFECTS`. Returns False if its conditions do not hold. Raises `RequestRefused`."""
+    """Apply a `model.EFFECTS` command. Return False if its conditions do not hold. Raises `RequestRefused`."""
     if root != REDIS_ROOT or not reach_of(rights).has_all:
         raise RequestRefused(NO_PERMISSION)
     if not moment.writes or len(args) != 2:
@@ -227,7 +227,7 @@ def _write_effects(records: _Records, root: bytes, args: tuple[bytes, ...], righ
 
 
 def _for_uploads(records: _Records, root: bytes, rights: Rights, moment: Moment) -> Shared:
-    """Return the keys for a client that uploads. Raises `RequestRefused` unless it may write some Redis keys."""
+    """Return the state for an upload. Raises `RequestRefused` unless the client may write some Redis keys."""
     if not rights.is_admin and not (root == REDIS_ROOT and reach_of(rights).writes):
         raise RequestRefused(NO_PERMISSION)
     time = moment.committed
@@ -237,12 +237,12 @@ def _for_uploads(records: _Records, root: bytes, rights: Rights, moment: Moment)
 
 
 def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, rights: Rights, moment: Moment) -> bytes:
-    """Run the commands of a block, write what they have changed, and return their replies."""
+    """Run the commands of a block, commit their writes, and return the encoded replies."""
     if not rights.is_admin:
         _check_rights(rights, root, block, records.work, writes=moment.writes)
     if not (block.commands or block.watched):
         return b""
-    # A page of a long read brings its time. The log could not serve it anyway.
+    # Pages of a paginated read carry their own time, and could not be served through the log anyway.
     present_ms = block.at_ms if records.is_past and block.at_ms else moment.now_ms
     if present_ms is None:
         raise TimeNotCommitted
@@ -260,12 +260,12 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
             return block_replies.CHANGED
         commands = commands[len(checks) :]
     if block.at_ms:
-        # The script has got its time from other clocks than this entry. Its keys would live longer by the difference.
+        # The script's time came from different clocks than this entry's. If it is ahead, its keys would live too long.
         if moment.writes and block.at_ms > present_ms + DOUBT_MS_MAX:
             return block_replies.CHANGED
         now_ms = committed_ms = block.at_ms
         seed = block.seed
-        # A key that expired after this time was gone for the script, if it read the key later. Here, it would be there.
+        # Check again at the script's time: a key that expired while the script ran would otherwise reappear.
         if watched and not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
             return block_replies.CHANGED
     if commands and commands[0][0] == model.EFFECTS:
@@ -284,7 +284,7 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         shared.selected = shared.database(block.database)
     replies = run_all(shared, commands)
     if block.at_ms and records.has_wide_limits:
-        deque(replies, 0)  # the script has them already, and they may be larger than a reply
+        deque(replies, 0)  # discard the replies: the script already has them, and they may exceed the size limit
         reply = b""
     else:
         reply = encode_all(replies, block.protocol, _REPLY_BYTES_MAX)
@@ -296,10 +296,10 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
 
 def _check_rights(rights: Rights, root: bytes, block: Block, work: Work, *, writes: bool) -> None:
     """Raise `RequestRefused` if the client may not run these commands."""
-    # Commands also write records beside their keys, such as `*members/`. Under another root, those belong to others.
+    # Commands also write auxiliary records, such as `*members/`. Under another root, these could be someone else's.
     if root != REDIS_ROOT:
         raise RequestRefused(f"NOPERM only an admin key may run Redis commands outside of {REDIS_ROOT.decode()}")
-    # If a block brings its own time, even a command that reads can delete a key as expired.
+    # If a block supplies its own time, even a read command can delete a key as expired.
     writes_all = writes and block.at_ms > 0
     commands = (args if len(args) <= SHORT_ARGS_MAX else meter_args(args, work) for args in paced(block.commands, 1))
     for record in touched(root, block.database, commands):
@@ -338,7 +338,7 @@ def _are_unchanged(
 
 
 class _Records:
-    """The records as the commands of one block see them (`kvstore/redis/storage/view.py`)."""
+    """The `View` for one block (`kvstore/redis/storage/view.py`), which buffers writes until `commit`."""
 
     __slots__ = (
         "_before",
@@ -361,22 +361,22 @@ class _Records:
         self._before: dict[bytes, bytes | None] = {}
         self._ids = 0
         self._shared: list[Shared] = []
-        self._order: list[bytes] = []  # the first keys of `_writes`, sorted. Scans add the others
+        self._order: list[bytes] = []  # the keys of `_writes`, updated lazily by scans
         self.is_past = False
-        """True if the block reads at an older revision."""
+        """Whether the block reads at an older revision."""
         self.has_wide_limits = not isinstance(view, ReadView)
-        """True if the block may scan as many records as its work allows, and write `BLOCK_RECORDS_MAX`."""
+        """Whether scans are limited only by counted work, and writes by `BLOCK_RECORDS_MAX`."""
         if self.has_wide_limits:
             view.budget.disable_record_limits()
 
     def shared(self, root: bytes, now_ms: int, committed_ms: int, seed: int, *, writes: bool) -> Shared:
-        """Return the keys in these records. They can be used until `close`."""
+        """Return a new `SharedState` on this view, which is valid until `close`."""
         shared = Shared(self, root, now_ms, committed_ms, seed, writes=writes)
         self._shared.append(shared)
         return shared
 
     def close(self) -> None:
-        """Free the keys of the block now. The garbage collector would free those of many blocks in one long step."""
+        """Free the block's keys now, to avoid a long garbage collection pause later."""
         while self._shared:
             self._shared.pop().close()
 
@@ -395,8 +395,11 @@ class _Records:
         return 0 if packed is None else unpack_mod_revision(packed)
 
     def write_if(self, read: dict[bytes, int], written: dict[bytes, bytes | None], keys: set[bytes]) -> bool:
-        """Put and delete records, if those in `read` have these revisions. Otherwise return False. `keys` are those of
-        both. The block must have written nothing yet. This takes half the time of `revision`, `put` and `delete`."""
+        """Apply `written` if all revisions in `read` still match, and return whether they did.
+
+        `keys` is the union of the keys of both. The block must not have written anything yet. This is twice as fast as
+        calling `revision`, `put` and `delete`.
+        """
         view, revision = self._view, self._revision
         if written and max(map(len, written)) > KEY_BYTES_MAX:
             raise RequestRefused(_MISUSED)
@@ -420,9 +423,9 @@ class _Records:
         return True
 
     def doubtful(self, root: bytes, watched: tuple[WatchedKey, ...], until_ms: int) -> tuple[WatchedKey, ...]:
-        """Return the watched keys without those that plainly are unchanged, and do not expire up to `until_ms`.
+        """Return the watched keys that may have changed, or may expire by `until_ms`.
 
-        Scripts watch all keys that they read. This takes a fifth of the time of `_are_unchanged`.
+        Scripts watch every key that they read, and this filter is five times faster than `_are_unchanged`.
         """
         found, get = [], self._view.get
         for one in self.work.each(watched, _RECORD_US + 2):
@@ -452,7 +455,7 @@ class _Records:
             yield key, packed[HEADER_BYTES:]
 
     def _with_writes(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the packed records of a range. The work does not grow with what the block has written elsewhere."""
+        """Yield the packed records in a range, merged with buffered writes. Writes outside the range are not scanned."""
         order, writes = self._order, self._writes
         new = list(islice(reversed(writes), len(writes) - len(order)))
         insert_us = 1 + len(writes) // _MOVED_PER_US
@@ -463,7 +466,7 @@ class _Records:
                 insort(order, key)
         last = None
         written, stored = self._written(start, end, reverse), self._view.scan(start, end, reverse)
-        for key, packed in merge(written, stored, key=itemgetter(0), reverse=reverse):  # of equal keys, written first
+        for key, packed in merge(written, stored, key=itemgetter(0), reverse=reverse):  # buffered writes win ties
             if key == last or packed is None:
                 self.work.spend(1 + len(packed or b"") // BYTES_PER_US)
             else:
@@ -471,7 +474,7 @@ class _Records:
             last = key
 
     def _written(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes | None]]:
-        """Yield what the block has written in a range. Each step searches, because other scans add to `_order`."""
+        """Yield the buffered writes in a range. Each step bisects again, because other scans may insert keys."""
         order = self._order
         at = (bisect_left(order, end) if end else len(order)) - 1 if reverse else bisect_left(order, start)
         while 0 <= at < len(order) and start <= (key := order[at]) and (not end or key < end):
@@ -491,13 +494,13 @@ class _Records:
         self._writes[key] = None
 
     def count_keys(self, before_entry: counts.RedisCounts, database: int) -> int:
-        """Return the number of keys in a database of `REDIS_ROOT`, with the changes of the block so far."""
+        """Return the number of keys in a database under `REDIS_ROOT`, including the block's changes so far."""
         self.work.spend(_RECORD_US + len(self._view.changes))
         written = ((key, self._before[key], record) for key, record in self.work.each(self._writes.items(), 1))
         return counts.after(counts.with_entry(before_entry, self._view), written).keys[database]
 
     def new_id(self) -> bytes:
-        # No other block that changes something has this revision.
+        # The id is unique because each block that writes gets its own revision.
         self._ids += 1
         return self._revision.to_bytes(8, "big") + self._ids.to_bytes(4, "big")
 
@@ -509,7 +512,7 @@ class _Records:
             raise Refused(TooMuchWork.message, code="range_too_large") from None
 
     def finish(self) -> None:
-        """Write all changes into the state. Raises `Refused(range_too_large)` if there are too many."""
+        """Apply the buffered writes. Raises `RequestRefused`, `Refused` or `TooMuchWork` if they exceed a limit."""
         view, writes = self._view, self._writes
         if not writes:
             return
@@ -526,7 +529,7 @@ class _Records:
         view.write(writes, self._before)
 
     def _replaced(self, key: bytes) -> bytes | None:
-        """Return the packed record as it was before the block, and count it if it is large."""
+        """Return the packed record from before the block, charging for it once if it is large."""
         if key in self._before:
             return self._before[key]
         before = self._before[key] = self._view.get(key)

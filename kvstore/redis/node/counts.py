@@ -1,11 +1,11 @@
-"""Counts the keys of each Redis database, so that INFO and DBSIZE need not read them.
+"""Maintains key counts per Redis database, so that INFO and DBSIZE need no scan.
 
-The counts follow from the current records alone, whoever has written these. They are stored with the position of the
-state. If a position has none, as after a restore, they are counted when the state is opened. So all replicas have the
-same, and neither backups nor the digest have to carry them.
+The counts depend only on the current records, however these were written. They are stored with the state's position,
+and recomputed on startup if missing, for example after a restore. All replicas therefore agree, and neither backups nor
+the digest need to include them.
 
-A key with a time to live has exactly one record in the expiry index. So these records are counted, and no value is
-decoded. A key that has expired counts until it is deleted, as in Redis.
+A key with a TTL has exactly one record in the expiry index, so such keys can be counted without decoding any value. As
+in Redis, an expired key is counted until it is deleted.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from kvstore.state.access.rights import Rights
 from kvstore.state.mvcc import Overlay, Records
 from kvstore.work import paced
 
-# To look at fewer changes needs no pause.
+# Fewer changes than this are processed without yielding.
 _UNPACED_MAX = 2048
 _NUMBERS = b"|".join(b"%d" % number for number in range(DATABASES))
-# The record of a key, or its record in the expiry index, where a time of 8 bytes comes first.
+# Matches a key's own record, or its expiry index record, in which an 8-byte time precedes the database.
 _match = re.compile(b"%b(%b.{8})?(%b)/" % (re.escape(REDIS_ROOT), re.escape(EXPIRY), _NUMBERS), re.DOTALL).match
 
 Changed = tuple[bytes, bytes | None, bytes | None]
-"""The key of a record, and the packed record before and after a change. None: there is none."""
+"""A record key, and the packed record before and after a change (None if absent)."""
 
 
 class RedisCounts(Struct, array_like=True, frozen=True, gc=False):
-    """The size of all records of Redis keys. For each database, its keys, and those with a time to live."""
+    """The total size of all Redis records and, per database, the number of keys and of keys with a TTL."""
 
     size_bytes: int
     keys: list[int]
@@ -41,20 +41,20 @@ class RedisCounts(Struct, array_like=True, frozen=True, gc=False):
 
 
 def of(records: Records) -> RedisCounts:
-    """Count by reading all records of Redis keys."""
+    """Compute the counts by scanning all Redis records."""
     found = ((key, None, packed) for key, packed in records.scan(REDIS_ROOT, prefix_end(REDIS_ROOT)))
     return after(RedisCounts(0, [0] * DATABASES, [0] * DATABASES), found)
 
 
 def with_entry(counts: RedisCounts, view: Overlay) -> RedisCounts:
-    """Return the counts after the changes that an entry has made so far. May pause."""
+    """Return the counts updated with an entry's changes so far. May yield to other tasks."""
     changes = view.changes.items() if len(view.changes) < _UNPACED_MAX else paced(view.changes.items(), 1)
     found = [(key, one.before, one.record) for key, one in changes if key.startswith(REDIS_ROOT)]
     return after(counts, paced(found, 1)) if found else counts
 
 
 def after(counts: RedisCounts, changes: Iterable[Changed]) -> RedisCounts:
-    """Return the counts after some changes. All of their keys must begin with `REDIS_ROOT`."""
+    """Return the counts updated with `changes`, whose keys must all start with `REDIS_ROOT`."""
     size_bytes, keys, expires = counts.size_bytes, counts.keys.copy(), counts.expires.copy()
     for key, before, record in changes:
         if before is not None and record is not None:
@@ -68,13 +68,13 @@ def after(counts: RedisCounts, changes: Iterable[Changed]) -> RedisCounts:
 
 
 def shown(counts: RedisCounts, rights: Rights) -> bytes:
-    """Return the reply to `block_replies.STATISTICS`, with only what the client could count itself."""
+    """Return the reply to `block_replies.STATISTICS`, limited to what the client may read."""
 
     def may_read(prefix: bytes) -> bool:
         return rights.is_admin or rights.reads.contains(prefix, prefix_end(prefix))
 
     databases: list[Reply] = [
-        # A key that was deleted without Redis commands leaves its record in the expiry index for a while.
+        # Deleting a key directly, bypassing Redis commands, leaves its expiry index record behind for a while.
         [number, keys, min(keys, counts.expires[number])]
         for number, keys in enumerate(counts.keys)
         if keys and may_read(REDIS_ROOT + b"%d/" % number)

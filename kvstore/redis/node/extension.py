@@ -1,4 +1,4 @@
-"""Redis as the store sees it: the implementation of `state/extension.py`, which describes each method."""
+"""The Redis implementation of the store's extension interface. See `state/extension.py` for the methods."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from kvstore.state.mvcc import Overlay, ReadView, Records
 from kvstore.state.storage.layout import Position
 from kvstore.state.txn import RETRY_LATER, encode_error
 
-# TIME counts as a write, because no two of its calls may get the same time.
+# TIME is treated as a write, because each call must return a different time.
 _WRITES = frozenset({b"TIME", EFFECTS, UPLOAD, UPLOADED, *(name for name in COMMANDS if COMMANDS[name].writes)})
 _ONLY_BY_COMMANDS = encode_error(
     Refused("this access key may write Redis keys only through the gateway, `kvstore redis`", code="access_denied")
@@ -48,11 +48,11 @@ class RedisExtension:
         elif before.command_time is None:
             now = time.of_log_time(log_time_ms)
         else:
-            return RETRY_LATER  # a new leader did not know the time yet
+            return RETRY_LATER  # a new leader had not yet established the time
         return run_writes(view, request, Moment(now.now_ms, now, before.command_counts, writes=True))
 
     def read(self, view: ReadView, request: RunCommands, rights: Rights, at: Position, context: ReadContext) -> bytes:
-        if not reach_of(rights).uses:  # also for commands without keys: a gateway learns from them who may run scripts
+        if not reach_of(rights).uses:  # even for keyless commands, which gateways use to check who may run scripts
             return _FORBIDDEN
         committed = at.command_time or time.of_log_time(at.log_time_ms)
         now_ms = None if context.now_ms is None else max(context.now_ms, committed.now_ms)
@@ -64,12 +64,15 @@ class RedisExtension:
         return _FORBIDDEN if is_screening and type(request) is RunCommands and is_forbidden(request, rights) else None
 
     def predict_keys(self, root: bytes, block: Block, limit: int) -> list[bytes]:
-        """Take the first argument of each command for its only key."""
+        """Guess the keys by assuming that each command's only key is its first argument."""
         database = root + b"%d/" % block.database
         return [database + command[1] for command in block.commands[:limit] if len(command) > 1]
 
     def only_reads(self, request: RunCommands, rights: Rights | None) -> bool:
-        """All commands of a client that may write no Redis key are served as reads, which refuse those that write."""
+        """Return whether to serve the request as a read.
+
+        Write commands from a read-only client also take the read path, where they are rejected.
+        """
         for block in request.blocks:
             for args in block.commands:
                 if args[0].upper() in _WRITES:

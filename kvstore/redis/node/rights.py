@@ -1,12 +1,12 @@
-"""Decides what an access key may do with Redis keys, by its prefixes.
+"""Derives an access key's Redis permissions from its prefixes.
 
-A block of commands needs the right to read the keys that it names, and to write those of its commands that write
-(`commands.py`). Only an admin key may choose another root than `redis/`.
+A block needs read permission for every key in its commands, and write permission for the keys of its write commands
+(`commands.py`). Only an admin key may use a root other than `redis/`.
 
-The record of a large Redis key names the records of its members. Example: a client that may use only `redis/0/own` puts
-a made-up record there, which names the members of `redis/0/other`. HGETALL would then show them. So an access key with
-rights to only some Redis keys must write them by Redis commands. This also holds if it may write all of them, but read
-only some.
+The record of a large Redis key points to its member records. A client restricted to `redis/0/own` could forge a record
+there that points to the members of `redis/0/other`, and read them with HGETALL. An access key that covers only some
+Redis keys must therefore write them through Redis commands. The same applies if it can write all keys but read only
+some.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ _ALL = REDIS_ROOT, prefix_end(REDIS_ROOT)
 
 
 class Reach(NamedTuple):
-    uses: bool  # may read or write some records below the root
-    writes: bool  # may write some
-    has_all: bool  # may read, change and delete all
-    only_commands: bool  # may not send a request that `could_forge`
+    uses: bool  # may read or write at least one record under the root
+    writes: bool  # may write at least one record
+    has_all: bool  # may read, modify and delete every record
+    only_commands: bool  # must not send requests for which `could_forge` is true
 
 
-@lru_cache(maxsize=ACCESS_KEYS_MAX)  # `Rights` never change
+@lru_cache(maxsize=ACCESS_KEYS_MAX)  # permissions are immutable
 def reach_of(rights: Rights) -> Reach:
     reads_all, writes_all, writes = (
         rights.reads.contains(*_ALL),
@@ -46,14 +46,14 @@ def reach_of(rights: Rights) -> Reach:
 
 
 def could_forge(request: object) -> bool:
-    """Return whether a request writes the record of a Redis key with bytes that its client has chosen."""
+    """Return whether a request could write arbitrary bytes to the record of a Redis key."""
     if isinstance(request, Txn):
         pace(len(request.success) + len(request.failure))
         return any(map(could_forge, (*request.success, *request.failure)))
     if isinstance(request, RunCommands):
         return _is_redis_key(request.root)
     if isinstance(request, Append):
-        return _is_redis_key(append_key(request.prefix, 0))  # its digits can be the number of a database
+        return _is_redis_key(append_key(request.prefix, 0))  # the appended digits could form a database number
     return isinstance(request, (Put, Add)) and _is_redis_key(request.key)
 
 

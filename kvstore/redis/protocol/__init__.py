@@ -1,1 +1,1 @@
-"""Redis's protocol: replies in RESP (`reply.py`), errors (`errors.py`), and number formats (`numbers.py`)."""
+"""The Redis protocol: RESP replies (`reply.py`), errors (`errors.py`) and number formats (`numbers.py`)."""

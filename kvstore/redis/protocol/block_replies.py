@@ -1,4 +1,4 @@
-"""The store's replies to a block of commands that did not run. Unlike Redis's replies, they begin with a letter."""
+"""The store's replies for a block that did not run. Unlike RESP replies, they start with a letter."""
 
 from __future__ import annotations
 
@@ -6,23 +6,25 @@ CHANGED = b"changed"
 """A watched key has changed."""
 
 AGAIN = b"again"
-"""The other blocks of the request had too much to do. Retry this one."""
+"""Other blocks used up the request's budget. Retry this block."""
 
 TOO_LARGE = b"too large"
-"""The replies do not fit into a result. Nothing was changed. Ask for less at a time."""
+"""The replies exceed the result size limit, and nothing was changed. Request less data at a time."""
 
 NEEDS_LOG = b"needs log"
-"""A read met a key that has expired by the clock, but no log entry has this time yet. Send the block as a write: if the
-read hid the key, another node could show it again."""
+"""A read depends on a time that is not yet in the log. Resend the block as a write. See `TimeNotCommitted`."""
 
 REFUSED = b"refused "
-"""The store refused the whole block. The text of the error follows."""
+"""The store rejected the whole block. The error message follows."""
 
 STATISTICS = ((b"_STATISTICS",),)
-"""The commands of a read with which a gateway asks for statistics. The reply is a list in Redis's protocol: the
-bytes of all records of Redis keys, and for each database that has keys a list of its number, its keys, and those with a
-time to live. A database is left out, and the bytes are null, unless the client may read all that they count."""
+"""The read block with which a gateway requests statistics.
+
+The RESP reply contains the total size of all Redis records, and `[number, keys, keys with a TTL]` for each non-empty
+database. Databases that the client cannot fully read are omitted, and the size is null unless it can read the whole
+root.
+"""
 
 DEFERRED = b"deferred "
-"""The block writes a key on which another client holds a write intent. The key of its record follows. Retry the block
-in a request that may wait."""
+"""The block writes a key on which another client holds a write intent. The record key follows. Retry the block in a
+request that is allowed to wait."""

@@ -1,4 +1,4 @@
-"""The errors of commands. Their texts are Redis's own, because programs and libraries look at them."""
+"""Command errors. The messages match Redis exactly, because applications and libraries parse them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ DAMAGED = (
 
 
 class CommandError(Exception):
-    """A command was refused, and changed nothing. The text begins with Redis's code, for example `WRONGTYPE`."""
+    """A command failed without changing anything. `text` starts with a Redis error code, such as `WRONGTYPE`."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
@@ -17,7 +17,7 @@ class CommandError(Exception):
 
 
 class RequestRefused(Exception):
-    """The whole request was refused in the middle, and none of its changes may stay."""
+    """The whole request was aborted, and all of its changes must be discarded."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
@@ -33,7 +33,6 @@ def syntax_error() -> CommandError:
 
 
 def wrong_count(command: str) -> CommandError:
-    """Return the error for a wrong number of arguments."""
     return CommandError(f"ERR wrong number of arguments for '{command.lower()}' command")
 
 

@@ -1,4 +1,4 @@
-"""Numbers as Redis reads and writes them."""
+"""Redis-compatible number parsing and formatting."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from decimal import Decimal, localcontext
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.redis.protocol.errors import CommandError, not_a_float, not_an_integer
 
-# INCRBYFLOAT and HINCRBYFLOAT write at most this many digits after the point.
+# The maximum number of decimal places in the results of INCRBYFLOAT and HINCRBYFLOAT.
 _DECIMALS_MAX = 17
 
 
 def integer(text: bytes) -> int:
-    """Return a signed 64-bit number. Raises `CommandError` if the text is not exactly as Redis would write it."""
+    """Parse a signed 64-bit integer. Raises `CommandError` unless it is in canonical form."""
     try:
         number = int(text)
     except ValueError:
         raise not_an_integer() from None
-    if b"%d" % number != text or not INT64_MIN <= number <= INT64_MAX:  # int() also takes "+1", " 1" and "1_000"
+    if b"%d" % number != text or not INT64_MIN <= number <= INT64_MAX:  # int() also accepts "+1", " 1", "1_000"
         raise not_an_integer()
     return number
 
 
 def natural(text: bytes, error: str, least: int = 0) -> int:
-    """Return a number from `least` on. Raises `CommandError` with the text of `error`."""
+    """Parse an integer that is at least `minimum`. Raises `CommandError(error)`."""
     try:
         number = integer(text)
     except CommandError:
@@ -35,8 +35,7 @@ def natural(text: bytes, error: str, least: int = 0) -> int:
 
 
 def random_count(text: bytes) -> int:
-    """Return how many random members a client asks for. If the number is negative, they may repeat. Raises
-    `CommandError`."""
+    """Parse the count for SRANDMEMBER and similar commands. Negative counts allow repeats. Raises `CommandError`."""
     number = integer(text)
     if number == INT64_MIN:
         raise CommandError(f"ERR value is out of range, value must between {-INT64_MAX} and {INT64_MAX}")
@@ -44,7 +43,7 @@ def random_count(text: bytes) -> int:
 
 
 def real(text: bytes, error: str = "") -> float:
-    """Return a double, which may be infinite. Raises `CommandError`, with the text of `error` if it is given."""
+    """Parse a double, which may be infinite. Raises `CommandError`, with `error` as the message if given."""
     try:
         number = float(text)
     except ValueError:
@@ -55,12 +54,12 @@ def real(text: bytes, error: str = "") -> float:
 
 
 def decimal_sum(text: bytes, increment: bytes) -> bytes:
-    """Return the sum of two numbers with decimals, as INCRBYFLOAT writes it. Raises `CommandError`."""
+    """Add two decimal strings, and format the sum as INCRBYFLOAT does. Raises `CommandError`."""
     for part in (text, increment):
         real(part)
     with localcontext() as context:
         context.prec = 40
-        context.clear_traps()  # the sum of inf and -inf, or a huge exponent, then gives NaN or infinity
+        context.clear_traps()  # produce NaN or infinity instead of raising
         total = Decimal(text.decode()) + Decimal(increment.decode())
         if not total.is_finite() or abs(total) > Decimal("1e308"):
             raise CommandError("ERR increment would produce NaN or Infinity")
@@ -69,11 +68,11 @@ def decimal_sum(text: bytes, increment: bytes) -> bytes:
 
 
 class FixedPoint(float):
-    """A double that Redis writes with up to 17 digits after the point, such as a longitude."""
+    """A double that Redis formats with up to 17 decimal places, such as a longitude."""
 
 
 def write_real(number: float) -> bytes:
-    """Return a double as text, with the 17 digits that Redis writes."""
+    """Format a double with up to 17 digits, as Redis does."""
     if isinstance(number, FixedPoint):
         return (b"%.17f" % number).rstrip(b"0").rstrip(b".")
     return b"%.17g" % number

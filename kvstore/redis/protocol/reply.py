@@ -1,6 +1,6 @@
-"""Encodes what a command returns in Redis's protocol. Clients choose its version: RESP2 or RESP3.
+"""Encodes the return values of commands as RESP2 or RESP3, whichever the client has chosen.
 
-| a command returns | with RESP3, the client gets | with RESP2 |
+| return value | RESP3 | RESP2 |
 |---|---|---|
 | `bytes` | a bulk string | the same |
 | `str` | a status, such as `OK` | the same |
@@ -16,7 +16,7 @@
 | `CommandError` | an error | the same |
 | `bool` | a boolean | 1 or 0 |
 | `BigNumber` | a big number | a bulk string |
-| `Verbatim` | a text with its format | a bulk string |
+| `Verbatim` | a verbatim string | a bulk string |
 
 Only scripts return the last three.
 """
@@ -36,42 +36,42 @@ class NoList:
 
 
 class Members(list[bytes]):
-    """The members of a set. They have an order, because all replicas must give the same reply."""
+    """The members of a set, kept in a list because all replicas must produce the same reply."""
 
 
 class Pairs(list[Any]):
-    """Pairs of a name and a value, such as the members of a sorted set with their scores."""
+    """(name, value) pairs, such as the members of a sorted set with their scores."""
 
 
 class Named(dict[bytes, Any]):
-    """Findings by name, such as the new entries of streams."""
+    """Results by key name, such as the new entries of each stream."""
 
 
 class BigNumber(bytes):
-    """The digits of a whole number that may be larger than 64 bits."""
+    """The digits of an integer that may exceed 64 bits."""
 
 
 class Verbatim(bytes):
-    """A text with its format, which has three letters: `txt` for plain text, or `mkd` for Markdown."""
+    """A string with a three-letter format: `txt` for plain text, or `mkd` for Markdown."""
 
     format = b"txt"
 
 
 NO_LIST = NoList()
-_FEW_REPLIES = 8  # they are not worth a count (`kvstore/work.py`)
-# A list that a client asks for has to fit into its memory, and into that of the gateway.
+_FEW_REPLIES = 8  # shorter lists are not worth metering (`kvstore/work.py`)
+# A reply must fit in the memory of both the client and the gateway.
 REPLY_BYTES_MAX = 256 * 1024 * 1024
 Reply = Union[bytes, str, int, float, None, NoList, Sequence[Any], Mapping[Any, Any], CommandError]
 
 
-class ReplyTooLarge(Exception):  # it says what has happened
-    """A reply would take more memory than it may. `MGET` can name one large key a thousand times."""
+class ReplyTooLarge(Exception):
+    """A reply exceeds its size limit, for example because `MGET` repeats one large key a thousand times."""
 
 
 def encode(reply: Reply, protocol: int = 3, bytes_max: int = REPLY_BYTES_MAX) -> bytes:
-    """Return the bytes of a reply. `protocol` is 2 or 3.
+    """Encode a reply. `protocol` is 2 or 3.
 
-    Raises `ReplyTooLarge` if a list or a map takes more than `bytes_max` bytes.
+    Raises `ReplyTooLarge` if a list or map exceeds `bytes_max`.
     """
     kind = type(reply)
     if kind is bytes:
@@ -88,7 +88,7 @@ def encode(reply: Reply, protocol: int = 3, bytes_max: int = REPLY_BYTES_MAX) ->
 
 
 def encode_all(replies: Iterable[Reply], protocol: int, bytes_max: int) -> bytes:
-    """Return the bytes of several replies. Raises `ReplyTooLarge` as soon as they have more than `bytes_max`."""
+    """Encode several replies. Raises `ReplyTooLarge` as soon as their total size exceeds `bytes_max`."""
     parts = []
     for reply in replies:
         parts.append(encode(reply, protocol, bytes_max))
@@ -149,5 +149,5 @@ def _add_all(parts: bytearray, replies: Sequence[Any], protocol: int, bytes_max:
 
 
 def error(text: str) -> bytes:
-    """Return the bytes of an error. It is one line, whatever the text has."""
+    """Encode an error, replacing line breaks with spaces."""
     return b"-%b\r\n" % text.encode(errors="surrogateescape").replace(b"\r", b" ").replace(b"\n", b" ")

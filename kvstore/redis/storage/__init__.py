@@ -1,1 +1,1 @@
-"""How Redis keys are stored as records. Begin with `database.py`. `table.py` stores keys that have members."""
+"""How Redis keys are stored as records. Start with `database.py`. `table.py` stores the members of collections."""

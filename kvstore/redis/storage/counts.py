@@ -1,22 +1,22 @@
-"""An index of counts over the names of a large table. It finds the rank of a name, and the name at a rank, in O(log n).
+"""The count index of a large table, which finds the rank of a name, or the name at a rank, in O(log n).
 
-The names are divided into *buckets* of neighbours. The index knows where each bucket starts and how many names it has,
-but not the names. To find a rank, it adds up the buckets before one, and reads a part of that bucket from the table.
+Adjacent names are grouped into *buckets*. The index stores the start and size of each bucket, but not its names. A rank
+lookup sums the sizes of the preceding buckets, and scans part of one bucket in the table.
 
-The buckets are the leaves of a B-tree with counts. Its root is in the key's own record. Each other node is a record
-among those of the members: `NODE` + its number. A change of a name writes one node for each level below the root: none
-up to 6,400 names, one up to 200,000, and two up to 6 million.
+The buckets are the leaves of a counted B-tree, whose root is in the key's own record. Every other node is stored
+alongside the members, under `NODE` + its number. Adding or removing a name writes one node per level below the root:
+none for up to 6,400 names, one for up to 200,000, and two for up to 6 million.
 
-**Rules**
+**Invariants**
 
-1. The start of a child is not above any of its names, and is above all names of the children before it.
-2. A change is only noted at first. Nodes are read when somebody asks for a rank, and are written by `save`.
-3. The counts are always right, but a bucket may be too large for a while. `save` splits buckets as far as `Allowance`
-   permits, and later requests go on. So a table from before the index simply begins as one bucket.
-4. An empty bucket or node is dropped. Small ones are not merged: a merged bucket would span the deleted records between
-   its parts, and each search would have to skip them.
+1. A child's start is less than or equal to all of its names, and greater than all names in earlier children.
+2. Changes are buffered. They are applied to the nodes on the next lookup, and written by `save`.
+3. Counts are always exact, but a bucket may be temporarily oversized. `save` splits buckets as far as the `SplitBudget`
+   allows, and later requests continue. A table that predates the index therefore starts as a single bucket.
+4. Empty buckets and nodes are dropped. Small ones are not merged, because every scan of the merged bucket would have to
+   skip the tombstones between them.
 
-Here, a name is the end of the key of a member's record. All numbers are rules of the cluster's version.
+In this module, a name is the suffix of a member's record key. Changing any constant requires a new cluster version.
 """
 
 from __future__ import annotations
@@ -33,35 +33,35 @@ from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.redis.storage.view import View
 
 NODE = b"#"
-"""The names of nodes begin with this. They sort before the names of the members of sorted sets and lists."""
-# A bucket is split into buckets of this size when it has more than twice as many names. To read half a bucket then
-# takes about as long as the rest of a request.
+"""The prefix of node names, which sorts before the members of sorted sets and lists."""
+# The target bucket size. A bucket is split when it exceeds twice this. Scanning half a bucket takes about as long as
+# the rest of a request.
 BUCKET_NAMES = 100
-# Each change writes its nodes again, so they stay near 1 KiB. If the starts are long, a node has fewer children.
+# Every change rewrites the nodes on its path, so keep them near 1 KiB. Nodes with long starts have fewer children.
 CHILDREN_MAX = 64
 _NODE_BYTES_MAX, _CHILDREN_MIN = 2048, 4
-# If the starts of a node have this many bytes in common, it stores them once. Fewer are not worth the time.
+# The shortest common prefix that is worth factoring out of a node's starts.
 _COMMON_BYTES_MIN = 16
-# No tree grows so high. But a program may write any records, also nodes that contain themselves.
+# No valid tree is this tall, but a client can write arbitrary records, including nodes that form a cycle.
 _HEIGHT_MAX = 40
-# The limits of `Allowance`. A bucket is read once for `BUCKET_NAMES` new names, so two names for each change
-# would just keep up. The limits leave most of the request's budget to its commands.
+# Limits for `SplitBudget`. A bucket is read once per `BUCKET_NAMES` insertions, so two names per change would barely
+# keep up. The caps leave most of the request's budget for its commands.
 _FREE_NAMES, _NAMES_PER_CHANGE, _NAMES_MAX, _READ_BYTES_MAX = 2_000, 3, 50_000, 8 * 1024 * 1024
 _NODE_US, _BYTES_PER_US = 6, 512
-# A small record can stand for many long starts. They count as work, so that a request keeps at most about 200 MB.
+# A small record can expand to many long starts. Charging for them limits a request to about 200 MB of memory.
 _KEPT_BYTES_PER_US = 128
 
 Scan = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
 """Yields the names in `[start, end)` with their values, in order."""
-# A program may write any records. The time to copy a longer start would not be counted.
+# Bound the length, because a client can write arbitrary records and copying a longer start would be unmetered.
 _Name = Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)]
 
 
 class Node(Struct, array_like=True, gc=False):
-    """For each child: where it starts, how many names it has, and its number. Buckets have no numbers.
+    """A B-tree node, with the start, size and node number of each child. `children` is empty if they are buckets.
 
-    All starts but the first lack their `common` beginning. Most requests change only counts, and leave the starts as
-    they are stored. Call `Counts._expand` before you change them.
+    All starts but the first are stored without their `common` prefix. Most requests change only the counts, and leave
+    the starts compressed. Call `CountIndex._expand` before modifying them.
     """
 
     starts: Annotated[list[_Name], Meta(max_length=CHILDREN_MAX)]
@@ -73,18 +73,18 @@ class Node(Struct, array_like=True, gc=False):
         return self.common + self.starts[at] if at else self.starts[0]
 
     def child_of(self, name: bytes) -> int:
-        """Return the position of the child that has the name, or would get it."""
+        """Return the index of the child whose range covers `name`."""
         if name.startswith(self.common):
             return bisect_right(self.starts, name[len(self.common) :], 1) - 1
         return 0 if name < self.common else len(self.starts) - 1
 
 
 class Top(Struct, array_like=True, frozen=True, gc=False):
-    """The part of the index that is in the key's record.
+    """The part of the index that is stored in the key's record.
 
-    - `end`: only the names before it are counted.
-    - `last_number`: of the newest node.
-    - `unfinished`: the start of a bucket that is still too large, or None.
+    - `end`: the exclusive upper bound of the indexed names.
+    - `last_number`: the most recently assigned node number.
+    - `unfinished`: the start of a bucket that is still oversized, or None.
     """
 
     root: Node
@@ -94,9 +94,9 @@ class Top(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Allowance:
-    """The names that one request may still read to split buckets, in all its tables together.
+    """How many names a request may still read to split buckets, across all tables.
 
-    Without this limit, a request that adds one member to each of many sets could be refused for ever.
+    Without this limit, a request that adds one member to each of many sets could exceed its budget on every attempt.
     """
 
     __slots__ = ("earned", "read", "read_bytes")
@@ -111,7 +111,7 @@ class Allowance:
 
 
 class _Bucket(Struct, frozen=True, gc=False):
-    """Its names are in `[start, end)`. `rank` is that of the first one."""
+    """The `count` names in `[start, end)`, the first of which has rank `rank`."""
 
     start: bytes
     end: bytes
@@ -120,19 +120,19 @@ class _Bucket(Struct, frozen=True, gc=False):
 
 
 _Path = list[tuple[int, Node, int]]
-"""From the root down: the number of a node (0: the root), the node, and the position of a child in it."""
+"""The (node number, node, child index) at each level, starting at the root, whose number is 0."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Node).decode
 
 
 def new_top(end: bytes, count: int) -> Top:
-    """Return the index of a table that has `count` names before `end`, as one bucket."""
+    """Return a single-bucket index for a table with `count` names before `end`."""
     return Top(Node([b""], [count], []), end, unfinished=b"" if count else None)
 
 
 class Counts:
-    """The index of one table during one request. `prefix` begins the keys of the table's records."""
+    """A table's index, loaded for one request. `prefix` is the prefix of the table's record keys."""
 
     __slots__ = ("_changed", "_changes", "_large", "_last_number", "_nodes", "_noted", "_prefix", "_view", "end")
 
@@ -142,15 +142,15 @@ class Counts:
         self.end = top.end
         self._last_number = top.last_number
         self._nodes = {0: top.root}
-        self._changes: dict[bytes, int] = {}  # which the nodes do not show yet
-        self._noted = 0  # changes since the last `save`
-        self._changed: dict[int, Node | None] = {}  # None: dropped
-        self._large = [] if top.unfinished is None else [top.unfinished]  # a name in each bucket that is to be split
+        self._changes: dict[bytes, int] = {}  # not yet applied to the nodes
+        self._noted = 0  # since the last `save`
+        self._changed: dict[int, Node | None] = {}  # None marks a dropped node
+        self._large = [] if top.unfinished is None else [top.unfinished]  # one name per bucket to split
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def count_between(self, start: bytes, end: bytes, scan: Scan) -> int:
-        """Return how many of the counted names are in `[start, end)`."""
+        """Return the number of indexed names in `[start, end)`."""
         if start >= end:
             return 0
         first = self._bucket_of(start)
@@ -161,12 +161,12 @@ class Counts:
         else:
             last = self._bucket_of(end)
             below_end = last.rank + _count(scan(last.start, end), last.count)
-        if first.count > 2 * BUCKET_NAMES and start > first.start:  # read only names that were asked for
+        if first.count > 2 * BUCKET_NAMES and start > first.start:  # oversized bucket: scan only the requested range
             return below_end - first.rank - first.count + _count(scan(start, first.end), first.count)
         return below_end - first.rank - _count(scan(first.start, start), first.count)
 
     def seek(self, rank: int) -> tuple[bytes, bytes, int]:
-        """Return the start and the end of the bucket that has this rank, and how many of its names come before it."""
+        """Return the start and end of the bucket that contains `rank`, and the offset within it."""
         self._catch_up()
         node, end = self._nodes[0], self.end
         for _ in range(_HEIGHT_MAX):
@@ -183,7 +183,7 @@ class Counts:
         raise _too_high()
 
     def is_faster_than(self, skipped: int) -> bool:
-        """Return whether the index needs to read fewer names than `skipped`, also in a bucket that is too large."""
+        """Return whether a lookup would read fewer than `offset` names, allowing for an oversized bucket."""
         return skipped > BUCKET_NAMES and not (self._large and self._bucket_of(self._large[0]).count > skipped)
 
     def _bucket_of(self, name: bytes) -> _Bucket:
@@ -200,7 +200,7 @@ class Counts:
         return _Bucket(node.start(at), end, rank, node.counts[at])
 
     def _path(self, name: bytes) -> _Path:
-        """Return the way to the bucket that has the name, or would get it."""
+        """Return the path to the bucket whose range covers `name`."""
         path: _Path = []
         number, node = 0, self._nodes[0]
         for _ in range(_HEIGHT_MAX):
@@ -217,26 +217,26 @@ class Counts:
         node = self._nodes.get(number)
         if node is None:
             record = self._view.get(self._prefix + b"%d" % number)
-            assert record is not None, "each child has a record"
+            assert record is not None, "the record of a child node is missing"
             self._view.work.spend(_NODE_US + len(record) // _BYTES_PER_US)
             node = self._nodes[number] = _decode(record)
         return node
 
     def _expand(self, node: Node) -> None:
-        """Give a node its whole starts."""
+        """Restore the common prefix to a node's starts."""
         if node.common:
             self._view.work.spend(_NODE_US + len(node.common) * len(node.starts) // _KEPT_BYTES_PER_US)
             node.starts[1:], node.common = [node.common + start for start in node.starts[1:]], b""
 
-    # --- changing counts ----------------------------------------------------------------------------------------------
+    # --- updating counts ----------------------------------------------------------------------------------------------
 
     def note(self, name: bytes, change: int) -> None:
-        """Note that the table has got a name (1), or has lost it (-1)."""
+        """Buffer the insertion (1) or removal (-1) of a name."""
         if name < self.end and not self._changes.pop(name, 0):
             self._changes[name] = change
 
     def cut(self, start: int, stop: int) -> None:
-        """Forget the names with a rank in `[start, stop)`. The caller takes them out of the table."""
+        """Remove the ranks `[start, stop)` from the index. The caller removes the names from the table."""
         self._catch_up()
         self._cut(0, start, stop, _HEIGHT_MAX)
         self._shrink()
@@ -258,7 +258,7 @@ class Counts:
             end = rank
 
     def _catch_up(self) -> None:
-        """Bring the noted changes into the nodes."""
+        """Apply the buffered changes to the nodes."""
         changes, self._changes = self._changes, {}
         self._noted += len(changes)
         for name, change in changes.items():
@@ -284,7 +284,7 @@ class Counts:
             self._changed[node.children.pop(at)] = None
 
     def _shrink(self) -> None:
-        """Replace a root that has only one child by this child, and an empty root by an empty bucket."""
+        """Replace a single-child root with its child, and an empty root with an empty bucket."""
         while len((root := self._nodes[0]).children) == 1:
             self._view.work.spend(1)
             self._nodes[0] = self._node(root.children[0])
@@ -295,12 +295,12 @@ class Counts:
     # --- splitting and saving -----------------------------------------------------------------------------------------
 
     def fill(self, known: int, name_at: Callable[[int], bytes]) -> None:
-        """Split the one bucket of a new index without a scan. `name_at` returns the names with a rank below `known`."""
+        """Split a new index's only bucket without a scan. `name_at` maps each rank below `known_count` to its name."""
         self._divide(self._path(b""), known, name_at)
         self._large = [name_at(known - 1)]
 
     def save(self, allowance: Allowance, scan: Scan) -> Top:
-        """Split buckets that are too large, write the changed nodes, and return the part for the key's record."""
+        """Split oversized buckets, write the modified nodes, and return the header for the key's record."""
         self._catch_up()
         allowance.earned += _NAMES_PER_CHANGE * self._noted
         self._noted = 0
@@ -316,19 +316,19 @@ class Counts:
             if node is not None:
                 self._view.work.spend(_NODE_US + len(node.starts[-1]) * len(node.starts) // _BYTES_PER_US)
                 self._view.put(key, _encode(_shortened(node)))
-            elif self._view.get(key) is not None:  # the request that drops a node may have made it, by `fill`
+            elif self._view.get(key) is not None:  # a node that `fill` created in this request has no record yet
                 self._view.delete(key)
         self._changed.clear()
         return Top(_shortened(self._nodes[0]), self.end, self._last_number, unfinished)
 
     def _split(self, name: bytes, allowance: Allowance, scan: Scan) -> _Bucket:
-        """Split the bucket of a name, as far as the allowance reaches. Returns its last part."""
+        """Split the bucket that covers `name` as far as the budget allows, and return the last resulting bucket."""
         path = self._path(name)
         bucket = self._bucket(path)
         if min(bucket.count, allowance.names) <= 2 * BUCKET_NAMES:
             return bucket
         names = []
-        # The last part keeps all names that are not read.
+        # Unread names stay in the last bucket.
         wanted = min(bucket.count - BUCKET_NAMES, allowance.names - 1) // BUCKET_NAMES * BUCKET_NAMES + 1
         for found, value in islice(scan(bucket.start, bucket.end), wanted):
             names.append(found)
@@ -340,7 +340,7 @@ class Counts:
         return self._bucket(self._path(names[-1]))
 
     def _divide(self, path: _Path, known: int, name_at: Callable[[int], bytes]) -> None:
-        """Make several buckets of one. `name_at` returns its first names, of which `known` can be asked for."""
+        """Divide the bucket at `path`. `name_at` maps each offset below `known_count` to its name."""
         for _, node, _ in path:
             self._expand(node)
         _, node, at = path[-1]
@@ -364,7 +364,7 @@ class Counts:
             self._adopt(self._nodes[0], 0, parts)
 
     def _parts(self, node: Node) -> list[Node]:
-        """Return the node, or its parts if it is too large."""
+        """Return `[node]`, or several smaller nodes if it is too large."""
         starts, size = node.starts, len(node.starts)
         self._view.work.spend(_NODE_US + size // 8 + len(starts[-1]) * min(size, CHILDREN_MAX) // _BYTES_PER_US)
         if size <= CHILDREN_MAX and (
@@ -375,7 +375,7 @@ class Counts:
         return [part for one in halves for part in self._parts(Node(starts[one], node.counts[one], node.children[one]))]
 
     def _adopt(self, parent: Node, at: int, nodes: Sequence[Node]) -> None:
-        """Give numbers to new nodes, and insert them as children."""
+        """Assign numbers to new nodes, and insert them into `parent`."""
         numbers = range(self._last_number + 1, self._last_number + 1 + len(nodes))
         self._last_number += len(nodes)
         for number, node in zip(numbers, nodes, strict=True):
@@ -386,18 +386,17 @@ class Counts:
 
 
 def _count(records: Iterator[tuple[bytes, bytes]], most: int) -> int:
-    """Count records. After the last name of a bucket, do not search on: many deleted records may follow."""
+    """Count up to `limit` records. Stopping at a bucket's last name avoids scanning the tombstones after it."""
     return sum(1 for _ in islice(records, most))
 
 
 def _common_bytes(left: bytes, right: bytes) -> int:
-    """Return the length of the beginning that two names have in common."""
     size = min(len(left), len(right))
     return size - ((int.from_bytes(left[:size]) ^ int.from_bytes(right[:size])).bit_length() + 7) // 8
 
 
 def _shortened(node: Node) -> Node:
-    """Return the node as it is stored."""
+    """Return the node with the common prefix of its starts factored out, if that is worthwhile."""
     starts = node.starts
     if node.common or len(starts) < 3 or len(starts[1]) < _COMMON_BYTES_MIN:
         return node
@@ -408,4 +407,4 @@ def _shortened(node: Node) -> Node:
 
 
 def _too_high() -> ValueError:
-    return ValueError("the index of counts is damaged: it has too many levels")
+    return ValueError("the count index is damaged: it has too many levels")

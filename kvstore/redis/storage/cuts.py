@@ -1,26 +1,26 @@
-"""Takes a range of any size out of a large table at once. `expiry.py` deletes its records later.
+"""Lazy range deletion for large tables. The range disappears immediately, and `expiry.py` sweeps its records later.
 
-The names of a table are divided into *parts*. Each part has a *tag*, and the key of a member's record has this tag
-before the name. At first there is one part, and its tag is empty. A *cut* makes a range a part with a new tag:
+A table's names are divided into ranges called *parts*. Each part has a *tag*, which precedes the name in the record
+keys of its members. Initially there is one part, with an empty tag. A *cut* turns a range into a part with a new tag:
 
 | | parts | records |
 |---|---|---|
-| at first | all names: no tag | `a` `b` `c` `d` |
-| after a cut of `a` to `c` | before `d`: tag 1. The rest: no tag | the same, and `Garbage` for `a` to `c` |
-| `b` is put again | the same | also tag 1 + `b` |
+| initially | all names: no tag | `a` `b` `c` `d` |
+| after cutting `a` to `c` | before `d`: tag 1. The rest: no tag | the same, and `Garbage` for `a` to `c` |
+| after adding `b` again | the same | also tag 1 + `b` |
 | after the sweep | the same | `d`, tag 1 + `b` |
 
-So a read never meets the records that were cut, and the sweep never meets a member. The sweep does not need the key,
-and does not change its revision.
+Reads therefore never see records that were cut, and the sweep never sees a live member. The sweep neither loads the key
+nor changes its revision.
 
-**Rules**
+**Invariants**
 
-1. No name of a table that is cut begins with a zero byte. Tags do.
-2. A cut replaces all parts in its range. So a key that is always cut at the same end keeps two or three parts.
-3. The first record of a `Garbage` exists. So if a range has no record with some tag, no sweep will come there, and the
-   part before it may grow over it. This is how empty parts go away.
+1. Tags start with a zero byte, and the names in a table that can be cut never do.
+2. A cut replaces all parts in its range, so a key that is always cut at the same end keeps two or three parts.
+3. The first record of a `Garbage` range always exists. If a range contains no records with a given tag, no sweep is
+   pending for them, and the preceding part can safely absorb the range. This is how empty parts are removed.
 
-Here, a name is the end of the key of a member's record. All numbers are rules of the cluster's version.
+In this module, a name is the suffix of a member's record key. Changing any constant requires a new cluster version.
 """
 
 from __future__ import annotations
@@ -35,28 +35,28 @@ from msgspec import Struct
 from kvstore.redis.storage.view import View
 
 GARBAGE = b"*garbage/"
-"""The keys of the records that tell the sweep what to delete begin with the root and this. The table's id follows."""
-# Names are between these. A tag is below them.
+"""The prefix, under the root, of the records that queue work for the sweep. The table id follows it."""
+# Bounds for all names. Tags sort before `FIRST`.
 FIRST, LAST = b"\x01", b"\xff"
 TAG_BYTES = 7
-# This many parts take about 200 bytes of the key's record. If there are more, each cut looks at as many for empty ones.
+# This many parts take about 200 bytes in the key's record. Beyond that, each cut tries to merge this many parts.
 PARTS_FEW = 8
 
 
 class Linked(IntEnum):
-    """Says which other record belongs to each one that was cut. The numbers are stored, so they never change."""
+    """The kind of record to delete along with each record that was cut. The values are stored and must not change."""
 
     NOTHING = 0
     MEMBER = 1
-    """The score of a member of a sorted set, by its name (`scores.py`)."""
+    """The by-member entry of a sorted set (`scores.py`)."""
     PENDING = 2
-    """An entry that is pending for a consumer, in the row of its group (`stream_groups.py`)."""
+    """The group's copy of a consumer's pending entry (`stream_groups.py`)."""
 
 
 class Garbage(Struct, array_like=True, frozen=True, gc=False):
-    """The records with this tag and a name in `[start, end)` are to be deleted. Without `end`, there is no upper bound.
+    """A range for the sweep to delete: the records with `tag` and a name in `[start, end)`.
 
-    The names of the linked records begin with `links`, and have the tag `links_tag`.
+    An empty `end` means no upper bound. Linked records have the name prefix `links` and the tag `links_tag`.
     """
 
     tag: bytes = b""
@@ -68,7 +68,7 @@ class Garbage(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Parts(Struct, array_like=True, gc=False):
-    """The part of a key's record for a table that was cut. `number` is that of the newest tag or `Garbage`."""
+    """A table's parts, as stored in the key's record. `number` is the last one assigned to a tag or `Garbage`."""
 
     starts: list[bytes]
     tags: list[bytes]
@@ -80,13 +80,15 @@ decode_garbage = msgspec.msgpack.Decoder(Garbage).decode
 
 
 def name_in(tagged: bytes) -> bytes:
-    """Return the name of a member of a table that may be cut, from what follows the table's id in its record's key."""
+    """Remove the tag, if any, from a record key suffix. Only valid for tables that can be cut."""
     return tagged[TAG_BYTES:] if tagged < FIRST else tagged
 
 
 class Cuts:
-    """The parts of one table during one request. `prefix` begins the keys of its records, and `garbage_prefix` those of
-    its `Garbage`. This changes `parts`."""
+    """A table's parts, loaded for one request. `parts` is modified in place.
+
+    `prefix` and `garbage_prefix` are the key prefixes of the table's member records and `Garbage` records.
+    """
 
     __slots__ = ("_garbage_prefix", "_is_tidy", "_prefix", "_view", "parts")
 
@@ -99,7 +101,7 @@ class Cuts:
         view.work.spend(1 + len(self.parts.starts) // 2)
 
     def tag(self, name: bytes) -> bytes:
-        """Return the tag of the part that has the name, or would get it."""
+        """Return the tag of the part that covers `name`."""
         return self.parts.tags[bisect_right(self.parts.starts, name, 1) - 1]
 
     def scan(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
@@ -108,7 +110,7 @@ class Cuts:
             yield from self._scan(tag, low, high, reverse)
 
     def _segments(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes, bytes]]:
-        """Yield the tag, the start and the end of what each part has of a range."""
+        """Yield the tag, start and end of each part's overlap with `[start, end)`."""
         starts = self.parts.starts
         met = range(bisect_right(starts, start, 1) - 1, bisect_left(starts, end))
         for at in reversed(met) if reverse else met:
@@ -120,20 +122,20 @@ class Cuts:
         return self.parts.starts[at + 1] if at + 1 < len(self.parts.starts) else LAST
 
     def _scan(self, tag: bytes, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        self._view.spend(2)  # the search, which may find nothing
+        self._view.spend(2)  # charge for the seek even if it finds nothing
         prefix = self._prefix + tag
         at = len(prefix)
         return ((key[at:], value) for key, value in self._view.scan(prefix + start, prefix + end, reverse))
 
     def discard(self, start: bytes, end: bytes, linked: Linked, links: bytes) -> None:
-        """Let the sweep delete the records with names in `[start, end)`. They stay in sight until then."""
+        """Queue the records with names in `[start, end)` for the sweep. They remain visible until then."""
         for tag, low, high in self._segments(start, end):
             if (first := next(self._scan(tag, low, high), None)) is not None:
                 garbage = Garbage(tag, first[0], high, linked, links, self.tag(links))
                 self._view.put(self._garbage_prefix + self._next_number(), encode_garbage(garbage))
 
     def renew(self, start: bytes, end: bytes) -> None:
-        """Make `[start, end)` a part with a new tag, which no record has."""
+        """Turn `[start, end)` into a part with an unused tag, which hides its existing records."""
         starts, tags = self.parts.starts, self.parts.tags
         self._view.work.spend(2 + len(starts) // 8)
         replaced, after = slice(bisect_left(starts, start), bisect_right(starts, end)), self.tag(end)
@@ -142,14 +144,14 @@ class Cuts:
         self._is_tidy = False
 
     def _next_number(self) -> bytes:
-        """Return a new number. Its first byte is zero for the first 2^48 of them."""
+        """Return the next tag or garbage number. The first 2^48 start with a zero byte."""
         self.parts.number += 1
         return self.parts.number.to_bytes(TAG_BYTES, "big")
 
     def stored(self) -> Parts:
-        """Return the parts for the key's record. After a cut, drop some of those that are empty."""
+        """Return the parts to store in the key's record. After a cut, first merge some redundant parts."""
         starts, tags = self.parts.starts, self.parts.tags
-        at = self.parts.number * PARTS_FEW  # each cut begins at another part
+        at = self.parts.number * PARTS_FEW  # rotate the starting point between cuts
         for _ in range(0 if self._is_tidy or len(starts) <= PARTS_FEW else PARTS_FEW):
             at = 1 + (at - 1) % (len(starts) - 1)
             start, end = starts[at], self._end_of(at)

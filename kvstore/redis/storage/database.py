@@ -1,8 +1,8 @@
-"""One database of a root, while the commands of a request use it.
+"""Access to the keys of a Redis database during one request.
 
-Commands get a `Key` from `find`, `make` or `replace`, and change it by its methods and those of its table. `settle`
-ends each command, and `save` ends the request: it writes the changed keys. So a key that several commands change is
-written once.
+Commands obtain a `Key` from `find`, `get_or_create` or `replace`, and modify it or its table. `finish_command` runs
+after each command, and `save` writes the modified keys at the end of the request, so that a key is written only once
+even if several commands change it.
 """
 
 from __future__ import annotations
@@ -28,33 +28,33 @@ from kvstore.work import paced
 
 T = TypeVar("T")
 
-# The rest of a record's key is for the root and the database, and for the time in the expiry index.
+# Leave room in the record key for the root, the database and the expiry index's timestamp.
 KEY_NAME_BYTES_MAX = KEY_BYTES_MAX - 300
-# The rest of a record is for the type of the key and its times.
+# Leave room in the record for the key's type and times.
 STRING_BYTES_MAX = VALUE_BYTES_MAX - 64
-# A short command can make a large string, as SETRANGE does. Smaller strings than this take at most some 50 MiB in all
-# commands of a log entry.
+# Charge for strings of at least this size, because a short command such as SETRANGE can create a large one. Smaller
+# strings add up to at most about 50 MiB per log entry.
 _COUNTED_BYTES_MIN = 512
-# Most commands copy the string that they use. This is one step of work (`View.spend`).
+# Most commands copy the string that they use. See `View.spend` for steps.
 _COPIED_BYTES_PER_STEP = 128 * 1024
 _COPIED_BYTES_PER_US = 4096
-# A request keeps the names of its keys and its messages. They count as work, so that they take at most about 50 MiB.
+# A request retains its key names and messages in memory. Charging for them limits that to about 50 MiB.
 _KEPT_BYTES_PER_US = 32
 _FEW_KEYS = 256
-# To pass the members of a small table in its record. A string is passed at once.
+# The cost of skipping a small table's members while decoding a record. Skipping a string takes constant time.
 _PASSED_BYTES_PER_US = 512
-# One request may delete this much in each of the databases.
+# The size of one deletion batch. A request can afford one batch in every database.
 _PORTION_BYTES = 1024 * 1024
-# The largest size of a message in its record, without channel and payload.
+# The maximum encoding overhead of a message, excluding its channel and payload.
 _MESSAGE_OVERHEAD_BYTES = 16
 REDIS_ROOT = b"redis/"
-"""The keys of all records of a gateway begin with this."""
-# Records below the root that belong to no database.
+"""The prefix of all records that a gateway uses."""
+# Records under the root that do not belong to a database.
 EXPIRY, MESSAGES, SETTINGS = b"*expiry/", b"*messages", b"*settings"
 
 
 class Kind(IntEnum):
-    """The type of a key. The numbers are stored, so they never change."""
+    """The type of a key. The values are stored and must not change."""
 
     STRING = 1
     HASH = 2
@@ -64,20 +64,20 @@ class Kind(IntEnum):
     STREAM = 6
 
 
-_STRING = Kind.STRING.value  # Python 3.11 is slow to find the member of an enum, and to encode it
-# Keys of other types go when they have lost their last member.
+_STRING = Kind.STRING.value  # enum members are slow to look up and encode in Python 3.11
+# Keys of other types are deleted when their last member is removed.
 _WITHOUT_MEMBERS = frozenset({Kind.STRING.value, Kind.STREAM.value})
 
 
 class Stored(Struct, array_like=True, frozen=True, gc=False):
-    """The record of a key.
+    """The stored form of a key.
 
-    - `body`: a string, or the members.
-    - `deadline_ms`: when the key expires, in Redis time (`redis/node/time.py`). 0: never.
-    - `looked_at_ms`: the time of the key's record in the expiry index. 0: it has none. It is never after the deadline.
-    - `info`: what a type has to know besides the members.
-    - `leapt_ms`: `Shared.leapt_ms` when the deadline was written. Later leaps move the deadline. None: the time was
-      sure, and nothing moves it. A 0 is not stored.
+    - `body`: the string value, or the members.
+    - `deadline_ms`: when the key expires, in Redis time (`redis/node/time.py`), or 0 for never.
+    - `looked_at_ms`: the time of the key's expiry index entry, or 0 if it has none. Never later than the deadline.
+    - `info`: type-specific metadata.
+    - `leapt_ms`: `SharedState.leapt_ms` when the deadline was written, so that later leaps can shift it. None if the
+      time was certain and the deadline is fixed. Omitted if 0.
     """
 
     kind: int
@@ -89,7 +89,7 @@ class Stored(Struct, array_like=True, frozen=True, gc=False):
 
 
 class _Head(Struct, array_like=True, gc=False):
-    """The first fields of `Stored`. The body is not decoded."""
+    """The leading fields of `KeyRecord`, with the body left undecoded."""
 
     kind: int
     body: msgspec.Raw
@@ -103,11 +103,11 @@ _EVENTS = "notify-keyspace-events"
 _decode_settings = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 
-_NO_TABLE = Table(cast(View, None), b"", {})  # of strings; nobody uses it
+_NO_TABLE = Table(cast(View, None), b"", {})  # an empty placeholder for string keys
 
 
 class Key:
-    """A key of any type. A string has `value`, all others have `table`."""
+    """A key of any type. Strings use `value`, and all other types use `table`."""
 
     __slots__ = (
         "counted_bytes",
@@ -129,16 +129,16 @@ class Key:
         self.name = name
         self.kind = kind
         self.value = body if isinstance(body, bytes) else b""
-        self.counted_bytes = len(self.value)  # of the value, in the budget of the request
+        self.counted_bytes = len(self.value)  # how much of the value has been charged to the request
         self.table: Table = body if isinstance(body, Table) else _NO_TABLE
         self.deadline_ms = 0
-        self.stored_deadline_ms = 0  # as it was loaded
-        self.is_deadline_sure = False  # no leap of the time moves that deadline
+        self.stored_deadline_ms = 0  # the deadline when the key was loaded
+        self.is_deadline_sure = False  # time leaps do not shift the stored deadline
         self.looked_at_ms = 0
         self.info = b""
-        self.is_stored = False  # there is a record for it
+        self.is_stored = False  # the key has a record
         self.is_changed = False
-        self.is_new = False  # there was no key with this name, and nobody has been told yet that there is one
+        self.is_new = False  # the key was created, and its `new` event has not been published yet
 
     def set_value(self, value: bytes) -> None:
         """Set the value of a string. Raises `CommandError` if it is too long."""
@@ -152,32 +152,33 @@ class Key:
         self.is_changed = True
 
     def expire_at(self, deadline_ms: int) -> None:
-        """Set the time at which the key expires. 0: never."""
+        """Set the expiry time, or clear it with 0."""
         self.deadline_ms = deadline_ms
         self.is_changed = True
 
 
 COUNTED: dict[int, Callable[[Key], tuple[bytes, int]]] = {}
-"""The types whose tables get an index of counts, each added by its own module. The function returns the end of the
-names that are to be counted, and how many there are. An empty end means that this key needs no index."""
+"""The types whose tables get a count index, registered by their own modules. Each function returns the upper bound and
+the number of the names to index. An empty bound means that the key needs no new index."""
 
 
 class Shared:
-    """The time, the records and the messages that all databases of a request share.
+    """The state shared by all databases in a request.
 
-    - `now_ms`: the time for all commands of the request, in Redis time (`redis/node/time.py`).
-    - `lives_from_ms`: the time from which times to live count. It is later than `now_ms` if a script began long ago.
-    - `committed_ms`: the newest time that every node has or will have. In `apply`, it is `now_ms`.
-    - `is_time_logged`: true if the log has `now_ms`, from an entry that came after the request. So TIME may tell it.
-    - `is_time_sure`: false if the real time may be much later. `leapt_ms`: the sum of the leaps after such times.
-    - `writes`: false if the request may change nothing.
-    - `seed`: makes the random numbers of a command that writes. It gets others after each of these commands.
-    - `messages`: the channels and payloads that the request publishes, in order.
-    - `allowance`: what the request may still read to keep indexes of counts in shape.
-    - `count_keys`: returns the number of keys in a database without reading them. None: nobody has counted them.
-    - `read_changes`: returns what `_CHANGES` does, for a revision and the records of keys. None: it may not be told.
-    - `relative_deadlines`: the deadlines that commands have made from times to live.
-    - `selected`: the database that the next command uses.
+    - `now_ms`: the Redis time (`redis/node/time.py`) for all commands in the request.
+    - `ttl_base_ms`: the time from which TTLs count. It can be later than `now_ms`, for example in a slow script.
+    - `committed_ms`: the latest time that every node is guaranteed to reach. In `apply`, it equals `now_ms`.
+    - `is_time_logged`: whether `now_ms` comes from an entry logged after the request arrived, so TIME may return it.
+    - `is_time_certain`: false if real time may be much later than `now_ms`.
+    - `leapt_ms`: the total of the leaps that followed uncertain times.
+    - `writes`: false for a read-only request.
+    - `seed`: the random seed, which advances after each write command.
+    - `messages`: the (channel, payload) pairs published so far.
+    - `split_budget`: how much the request may still read to maintain count indexes.
+    - `count_keys`: returns the number of keys in a database without a scan. None if counts are unavailable.
+    - `read_changes`: implements `_CHANGES`, given a revision and record keys. None if that is not allowed.
+    - `relative_deadlines`: the deadlines that were computed from TTLs.
+    - `selected`: the database for the next command.
     """
 
     __slots__ = (
@@ -227,23 +228,23 @@ class Shared:
         return self._databases[number]
 
     def random(self) -> float:
-        """Return a number in [0, 1). All replicas get the same ones, and so does a script that is run before them."""
+        """Return a random number in [0, 1). The sequence is the same on all replicas and in the gateway."""
         if self._chance is None:
             self._chance = random.Random(self.seed)  # noqa: S311  # not for secrets
         return self._chance.random()
 
     def has_written(self) -> None:
-        """Begin new random numbers, because a command that writes has ended."""
+        """Start a new random sequence. Called after each write command."""
         self.seed += 1
         self._chance = None
 
     def rewind_random(self) -> None:
-        """Begin the random numbers again, as if no command had taken any since the last one that writes."""
+        """Rewind the random sequence to its state after the last write command."""
         self._chance = None
 
     @property
     def events(self) -> str:
-        """The letters of the events that are published: Redis's `notify-keyspace-events`."""
+        """The `notify-keyspace-events` flags, which select the events to publish."""
         if self._events is None:
             record = self.view.get(self.root + SETTINGS)
             self._events = "" if record is None else _decode_settings(record).get(_EVENTS, "")
@@ -254,9 +255,9 @@ class Shared:
         self._events = letters
 
     def portion(self, items: Iterable[T], most: int, size_of: Callable[[T], int]) -> tuple[list[T], bool]:
-        """Return the first items, for a command that deletes a part of them each time, and whether there may be more.
+        """Return the next batch of items to delete, and whether more may remain.
 
-        The part is small enough for one request even if the items are large. Otherwise it would be refused for ever.
+        The batch is limited by size as well as count. Otherwise large items would exceed the budget on every attempt.
         """
         taken, size_bytes = [], 0
         for item in islice(items, most):
@@ -266,22 +267,22 @@ class Shared:
         return taken, len(taken) == most
 
     def publish(self, channel: bytes, payload: bytes) -> None:
-        """Send a message to all subscribers of a channel, when the request takes effect."""
+        """Queue a message, to be published when the request commits."""
         self.view.work.spend(3 + (len(channel) + len(payload)) // _KEPT_BYTES_PER_US)
         self.messages.append((channel, payload))
 
     def prolong(self, time_ms: int) -> None:
-        """Let the times to live that commands have set so far count from a later moment."""
+        """Extend all TTLs set so far in this request by `time_ms`."""
         for database in self._databases.values() if self.relative_deadlines and time_ms else ():
             database.prolong(time_ms)
 
     def close(self) -> None:
-        """Forget the databases. They refer to this object, so only the garbage collector would free their keys."""
+        """Break the reference cycles with the databases, so that their keys are freed without garbage collection."""
         self._databases.clear()
         del self.selected
 
     def save(self) -> None:
-        """Write the records of all that was changed and published."""
+        """Write all modified keys and published messages."""
         for database in self._databases.values():
             database.save()
         if self.messages:
@@ -290,7 +291,7 @@ class Shared:
 
 
 def _parts(messages: list[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
-    """Yield the messages in parts that fit into a record, unless a single message is too large."""
+    """Split messages into groups that each fit in a record, unless a single message is too large."""
     part: list[tuple[bytes, bytes]] = []
     part_bytes = 0
     for message in paced(messages, 1):
@@ -313,12 +314,12 @@ class Database:
         self.now_ms = shared.now_ms
         self.prefix = shared.root + b"%d/" % number
         self._keys: dict[bytes, Key | None] = {}
-        self._used: list[Key] = []  # by the command that runs now
+        self._used: list[Key] = []  # the keys accessed by the current command
 
     # --- keys ---------------------------------------------------------------------------------------------------------
 
     def find(self, name: bytes, kind: int = 0) -> Key | None:
-        """Return the key, or None. With `kind`, it must be of this type. Raises `CommandError(WRONGTYPE)`."""
+        """Return the key, or None. Raises `CommandError(WRONGTYPE)` if `kind` is given and does not match."""
         self._work.spend(2 + len(name) // _KEPT_BYTES_PER_US)
         if name in self._keys:
             key = self._keys[name]
@@ -344,24 +345,24 @@ class Database:
         return 0 if self.find(name) is None else self.shared.view.revision(self.prefix + name)
 
     def make(self, name: bytes, kind: int) -> Key:
-        """Return the key. If there is none, make an empty one. It is stored as soon as it has a value or a member.
+        """Return the key, creating an empty one if necessary. A new key is stored only once it has a value or member.
 
-        Raises `CommandError(WRONGTYPE)` if it is of another type.
+        Raises `CommandError(WRONGTYPE)` if the key has a different type.
         """
         return self.find(name, kind) or self._new(name, kind, None)
 
     def replace(self, name: bytes, kind: int) -> Key:
-        """Return a new, empty key in the place of the one that has this name."""
+        """Delete any existing key with this name, and return a new, empty one."""
         old = self.find(name)
         if old is not None:
             self.remove(old)
         return self._new(name, kind, old)
 
     def set_string(self, name: bytes, value: bytes, deadline_ms: int = 0) -> None:
-        """Make the key a string, of whatever type it was."""
+        """Set the key to a string, whatever its previous type."""
         key = self.find(name)
         if key is None or key.kind != _STRING:
-            if len(value) > STRING_BYTES_MAX:  # before the old key goes
+            if len(value) > STRING_BYTES_MAX:  # check before deleting the old key
                 raise value_too_long()
             if key is not None:
                 self.remove(key)
@@ -371,7 +372,7 @@ class Database:
 
     @contextmanager
     def without(self, keys: Sequence[Key]) -> Iterator[None]:
-        """Let a command find no keys with these names."""
+        """Temporarily make these keys appear to be missing."""
         self._keys.update(dict.fromkeys([key.name for key in keys]))
         try:
             yield
@@ -379,15 +380,15 @@ class Database:
             self._keys.update({key.name: key for key in keys})
 
     def remove(self, key: Key) -> None:
-        """Delete a key. The member records of a large one are deleted later, by `expiry.py`."""
+        """Delete a key. A large key's member records are swept later by `expiry.py`."""
         view, stored = self.shared.view, key.table.stored_id if key.kind != _STRING else b""
         if stored:
             view.put(self.shared.root + GARBAGE + stored, b"")
         self._forget(key)
 
     def rename(self, key: Key, name: bytes) -> None:
-        """Give a key another name, which no key has. Its members stay where they are."""
-        assert len(name) <= KEY_NAME_BYTES_MAX, "the caller checks the length before it changes anything"
+        """Rename a key without moving its members. The new name must be unused."""
+        assert len(name) <= KEY_NAME_BYTES_MAX, "the caller must check the name's length before making any change"
         self._forget(key)
         key.name = name
         key.is_changed = key.is_new = True
@@ -395,7 +396,7 @@ class Database:
         self._announce(name)
 
     def _new(self, name: bytes, kind: int, old: Key | None) -> Key:
-        """Return a new key in the place of `old`, which was removed."""
+        """Create a key. `old` is the deleted key that it replaces, if any."""
         if len(name) > KEY_NAME_BYTES_MAX:
             raise key_too_long()
         body = b"" if kind == _STRING else Table(self.shared.view, self.shared.root, {})
@@ -420,7 +421,7 @@ class Database:
         return Table(self.shared.view, self.shared.root, stored)
 
     def _forget(self, key: Key) -> None:
-        """Delete the records of a key, but not its members."""
+        """Delete a key's own record and expiry index entry, but not its members."""
         if key.is_stored:
             self.shared.view.delete(self.prefix + key.name)
             key.is_stored = False
@@ -428,18 +429,18 @@ class Database:
         self._keys[key.name] = None
 
     def look_again(self, name: bytes) -> None:
-        """Delete the key if it has expired. Otherwise note when to look again."""
+        """Delete the key if it has expired, or schedule its next expiry check."""
         key = self.find(name)
         if key is not None:
             self._look_at(key, key.deadline_ms)
             key.is_changed = True
 
     def record(self, name: bytes) -> bytes | None:
-        """Return the record of a key as it was before this request, for a reader that knows nothing of leaps."""
+        """Return a key's stored record, with any time leaps already applied to its deadline."""
         record = self.shared.view.get(self.prefix + name)
         if record is None or not self.shared.leapt_ms:
             return record
-        stored = decode_record(record)  # `find` has counted this work once, and the reply counts by its size
+        stored = decode_record(record)  # not charged: `find` paid for one decode, and the reply is charged by size
         deadline_ms = deadline_of(stored, self.shared.leapt_ms)
         if deadline_ms == stored.deadline_ms:
             return record
@@ -448,7 +449,7 @@ class Database:
     # --- all keys -----------------------------------------------------------------------------------------------------
 
     def scan(self, start: bytes = b"") -> Iterator[Key]:
-        """Yield the keys whose name is not below `start`, in order. Do not change the database meanwhile."""
+        """Yield the unexpired keys from `start` onwards, in order. Do not modify the database while iterating."""
         self.save()
         prefix, now_ms = self.prefix, self.now_ms
         for record_key, record in self.shared.view.scan(prefix + start, prefix_end(prefix)):
@@ -459,24 +460,24 @@ class Database:
                 raise TimeNotCommitted
 
     def names(self, start: bytes) -> Iterator[bytes]:
-        """Yield the names of the keys that `scan` yields. This takes half the time."""
+        """Yield only the names of the keys that `scan` would yield, which is twice as fast."""
         self.save()
         prefix, now_ms, spend = self.prefix, self.now_ms, self._work.spend
         for record_key, record in self.shared.view.scan(prefix + start, prefix_end(prefix)):
             spend(1 + min(len(record), SMALL_BYTES_MAX) // _PASSED_BYTES_PER_US)
             name = record_key[len(prefix) :]
             if 0 < _decode_head(record).deadline_ms <= now_ms:
-                deadline_ms = self._key_of(name, record).deadline_ms  # a leap of the time may have moved it
+                deadline_ms = self._key_of(name, record).deadline_ms  # a time leap may have postponed it
                 if self.shared.committed_ms < deadline_ms <= now_ms:
                     raise TimeNotCommitted
                 if deadline_ms <= now_ms:
                     continue
             yield name
 
-    # --- the ends of commands and requests ----------------------------------------------------------------------------
+    # --- finishing commands and requests ------------------------------------------------------------------------------
 
     def settle(self) -> None:
-        """Remove the keys that the command has left empty. Count the large strings that it has used."""
+        """Delete the keys that the command left empty, and charge for the large strings that it used."""
         for key in self._used if len(self._used) < _FEW_KEYS else paced(self._used, 1):
             if (size_bytes := len(key.value)) >= _COUNTED_BYTES_MIN:
                 self._work.spend(size_bytes // _COPIED_BYTES_PER_US)
@@ -490,21 +491,21 @@ class Database:
         self._used.clear()
 
     def prolong(self, time_ms: int) -> None:
-        """Do what `Shared.prolong` does, for the keys of this database."""
-        relative = set(map(id, self.shared.relative_deadlines))  # an older deadline may be equal to one of them
+        """Extend the TTLs that this request has set in this database by `time_ms`."""
+        relative = set(map(id, self.shared.relative_deadlines))  # by identity, since an older deadline may be equal
         for key in self._keys.values():
             if key is not None and id(key.deadline_ms) in relative:
                 key.expire_at(min(INT64_MAX, key.deadline_ms + time_ms))
 
     def save(self) -> None:
-        """Write the records of all keys that were changed."""
+        """Write all modified keys."""
         for key in self._keys.values():
             if key is None or not (key.is_changed or key.table.is_changed):
                 self._work.spend(1)
                 continue
             self._work.spend(4)
-            # The expiry index may look at a key too early, but not too late. So most keys whose time is moved again
-            # and again, as that of a session, need no new record there.
+            # An expiry check may be early but never late. Extending a TTL, as sessions do constantly, therefore needs
+            # no new expiry index entry.
             if not key.deadline_ms:
                 if key.looked_at_ms:
                     self._look_at(key, 0)
@@ -528,7 +529,7 @@ class Database:
         return table.stored(shared.allowance)
 
     def _look_at(self, key: Key, time_ms: int) -> None:
-        """Set the time at which `expiry.py` looks whether the key has expired. 0: never."""
+        """Move the key's expiry index entry to `time_ms`, or remove it if that is 0."""
         view = self.shared.view
         if key.looked_at_ms and key.looked_at_ms != time_ms:
             view.delete(self._looked_at(key))
@@ -543,13 +544,13 @@ class Database:
     # --- messages -----------------------------------------------------------------------------------------------------
 
     def notify(self, event_class: str, event: str, name: bytes) -> None:
-        """Publish what has happened to a key, if the settings ask for events of this class.
+        """Publish a keyspace event, if its class is enabled.
 
-        The classes are Redis's letters: `g` generic, `$` string, `l` list, `s` set, `h` hash, `z` sorted set, `t`
+        The classes are the same as in Redis: `g` generic, `$` string, `l` list, `s` set, `h` hash, `z` sorted set, `t`
         stream, `x` expired, `n` new.
         """
         events = self.shared.events
-        if not events or self.number < 0:  # an upload is not a key of a client
+        if not events or self.number < 0:  # the upload database is hidden from clients
             return
         self._announce(name)
         if event_class in events or ("A" in events and event_class not in "mn"):
@@ -559,7 +560,7 @@ class Database:
                 self.shared.publish(b"__keyevent@%d__:%b" % (self.number, event.encode()), name)
 
     def _announce(self, name: bytes) -> None:
-        """Publish that there is a new key, before anything else that happens to it."""
+        """Publish the `new` event for a newly created key, which must precede its other events."""
         key = self._keys.get(name) if "n" in self.shared.events else None
         if key is not None and key.is_new:
             key.is_new = False
@@ -578,14 +579,14 @@ _decode_timed = msgspec.msgpack.Decoder(_Timed).decode
 
 
 def deadline_of(stored: Stored, leapt_ms: int) -> int:
-    """Return the deadline of a record in ms, moved by the leaps since it was written. `leapt_ms` is `Shared`'s."""
+    """Return a record's deadline in ms, shifted by the leaps since it was written. `leapt_ms` is the current total."""
     if not stored.deadline_ms or stored.leapt_ms is None or leapt_ms <= stored.leapt_ms:
         return stored.deadline_ms
     return min(INT64_MAX, stored.deadline_ms + leapt_ms - stored.leapt_ms)
 
 
 def deadline_in(record: bytes) -> int:
-    """Return the earliest time in ms at which the key with this record may expire. 0: never."""
+    """Return the deadline of an encoded record in ms, ignoring leaps, or 0 if it never expires."""
     return _decode_timed(record).deadline_ms
 
 

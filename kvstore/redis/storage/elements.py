@@ -1,20 +1,15 @@
-"""The elements of a list, in order.
+"""Storage for lists. The key's table maps each position (8 bytes, big-endian) to an element.
 
-| member | its name | its value |
-|---|---|---|
-| an element | its position: 8 bytes, big-endian | the element |
-
-`info` holds the positions of the first and the last element, 8 bytes each, and one byte more: 1 if an element was
-inserted between two others, otherwise 0. The first position is about 2^63. A push adds or subtracts `STEP`, so there is
-room between two elements.
+`info` holds the first and last positions, 8 bytes each, and a one-byte flag that is set once an element has been
+inserted between two others. Positions start at about 2^63. A push adds or subtracts `STEP`, which leaves room for
+insertions.
 
 **Costs**
 
-- A push or a pop reads and writes its element by the position, and never searches. So a queue does not meet the records
-  that it has deleted.
-- A list is even if each element is one step after the one before it. Then the position follows from the index. If
-  elements were removed or inserted in the middle, a short list is searched from the nearer end, as in Redis. A long one
-  gets an index of counts (`counts.py`) then, and keeps it. Removed ones no longer matter when pops have passed the gap.
+- Pushes and pops address their element by position, so a queue never scans its own tombstones.
+- While the elements are evenly spaced, an index maps directly to a position. After an insertion or removal in the
+  middle, a short list is scanned from the nearer end, as in Redis, and a long list gets a permanent count index
+  (`counts.py`). The gap left by a removal stops mattering once pops have moved past it.
 """
 
 from __future__ import annotations
@@ -26,21 +21,20 @@ from itertools import islice
 from kvstore.redis.storage.database import COUNTED, Database, Key, Kind
 from kvstore.redis.storage.table import ALWAYS_FEW
 
-# There is room for 2^47 pushes at each end, and for 16 insertions at one place before others have to move.
+# Allows 2^47 pushes at each end, and 16 insertions at the same point before other elements must move.
 STEP = 1 << 16
 _EMPTY = ((1 << 63) + STEP, 1 << 63, False)
 _INFO = struct.Struct(">QQ?")
-# All names are between these.
+# Bounds for all names.
 _BEFORE_ALL, _AFTER_ALL = b"$", b"\xfe"
-# Up to this length, a search from the nearer end takes at most a millisecond. So such a list needs no index of counts.
+# Lists up to this length need no count index, because a scan from the nearer end takes at most a millisecond.
 SEARCHED_MAX = 1000
-# The buckets for this many elements of an even list are computed in about 100 ms.
+# Computing the buckets for this many evenly spaced elements takes about 100 ms.
 _COMPUTED_MAX = 2_000_000
 
 
 def _ends(key: Key) -> tuple[int, int, bool]:
-    """Return the first and the last position, and whether there was an insertion. An empty list ends before it begins,
-    by one step."""
+    """Return the first position, the last position and the insertion flag. If empty, last is `first - STEP`."""
     return _INFO.unpack(key.info) if key.info else _EMPTY
 
 
@@ -53,7 +47,7 @@ def _position(name: bytes) -> int:
 
 
 def bounds(info: bytes) -> tuple[bytes, bytes]:
-    """Return `[start, end)` for the names of all elements of the list with this `info`."""
+    """Return the name range `[start, end)` that covers the list with this `info`."""
     first, last, _ = _INFO.unpack(info)
     return _name(first), _name(last + 1)
 
@@ -62,7 +56,7 @@ def bounds(info: bytes) -> tuple[bytes, bytes]:
 
 
 def push(key: Key, elements: Sequence[bytes], *, is_left: bool) -> None:
-    """Add the elements at one end, one after the other."""
+    """Push the elements onto one end, in order."""
     first, last, had_insertion = _ends(key)
     put = key.table.put
     for element in elements:
@@ -76,13 +70,13 @@ def push(key: Key, elements: Sequence[bytes], *, is_left: bool) -> None:
 
 
 def pop(key: Key, *, is_left: bool) -> bytes:
-    """Remove and return the element at one end. There must be one."""
+    """Remove and return the element at one end. The list must not be empty."""
     table = key.table
     first, last, had_insertion = _ends(key)
     is_even = _is_even(key)
     name = _name(first if is_left else last)
     element = table.get(name)
-    assert element is not None, "there is an element at each end"
+    assert element is not None, "the element at the end of the list is missing"
     table.delete(name)
     if not is_even and table.count:
         end = _position(next(scan(key, reverse=not is_left))[0])
@@ -96,21 +90,21 @@ def pop(key: Key, *, is_left: bool) -> bytes:
 
 
 def keep(db: Database, key: Key, start: int, stop: int) -> None:
-    """Remove all elements whose index is not in `[start, stop)`. Do not use `key` after this."""
+    """Keep only the elements with an index in `[start, stop)`. `key` must not be used afterwards."""
     table = key.table
     count = table.count
     if start >= stop:
         db.remove(key)
         db.notify("g", "del", key.name)
     elif not table.is_small and stop - start < count // 2 and stop - start <= ALWAYS_FEW:
-        # If the rest becomes a new list, fewer records change, and its table is small again.
+        # Rebuilding the list from the remaining elements changes fewer records, and lets its table be small again.
         kept = [element for _, element in members(key, start, stop)]
         new = db.replace(key.name, Kind.LIST)
         new.expire_at(key.deadline_ms)
         push(new, kept, is_left=False)
     else:
         (first,), (last,) = names(key, start, start + 1), names(key, stop - 1, stop)
-        if start + count - stop <= ALWAYS_FEW:  # this needs no search
+        if start + count - stop <= ALWAYS_FEW:  # few enough to delete without checking their size
             for name in names(key, 0, start) + names(key, stop, count):
                 table.delete(name)
         else:
@@ -136,14 +130,14 @@ COUNTED[Kind.LIST] = lambda key: (_AFTER_ALL if _needs_counts(key) and not _is_e
 
 
 def _prepare_for_gap(key: Key) -> None:
-    """Give a long list its index just before it becomes uneven. Its names can still be computed, so none is read."""
+    """Index a long list just before it stops being evenly spaced, while its names can still be computed."""
     if _needs_counts(key) and _is_even(key) and not key.table.is_small:
         first, count = _ends(key)[0], key.table.count
         key.table.begin_counts(_AFTER_ALL, count, min(count, _COMPUTED_MAX), lambda index: _name(first + STEP * index))
 
 
 def names(key: Key, start: int, stop: int) -> list[bytes]:
-    """Return the names of the members with an index in `[start, stop)`. Both must be from 0 to `count`."""
+    """Return the names with an index in `[start, stop)`. Both bounds must be between 0 and the list's length."""
     if _is_even(key):
         first = _ends(key)[0]
         return [_name(first + STEP * index) for index in range(start, stop)]
@@ -151,7 +145,7 @@ def names(key: Key, start: int, stop: int) -> list[bytes]:
 
 
 def members(key: Key, start: int, stop: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the names and elements with an index in `[start, stop)`. Both must be from 0 to `count`."""
+    """Yield (name, element) for each index in `[start, stop)`. Both bounds must be between 0 and the list's length."""
     count = key.table.count
     if start >= stop:
         return iter(())
@@ -169,13 +163,13 @@ def members(key: Key, start: int, stop: int) -> Iterator[tuple[bytes, bytes]]:
 
 
 def scan(key: Key, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the names and elements of the whole list. Do not change it meanwhile."""
+    """Yield (name, element) for the whole list. Do not modify it while iterating."""
     first, last, _ = _ends(key)
     return key.table.scan(_name(first), _name(last + 1), reverse)
 
 
 def insert(db: Database, key: Key, pivot: bytes, element: bytes, *, is_before: bool) -> bool:
-    """Put an element before or after the first one that equals `pivot`. Returns False if there is none."""
+    """Insert an element before or after the first occurrence of `pivot`. Return False if there is none."""
     left, found = b"", scan(key)
     for right, other in found:
         if other == pivot:
@@ -193,8 +187,8 @@ def insert(db: Database, key: Key, pivot: bytes, element: bytes, *, is_before: b
     at, step = (low + high + 1) // 2, 1
     if high - low == 1 and key.table.get(_name(low - 1)) is None:
         at, step = low, -1
-    # If there is an element at this position, it moves by one, and so does the next, up to a free position. That is
-    # near: if many were inserted at one place, there mostly is a free position on one side of them.
+    # If the position is taken, shift elements by one until a free position is reached. One is usually close, because
+    # repeated insertions at the same point tend to leave a gap on one side.
     moved: bytes | None = element
     while moved is not None:
         name = _name(at)
@@ -208,9 +202,9 @@ def insert(db: Database, key: Key, pivot: bytes, element: bytes, *, is_before: b
 
 
 def remove(db: Database, key: Key, element: bytes, count: int) -> int:
-    """Remove the first `count` elements that equal this one, or the last ones if `count` is negative. 0: all of them.
+    """Remove up to `count` occurrences of `element`, and return how many were removed.
 
-    Returns how many were removed.
+    A negative `count` removes from the end, and 0 removes all occurrences.
     """
     equal = (name for name, other in scan(key, reverse=count < 0) if other == element)
     found = list(islice(equal, min(abs(count) or key.table.count, key.table.count)))

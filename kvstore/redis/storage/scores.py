@@ -1,28 +1,26 @@
-"""The members of a sorted set, in the order of their scores.
+"""Storage for sorted sets.
 
-Each member has two names in the table:
+Each member has two entries in the key's table:
 
-| its name | its value |
-|---|---|
-| `s` + score + member | empty |
-| `t` + member | score, and the tag of the first name (`cuts.py`), which is mostly empty |
+| entry | name | value |
+|---|---|---|
+| by-score | `s` + score + member | empty |
+| by-member | `t` + member | the score, and the tag of the by-score entry (`cuts.py`), which is usually empty |
 
-A score has 8 bytes, which sort as the numbers do. So the names that begin with `s` are in Redis's order: by score, and
-members with the same score by their bytes. (Members of more than 3,700 bytes that begin alike are in another order.)
-0 and -0 are stored as 0.
+Scores are packed into 8 bytes that sort numerically, with -0 stored as 0. The by-score entries are therefore in Redis's
+order: by score, then by member. (The order differs for members over 3,700 bytes that share a long prefix.)
 
-If many members are removed at once, only their first names are cut. Their second names are *stale* until the sweep
-deletes them: the tag in the value is no longer that of the first name. So read second names only with `packed_of`,
-`by_name` or `is_stale`.
+A bulk removal cuts only the by-score entries. The by-member entries are *stale* until the sweep deletes them, which
+shows as a tag mismatch. Always read them through `get_packed_score` or `scan_by_member`, or check `is_stale`.
 
-If `info` is not empty, all names that begin with `s` sort before it.
+If `info` is not empty, it is an exclusive upper bound on the by-score names.
 
 **Costs**
 
-- A queue leaves many deleted records at one end. ZPOPMIN, ZPOPMAX, and ZREM of the lowest member do not meet them: the
-  table knows where its names begin, and `info` knows where those with a score end.
-- The names with a score have an index of counts (`counts.py`). So a rank, or the member at a rank, takes O(log n).
-  A stored set that lacks the index gets it while it is changed. Until then, a rank is counted member by member.
+- A queue leaves many tombstones at one end. ZPOPMIN, ZPOPMAX, and ZREM of the lowest member avoid them, because the
+  table tracks the lower bound of the by-score names and `info` the upper bound.
+- The by-score entries have a count index (`counts.py`), so rank lookups take O(log n). A set that was stored without an
+  index gains one as it is modified. Until then, rank lookups are linear.
 """
 
 from __future__ import annotations
@@ -42,13 +40,13 @@ from kvstore.work import paced
 Scored = tuple[bytes, bytes]
 """A member and its packed score."""
 
-# The names of members begin where those with a score end.
+# Name prefixes. `MEMBER` is also the upper bound of the by-score names.
 SCORE, MEMBER = b"s", b"t"
 SCORE_BYTES = 8
-_MEMBER_AT = 9  # in a name with a score
+_MEMBER_AT = 9  # within a by-score name
 _SIGN, _ALL = 1 << 63, (1 << 64) - 1
 _DOUBLE = struct.Struct(">d")
-# `info` does not hold longer names, because each change of the key writes it again.
+# Longer bounds are not stored, because every change to the key rewrites `info`.
 _INFO_BYTES_MAX = 256
 
 
@@ -56,21 +54,21 @@ _INFO_BYTES_MAX = 256
 
 
 def read_score(text: bytes, error: str = "ERR value is not a valid float") -> float:
-    """Return a number that a client has sent. It may be infinite. Raises `CommandError` with the text of `error`."""
+    """Parse a score, which may be infinite. Raises `CommandError(error)`."""
     score = real(text, error)
-    if math.isinf(score) and b"n" not in text.lower():  # "1e999" is not a way to write "inf"
+    if math.isinf(score) and b"n" not in text.lower():  # accept "inf", but reject overflows such as "1e999"
         raise CommandError(error)
     return score
 
 
 def pack(score: float) -> bytes:
-    """Return 8 bytes that sort as the scores do."""
+    """Encode a score as 8 bytes that sort in numeric order."""
     bits = int.from_bytes(_DOUBLE.pack(score + 0.0), "big")  # -0.0 + 0.0 is 0.0
     return (bits ^ (_ALL if bits & _SIGN else _SIGN)).to_bytes(8, "big")
 
 
 def unpack(packed: bytes) -> float:
-    """Return the score that `pack` has packed."""
+    """Decode the result of `pack`."""
     bits = int.from_bytes(packed, "big")
     score: float = _DOUBLE.unpack((bits ^ (_SIGN if bits & _SIGN else _ALL)).to_bytes(8, "big"))[0]
     return score
@@ -80,7 +78,7 @@ def unpack(packed: bytes) -> float:
 
 
 def count(key: Key | None) -> int:
-    """Return how many members a sorted set has."""
+    """Return the number of members."""
     return 0 if key is None else key.table.count // 2
 
 
@@ -88,7 +86,7 @@ COUNTED[Kind.SORTED_SET] = lambda key: (MEMBER, count(key))
 
 
 def is_stale(key: Key, member: bytes, value: bytes) -> bool:
-    """Return whether the second name of a member, which has this value, belongs to a member that was removed."""
+    """Return whether a by-member entry with this value is left over from a cut."""
     return key.table.was_cut and value[SCORE_BYTES:] != key.table.tag(SCORE + value[:SCORE_BYTES] + member)
 
 
@@ -99,15 +97,15 @@ def packed_of(key: Key, member: bytes) -> bytes | None:
 
 
 def by_name(key: Key, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[Scored]:
-    """Yield the members whose second names are in `[start, end)`, in this order. Do not change the set meanwhile."""
-    if key.table.was_cut and (ends := by_score(key, start, end)):  # there, nothing is stale
+    """Yield the members whose by-member names are in `[start, end)`. Do not modify the set while iterating."""
+    if key.table.was_cut and (ends := by_score(key, start, end)):  # by-score entries are never stale
         return scan(key, *ends, reverse=reverse)
     found = ((name[len(MEMBER) :], value) for name, value in key.table.scan(start, end, reverse))
     return ((member, value[:SCORE_BYTES]) for member, value in found if not is_stale(key, member, value))
 
 
 def in_any_order(key: Key) -> Iterator[Scored]:
-    """Yield all members. Do not change the sorted set meanwhile."""
+    """Yield all members. Do not modify the set while iterating."""
     return scan(key) if key.table.was_cut else by_name(key, MEMBER, b"")
 
 
@@ -121,8 +119,10 @@ def choose(key: Key, wanted: int, random: Callable[[], float]) -> list[Scored]:
 
 
 def stale_of(name: bytes, tag: bytes) -> tuple[bytes, Callable[[bytes], bool]]:
-    """Return the member of a first name that was cut, and a function that tells whether a value of its second name is
-    the stale one. `tag` is the one that the first name had."""
+    """Parse a by-score name that was cut while it had `tag`.
+
+    Return the member, and a predicate that tests whether the value of its by-member entry is still the stale one.
+    """
     return name[_MEMBER_AT:], lambda value: value == name[1:_MEMBER_AT] + tag
 
 
@@ -133,29 +133,31 @@ def score_of(key: Key | None, member: bytes) -> float | None:
 
 
 def scan(key: Key, start: bytes = SCORE, end: bytes = MEMBER, *, reverse: bool = False) -> Iterator[Scored]:
-    """Yield the members whose names with a score are in `[start, end)`. Do not change the sorted set meanwhile."""
+    """Yield the members whose by-score names are in `[start, end)`. Do not modify the set while iterating."""
     found = key.table.scan(start, min(end, key.info or MEMBER), reverse)
     return ((name[_MEMBER_AT:], name[1:_MEMBER_AT]) for name, _ in found)
 
 
 def count_between(key: Key, start: bytes = SCORE, end: bytes = MEMBER) -> int:
-    """Return how many members have a name with a score in `[start, end)`."""
+    """Return the number of by-score names in `[start, end)`."""
     return key.table.count_between(start, end if key.table.has_counts else min(end, key.info or MEMBER))
 
 
 def rank_of(key: Key, name: bytes) -> int:
-    """Return how many members have a name with a score that sorts before this one."""
+    """Return the number of by-score names before `name`."""
     return count_between(key, end=name)
 
 
 def name_at(key: Key, rank: int) -> bytes:
-    """Return the name with a score of the member at this rank, or `MEMBER` if `rank` is their number."""
+    """Return the by-score name at `rank`, or `MEMBER` if `rank` equals the size of the set."""
     return next((SCORE + packed + member for member, packed in ranked(key, rank, min(rank + 1, count(key)))), MEMBER)
 
 
 def by_score(key: Key, start: bytes, end: bytes) -> tuple[bytes, bytes] | None:
-    """Return the names with a score for the members whose other names are in `[start, end)`. Returns None if the
-    members do not all have the same score, because then the two orders differ."""
+    """Convert a range of by-member names to the equivalent range of by-score names.
+
+    Return None unless all scores are equal, because the two orders may otherwise differ.
+    """
     (_, lowest), (_, highest) = next(scan(key)), next(scan(key, reverse=True))
     if lowest != highest:
         return None
@@ -164,7 +166,7 @@ def by_score(key: Key, start: bytes, end: bytes) -> tuple[bytes, bytes] | None:
 
 
 def span(key: Key, first: int, last: int) -> tuple[int, int]:
-    """Return the ranks from `first` to `last` as `[start, stop)`. Negative numbers count from the end."""
+    """Convert an inclusive rank range to `[start, stop)`. Negative ranks count from the end."""
     size = count(key)
     start = max(0, first + size if first < 0 else first)
     return start, min(size, (last + size if last < 0 else last) + 1)
@@ -188,7 +190,7 @@ def ranked(key: Key, start: int, stop: int, *, reverse: bool = False) -> Iterabl
 
 
 def put(key: Key, member: bytes, packed: bytes, old: bytes | None = None) -> None:
-    """Set the packed score of a member. `old` is the present one, or None if the member is new."""
+    """Set a member's packed score. `old` is its current score, or None if the member is new."""
     if old is not None:
         key.table.delete_run([SCORE + old + member])
     elif key.table.was_cut:
@@ -201,7 +203,7 @@ def put(key: Key, member: bytes, packed: bytes, old: bytes | None = None) -> Non
 
 
 def remove(key: Key, member: bytes) -> bool:
-    """Remove a member. Returns False if there is none with this name."""
+    """Remove a member, and return whether it existed."""
     packed = packed_of(key, member)
     if packed is None:
         return False
@@ -211,10 +213,10 @@ def remove(key: Key, member: bytes) -> bool:
 
 
 def remove_run(db: Database, key: Key, run: Sequence[Scored], event: str) -> None:
-    """Remove members that follow each other, in the order of their scores, and send the event."""
+    """Remove consecutive members, given in score order, and emit `event`."""
     db.notify("z", event, key.name)
     if len(run) == count(key):
-        _delete(db, key.name)  # all at once, not member by member
+        _delete(db, key.name)  # cheaper than deleting each member
         return
     key.table.delete_run([SCORE + packed + member for member, packed in run])
     for member, _ in run:
@@ -222,8 +224,10 @@ def remove_run(db: Database, key: Key, run: Sequence[Scored], event: str) -> Non
 
 
 def remove_between(db: Database, key: Key, start: bytes, end: bytes, event: str) -> int:
-    """Remove the members whose names with a score are in `[start, end)`, however many they are. Sends the event if
-    there are any, and returns their number. The table must not be small."""
+    """Remove all members whose by-score names are in `[start, end)`, and return their count.
+
+    Emits `event` if any were removed. The table must be large.
+    """
     table = key.table
     run = table.few(scan(key, start, end))
     if run is not None:
@@ -247,8 +251,11 @@ def remove_between(db: Database, key: Key, start: bytes, end: bytes, event: str)
 
 
 def _count_smaller_side(key: Key, start: bytes, end: bytes) -> int:
-    """Do what `count_between` does, for a set whose index is not ready. Read the members in the range and the others
-    alternately, until one side ends. So an old set of any size can be cut down to a few members."""
+    """Count the members in a range without using the index.
+
+    The range and its complement are scanned in lockstep until either ends, so that an unindexed set of any size can be
+    trimmed to a few members.
+    """
     others = chain(scan(key, end=start), scan(key, end))
     size = 0
     for _ in scan(key, start, end):
@@ -259,7 +266,7 @@ def _count_smaller_side(key: Key, start: bytes, end: bytes) -> int:
 
 
 def pop(db: Database, key: Key, size: int, event: str, *, is_highest: bool) -> list[Scored]:
-    """Remove and return the members with the lowest or highest scores, at most `size`, the outermost first."""
+    """Remove and return up to `size` members with the lowest or highest scores, in the order they are popped."""
     if size >= count(key):
         found = list(scan(key, reverse=is_highest))
         remove_run(db, key, found, event)
@@ -285,7 +292,7 @@ def pop(db: Database, key: Key, size: int, event: str, *, is_highest: bool) -> l
 
 
 def store(db: Database, name: bytes, members: Sequence[Scored], event: str) -> int:
-    """Make the key a sorted set of these members, of whatever type it was. Returns how many there are."""
+    """Replace the key, whatever its type, with a sorted set of `members`. Return their count."""
     if not members:
         _delete(db, name)
         return 0
@@ -303,5 +310,5 @@ def _delete(db: Database, name: bytes) -> None:
 
 
 def _end_at(key: Key, name: bytes) -> None:
-    """Note that all names with a score sort before `name`."""
+    """Record that all by-score names sort before `name`."""
     key.set_info(name if len(name) <= _INFO_BYTES_MAX else b"")

@@ -1,11 +1,11 @@
-"""Counts the entries of a stream in blocks, so that XTRIM need not read what it removes.
+"""Per-block entry counts for streams, which let XTRIM avoid reading the entries that it removes.
 
-A block is a run of entries, and is known by its first id. The newest block is in the key's own record, so XADD writes
-nothing more until it is full. Each other one is a member: `m` + its first id, with the number of its entries. XDEL
-lowers this number.
+A block is a run of consecutive entries, identified by its first id. The newest block is stored in the key's own record,
+so XADD needs no extra write until that block is full. Older blocks are table members that map `m` + first id to an
+entry count, which XDEL decrements.
 
-XTRIM changes no block. A block that does not begin after `Front.low` is ignored, and its entries belong to the *head*:
-all entries before the first block. The size of the head is what remains of the length.
+XTRIM never updates a count. A block that starts at or before `IdMapState.low` is ignored, and its entries become part
+of the *head*, the entries before the first block. The head's size is the stream's length minus all block counts.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from kvstore.redis.storage.stream_ids import HIGHEST, LOWEST
 from kvstore.redis.storage.stream_records import Block, Stream
 
 BLOCKS = b"m"
-# With a million entries, it takes about as long to read all blocks as to read the entries of four.
+# With a million entries, reading all block counts takes about as long as reading the entries of four blocks.
 ENTRIES_MAX = 500
-# Blocks of large entries are shorter. Even if each entry is smaller than the one before, a block has under 16 MiB.
+# Large entries make shorter blocks. Even in the worst case of ever smaller entries, a block stays under 16 MiB.
 _BYTES_MAX = 2 * 1024 * 1024
 
 
 def note_added(stream: Stream, entry_id: bytes, size_bytes: int) -> None:
-    """Count a new entry. The caller saves the stream."""
+    """Update the counts for a new entry. The caller must save the stream."""
     state = stream.state
     block = state.block
     if block is not None and block.count < ENTRIES_MAX and block.count * size_bytes < _BYTES_MAX:
@@ -39,7 +39,7 @@ def note_added(stream: Stream, entry_id: bytes, size_bytes: int) -> None:
 
 
 def note_deleted(stream: Stream, entry_id: bytes) -> None:
-    """Count an entry that XDEL has deleted. The caller saves the stream."""
+    """Update the counts for an entry deleted by XDEL. The caller must save the stream."""
     block = stream.state.block
     if block is not None and entry_id >= block.first:
         block.count -= 1
@@ -51,14 +51,14 @@ def note_deleted(stream: Stream, entry_id: bytes) -> None:
 
 
 def forget_all(stream: Stream) -> None:
-    """Make all entries a part of the head. The caller saves the stream."""
+    """Drop all blocks, which moves their entries to the head. The caller must save the stream."""
     if stream.state.block is not None:
         stream.state.block = None
         _forget(stream, HIGHEST)
 
 
 def cut(stream: Stream, count: int) -> None:
-    """Remove the first entries, however many they are. The caller saves the stream."""
+    """Remove the first `count` entries, which may be arbitrarily many. The caller must save the stream."""
     entries = stream.entries
     entries.cut_first(count, _id_at(stream, count - 1))
     _forget(stream, entries.front.low)
@@ -80,7 +80,7 @@ def count_up_to(stream: Stream, last: bytes) -> int:
 
 
 def _id_at(stream: Stream, wanted: int) -> bytes:
-    """Return the id of the entry that has `wanted` others before it."""
+    """Return the id of the entry at a zero-based index."""
     if wanted < _near(stream):
         return next(islice(stream.entries.scan(), wanted, None))[0]
     block, end, rank = next(found for found in _from_the_end(stream) if found[2] <= wanted)
@@ -89,12 +89,12 @@ def _id_at(stream: Stream, wanted: int) -> bytes:
 
 
 def _near(stream: Stream) -> int:
-    """Return how many entries are read as fast as all blocks."""
+    """Return how many entries can be scanned in the time it takes to read all block counts."""
     return stream.entries.front.count // ENTRIES_MAX
 
 
 def _from_the_end(stream: Stream) -> Iterator[tuple[Block, bytes, int]]:
-    """Yield each block, the highest id that it may have, and how many entries are before it. The head is the last."""
+    """Yield each block with its highest possible id and its starting rank, from the newest block to the head."""
     newest, front = stream.state.block, stream.entries.front
     end, rank = HIGHEST, front.count
     if newest is not None and newest.first > front.low:
@@ -107,12 +107,12 @@ def _from_the_end(stream: Stream) -> Iterator[tuple[Block, bytes, int]]:
 
 
 def _full_blocks(stream: Stream, last: bytes) -> Iterator[Block]:
-    """Yield the blocks that are members and begin at `last` or before, the newest first."""
+    """Yield the blocks in the table that start at or before `last`, newest first."""
     found = stream.table.scan(BLOCKS + stream.entries.front.low + b"\0", BLOCKS + last + b"\0", reverse=True)
     return (Block(name[len(BLOCKS) :], int(count)) for name, count in found)
 
 
 def _forget(stream: Stream, last: bytes) -> None:
-    """Remove the blocks that begin at `last` or before."""
+    """Remove the blocks that start at or before `last`."""
     end = BLOCKS + last + b"\0"
     stream.table.remove(BLOCKS, end, stream.table.count_between(BLOCKS, end))

@@ -1,7 +1,6 @@
-"""The ids of stream entries: a time in milliseconds and a number, for example `1526919030474-55`.
+"""Stream entry ids: a time in milliseconds and a sequence number, such as `1526919030474-55`.
 
-Here an id is 16 bytes: two unsigned 64-bit numbers, big-endian. So ids sort as bytes, and names of members can end with
-one.
+Internally, an id is two big-endian unsigned 64-bit integers, so ids sort as bytes and can be used in member names.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from kvstore.redis.protocol.errors import CommandError
 LOWEST, HIGHEST = bytes(16), b"\xff" * 16
 _TWO = struct.Struct(">QQ")
 _NUMBER_MAX = 2**64 - 1
-_TEXT_BYTES_MAX = 127  # Redis reads no longer ones
+_TEXT_BYTES_MAX = 127  # Redis rejects longer ids
 
 
 def written(entry_id: bytes) -> bytes:
@@ -27,17 +26,17 @@ def of_time(time_ms: int) -> bytes:
 
 
 def after(entry_id: bytes) -> bytes:
-    """Return the next id. There must be one."""
+    """Return the next id. `entry_id` must not be `HIGHEST`."""
     return (int.from_bytes(entry_id, "big") + 1).to_bytes(16, "big")
 
 
 def before(entry_id: bytes) -> bytes:
-    """Return the id before this one. There must be one."""
+    """Return the previous id. `entry_id` must not be `LOWEST`."""
     return (int.from_bytes(entry_id, "big") - 1).to_bytes(16, "big")
 
 
 def read(text: bytes, missing: int = 0) -> bytes:
-    """Return the id that a client names. If it is only a time, `missing` is its number. Raises `CommandError`."""
+    """Parse an id whose sequence number is optional. Raises `CommandError`."""
     time, dash, number = text.partition(b"-")
     if len(text) > _TEXT_BYTES_MAX:
         raise _invalid()
@@ -48,20 +47,19 @@ def read(text: bytes, missing: int = 0) -> bytes:
 
 
 def read_new(text: bytes) -> bytes:
-    """Return the id of a new entry, as far as the client gives it: all 16 bytes, or 8 for `<time>-*`. Raises
-    `CommandError`."""
+    """Parse the id argument of XADD. For `<time>-*`, return only the first 8 bytes. Raises `CommandError`."""
     return read(text[:-2])[:8] if text.endswith(b"-*") and text.count(b"-") == 1 else read(text)
 
 
 def read_any(text: bytes, missing: int = 0) -> bytes:
-    """Do the same as `read`, but also take `-` for the lowest id and `+` for the highest."""
+    """Parse an id, also accepting `-` for the lowest id and `+` for the highest."""
     if text == b"-":
         return LOWEST
     return HIGHEST if text == b"+" else read(text, missing)
 
 
 def read_first(text: bytes) -> bytes:
-    """Return the first id of a range. After `(`, the range begins with the next one. Raises `CommandError`."""
+    """Return the first id of a range. A `(` prefix makes the bound exclusive. Raises `CommandError`."""
     if text[:1] != b"(" or len(text) == 1:
         return read_any(text)
     limit = read(text[1:])
@@ -71,7 +69,7 @@ def read_first(text: bytes) -> bytes:
 
 
 def read_last(text: bytes) -> bytes:
-    """Return the last id of a range. After `(`, the range ends with the one before. Raises `CommandError`."""
+    """Return the last id of a range. A `(` prefix makes the bound exclusive. Raises `CommandError`."""
     if text[:1] != b"(" or len(text) == 1:
         return read_any(text, _NUMBER_MAX)
     limit = read(text[1:], _NUMBER_MAX)
@@ -82,7 +80,7 @@ def read_last(text: bytes) -> bytes:
 
 def _unsigned(text: bytes) -> int:
     if not text.isdigit():
-        text = text.lstrip().removeprefix(b"+")  # Redis also takes numbers such as " +5"
+        text = text.lstrip().removeprefix(b"+")  # Redis also accepts forms such as " +5"
         if not text.isdigit():
             raise _invalid()
     return int(text)

@@ -1,19 +1,19 @@
-"""The entries of a stream, and how all of a stream is stored.
+"""Storage for streams.
 
-| member | its name | its value |
+| member | name | value |
 |---|---|---|
-| an entry | `e`, id | its fields and values, one after the other |
-| a block of entries | `m`, its first id | how many entries it has (`stream_blocks.py`) |
-| a group | `g`, name | `GroupState`: its number, the last id that it has delivered, and so on |
-| a consumer | `c`, number of the group, name | `ConsumerState`: its number, and when it was last seen |
-| a pending entry | `p`, number of the group, id | `Pending`: its consumer, and when and how often it was delivered |
-| the same, by consumer | `o`, number of the consumer, id | nothing |
+| an entry | `e`, id | alternating fields and values |
+| a block of entries | `m`, first id | its entry count (`stream_blocks.py`) |
+| a group | `g`, name | `GroupState`: its number, its last delivered id, and so on |
+| a consumer | `c`, group number, name | `ConsumerState`: its number, and when it was last seen |
+| a pending entry | `p`, group number, id | `Pending`: its consumer, delivery time and delivery count |
+| the same, by consumer | `o`, consumer number, id | empty |
 
-Ids have 16 bytes, and numbers have 6. `info` is a `StreamState`. Values are msgpack. The last three kinds of members
-belong to `stream_groups.py`.
+Ids are 16 bytes long, and numbers 6. `info` is a `StreamState`. Structured values use msgpack. `stream_groups.py`
+manages groups, consumers and pending entries.
 
-**Costs.** A queue deletes its oldest entries again and again. The storage keeps deleted records for a while, and a
-search has to skip them. So each row of ids has a `Front`, and a search begins there.
+**Costs.** A queue keeps deleting its oldest entries, which leaves tombstones for scans to skip. To avoid them, each
+`IdMap` tracks a lower bound at which its scans start.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from kvstore.redis.storage.table import Table
 
 ENTRIES = b"e"
 _NUMBER_BYTES = 6
-# After this many deletions, the first id is looked up. This costs as much as to skip some tens of deleted records.
+# Refresh the lower bound after this many deletions. That costs about as much as skipping a few dozen tombstones.
 _GONE_MAX = 100
-# The entries of one reply may take this many bytes. The rest of the reply is for the names of streams.
+# The size limit for the entries in one reply, which leaves room for the stream names.
 ENTRIES_BYTES_MAX = RESULT_BYTES_MAX - 64 * 1024
 
 Entry = tuple[bytes, list[bytes]]
@@ -46,10 +46,10 @@ _decode_fields = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 class Front(Struct, array_like=True, gc=False):
-    """How many ids a row has, and where they begin.
+    """The size and lower bound of an `IdMap`.
 
-    - `low`: there is no id below it.
-    - `gone`: how many ids may have been deleted from `low` on. 0: `low` is the first id.
+    - `low`: a lower bound on its ids.
+    - `gone`: how many ids may have been deleted at or after `low`. If 0, `low` is exactly the first id.
     """
 
     count: int = 0
@@ -58,7 +58,7 @@ class Front(Struct, array_like=True, gc=False):
 
 
 class Row:
-    """Members whose names are a prefix and an id. `front` changes with them, and the caller stores it."""
+    """An ordered map of ids to values, stored under a prefix in a table. The caller must persist `state`."""
 
     __slots__ = ("_prefix", "_table", "front")
 
@@ -78,7 +78,7 @@ class Row:
             front.count += 1
 
     def delete(self, entry_id: bytes) -> bool:
-        """Delete a member. Returns False if there is none with this id."""
+        """Delete a member, and return whether it existed."""
         if not self._table.delete(self._prefix + entry_id):
             return False
         front = self.front
@@ -88,7 +88,7 @@ class Row:
         return True
 
     def delete_first(self, entry_ids: list[bytes]) -> None:
-        """Delete the first members. `entry_ids` are all their ids, in order."""
+        """Delete the first members, given all their ids in order."""
         for entry_id in entry_ids:
             self._table.delete(self._prefix + entry_id)
         if entry_ids:
@@ -96,20 +96,20 @@ class Row:
             self.front.low, self.front.gone = entry_ids[-1], 1
 
     def cut_first(self, count: int, last: bytes) -> None:
-        """Remove the first `count` members, however many they are. `last` is the id of the last of them."""
+        """Remove the first `count` members, which may be arbitrarily many. `last` is the highest id among them."""
         front, end = self.front, self._prefix + last + b"\0"
         self._table.remove(self._prefix + front.low, end, count, (self._prefix, end))
         front.count -= count
         front.low, front.gone = last, 1
 
     def discard(self, linked: Linked = Linked.NOTHING, links: bytes = b"") -> None:
-        """Leave all members to the sweep, as `Table.discard` does. Nobody may use this prefix again."""
+        """Leave all members to the sweep, as `Table.discard` does. The prefix must never be reused."""
         if self.front.count:
             start = self._prefix + self.front.low
             self._table.discard(start, prefix_end(self._prefix), self.front.count, linked, links)
 
     def first(self) -> bytes:
-        """Return the first id, or the lowest possible one if there is none."""
+        """Return the first id, or `LOWEST` if the map is empty."""
         front = self.front
         if not front.count:
             return LOWEST
@@ -118,15 +118,17 @@ class Row:
         return front.low
 
     def tidy(self, scan: Callable[[], Iterator[tuple[bytes, object]]] | None = None) -> None:
-        """Let searches begin at the first id again, if many ids were deleted. Call this before `front` is stored.
-        `scan` is for a row that has records which do not count."""
+        """Advance the lower bound to the first id after many deletions. Call this before storing `state`.
+
+        Pass `scan` if the map contains records that must be skipped.
+        """
         if self.front.count and self.front.gone >= _GONE_MAX:
             self.front.low, self.front.gone = next((scan or self.scan)())[0], 0
 
     def scan(
         self, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the ids from `first` to `last` with their values, in order. Do not change the table meanwhile."""
+        """Yield (id, value) from `first` to `last`, in order. Do not modify the table while iterating."""
         first = max(first, self.front.low)
         if not self.front.count or first > last:
             return iter(())
@@ -137,20 +139,20 @@ class Row:
 
 
 class Block(Struct, array_like=True, gc=False):
-    """A run of `count` entries, from the id `first` on. See `stream_blocks.py`."""
+    """A run of `count` entries that starts at the id `first`. See `stream_blocks.py`."""
 
     first: bytes
     count: int
 
 
 class StreamState(Struct, array_like=True, gc=False):
-    """The part of a stream that is in the key's own record.
+    """The part of a stream that is stored in the key's own record.
 
-    - `last_id`: the highest id so far. The next entry must have a higher one.
+    - `last_id`: the highest id so far, which the next entry's id must exceed.
     - `deleted_id`: the highest id that XDEL has deleted.
     - `added`: how many entries were ever added.
-    - `numbers`: how many numbers were given to groups and consumers. It also grows when a group is deleted.
-    - `block`: the newest one. If there is none, the record ends before it.
+    - `numbers`: the counter for group and consumer numbers. Deleting a group also increments it.
+    - `block`: the newest block. Omitted from the record if None.
     """
 
     entries: Front = field(default_factory=Front)
@@ -165,7 +167,7 @@ _decode_state = msgspec.msgpack.Decoder(StreamState).decode
 
 
 class Stream:
-    """A stream, while a command uses it. Call `save` after a change of `state` or of `entries`."""
+    """A stream loaded for one command. Call `save` after modifying `state` or `entries`."""
 
     __slots__ = ("_db", "_key", "entries", "now_ms", "state", "table")
 
@@ -186,7 +188,7 @@ class Stream:
 
     @classmethod
     def make(cls, db: Database, name: bytes) -> Stream:
-        """Return the stream. If there is none, make an empty one. Raises `CommandError(WRONGTYPE)`."""
+        """Return the stream, creating an empty one if necessary. Raises `CommandError(WRONGTYPE)`."""
         return cls(db, db.make(name, Kind.STREAM))
 
     def save(self) -> None:
@@ -194,11 +196,11 @@ class Stream:
         self._key.set_info(encode(self.state if self.state.block else astuple(self.state)[:-1]))
 
     def notify(self, event: str) -> None:
-        """Publish what has happened to the stream."""
+        """Publish a keyspace event for the stream."""
         self._db.notify("t", event, self._key.name)
 
     def new_number(self) -> bytes:
-        """Return a number for a group or a consumer, as a part of names."""
+        """Allocate a group or consumer number, encoded for use in member names."""
         self.state.numbers += 1
         self.save()
         return self.state.numbers.to_bytes(_NUMBER_BYTES, "big")
@@ -208,7 +210,7 @@ class Stream:
         return None if value is None else self._entry(entry_id, value)
 
     def range(self, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False) -> Iterator[Entry]:
-        """Yield the entries from the id `first` to `last`, in order. Do not change the stream meanwhile."""
+        """Yield the entries from `first` to `last`, in order. Do not modify the stream while iterating."""
         found = self.entries.scan(first, last, reverse=reverse)
         return (self._entry(entry_id, value) for entry_id, value in found)
 
@@ -217,10 +219,10 @@ class Stream:
         self._db.shared.view.work.spend(3 + len(fields))
         return entry_id, fields
 
-    # --- how many entries were added before an id ---------------------------------------------------------------------
+    # --- logical positions --------------------------------------------------------------------------------------------
 
     def has_gap_after(self, entry_id: bytes) -> bool:
-        """Return whether XDEL may have deleted entries from this id on, so that nobody can count them."""
+        """Return whether XDEL may have deleted entries at or after this id, which makes their count unknown."""
         deleted_id, entries = self.state.deleted_id, self.entries
         if deleted_id == LOWEST or entry_id > deleted_id or not entries.front.count:
             return False
@@ -246,23 +248,25 @@ def shown(entry: Entry) -> list[object]:
 
 
 def reply_bytes(fields: Sequence[bytes]) -> int:
-    """Return how many bytes of a reply an entry takes at most."""
+    """Return an upper bound on the size of an entry in a reply."""
     return 64 + sum(map(len, fields)) + 16 * len(fields)
 
 
 def last_id_in(info: bytes) -> bytes:
-    """Return the highest id so far of the stream with this `info`. No entry has a higher one."""
+    """Return the last generated id of the stream with this `info`."""
     return _decode_state(info).last_id if info else LOWEST
 
 
 def is_entry_after(name: bytes, entry_id: bytes) -> bool:
-    """Return whether a member of a stream is an entry with a higher id than this one."""
+    """Return whether a member name belongs to an entry after `entry_id`."""
     return name.startswith(ENTRIES) and name[len(ENTRIES) :] > entry_id
 
 
 def news_of(record: bytes) -> tuple[bytes, int] | None:
-    """Return what differs if there is something new for clients that wait for a stream: an entry, or a group that is
-    gone. `record` is that of a key. Returns None if the key is not a stream."""
+    """Return a value that changes when clients blocked on a stream should wake: on a new entry or a deleted group.
+
+    Return None if the key record is not a stream.
+    """
     stored = decode_record(record)
     if stored.kind != Kind.STREAM:
         return None

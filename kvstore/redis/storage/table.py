@@ -1,10 +1,10 @@
-"""The members of a key: an ordered map of names to values, for all types but strings.
+"""The members of a key: an ordered map of names to values, used by every type except strings.
 
-A small table is a part of the key's own record, so it is read and written at once. A larger one has a record for each
-member, so a change of one member costs the same however many there are. A table that has grown stays large until its
-key is deleted. A range of any size can be removed at once (`cuts.py`).
+A small table is stored inline in the key's record, and is read and written as a whole. A large table has one record per
+member, so the cost of changing a member is independent of the table's size. Once large, a table stays large until its
+key is deleted. Ranges of any size can be removed in one step (`cuts.py`).
 
-Each type decides what its names and values are. See the top of `hashes.py`, `lists.py` and so on.
+Each type defines its own names and values. See the docstrings of `hashes.py`, `elements.py` and so on.
 """
 
 from __future__ import annotations
@@ -26,45 +26,45 @@ from kvstore.redis.storage.cuts import GARBAGE, LAST, PARTS_FEW, Cuts, Linked, P
 from kvstore.redis.storage.view import View
 from kvstore.work import pace, paced
 
-# A change of a small table copies all of it, into the log of changes as well. A large one costs a record for each
-# member, and a search in RocksDB to list them. Both cost about the same at this size.
+# The break-even size. Changing a small table copies all of it, including into the change log, whereas a large table
+# costs one record per member and a RocksDB seek to list them.
 SMALL_BYTES_MAX = 2048
 SMALL_MEMBERS_MAX = 128
-# The record of a member has its name in its key. The rest of the key is for the root, and for the id of the table.
-# A longer name is cut there, and its hash follows. The record's value then begins with the rest of the name.
+# A member's name is part of its record key, after the root and the table id. A longer name is truncated and followed by
+# its hash, and the rest of the name is stored at the start of the value.
 NAME_BYTES_MAX = KEY_BYTES_MAX - 300
 _HASH_BYTES = 16
 _CUT_BYTES = NAME_BYTES_MAX + 1 - _HASH_BYTES
-# Up to this many members or bytes are deleted one by one, which takes some milliseconds. More are cut. A table that has
-# many parts is cut less readily, because each cut in its middle makes the key's record longer.
+# Up to this many members or bytes are deleted individually, which takes a few milliseconds. Larger ranges are cut. The
+# threshold rises with the number of parts, because each cut in the middle of a table enlarges the key's record.
 DELETED_MAX, _DELETED_BYTES_MAX, _DELETED_FACTOR_MAX = 500, 1024 * 1024, 10
 ALWAYS_FEW = 16
-"""One request can delete this many members of any size."""
-# Up to this many members, a random one is chosen from all of them, and each is equally likely. This takes a
-# millisecond. In a larger table, a member is more likely if there is a wide gap before its name.
+"""One request can always delete this many members, whatever their size."""
+# Up to this size, a random member is chosen uniformly from a full scan, which takes a millisecond. In a larger table,
+# the choice is biased towards names that follow a wide gap.
 _CHOSEN_FROM_MAX = 1000
-_CHOSEN_BYTES = 6  # of a name: as many as a double can tell apart
-# To choose one member from a large table takes as long as to read about this many members.
+_CHOSEN_BYTES = 6  # how many bytes of a name fit in the precision of a double
+# Choosing one member of a large table costs about as much as scanning this many.
 _READ_PER_CHOICE = 10
-# This many members may be chosen by their ranks, for which each reads a part of a bucket.
+# The largest sample that is chosen by rank, because each rank lookup scans part of a bucket.
 _RANKED_MAX = 100
-# More random members do not fit into a result: an empty one takes six bytes.
+# A larger sample cannot fit in a result, because even an empty member takes six bytes.
 _REPEATED_MAX = RESULT_BYTES_MAX // 6
-# One step of work (`View.spend`).
+# See `View.spend` for steps.
 _REPEATED_PER_STEP, _SEARCHED_PER_STEP = 8, 256
-# One microsecond of work (`View.work`): commands copy, hash or parse these bytes, or compare these names.
+# Bytes copied, hashed or parsed, and names compared, per microsecond of counted work (`View.work`).
 _BYTES_PER_US, _SEARCHED_PER_US = 128, 8
 _SEARCHED_AT_ONCE = 32_768
 PASSED_PER_US = 512
-"""A loop over a dict also passes the entries that were deleted from it."""
+"""Iterating over a dict also visits the slots of its deleted entries."""
 
 
 class Large(Struct, array_like=True, frozen=True, gc=False):
-    """The part of a key's record for a table whose members have records of their own.
+    """What the key's record stores for a table whose members have their own records.
 
-    No record sorts before `low`. A queue leaves many deleted records where it was read, and a search that began before
-    them would have to skip them all. `counts` is the top of the index of counts (`counts.py`), if the table has one.
-    It has `parts` since its first cut (`cuts.py`).
+    - `low`: a lower bound on the member records, which lets scans avoid the tombstones at the head of a queue.
+    - `counts`: the header of the count index (`counts.py`), if there is one.
+    - `parts`: set once the table has been cut (`cuts.py`).
     """
 
     id: bytes
@@ -75,7 +75,7 @@ class Large(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Table:
-    """`count` is the number of its members. `is_changed` is true as soon as something was put or deleted."""
+    """An ordered map of `count` members. Any put or deletion sets `is_changed`."""
 
     __slots__ = (
         "_counts",
@@ -92,13 +92,13 @@ class Table:
     )
 
     def __init__(self, view: View, root: bytes, stored: dict[bytes, bytes] | Large) -> None:
-        """The table changes `stored` if it is a dict."""
+        """Load a table. If `stored` is a dict, it is modified in place."""
         self._view = view
         self._root = root
         self.is_changed = False
         self._members: dict[bytes, bytes] | None = None
         self._low = b""
-        self._deleted = 0  # of the members in memory
+        self._deleted = 0  # the number of deletions from `_members`
         self._counts: Counts | None = None
         self._cuts: Cuts | None = None
         if isinstance(stored, Large):
@@ -136,7 +136,7 @@ class Table:
         return value if value is None or len(name) <= NAME_BYTES_MAX else value[_rest_bytes(value) :]
 
     def put(self, name: bytes, value: bytes) -> bool:
-        """Set a member. Returns True if it is new."""
+        """Set a member, and return whether it is new."""
         self._view.work.spend(2 + len(name) // _BYTES_PER_US)
         self.is_changed = True
         members = self._members
@@ -154,7 +154,7 @@ class Table:
         return is_new
 
     def delete(self, name: bytes) -> bool:
-        """Delete a member. Returns False if there is none with this name."""
+        """Delete a member, and return whether it existed."""
         self._view.work.spend(2 + len(name) // _BYTES_PER_US)
         if self._members is not None:
             if self._members.pop(name, None) is None:
@@ -171,24 +171,27 @@ class Table:
         return True
 
     def _key(self, name: bytes) -> bytes:
-        """Return the key of a member's record."""
         place = name if len(name) <= NAME_BYTES_MAX else place_of(name)
         return self._prefix + place if self._cuts is None else self._prefix + self._cuts.tag(place) + place
 
     # --- many members -------------------------------------------------------------------------------------------------
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield all members. A small table has them in the order in which they were added, as Redis does. Do not change
-        the table meanwhile."""
+        """Yield all members. Do not modify the table while iterating.
+
+        As in Redis, a small table preserves insertion order.
+        """
         return self.scan() if self._members is None else self._counted(iter(self._members.items()))
 
     def scan(self, start: bytes = b"", end: bytes = b"", reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the members with names in `[start, end)`, in order. Without `end`, there is no upper bound. Do not
-        change the table meanwhile."""
+        """Yield the members with names in `[start, end)`, in order. Do not modify the table while iterating.
+
+        An empty `end` means no upper bound.
+        """
         if self._members is not None:
             members = self._members
             work = self._view.work
-            if self.count <= SMALL_MEMBERS_MAX:  # the same result and the same counted work, in half the time
+            if self.count <= SMALL_MEMBERS_MAX:  # twice as fast, with the same result and counted work
                 names = sorted(self._names())
                 names = names[bisect_left(names, start) : bisect_left(names, end) if end else None]
                 work.spend(len(names) // 2)
@@ -202,13 +205,13 @@ class Table:
         return (member_of(key[at:], value) for key, value in self._records(start, end, reverse))
 
     def _names(self) -> Iterable[bytes]:
-        """Return the names of the members in memory, for a search through all of them."""
+        """Return the names of the in-memory members, charging for a full pass over them."""
         assert self._members is not None
         self._view.work.spend(2 + self.count // _SEARCHED_PER_US + self._deleted // PASSED_PER_US)
         return self._members if self.count <= _SEARCHED_AT_ONCE else paced(self._members, 1)
 
     def _counted(self, members: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-        """Return members that are in memory. If the table has grown large in this request, they count like records."""
+        """Meter iteration over in-memory members. Above `SMALL_MEMBERS_MAX`, they are charged as records."""
         self._view.work.spend(self._deleted // PASSED_PER_US)
         if self.count <= SMALL_MEMBERS_MAX:
             return map(self._spend_on, members)
@@ -228,7 +231,7 @@ class Table:
         return self._placed(place_of(start), place_of(end), reverse)
 
     def _placed(self, first: bytes, last: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Do the same as `_records`, for the ends of record keys."""
+        """Yield the records of a large table for record key suffixes in `[first, last)`."""
         if self._cuts is not None:
             return self._cuts.scan(max(first, self._low), last or LAST, reverse)
         prefix = self._prefix
@@ -236,11 +239,11 @@ class Table:
 
     @property
     def _place_at(self) -> int:
-        """Where the name begins in the keys that `_placed` yields."""
+        """The offset of the suffix in the keys that `_scan_suffixes` yields."""
         return len(self._prefix) if self._cuts is None else 0
 
     def take_first(self, count: int, end: bytes = b"") -> list[tuple[bytes, bytes]]:
-        """Remove and return the first members with names below `end`, at most `count`."""
+        """Remove and return the first `count` members whose names are below `end`."""
         found = list(islice(self.scan(end=end), count + 1))
         taken = found[:count]
         for name, _ in taken:
@@ -250,16 +253,14 @@ class Table:
         return taken
 
     def delete_run(self, names: Sequence[bytes]) -> None:
-        """Delete members that follow each other in the table. If they were the first ones, later searches begin after
-        them. To find the next member takes one more search."""
+        """Delete consecutive members. If they were the first, advance the lower bound, which costs one extra seek."""
         for name in names:
             self.delete(name)
         if self._members is None and place_of(names[0]) == self._low:
             self._low = place_of(next(self.scan(names[-1]), (names[-1], b""))[0])
 
     def choose(self, chance: float, start: bytes = b"", end: bytes = b"") -> tuple[bytes, bytes]:
-        """Return a random one of the members with names in `[start, end)`, of which there must be one. `chance` is a
-        random number in [0, 1)."""
+        """Return a random member from the non-empty range `[start, end)`. `fraction` is a random number in [0, 1)."""
         if self.count <= _CHOSEN_FROM_MAX:
             members = list(self.scan(start, end))
             return members[int(chance * len(members))]
@@ -279,12 +280,12 @@ class Table:
     def choose_many(
         self, count: int, random: Callable[[], float], start: bytes = b"", end: bytes = b""
     ) -> list[tuple[bytes, bytes]]:
-        """Return `count` different random members, or all if there are fewer. If `count` is negative, return as many as
-        it says without the sign, and the same member may be there several times. Only members with names in
-        `[start, end)` are chosen, and there must be one. If `end` is that of the index, no name may be before
-        `start`.
+        """Return `count` distinct random members from the non-empty range `[start, end)`, or all if there are fewer.
 
-        `random` returns random numbers in [0, 1). Raises `CommandError` if a result could not hold them.
+        A negative `count` returns exactly `-count` members, and allows repeats. If `end` is the upper bound of the
+        index, no name may precede `start`.
+
+        `random` returns numbers in [0, 1). Raises `CommandError` if the sample could not fit in a result.
         """
         if count < -_REPEATED_MAX:
             raise CommandError(f"ERR one command returns at most {_REPEATED_MAX} random members")
@@ -306,7 +307,7 @@ class Table:
             chosen = [self.choose(random(), start, end) for _ in range(abs(count))]
         if count <= 0:
             return chosen
-        # If a member was chosen twice, take one that follows. To choose again could take long: some are very likely.
+        # Replace duplicates with subsequent members. Drawing again could take long, because the choice is biased.
         different = dict(chosen)
         following = chain(self.scan(chosen[-1][0], end), self.scan(start, end))
         while len(different) < count:
@@ -317,18 +318,19 @@ class Table:
 
     @property
     def has_counts(self) -> bool:
-        """Whether the table has an index of counts."""
         return self._counts is not None
 
     def begin_counts(self, end: bytes, count: int, known: int, name_at: Callable[[int], bytes]) -> None:
-        """Give a large table an index of its `count` names before `end`. `name_at` returns the ends of the record keys
-        for the ranks below `known`. The rest is read later, in steps."""
+        """Create the count index for a large table with `count` names before `end`.
+
+        `name_at` maps each rank below `known_count` to its record key suffix. The rest is indexed incrementally.
+        """
         self._counts = Counts(self._view, self._prefix, new_top(end, count))
         if known:
             self._counts.fill(known, name_at)
 
     def count_between(self, start: bytes, end: bytes) -> int:
-        """Return how many names are in `[start, end)`. Without an index for them, this takes as long as to read all."""
+        """Return the number of names in `[start, end)`. This takes linear time unless they are indexed."""
         if self._members is not None:
             return sum([start <= name < end for name in self._names()])
         if self._counts is not None and end <= self._counts.end:
@@ -336,36 +338,38 @@ class Table:
         return sum(1 for _ in self._records(start, end))
 
     def is_far(self, skipped: int) -> bool:
-        """Return whether it is faster to ask the index than to pass `skipped` members."""
+        """Return whether an index lookup is faster than skipping `offset` members."""
         return self._counts is not None and self._counts.is_faster_than(skipped)
 
     def ranked(self, start: int, stop: int, size: int) -> Iterator[tuple[bytes, bytes]] | None:
-        """Return the members with a rank in `[start, stop)`, of `size` that are counted. Returns None if there is no
-        index, or if it is faster to count from the nearer end."""
+        """Return the members with a rank in `[start, stop)`, out of `size` indexed members.
+
+        Return None if there is no index, or if scanning from the nearer end is faster.
+        """
         nearer = min(start, size - stop)
         if self._counts is None or nearer <= counts.BUCKET_NAMES:
             return None
         first, _, skipped = self._counts.seek(start)
         if skipped >= nearer:  # a bucket may be very large while the index is being built
             return None
-        _, last, _ = self._counts.seek(stop - 1)  # a script gets the whole range, and not only what is read of it
+        _, last, _ = self._counts.seek(stop - 1)  # bound the scan, because scripts fetch the entire scanned range
         found = islice(self._bucket(first, last), skipped, skipped + stop - start)
         return (member_of(place, value) for place, value in found)
 
     def _near_rank(self, rank: int) -> tuple[bytes, bytes]:
-        """Return the member with this rank. While the index is being built, it may be another one of its bucket."""
+        """Return the member at `rank`, or possibly another in the same bucket while the index is being built."""
         assert self._counts is not None
         first, last, skipped = self._counts.seek(rank)
         skipped %= 2 * counts.BUCKET_NAMES
         return member_of(*next(islice(self._bucket(first, last), skipped, None)))
 
     def uncount(self, start: int, stop: int) -> None:
-        """Take the names with a rank in `[start, stop)` out of the index, before they go without `delete`."""
+        """Remove the ranks `[start, stop)` from the index. Call this before cutting them."""
         if self._counts is not None:
             self._counts.cut(start, stop)
 
     def _bucket(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the records in `[first, last)` for the index, without the prefix of their keys."""
+        """Yield the key suffix and value of each record in `[first, last)`."""
         if max(first, self._low) < last:
             at = self._place_at
             for key, value in self._placed(first, last):
@@ -375,16 +379,16 @@ class Table:
 
     @property
     def was_cut(self) -> bool:
-        """Whether `cut` or `discard` was ever called. Then there may be linked records that wait for the sweep."""
+        """Whether `cut` or `discard` was ever called, in which case stale linked records may exist."""
         return self._cuts is not None
 
     def are_many(self, count: int) -> bool:
-        """Return whether it is better to leave `count` members to the sweep than to delete them one by one."""
+        """Return whether `count` members should be left to the sweep rather than deleted individually."""
         parts = 0 if self._cuts is None else len(self._cuts.parts.starts)
         return self._members is None and count > DELETED_MAX * min(1 + parts // PARTS_FEW, _DELETED_FACTOR_MAX)
 
     def few(self, members: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]] | None:
-        """Return the members, or None as soon as they are too many or too large to delete them one by one."""
+        """Return the members as a list, or None as soon as they are too many or too large to delete individually."""
         found, size_bytes = [], 0
         for member in members:
             found.append(member)
@@ -397,8 +401,10 @@ class Table:
     def remove(
         self, start: bytes, end: bytes, count: int, around: tuple[bytes, bytes] | None = None, rank: int = 0
     ) -> None:
-        """Remove the `count` members with names in `[start, end)`, in the better way. `around` is for `cut`. A table
-        with an index needs the `rank` of the first one."""
+        """Remove the `count` members with names in `[start, end)`, either individually or with a cut.
+
+        `outer_range` is passed to `cut`. An indexed table also needs the `rank` of the first member.
+        """
         run = None if self.are_many(count) else self.few(islice(self.scan(start, end), count))
         if run is None:
             self.uncount(rank, rank + count)
@@ -415,8 +421,11 @@ class Table:
         linked: Linked = Linked.NOTHING,
         links: bytes = b"",
     ) -> None:
-        """Remove the members with names in `[start, end)` from a large table at once. The other arguments are those of
-        `discard`. `around` is the widest range that has the same members: it replaces the parts of earlier cuts."""
+        """Remove the members with names in `[start, end)` from a large table in one step.
+
+        `outer_range` is the widest range with the same members, and replaces the parts left by earlier cuts. See
+        `discard` for the other arguments.
+        """
         self.discard(start, end, count, linked, links)
         assert self._cuts is not None
         first, last = map(place_of, around)
@@ -427,11 +436,12 @@ class Table:
     def discard(
         self, start: bytes, end: bytes, count: int, linked: Linked = Linked.NOTHING, links: bytes = b""
     ) -> None:
-        """Let the sweep delete the members with names in `[start, end)` of a large table. They stay in sight until
-        then, so this alone is only for names that are never used again.
+        """Queue the `count` members with names in `[start, end)` of a large table for the sweep.
 
-        With `linked`, the sweep also deletes another member for each, whose name begins with `links`. The caller hides
-        these. They no longer count, like the `count` members in the range.
+        They remain visible until then, so use `cut` instead unless the names will never be used again.
+
+        With `linked`, the sweep also deletes each member's counterpart under the prefix `links`, which the caller must
+        hide until then. Both are subtracted from the table's count immediately.
         """
         assert self._members is None
         self._cuts = self._cuts or self._cuts_of(None)
@@ -440,12 +450,12 @@ class Table:
         self.is_changed = True
 
     def drop(self, name: bytes) -> None:
-        """Delete a linked member that waits for the sweep, if there is one with this name."""
+        """Delete a linked member that is awaiting the sweep, if it exists, without changing the count."""
         if self.delete(name):
             self.count += 1
 
     def tag(self, name: bytes) -> bytes:
-        """Return bytes that stay the same as long as the member is there, and differ as soon as it is cut."""
+        """Return a tag that is constant while the member exists, and changes when it is cut."""
         return b"" if self._cuts is None else self._cuts.tag(place_of(name))
 
     def _cuts_of(self, parts: Parts | None) -> Cuts:
@@ -454,15 +464,15 @@ class Table:
     # --- saving -------------------------------------------------------------------------------------------------------
 
     def stored(self, allowance: Allowance, counted_end: bytes = b"", counted: int = 0) -> dict[bytes, bytes] | Large:
-        """Return what the key's record holds of the table. A table that has become too large gets its own records.
+        """Return the value to store in the key's record, first converting an oversized small table to a large one.
 
-        With `counted_end`, a large table gets an index of the names before it, of which there are `counted`.
+        With `index_end`, a large table gets a count index over the `index_count` names before it.
         """
         members = self._members
         if members is not None:
             if len(members) <= SMALL_MEMBERS_MAX and _size_bytes(members) <= SMALL_BYTES_MAX:
                 return members
-            self._view.spend(0, _size_bytes(members))  # many members may have shared one large value so far
+            self._view.spend(0, _size_bytes(members))  # in memory, many members may have shared one large value
             self._id = self._view.new_id()
             self._prefix = members_of(self._root, self._id)
             for name, value in members.items():
@@ -472,7 +482,7 @@ class Table:
         if counted_end and self._counts is None:
             places = self._view.work.sorted(place_of(name) for name in paced(members or (), 1) if name < counted_end)
             self.begin_counts(counted_end, counted, len(places), places.__getitem__)
-        if self._counts is None and self._cuts is None:  # the shorter form
+        if self._counts is None and self._cuts is None:  # omit the optional fields
             return cast(Large, (self._id, self.count, self._low))
         top = None if self._counts is None else self._counts.save(allowance, self._bucket)
         return Large(self._id, self.count, self._low, top, None if self._cuts is None else self._cuts.stored())
@@ -486,19 +496,19 @@ class Table:
 
 
 def members_of(root: bytes, table_id: bytes) -> bytes:
-    """Return the beginning of the keys of all member records of a table."""
+    """Return the common key prefix of a table's member records."""
     return root + b"*members/" + table_id
 
 
 def place_of(name: bytes) -> bytes:
-    """Return the end of the key of a member's record."""
+    """Return the record key suffix for a member name, which is truncated and hashed if it is too long."""
     if len(name) <= NAME_BYTES_MAX:
         return name
     return name[:_CUT_BYTES] + blake2b(name, digest_size=_HASH_BYTES).digest()
 
 
 def member_of(place: bytes, value: bytes) -> tuple[bytes, bytes]:
-    """Return the name and the value of a member."""
+    """Return a member's full name and value, given its record key suffix and record value."""
     if len(place) <= NAME_BYTES_MAX:
         return place, value
     end = _rest_bytes(value)
@@ -506,7 +516,7 @@ def member_of(place: bytes, value: bytes) -> tuple[bytes, bytes]:
 
 
 def _rest_bytes(value: bytes) -> int:
-    """Return where the value of a member with a long name begins in its record."""
+    """Return the offset of the value in the record of a member with a truncated name."""
     return 4 + int.from_bytes(value[:4], "big")
 
 

@@ -1,4 +1,4 @@
-"""The records as the commands see them."""
+"""The interface through which commands access records."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ STEP_US = 10
 
 
 class View(Protocol):
-    """The records of the store during one request, with the changes of the request so far."""
+    """The store's records during one request, including the request's own writes."""
 
     work: Work
-    """Counts all that the request does. Keys, members, records and arguments count by themselves when they are used."""
+    """The request's work meter. Access to keys, members, records and arguments is charged automatically."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a record, or None."""
@@ -23,25 +23,25 @@ class View(Protocol):
         """Return the revision at which the record was last written before this request, or 0 if there was none."""
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Yield (key, value) in `[start, end)`, in order. Do not change the records of the range meanwhile."""
+        """Yield (key, value) in `[start, end)`, in order. Do not modify the range while iterating."""
 
     def put(self, key: bytes, value: bytes) -> None: ...
 
     def delete(self, key: bytes) -> None:
-        """Delete a record. It must be there."""
+        """Delete a record, which must exist."""
 
     def new_id(self) -> bytes:
-        """Return 12 bytes that no earlier call has returned, in this store."""
+        """Return a 12-byte id that is unique within the store."""
 
     def spend(self, steps: int, size_bytes: int = 0) -> None:
-        """Count work and memory like records that are scanned. A step takes `STEP_US`, and also counts in `work`.
+        """Charge the request as if it had scanned `steps` records totalling `size_bytes`.
 
-        If the request has needed too much, this raises an error that ends the whole request.
+        Each step also adds `STEP_US` to `work`. Exceeding the budget raises an error that aborts the whole request.
         """
 
 
-class TimeNotCommitted(Exception):  # it says what is missing
-    """A key has expired by the clock, but no log entry has this time yet.
+class TimeNotCommitted(Exception):
+    """A read depends on a time that is not yet in the log, so it must be retried through the log.
 
-    If the read hid the key, another node could show it again. So the request has to go through the log.
+    For example, if a read hid a key that had expired only by the local clock, another node could show it again.
     """
