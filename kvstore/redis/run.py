@@ -29,67 +29,67 @@ from kvstore.redis.commands import (  # noqa: F401  # imported to register their
 )
 from kvstore.redis.commands.streams import entries, stream_groups, stream_info, stream_reads  # noqa: F401  # as above
 from kvstore.redis.internal import copies, expiry, waiting  # noqa: F401  # as above
-from kvstore.redis.protocol.errors import CommandError, RequestRefused, wrong_count
+from kvstore.redis.protocol.errors import CommandError, RequestRefused, wrong_arity
 from kvstore.redis.protocol.reply import Reply
-from kvstore.redis.storage.database import Shared
+from kvstore.redis.storage.database import SharedState
 
-_SHOWN_BYTES_MAX = 128
+_PREVIEW_BYTES_MAX = 128
 # The base cost of a command, including its reply.
 _COMMAND_US = 8
 # The cost of a short command including its arguments. Keys, members and records are charged separately.
 _SHORT_COMMAND_US = 4
 
 
-def find(args: Args, *, is_hidden: bool = False) -> Command:
+def find_command(args: Args, *, is_hidden: bool = False) -> Command:
     """Look up the command `args[0]`. Raises `CommandError` if it is unknown or hidden, or the arity is wrong."""
-    found = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper())
-    if found is None or is_hidden:
-        shown = b""
-        for argument in args[1:_SHOWN_BYTES_MAX]:
-            if len(shown) >= _SHOWN_BYTES_MAX:
+    command = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper())
+    if command is None or is_hidden:
+        preview = b""
+        for argument in args[1:_PREVIEW_BYTES_MAX]:
+            if len(preview) >= _PREVIEW_BYTES_MAX:
                 break
-            shown += b"'%b' " % argument[: _SHOWN_BYTES_MAX - len(shown)]
-        text = b"ERR unknown command '%b', with args beginning with: %b" % (args[0][:_SHOWN_BYTES_MAX], shown)
+            preview += b"'%b' " % argument[: _PREVIEW_BYTES_MAX - len(preview)]
+        text = b"ERR unknown command '%b', with args beginning with: %b" % (args[0][:_PREVIEW_BYTES_MAX], preview)
         raise CommandError(text.decode(errors="surrogateescape"))
-    if not found.accepts(args):
-        raise wrong_count(found.name)
-    return found
+    if not command.accepts(args):
+        raise wrong_arity(command.name)
+    return command
 
 
-def find_public(args: Args) -> Command:
+def find_public_command(args: Args) -> Command:
     """Look up a command like `find_command`, but treat internal commands (which start with `_`) as unknown."""
-    return find(args, is_hidden=args[0][:1] == b"_")
+    return find_command(args, is_hidden=args[0][:1] == b"_")
 
 
-def run_one(shared: Shared, args: Args) -> Reply:
+def run_one(shared: SharedState, args: Args) -> Reply:
     """Run a command on the selected database and return its reply. A `CommandError` is returned, not raised."""
     database, work = shared.selected, shared.view.work
     try:
-        found, count = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper()), len(args)
+        command, count = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper()), len(args)
         # Fast path for the common case, which inlines the checks of the other branch.
         if (
-            found is not None
-            and (count == found.count or 0 < -found.count <= count <= PREPAID_ARGS_MAX)
-            and (shared.writes or not found.writes)
+            command is not None
+            and (count == command.count or 0 < -command.count <= count <= PREPAID_ARGS_MAX)
+            and (shared.writes or not command.writes)
         ):
             work.spend(_SHORT_COMMAND_US if count <= SHORT_ARGS_MAX else _COMMAND_US + ARG_US * (count - 1))
-            reply = found.run(database, args[1:])
+            reply = command.run(database, args[1:])
         else:
             work.spend(_COMMAND_US)
-            found = find(args)
-            if found.writes and not shared.writes:
-                raise RequestRefused(f"ERR {found.name} writes, and this is a read")
-            reply = found.run(database, meter_args(args[1:], work))
+            command = find_command(args)
+            if command.writes and not shared.writes:
+                raise RequestRefused(f"ERR {command.name} writes, and this is a read")
+            reply = command.run(database, meter_args(args[1:], work))
     except CommandError as error:
         reply = error
     else:
-        if found.writes:
-            shared.has_written()
-    database.settle()
+        if command.writes:
+            shared.advance_seed()
+    database.finish_command()
     return reply
 
 
-def run_all(shared: Shared, commands: Sequence[Args]) -> Iterator[Reply]:
+def run_all(shared: SharedState, commands: Sequence[Args]) -> Iterator[Reply]:
     """Run commands in order and yield their replies, then save their changes.
 
     As in Redis, a failed command does not stop the following ones.

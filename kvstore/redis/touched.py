@@ -14,7 +14,7 @@ from kvstore.redis.protocol.errors import RequestRefused
 from kvstore.redis.storage.database import MESSAGES
 
 
-class Touched(Struct, frozen=True):
+class RecordAccess(Struct, frozen=True):
     """A record, or a range if `end` is not None."""
 
     start: bytes
@@ -22,7 +22,7 @@ class Touched(Struct, frozen=True):
     is_written: bool
 
 
-def touched(root: bytes, database: int, commands: Iterable[Args]) -> Iterator[Touched]:
+def touched_records(root: bytes, database: int, commands: Iterable[Args]) -> Iterator[RecordAccess]:
     """Yield the records that the commands access, skipping invalid commands.
 
     A command without key arguments, such as KEYS, accesses its whole database. A key's auxiliary records, such as its
@@ -33,21 +33,21 @@ def touched(root: bytes, database: int, commands: Iterable[Args]) -> Iterator[To
         if command is None or not command.accepts(args):
             continue
         if command.name == "PUBLISH":
-            yield Touched(root + MESSAGES, None, True)
+            yield RecordAccess(root + MESSAGES, None, True)
             continue
-        if command.name in _ELSEWHERE:
+        if command.name in _CROSS_DATABASE_COMMANDS:
             if command.name == "SELECT" and args[1].isdigit():
                 if args[1] in _DATABASES:  # `SELECT 01` fails and leaves the selection unchanged
                     database = int(args[1])
                 continue
-            yield Touched(root, prefix_end(root), command.writes)
+            yield RecordAccess(root, prefix_end(root), command.writes)
             continue
         prefix = root + b"%d/" % database
         keys = command.keys.extract(args)
         for key in keys:
-            yield Touched(prefix + key, None, command.writes)
-        if not keys and command.name not in _NOTHING:
-            yield Touched(prefix, prefix_end(prefix), command.writes)
+            yield RecordAccess(prefix + key, None, command.writes)
+        if not keys and command.name not in _KEYLESS_COMMANDS:
+            yield RecordAccess(prefix, prefix_end(prefix), command.writes)
 
 
 def written_records(root: bytes, block: Block) -> Iterator[bytes]:
@@ -63,13 +63,13 @@ def written_records(root: bytes, block: Block) -> Iterator[bytes]:
                 with suppress(RequestRefused):  # the block will be rejected, so it writes nothing
                     yield from effects.unpack(args[1]).written
             continue
-        if command.keys is ONE_KEY and command.writes and command.name not in _ELSEWHERE:  # most commands
+        if command.keys is ONE_KEY and command.writes and command.name not in _CROSS_DATABASE_COMMANDS:  # most commands
             yield prefix + args[1]
         elif command.name == "SELECT" and args[1] in _DATABASES:
             prefix = root + args[1] + b"/"
         elif command.writes:
             for key in command.keys.extract(args):
-                if command.name in _ELSEWHERE:
+                if command.name in _CROSS_DATABASE_COMMANDS:
                     yield from [root + b"%d/%b" % (number, key) for number in range(DATABASES)]
                 else:
                     yield prefix + key
@@ -77,7 +77,7 @@ def written_records(root: bytes, block: Block) -> Iterator[bytes]:
 
 _DATABASES = frozenset(b"%d" % number for number in range(DATABASES))
 # Commands that may access a database other than the selected one.
-_ELSEWHERE = frozenset(
+_CROSS_DATABASE_COMMANDS = frozenset(
     {"SELECT", "COPY", "MOVE", "FLUSHALL", "_EXPIRE", "_FLUSHALL", "_NEXT_CHORE", "_SET_EVENTS", "_SWEEP"}
 )
-_NOTHING = frozenset({"TIME", "PING", "ECHO", "_GET_EVENTS", "_RECORDS", "_CHANGES"})
+_KEYLESS_COMMANDS = frozenset({"TIME", "PING", "ECHO", "_GET_EVENTS", "_RECORDS", "_CHANGES"})

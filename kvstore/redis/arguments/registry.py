@@ -12,7 +12,7 @@ from typing import overload
 from msgspec import Struct
 
 from kvstore.protocol.model import EFFECTS
-from kvstore.redis.protocol.errors import CommandError, wrong_count
+from kvstore.redis.protocol.errors import CommandError, wrong_arity
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Database
 from kvstore.work import Work
@@ -166,7 +166,7 @@ def find_subcommand(name: str, args: Args, subcommands: Mapping[bytes, tuple[int
     if handler is None:
         raise CommandError(f"ERR unknown subcommand '{_subcommand_name(args)}'. Try {name} HELP.")
     if len(args) + 1 != arity and (arity > 0 or len(args) + 1 < -arity):
-        raise wrong_count(f"{name}|{args[0].decode()}")
+        raise wrong_arity(f"{name}|{args[0].decode()}")
     return handler
 
 

@@ -14,7 +14,7 @@ from msgspec import Struct
 from kvstore.redis.arguments.patterns import build_matcher
 from kvstore.redis.arguments.registry import Args
 from kvstore.redis.protocol.errors import CommandError, syntax_error
-from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.numbers import parse_int
 from kvstore.redis.storage.view import View
 
 _DEFAULT_COUNT = 10
@@ -50,7 +50,7 @@ def parse_scan_options(view: View, args: Args) -> ScanOptions:
         if value is None:
             raise syntax_error()
         if option.upper() == b"COUNT":
-            count = integer(value)
+            count = parse_int(value)
             if count < 1:
                 raise syntax_error()
         elif option.upper() == b"MATCH":

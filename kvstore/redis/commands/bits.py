@@ -13,7 +13,7 @@ from kvstore.redis.arguments.registry import Args, KeySpec, command
 from kvstore.redis.commands.keys import delete
 from kvstore.redis.commands.strings import clamp_range, get_string
 from kvstore.redis.protocol.errors import CommandError, syntax_error
-from kvstore.redis.protocol.numbers import integer, natural
+from kvstore.redis.protocol.numbers import parse_int, parse_unsigned
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import STRING_BYTES_MAX, Database, Kind, value_too_long
 from kvstore.work import paced
@@ -28,7 +28,7 @@ _OPERATORS = {b"AND": operator.and_, b"OR": operator.or_, b"XOR": operator.xor}
 
 
 def _parse_offset(text: bytes, unit_bits: int = 1) -> int:
-    offset = natural(text, _BAD_OFFSET) * unit_bits
+    offset = parse_unsigned(text, _BAD_OFFSET) * unit_bits
     if offset >= _OFFSET_END:
         raise CommandError(_BAD_OFFSET)
     return offset
@@ -99,7 +99,7 @@ def _parse_operations(args: Args) -> list[_FieldOperation]:
             )
         width = int(encoding[1:])
         start = _parse_offset(offset[1:], width) if offset.startswith(b"#") else _parse_offset(offset)
-        operand = 0 if action == b"GET" else integer(values[2])
+        operand = 0 if action == b"GET" else parse_int(values[2])
         operations.append(_FieldOperation(action, start, start + width, operand, encoding.startswith(b"i"), overflow))
     return operations
 
@@ -113,7 +113,7 @@ def _apply_operations(db: Database, name: bytes, operations: list[_FieldOperatio
     value = bytearray(old.ljust(size_bytes, b"\0"))
     results = [operation.run(value) for operation in db.shared.view.work.each(operations, 5)]
     if value != old:
-        db.make(name, Kind.STRING).set_value(bytes(value))
+        db.get_or_create(name, Kind.STRING).set_value(bytes(value))
         db.notify("$", "setbit", name)
     return results
 
@@ -171,7 +171,7 @@ def bitcount(db: Database, args: Args) -> Reply:
         return 0
     if len(args) not in (1, 3, 4):
         raise syntax_error()
-    first, last = map(integer, args[1:3] or (b"0", b"-1"))
+    first, last = map(parse_int, args[1:3] or (b"0", b"-1"))
     if last < first < 0:
         return 0
     return _read_bits(value, *_bit_range(db, value, first, last, _parse_unit_bits(args[3:]))).bit_count()
@@ -179,7 +179,7 @@ def bitcount(db: Database, args: Args) -> Reply:
 
 @command("BITPOS", -3)
 def bitpos(db: Database, args: Args) -> Reply:
-    bit = integer(args[1])
+    bit = parse_int(args[1])
     if bit not in (0, 1):
         raise CommandError("ERR The bit argument must be 1 or 0.")
     value = get_string(db, args[0])
@@ -187,8 +187,8 @@ def bitpos(db: Database, args: Args) -> Reply:
         return -1 if bit else 0
     if len(args) > 5:
         raise syntax_error()
-    first, unit_bits, has_last = integer(args[2]) if len(args) > 2 else 0, _parse_unit_bits(args[4:]), len(args) > 3
-    start, end = _bit_range(db, value, first, integer(args[3]) if has_last else -1, unit_bits)
+    first, unit_bits, has_last = parse_int(args[2]) if len(args) > 2 else 0, _parse_unit_bits(args[4:]), len(args) > 3
+    start, end = _bit_range(db, value, first, parse_int(args[3]) if has_last else -1, unit_bits)
     matching_bits = _read_bits(value, start, end) ^ (0 if bit else (1 << end - start) - 1)
     if matching_bits:
         return end - matching_bits.bit_length()

@@ -13,10 +13,10 @@ from msgspec import Struct
 from kvstore.redis.arguments.registry import TWO_KEYS, Args, KeySpec, command, meter_args
 from kvstore.redis.commands.sorted_sets import zadd
 from kvstore.redis.protocol.errors import CommandError, syntax_error
-from kvstore.redis.protocol.numbers import FixedPoint, integer
-from kvstore.redis.protocol.reply import NO_LIST, Reply
+from kvstore.redis.protocol.numbers import FixedPoint, parse_int
+from kvstore.redis.protocol.reply import NULL_ARRAY, Reply
 from kvstore.redis.storage.database import Database, Key, Kind
-from kvstore.redis.storage.scores import SCORE, pack, read_score, scan, score_of, store, unpack
+from kvstore.redis.storage.scores import SCORE, get_score, pack, parse_score, scan, store, unpack
 from kvstore.work import paced
 
 _UNITS_M = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
@@ -154,7 +154,7 @@ def _interleave(column: int, row: int) -> int:
 
 
 def _parse_point(args: Args) -> Point:
-    longitude, latitude = map(read_score, args)
+    longitude, latitude = map(parse_score, args)
     if abs(longitude) > LONGITUDE_MAX or abs(latitude) > LATITUDE_MAX:
         raise CommandError(f"ERR invalid longitude,latitude pair {longitude:f},{latitude:f}")
     return Point(longitude, latitude)
@@ -167,7 +167,7 @@ def _parse_unit_m(text: bytes) -> float:
 
 
 def _get_point(key: Key | None, member: bytes) -> Point | None:
-    score = score_of(key, member)
+    score = get_score(key, member)
     return None if score is None else decode_geohash(int(score) if math.isfinite(score) else 0)
 
 
@@ -195,7 +195,7 @@ def _get_points(db: Database, args: Args) -> list[Point | None]:
 
 @command("GEOPOS", -2)
 def geopos(db: Database, args: Args) -> Reply:
-    return [NO_LIST if point is None else list(map(FixedPoint, point)) for point in paced(_get_points(db, args), 1)]
+    return [NULL_ARRAY if point is None else list(map(FixedPoint, point)) for point in paced(_get_points(db, args), 1)]
 
 
 @command("GEOHASH", -2)
@@ -248,13 +248,13 @@ class _Search(Struct):
                 raise CommandError("ERR could not decode requested zset member")
             self.centre = centre
         elif option == b"BYRADIUS":
-            radius = read_score(values[0], "ERR need numeric radius")
+            radius = parse_score(values[0], "ERR need numeric radius")
             self._set_extent(radius, radius, values[1], "radius")
         elif option == b"BYBOX":
-            width, height = map(read_score, values, ("ERR need numeric width", "ERR need numeric height"))
+            width, height = map(parse_score, values, ("ERR need numeric width", "ERR need numeric height"))
             self._set_extent(width / 2, height / 2, values[2], "height or width")
         elif option == b"COUNT":
-            self.count = integer(values[0])
+            self.count = parse_int(values[0])
             if self.count <= 0:
                 raise CommandError("ERR COUNT must be > 0")
         elif option in (b"ASC", b"DESC"):

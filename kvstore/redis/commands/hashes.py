@@ -8,8 +8,8 @@ from itertools import islice
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.redis.arguments.registry import Args, command
 from kvstore.redis.arguments.scans import paginate, parse_scan_options
-from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_count
-from kvstore.redis.protocol.numbers import decimal_sum, integer, random_count, real
+from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_arity
+from kvstore.redis.protocol.numbers import decimal_sum, parse_float, parse_int, parse_sample_count
 from kvstore.redis.protocol.reply import Pairs, Reply
 from kvstore.redis.storage.database import Database, Kind
 from kvstore.redis.storage.table import Table
@@ -76,7 +76,7 @@ def hrandfield(db: Database, args: Args) -> Reply:
     if len(args) == 1:
         table = _find_table(db, args[0])
         return None if table is None else table.choose(db.shared.random())[0]
-    count, with_values = random_count(args[1]), len(args) > 2
+    count, with_values = parse_sample_count(args[1]), len(args) > 2
     if len(args) > 3 or (with_values and args[2].upper() != b"WITHVALUES"):
         raise syntax_error()
     if with_values and abs(count) > INT64_MAX // 2:
@@ -120,8 +120,8 @@ def scan_members(db: Database, args: Args, kind: Kind) -> tuple[bytes, list[tupl
 def _set_fields(db: Database, command_name: str, args: Args) -> int:
     """Set fields, and return how many of them are new."""
     if not len(args) % 2:
-        raise wrong_count(command_name)
-    table = db.make(args[0], Kind.HASH).table
+        raise wrong_arity(command_name)
+    table = db.get_or_create(args[0], Kind.HASH).table
     count = 0
     for index in range(1, len(args), 2):
         count += table.put(args[index], args[index + 1])
@@ -142,7 +142,7 @@ def hmset(db: Database, args: Args) -> Reply:
 
 @command("HSETNX", 4, writes=True)
 def hsetnx(db: Database, args: Args) -> Reply:
-    table = db.make(args[0], Kind.HASH).table
+    table = db.get_or_create(args[0], Kind.HASH).table
     if table.get(args[1]) is not None:
         return 0
     table.put(args[1], args[2])
@@ -164,11 +164,11 @@ def hdel(db: Database, args: Args) -> Reply:
 
 @command("HINCRBY", 4, writes=True)
 def hincrby(db: Database, args: Args) -> Reply:
-    increment = integer(args[2])
-    table = db.make(args[0], Kind.HASH).table
+    increment = parse_int(args[2])
+    table = db.get_or_create(args[0], Kind.HASH).table
     old = table.get(args[1])
     try:
-        total = increment if old is None else integer(old) + increment
+        total = increment if old is None else parse_int(old) + increment
     except CommandError:
         raise CommandError("ERR hash value is not an integer") from None
     if not INT64_MIN <= total <= INT64_MAX:
@@ -180,13 +180,13 @@ def hincrby(db: Database, args: Args) -> Reply:
 
 @command("HINCRBYFLOAT", 4, writes=True)
 def hincrbyfloat(db: Database, args: Args) -> Reply:
-    if math.isinf(real(args[2])):
+    if math.isinf(parse_float(args[2])):
         raise CommandError("ERR value is NaN or Infinity")
-    table = db.make(args[0], Kind.HASH).table
+    table = db.get_or_create(args[0], Kind.HASH).table
     old = table.get(args[1])
     if old is None:
         old = b"0"
-    real(old, "ERR hash value is not a float")
+    parse_float(old, "ERR hash value is not a float")
     total = decimal_sum(old, args[2])
     table.put(args[1], total)
     db.notify("h", "hincrbyfloat", args[0])

@@ -145,7 +145,7 @@ def _store_registers(db: Database, name: bytes, registers: bytes) -> None:
 
 
 def _set_value(db: Database, name: bytes, value: bytes) -> None:
-    db.make(name, Kind.STRING).set_value(value)
+    db.get_or_create(name, Kind.STRING).set_value(value)
     db.notify("$", "pfadd", name)
 
 

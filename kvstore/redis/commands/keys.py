@@ -13,7 +13,7 @@ from kvstore.redis.arguments.scans import paginate, parse_scan_options
 from kvstore.redis.arguments.times import parse_signed_deadline
 from kvstore.redis.commands.streams import stream_groups
 from kvstore.redis.protocol.errors import CommandError, no_such_key, syntax_error
-from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.numbers import parse_int
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage import scores
 from kvstore.redis.storage.database import KEY_NAME_BYTES_MAX, Database, Kind, key_too_long
@@ -211,7 +211,7 @@ def copy(db: Database, args: Args) -> Reply:
     new_key.set_info(key.info)
     new_key.expire_at(key.deadline_ms)
     target.notify("g", "copy_to", args[1])
-    target.settle()
+    target.finish_command()
     return 1
 
 
@@ -233,7 +233,7 @@ def select(db: Database, args: Args) -> Reply:
 
 def parse_database_number(text: bytes) -> int:
     """Parse a database number. Raises `CommandError` unless it is between 0 and 15."""
-    number = integer(text)
+    number = parse_int(text)
     if not 0 <= number < DATABASES:
         raise CommandError("ERR DB index is out of range")
     return number
@@ -321,7 +321,7 @@ def _flush(databases: Sequence[Database], limit: int = sys.maxsize) -> bool:
     is_batched = limit <= FLUSH_BATCH_MAX
     for db in databases:
         sizes = ((key.name, len(key.name) + len(key.value)) for key in db.scan())
-        batch, has_more = db.shared.portion(sizes, limit, lambda item: item[1] if is_batched else 0)
+        batch, has_more = db.shared.take_batch(sizes, limit, lambda item: item[1] if is_batched else 0)
         names = [name for name, _ in batch]
         for name in names:
             key = db.find(name)

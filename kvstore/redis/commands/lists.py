@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from kvstore.redis.arguments.registry import ALL_BUT_LAST, TWO_KEYS, Args, KeySpec, command
 from kvstore.redis.arguments.times import parse_timeout, parse_trailing_timeout
-from kvstore.redis.protocol.errors import CommandError, no_such_key, syntax_error, wrong_count
-from kvstore.redis.protocol.numbers import integer, natural
-from kvstore.redis.protocol.reply import NO_LIST, Reply
+from kvstore.redis.protocol.errors import CommandError, no_such_key, syntax_error, wrong_arity
+from kvstore.redis.protocol.numbers import parse_int, parse_unsigned
+from kvstore.redis.protocol.reply import NULL_ARRAY, Reply
 from kvstore.redis.storage.database import Database, Key, Kind
-from kvstore.redis.storage.elements import insert, keep, members, names, pop, push, remove, scan
+from kvstore.redis.storage.elements import insert, pop, push, remove, scan, slice_members, slice_names, trim
 
 
 def _is_left(side: bytes) -> bool:
@@ -40,12 +40,12 @@ def _push(db: Database, key: Key, elements: Args, *, is_left: bool) -> int:
 
 @command("LPUSH", -3, writes=True)
 def lpush(db: Database, args: Args) -> Reply:
-    return _push(db, db.make(args[0], Kind.LIST), args[1:], is_left=True)
+    return _push(db, db.get_or_create(args[0], Kind.LIST), args[1:], is_left=True)
 
 
 @command("RPUSH", -3, writes=True)
 def rpush(db: Database, args: Args) -> Reply:
-    return _push(db, db.make(args[0], Kind.LIST), args[1:], is_left=False)
+    return _push(db, db.get_or_create(args[0], Kind.LIST), args[1:], is_left=False)
 
 
 @command("LPUSHX", -3, writes=True)
@@ -80,21 +80,21 @@ def _pop_many(db: Database, key: Key, count: int, *, is_left: bool) -> list[byte
     popped_range, remaining_range = (
         ((0, count), (count, size)) if is_left else ((size - count, size), (0, size - count))
     )
-    elements = [element for _, element in members(key, *popped_range)]
+    elements = [element for _, element in slice_members(key, *popped_range)]
     db.notify("l", "lpop" if is_left else "rpop", key.name)
-    keep(db, key, *remaining_range)
+    trim(db, key, *remaining_range)
     return elements if is_left else elements[::-1]
 
 
 def _pop_command(db: Database, args: Args, *, is_left: bool) -> Reply:
     if len(args) > 2:
-        raise wrong_count("lpop" if is_left else "rpop")
+        raise wrong_arity("lpop" if is_left else "rpop")
     if len(args) == 1:
         key = db.find(args[0], Kind.LIST)
         return None if key is None else _pop(db, key, is_left=is_left)
-    count = natural(args[1], "ERR value is out of range, must be positive")
+    count = parse_unsigned(args[1], "ERR value is out of range, must be positive")
     key = db.find(args[0], Kind.LIST)
-    return NO_LIST if key is None else _pop_many(db, key, count, is_left=is_left)
+    return NULL_ARRAY if key is None else _pop_many(db, key, count, is_left=is_left)
 
 
 @command("LPOP", -2, writes=True)
@@ -113,7 +113,7 @@ def _pop_first_nonempty(db: Database, args: Args, *, is_left: bool) -> Reply:
         key = db.find(name, Kind.LIST)
         if key is not None:
             return [name, _pop(db, key, is_left=is_left)]
-    return NO_LIST
+    return NULL_ARRAY
 
 
 @command("BLPOP", -3, ALL_BUT_LAST, writes=True, waits=parse_trailing_timeout)
@@ -127,13 +127,13 @@ def brpop(db: Database, args: Args) -> Reply:
 
 
 def _multi_pop(db: Database, args: Args, timeout_arg: bytes = b"0") -> Reply:
-    key_count = natural(args[0], "ERR numkeys should be greater than 0", 1)
+    key_count = parse_unsigned(args[0], "ERR numkeys should be greater than 0", 1)
     if len(args) < key_count + 2:
         raise syntax_error()
     is_left = _is_left(args[key_count + 1])
     count, options = 1, args[key_count + 2 :]
     if len(options) > 1 and options[0].upper() == b"COUNT":
-        count, options = natural(options[1], "ERR count should be greater than 0", 1), options[2:]
+        count, options = parse_unsigned(options[1], "ERR count should be greater than 0", 1), options[2:]
     if options:
         raise syntax_error()
     parse_timeout(timeout_arg)
@@ -141,7 +141,7 @@ def _multi_pop(db: Database, args: Args, timeout_arg: bytes = b"0") -> Reply:
         key = db.find(name, Kind.LIST)
         if key is not None:
             return [name, _pop_many(db, key, count, is_left=is_left)]
-    return NO_LIST
+    return NULL_ARRAY
 
 
 @command("LMPOP", -4, KeySpec(counted_at=1), writes=True)
@@ -161,7 +161,7 @@ def _move(db: Database, source: bytes, target: bytes, *, from_left: bool, to_lef
     key = db.find(source, Kind.LIST)
     if key is None:
         return None
-    target_key = db.make(target, Kind.LIST)
+    target_key = db.get_or_create(target, Kind.LIST)
     element = pop(key, is_left=from_left)
     _push(db, target_key, [element], is_left=to_left)
     db.notify("l", "lpop" if from_left else "rpop", source)  # Redis emits this event after the push
@@ -202,18 +202,18 @@ def llen(db: Database, args: Args) -> Reply:
 
 @command("LRANGE", 4)
 def lrange(db: Database, args: Args) -> Reply:
-    first, last = integer(args[1]), integer(args[2])
+    first, last = parse_int(args[1]), parse_int(args[2])
     key = db.find(args[0], Kind.LIST)
-    return [] if key is None else [element for _, element in members(key, *_index_range(key, first, last))]
+    return [] if key is None else [element for _, element in slice_members(key, *_index_range(key, first, last))]
 
 
 def _name_at(key: Key, text: bytes) -> bytes | None:
     """Return the member name at an index, or None if the index is out of range."""
-    index = integer(text)
+    index = parse_int(text)
     count = key.table.count
     if index < 0:
         index += count
-    return names(key, index, index + 1)[0] if 0 <= index < count else None
+    return slice_names(key, index, index + 1)[0] if 0 <= index < count else None
 
 
 @command("LINDEX", 3)
@@ -230,16 +230,16 @@ def lpos(db: Database, args: Args) -> Reply:
     for argument in options:
         option, value = argument.upper(), next(options, None)
         if option == b"RANK" and value is not None:
-            rank = integer(value)
+            rank = parse_int(value)
             if not rank:
                 raise CommandError(
                     "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use "
                     "negative to start from the end of the list"
                 )
         elif option == b"COUNT" and value is not None:
-            count = natural(value, "ERR COUNT can't be negative")
+            count = parse_unsigned(value, "ERR COUNT can't be negative")
         elif option == b"MAXLEN" and value is not None:
-            maxlen = natural(value, "ERR MAXLEN can't be negative")
+            maxlen = parse_unsigned(value, "ERR MAXLEN can't be negative")
         else:
             raise syntax_error()
     key = db.find(args[0], Kind.LIST)
@@ -301,7 +301,7 @@ def linsert(db: Database, args: Args) -> Reply:
 
 @command("LREM", 4, writes=True)
 def lrem(db: Database, args: Args) -> Reply:
-    count = integer(args[1])
+    count = parse_int(args[1])
     key = db.find(args[0], Kind.LIST)
     removed = 0 if key is None else remove(db, key, args[2], count)
     if removed:
@@ -311,9 +311,9 @@ def lrem(db: Database, args: Args) -> Reply:
 
 @command("LTRIM", 4, writes=True)
 def ltrim(db: Database, args: Args) -> Reply:
-    first, last = integer(args[1]), integer(args[2])
+    first, last = parse_int(args[1]), parse_int(args[2])
     key = db.find(args[0], Kind.LIST)
     if key is not None:
         db.notify("l", "ltrim", args[0])
-        keep(db, key, *_index_range(key, first, last))
+        trim(db, key, *_index_range(key, first, last))
     return "OK"

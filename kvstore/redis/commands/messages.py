@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.redis.arguments.registry import NO_KEYS, Args, command
-from kvstore.redis.protocol.errors import wrong_count
+from kvstore.redis.protocol.errors import wrong_arity
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Database
 
@@ -25,7 +25,7 @@ def set_events(db: Database, args: Args) -> Reply:
 @command("PING", -1, NO_KEYS)
 def ping(db: Database, args: Args) -> Reply:
     if len(args) > 1:
-        raise wrong_count("ping")
+        raise wrong_arity("ping")
     return args[0] if args else "PONG"
 
 

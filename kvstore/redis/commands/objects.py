@@ -7,7 +7,7 @@ from itertools import islice
 
 from kvstore.redis.arguments.registry import Args, CommandHandler, KeySpec, command, find_subcommand
 from kvstore.redis.protocol.errors import CommandError, syntax_error
-from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.numbers import parse_int
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Database, Key, Kind
 
@@ -28,7 +28,7 @@ def _encoding(key: Key) -> bytes:
     """Return the encoding that Redis would report for the key, which some applications check."""
     if key.kind == Kind.STRING:
         try:
-            integer(key.value)
+            parse_int(key.value)
         except CommandError:
             return b"embstr" if len(key.value) <= 44 else b"raw"
         return b"int"
@@ -75,7 +75,7 @@ def _memory_usage(db: Database, args: Args) -> Reply:
     if options:
         if len(options) != 2 or options[0].upper() != b"SAMPLES":
             raise syntax_error()
-        samples = integer(options[1])
+        samples = parse_int(options[1])
         if samples < 0:
             raise syntax_error()
     key = db.find(args[1])

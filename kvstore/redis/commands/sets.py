@@ -9,10 +9,10 @@ from kvstore.redis.arguments.registry import ALL_KEYS, TWO_KEYS, Args, KeySpec, 
 from kvstore.redis.commands.hashes import scan_members
 from kvstore.redis.commands.keys import delete
 from kvstore.redis.protocol.errors import CommandError, syntax_error
-from kvstore.redis.protocol.numbers import natural, random_count
+from kvstore.redis.protocol.numbers import parse_sample_count, parse_unsigned
 from kvstore.redis.protocol.reply import Members, Reply
 from kvstore.redis.storage.database import Database, Kind
-from kvstore.redis.storage.table import PASSED_PER_US, Table
+from kvstore.redis.storage.table import DICT_SLOTS_PER_US, Table
 
 
 def _find_table(db: Database, name: bytes) -> Table | None:
@@ -25,7 +25,7 @@ def _find_table(db: Database, name: bytes) -> Table | None:
 
 @command("SADD", -3, writes=True)
 def sadd(db: Database, args: Args) -> Reply:
-    table = db.make(args[0], Kind.SET).table
+    table = db.get_or_create(args[0], Kind.SET).table
     count = sum([_add(table, member) for member in args[1:]])
     if count:
         db.notify("s", "sadd", args[0])
@@ -81,7 +81,7 @@ def smove(db: Database, args: Args) -> Reply:
     source = _find_table(db, source_name)
     if source is None:
         return 0
-    target = db.make(target_name, Kind.SET).table
+    target = db.get_or_create(target_name, Kind.SET).table
     is_member = source.get(member) is not None
     if source is target or not is_member:
         return int(is_member)
@@ -104,7 +104,7 @@ def srandmember(db: Database, args: Args) -> Reply:
     if len(args) == 1:
         table = _find_table(db, args[0])
         return None if table is None else table.choose(db.shared.random())[0]
-    count = random_count(args[1])
+    count = parse_sample_count(args[1])
     table = _find_table(db, args[0])
     return [] if table is None else [member for member, _ in table.choose_many(count, db.shared.random)]
 
@@ -114,7 +114,7 @@ def spop(db: Database, args: Args) -> Reply:
     if len(args) > 2:
         raise syntax_error()
     if len(args) == 2:
-        return _pop_many(db, args[0], natural(args[1], "ERR value is out of range, must be positive"))
+        return _pop_many(db, args[0], parse_unsigned(args[1], "ERR value is out of range, must be positive"))
     table = _find_table(db, args[0])
     if table is None:
         return None
@@ -161,7 +161,7 @@ def _difference(db: Database, names: Args) -> Iterable[bytes]:
     """Return the members of the first set that are in none of the others."""
     first, *others = [_find_table(db, name) for name in names]
     remaining = {} if first is None else dict(first.items())
-    for table in db.shared.view.work.each(others, 1 + len(remaining) // PASSED_PER_US):
+    for table in db.shared.view.work.each(others, 1 + len(remaining) // DICT_SLOTS_PER_US):
         if table is None:
             continue
         if table.count < len(remaining):
@@ -218,7 +218,7 @@ def sdiffstore(db: Database, args: Args) -> Reply:
 
 @command("SINTERCARD", -3, KeySpec(counted_at=1))
 def sintercard(db: Database, args: Args) -> Reply:
-    count = natural(args[0], "ERR numkeys should be greater than 0")
+    count = parse_unsigned(args[0], "ERR numkeys should be greater than 0")
     if not count:
         raise CommandError("ERR numkeys should be greater than 0")
     if count > len(args) - 1:
@@ -229,5 +229,5 @@ def sintercard(db: Database, args: Args) -> Reply:
         value = next(options, None)
         if option.upper() != b"LIMIT" or value is None:
             raise syntax_error()
-        limit = natural(value, "ERR LIMIT can't be negative")
+        limit = parse_unsigned(value, "ERR LIMIT can't be negative")
     return sum(1 for _ in islice(_intersection(db, args[1 : 1 + count]), limit or None))

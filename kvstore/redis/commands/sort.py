@@ -10,11 +10,11 @@ from msgspec import Struct
 from kvstore.redis.arguments.registry import Args, KeySpec, command
 from kvstore.redis.commands.keys import delete
 from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_type
-from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.numbers import parse_int
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage import scores
 from kvstore.redis.storage.database import Database, Key, Kind
-from kvstore.redis.storage.elements import members, push
+from kvstore.redis.storage.elements import push, slice_members
 from kvstore.work import paced
 
 # How many values follow each option.
@@ -58,7 +58,7 @@ def _parse_query(options: Args, *, may_store: bool = True) -> _Query:
         if option == b"ALPHA":
             query.is_alpha = True
         elif option == b"LIMIT":
-            query.skipped, query.limit = max(0, integer(values[0])), integer(values[1])
+            query.skipped, query.limit = max(0, parse_int(values[0])), parse_int(values[1])
         elif option == b"BY":
             query.by = values[0]
             query.keeps_order |= b"*" not in query.by
@@ -132,9 +132,9 @@ def _run_query(db: Database, name: bytes, query: _Query) -> Sequence[bytes | Non
 def _elements(key: Key, start: int, stop: int) -> Iterable[bytes]:
     """Return the elements with an index in `[start, stop)`, or all members of an unordered set."""
     if key.kind == Kind.LIST:
-        return [element for _, element in members(key, start, stop)]
+        return [element for _, element in slice_members(key, start, stop)]
     if key.kind == Kind.SORTED_SET:
-        return [member for member, _ in scores.ranked(key, start, stop)]
+        return [member for member, _ in scores.slice_by_rank(key, start, stop)]
     return [member for member, _ in key.table.items()]
 
 
@@ -151,7 +151,7 @@ def _sort_by_weight(db: Database, elements: Iterable[bytes], query: _Query) -> l
         weight = get_weight(element) or b"0"
         work.spend(len(weight) // _DIGITS_PER_US)
         # As in Redis, leading whitespace is allowed but trailing whitespace is not.
-        score = scores.read_score(weight.lstrip(), "ERR One or more scores can't be converted into double")
+        score = scores.parse_score(weight.lstrip(), "ERR One or more scores can't be converted into double")
         return score, element
 
     work, sort_key = db.shared.view.work, alpha_key if query.is_alpha else numeric_key

@@ -13,39 +13,39 @@ from kvstore.redis.arguments.registry import ALL_BUT_LAST, TWO_KEYS, Args, KeySp
 from kvstore.redis.arguments.scans import paginate, parse_scan_options
 from kvstore.redis.arguments.times import parse_timeout, parse_trailing_timeout
 from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_type
-from kvstore.redis.protocol.numbers import integer, natural, random_count, real, write_real
-from kvstore.redis.protocol.reply import NO_LIST, Pairs, Reply
+from kvstore.redis.protocol.numbers import format_float, parse_float, parse_int, parse_sample_count, parse_unsigned
+from kvstore.redis.protocol.reply import NULL_ARRAY, Pairs, Reply
 from kvstore.redis.storage.database import Database, Key, Kind
 from kvstore.redis.storage.scores import (
     MEMBER,
     SCORE,
     SCORE_BYTES,
-    Scored,
-    by_name,
-    by_score,
+    ScoredMember,
     choose,
     count,
     count_between,
-    in_any_order,
+    get_packed_score,
+    get_score,
     is_stale,
     name_at,
     pack,
-    packed_of,
+    parse_score,
     pop,
     put,
     rank_of,
-    ranked,
-    read_score,
+    rank_range,
     remove,
     remove_between,
-    remove_run,
+    remove_consecutive,
     scan,
-    score_of,
-    span,
+    scan_by_member,
+    scan_unordered,
+    slice_by_rank,
     store,
+    to_score_range,
     unpack,
 )
-from kvstore.redis.storage.table import ALWAYS_FEW, PASSED_PER_US
+from kvstore.redis.storage.table import DICT_SLOTS_PER_US, SAFE_DELETE_COUNT
 from kvstore.work import paced
 
 _ZADD_OPTIONS = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
@@ -70,12 +70,12 @@ def zadd(db: Database, args: Args) -> Reply:
     if b"INCR" in options:
         if len(scores) > 1:
             raise CommandError("ERR INCR option supports a single increment-element pair")
-        return _increment_score(db, args[0], members[0], read_score(scores[0]), options)
-    packed = [pack(read_score(score)) for score in scores]
-    key = db.make(args[0], Kind.SORTED_SET)
+        return _increment_score(db, args[0], members[0], parse_score(scores[0]), options)
+    packed = [pack(parse_score(score)) for score in scores]
+    key = db.get_or_create(args[0], Kind.SORTED_SET)
     added = changed = 0
     for member, new in zip(members, packed, strict=True):
-        old = packed_of(key, member)
+        old = get_packed_score(key, member)
         if new != old and not _should_skip(options, old, new):
             put(key, member, new, old)
             added += old is None
@@ -94,13 +94,13 @@ def _should_skip(options: Set[bytes], old: bytes | None, new: bytes) -> bool:
 
 @command("ZINCRBY", 4, writes=True)
 def zincrby(db: Database, args: Args) -> Reply:
-    return _increment_score(db, args[0], args[2], read_score(args[1]), frozenset())
+    return _increment_score(db, args[0], args[2], parse_score(args[1]), frozenset())
 
 
 def _increment_score(db: Database, name: bytes, member: bytes, increment: float, options: Set[bytes]) -> float | None:
     """Increment a member's score and return the new score, or None if the options prevent the update."""
-    key = db.make(name, Kind.SORTED_SET)
-    old = packed_of(key, member)
+    key = db.get_or_create(name, Kind.SORTED_SET)
+    old = get_packed_score(key, member)
     if (b"XX" if old is None else b"NX") in options:
         return None
     score = increment if old is None else unpack(old) + increment
@@ -137,13 +137,13 @@ def zrem(db: Database, args: Args) -> Reply:
 
 @command("ZSCORE", 3)
 def zscore(db: Database, args: Args) -> Reply:
-    return score_of(db.find(args[0], Kind.SORTED_SET), args[1])
+    return get_score(db.find(args[0], Kind.SORTED_SET), args[1])
 
 
 @command("ZMSCORE", -3)
 def zmscore(db: Database, args: Args) -> Reply:
     key = db.find(args[0], Kind.SORTED_SET)
-    return [score_of(key, member) for member in args[1:]]
+    return [get_score(key, member) for member in args[1:]]
 
 
 @command("ZCARD", 2)
@@ -158,7 +158,7 @@ def zrandmember(db: Database, args: Args) -> Reply:
         if key is not None and key.table.was_cut:
             return choose(key, -1, db.shared.random)[0][0]
         return None if key is None else key.table.choose(db.shared.random(), MEMBER)[0][len(MEMBER) :]
-    sample_size, with_scores = random_count(args[1]), len(args) > 2
+    sample_size, with_scores = parse_sample_count(args[1]), len(args) > 2
     if len(args) > 3 or (with_scores and args[2].upper() != b"WITHSCORES"):
         raise syntax_error()
     if with_scores and abs(sample_size) > INT64_MAX // 2:
@@ -191,14 +191,14 @@ def zscan(db: Database, args: Args) -> Reply:
         values = ((name[len(MEMBER) :], candidates[name]) for name in names)
         scores = {member: value[:SCORE_BYTES] for member, value in values if not is_stale(key, member, value)}
     matches = [member for member in scores if options.fits(member)]
-    return [cursor, [part for member in matches for part in (member, write_real(unpack(scores[member])))]]
+    return [cursor, [part for member in matches for part in (member, format_float(unpack(scores[member])))]]
 
 
 # --- ranges: by rank, by score or lexicographic ---
 # Redis leaves lexicographic ranges unspecified unless all scores are equal. Here they work for any scores.
 
 _Bounds = tuple[bytes, bytes]
-_Selector = Callable[[Key], Iterable[Scored]]
+_Selector = Callable[[Key], Iterable[ScoredMember]]
 _RANK, _SCORE, _LEX = b"", b"BYSCORE", b"BYLEX"
 _AFTER_MEMBERS = b"u"
 
@@ -219,7 +219,7 @@ def _parse_score_range(low: bytes, high: bytes) -> _Bounds:
 
 def _parse_score_bound(text: bytes) -> bytes:
     number = text.removeprefix(b"(").lstrip() or b"0"  # Redis parses an empty string as 0
-    return pack(real(number, "ERR min or max is not a float"))
+    return pack(parse_float(number, "ERR min or max is not a float"))
 
 
 def _next_score(packed: bytes) -> bytes:
@@ -266,7 +266,7 @@ def _parse_selector(
         if option == b"WITHSCORES" and not stores:
             with_scores = True
         elif option == b"LIMIT" and len(numbers := list(islice(options, 2))) == 2:
-            offset, limit = integer(numbers[0]), integer(numbers[1])
+            offset, limit = parse_int(numbers[0]), parse_int(numbers[1])
         elif option == b"REV" and is_generic and not reverse:
             reverse = True
         elif option in (_SCORE, _LEX) and is_generic and by == _RANK:
@@ -278,8 +278,8 @@ def _parse_selector(
     if with_scores and by == _LEX:
         raise CommandError("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
     if by == _RANK:
-        first, last = integer(args[0]), integer(args[1])
-        return lambda key: ranked(key, *span(key, first, last), reverse=reverse), with_scores
+        first, last = parse_int(args[0]), parse_int(args[1])
+        return lambda key: slice_by_rank(key, *rank_range(key, first, last), reverse=reverse), with_scores
     low, high = (args[1], args[0]) if reverse else args[:2]
     if by == _SCORE:
         bounds = _parse_score_range(low, high)
@@ -288,23 +288,23 @@ def _parse_selector(
     return lambda key: _lex_page(key, bounds, offset, limit, reverse=reverse), with_scores
 
 
-def _score_page(key: Key, bounds: _Bounds, offset: int, limit: int, *, reverse: bool) -> Iterable[Scored]:
+def _score_page(key: Key, bounds: _Bounds, offset: int, limit: int, *, reverse: bool) -> Iterable[ScoredMember]:
     """Return the members in a score range, applying `LIMIT offset limit`."""
-    if not key.table.is_far(offset):
+    if not key.table.should_use_index(offset):
         return _apply_limit(scan(key, *bounds, reverse=reverse), offset, limit)
     low, high = rank_of(key, bounds[0]), rank_of(key, bounds[1])
     start, stop = (count(key) - high, count(key) - low) if reverse else (low, high)
-    return ranked(key, start + offset, stop if limit < 0 else min(stop, start + offset + limit), reverse=reverse)
+    return slice_by_rank(key, start + offset, stop if limit < 0 else min(stop, start + offset + limit), reverse=reverse)
 
 
-def _lex_page(key: Key, bounds: _Bounds, offset: int, limit: int, *, reverse: bool) -> Iterable[Scored]:
+def _lex_page(key: Key, bounds: _Bounds, offset: int, limit: int, *, reverse: bool) -> Iterable[ScoredMember]:
     """Return the members in a lexicographic range, applying `LIMIT offset limit`."""
-    if key.table.is_far(offset) and (score_bounds := by_score(key, *bounds)):
+    if key.table.should_use_index(offset) and (score_bounds := to_score_range(key, *bounds)):
         return _score_page(key, score_bounds, offset, limit, reverse=reverse)
-    return _apply_limit(by_name(key, *bounds, reverse=reverse), offset, limit)
+    return _apply_limit(scan_by_member(key, *bounds, reverse=reverse), offset, limit)
 
 
-def _apply_limit(members: Iterator[Scored], offset: int, limit: int) -> Iterable[Scored]:
+def _apply_limit(members: Iterator[ScoredMember], offset: int, limit: int) -> Iterable[ScoredMember]:
     if offset < 0:
         return []
     return islice(members, offset, None if limit < 0 else min(offset + limit, INT64_MAX))
@@ -372,15 +372,15 @@ def zlexcount(db: Database, args: Args) -> Reply:
     key = db.find(args[0], Kind.SORTED_SET)
     if key is None or bounds == _ALL_MEMBERS:
         return count(key)
-    score_bounds = by_score(key, *bounds) if key.table.has_counts else None
+    score_bounds = to_score_range(key, *bounds) if key.table.has_index else None
     if score_bounds:
         return count_between(key, *score_bounds)
-    return sum(1 for _ in by_name(key, *bounds)) if key.table.was_cut else key.table.count_between(*bounds)
+    return sum(1 for _ in scan_by_member(key, *bounds)) if key.table.was_cut else key.table.count_between(*bounds)
 
 
 def _rank(db: Database, args: Args, *, reverse: bool) -> int | None:
     key = db.find(args[0], Kind.SORTED_SET)
-    packed = None if key is None else packed_of(key, args[1])
+    packed = None if key is None else get_packed_score(key, args[1])
     if key is None or packed is None:
         return None
     name = SCORE + packed + args[1]
@@ -402,16 +402,16 @@ def zrevrank(db: Database, args: Args) -> Reply:
 
 @command("ZREMRANGEBYRANK", 4, writes=True)
 def zremrangebyrank(db: Database, args: Args) -> Reply:
-    first, last = integer(args[1]), integer(args[2])
+    first, last = parse_int(args[1]), parse_int(args[2])
     key = db.find(args[0], Kind.SORTED_SET)
-    start, stop = (0, 0) if key is None else span(key, first, last)
+    start, stop = (0, 0) if key is None else rank_range(key, first, last)
     if key is None or start >= stop:
         return 0
-    if stop - start > ALWAYS_FEW and not key.table.is_small:
+    if stop - start > SAFE_DELETE_COUNT and not key.table.is_small:
         return remove_between(db, key, name_at(key, start), name_at(key, stop), "zremrangebyrank")
     if not start or stop == count(key):
         return len(pop(db, key, stop - start, "zremrangebyrank", is_highest=start > 0))
-    remove_run(db, key, list(ranked(key, start, stop)), "zremrangebyrank")
+    remove_consecutive(db, key, list(slice_by_rank(key, start, stop)), "zremrangebyrank")
     return stop - start
 
 
@@ -423,7 +423,7 @@ def zremrangebyscore(db: Database, args: Args) -> Reply:
         return remove_between(db, key, *bounds, "zremrangebyscore")
     members = [] if key is None else list(scan(key, *bounds))
     if key is not None and members:
-        remove_run(db, key, members, "zremrangebyscore")
+        remove_consecutive(db, key, members, "zremrangebyscore")
     return len(members)
 
 
@@ -431,9 +431,9 @@ def zremrangebyscore(db: Database, args: Args) -> Reply:
 def zremrangebylex(db: Database, args: Args) -> Reply:
     bounds = _parse_lex_range(args[1], args[2])
     key = db.find(args[0], Kind.SORTED_SET)
-    if key is not None and not key.table.is_small and (score_bounds := by_score(key, *bounds)):
+    if key is not None and not key.table.is_small and (score_bounds := to_score_range(key, *bounds)):
         return remove_between(db, key, *score_bounds, "zremrangebylex")
-    members = [] if key is None else list(by_name(key, *bounds))
+    members = [] if key is None else list(scan_by_member(key, *bounds))
     if key is not None and members:
         db.notify("z", "zremrangebylex", args[0])
         for member, _ in members:
@@ -460,7 +460,7 @@ def _pop_command(db: Database, args: Args, *, is_highest: bool) -> Reply:
     if len(args) == 1:
         popped = _pop(db, args[0], 1, is_highest=is_highest)
         return popped[0] if popped else []
-    size = natural(args[1], "ERR value is out of range, must be positive")
+    size = parse_unsigned(args[1], "ERR value is out of range, must be positive")
     return Pairs(_pop(db, args[0], size, is_highest=is_highest))
 
 
@@ -480,7 +480,7 @@ def _pop_first_nonempty(db: Database, args: Args, *, is_highest: bool) -> Reply:
         popped = _pop(db, name, 1, is_highest=is_highest)
         if popped:
             return [name, *popped[0]]
-    return NO_LIST
+    return NULL_ARRAY
 
 
 @command("BZPOPMIN", -3, ALL_BUT_LAST, writes=True, waits=parse_trailing_timeout)
@@ -494,12 +494,12 @@ def bzpopmax(db: Database, args: Args) -> Reply:
 
 
 def _multi_pop(db: Database, args: Args, timeout_arg: bytes = b"0") -> Reply:
-    key_count = natural(args[0], "ERR numkeys should be greater than 0", 1)
+    key_count = parse_unsigned(args[0], "ERR numkeys should be greater than 0", 1)
     end = args[key_count + 1].upper() if len(args) > key_count + 1 else b""
     options = args[key_count + 2 :]
     if end not in (b"MIN", b"MAX") or (options and (len(options) == 1 or options[0].upper() != b"COUNT")):
         raise syntax_error()
-    size = natural(options[1], "ERR count should be greater than 0", 1) if options else 1
+    size = parse_unsigned(options[1], "ERR count should be greater than 0", 1) if options else 1
     if len(options) > 2:
         raise syntax_error()
     parse_timeout(timeout_arg)
@@ -507,7 +507,7 @@ def _multi_pop(db: Database, args: Args, timeout_arg: bytes = b"0") -> Reply:
         popped = _pop(db, name, size, is_highest=end == b"MAX")
         if popped:
             return [name, popped]
-    return NO_LIST
+    return NULL_ARRAY
 
 
 @command("ZMPOP", -4, KeySpec(counted_at=1), writes=True)
@@ -550,14 +550,14 @@ class _Source:
             for member, _ in self._key.table.items():
                 yield member, self.weight
         else:
-            for member, packed in in_any_order(self._key):
+            for member, packed in scan_unordered(self._key):
                 yield member, _nan_to_zero(self.weight * unpack(packed))
 
     def get(self, member: bytes) -> float | None:
         """Return the score of a member, or None."""
         if self._key is not None and self._is_plain:
             return None if self._key.table.get(member) is None else self.weight
-        score = score_of(self._key, member)
+        score = get_score(self._key, member)
         return None if score is None else self.weight * score
 
 
@@ -584,7 +584,7 @@ class _Query(Struct):
 
 def _parse_query(db: Database, name: str, args: Args, *allowed: bytes) -> _Query:
     """Parse `numkeys key [key ...]`, followed by any of the `allowed` options. Raises `CommandError`."""
-    key_count = integer(args[0])
+    key_count = parse_int(args[0])
     if key_count < 1:
         raise CommandError(f"ERR at least 1 input key is needed for '{name}' command")
     if key_count > len(args) - 1:
@@ -604,11 +604,11 @@ def _parse_query(db: Database, name: str, args: Args, *allowed: bytes) -> _Query
         values = list(islice(options, key_count if option == b"WEIGHTS" else 1))
         if option == b"WEIGHTS" and len(values) == key_count:
             for source, value in zip(query.sources, values, strict=True):
-                source.weight = read_score(value, "ERR weight value is not a float")
+                source.weight = parse_score(value, "ERR weight value is not a float")
         elif option == b"AGGREGATE" and values and values[0].upper() in _AGGREGATES:
             query.aggregate = _AGGREGATES[values[0].upper()]
         elif option == b"LIMIT" and values:
-            query.limit = natural(values[0], "ERR LIMIT can't be negative")
+            query.limit = parse_unsigned(values[0], "ERR LIMIT can't be negative")
         else:
             raise syntax_error()
     return query
@@ -647,7 +647,7 @@ def _difference(db: Database, query: _Query) -> dict[bytes, float]:
     """Return the members of the first set that are in none of the others."""
     first, *others = query.sources
     remaining = dict(first.items())
-    for other in db.shared.view.work.each(others, 2 + len(remaining) // PASSED_PER_US):
+    for other in db.shared.view.work.each(others, 2 + len(remaining) // DICT_SLOTS_PER_US):
         if other.size < len(remaining):
             excluded = [member for member, _ in other.items()]
         else:

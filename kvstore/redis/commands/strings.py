@@ -5,8 +5,8 @@ from __future__ import annotations
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.redis.arguments.registry import ALL_KEYS, TWO_KEYS, Args, KeySpec, command
 from kvstore.redis.arguments.times import is_expiry_option, parse_deadline
-from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_count
-from kvstore.redis.protocol.numbers import decimal_sum, integer
+from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_arity
+from kvstore.redis.protocol.numbers import decimal_sum, parse_int
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import (
     KEY_NAME_BYTES_MAX,
@@ -57,7 +57,7 @@ def strlen(db: Database, args: Args) -> Reply:
 @command("GETRANGE", 4)
 @command("SUBSTR", 4)
 def getrange(db: Database, args: Args) -> Reply:
-    first, last = integer(args[1]), integer(args[2])
+    first, last = parse_int(args[1]), parse_int(args[2])
     value = get_string(db, args[0]) or b""
     if first < 0 and last < 0 and first > last:
         return b""
@@ -186,7 +186,7 @@ def msetnx(db: Database, args: Args) -> Reply:
 
 def _check_pairs(name: str, args: Args) -> None:
     if len(args) % 2:
-        raise wrong_count(name)
+        raise wrong_arity(name)
     if max(map(len, args[::2])) > KEY_NAME_BYTES_MAX:
         raise key_too_long()
     if max(map(len, args[1::2])) > STRING_BYTES_MAX:
@@ -198,14 +198,14 @@ def append(db: Database, args: Args) -> Reply:
     value = (get_string(db, args[0]) or b"") + args[1]
     if len(value) > STRING_BYTES_MAX:
         raise value_too_long()
-    db.make(args[0], Kind.STRING).set_value(value)
+    db.get_or_create(args[0], Kind.STRING).set_value(value)
     db.notify("$", "append", args[0])
     return len(value)
 
 
 @command("SETRANGE", 4, writes=True)
 def setrange(db: Database, args: Args) -> Reply:
-    offset, patch = integer(args[1]), args[2]
+    offset, patch = parse_int(args[1]), args[2]
     if offset < 0:
         raise CommandError("ERR offset is out of range")
     old = get_string(db, args[0]) or b""
@@ -214,7 +214,7 @@ def setrange(db: Database, args: Args) -> Reply:
     if offset + len(patch) > STRING_BYTES_MAX:
         raise value_too_long()
     value = old[:offset].ljust(offset, b"\0") + patch + old[offset + len(patch) :]
-    db.make(args[0], Kind.STRING).set_value(value)
+    db.get_or_create(args[0], Kind.STRING).set_value(value)
     db.notify("$", "setrange", args[0])
     return len(value)
 
@@ -231,10 +231,10 @@ def _get_counter(db: Database, name: bytes) -> bytes:
 
 
 def _increment(db: Database, name: bytes, increment: int) -> int:
-    total = integer(_get_counter(db, name)) + increment
+    total = parse_int(_get_counter(db, name)) + increment
     if not INT64_MIN <= total <= INT64_MAX:
         raise CommandError("ERR increment or decrement would overflow")
-    db.make(name, Kind.STRING).set_value(b"%d" % total)
+    db.get_or_create(name, Kind.STRING).set_value(b"%d" % total)
     db.notify("$", "incrby", name)
     return total
 
@@ -251,12 +251,12 @@ def decr(db: Database, args: Args) -> Reply:
 
 @command("INCRBY", 3, writes=True)
 def incrby(db: Database, args: Args) -> Reply:
-    return _increment(db, args[0], integer(args[1]))
+    return _increment(db, args[0], parse_int(args[1]))
 
 
 @command("DECRBY", 3, writes=True)
 def decrby(db: Database, args: Args) -> Reply:
-    decrement = integer(args[1])
+    decrement = parse_int(args[1])
     if decrement == INT64_MIN:
         raise CommandError("ERR decrement would overflow")
     return _increment(db, args[0], -decrement)
@@ -265,7 +265,7 @@ def decrby(db: Database, args: Args) -> Reply:
 @command("INCRBYFLOAT", 3, writes=True)
 def incrbyfloat(db: Database, args: Args) -> Reply:
     total = decimal_sum(_get_counter(db, args[0]), args[1])
-    db.make(args[0], Kind.STRING).set_value(total)
+    db.get_or_create(args[0], Kind.STRING).set_value(total)
     db.notify("$", "incrbyfloat", args[0])
     return total
 
@@ -291,7 +291,7 @@ def lcs(db: Database, args: Args) -> Reply:
         if option in (b"IDX", b"LEN", b"WITHMATCHLEN"):
             options.add(option)
         elif option == b"MINMATCHLEN" and (number := next(tokens, None)) is not None:
-            min_length = integer(number)
+            min_length = parse_int(number)
         else:
             raise syntax_error()
     if options >= {b"IDX", b"LEN"}:

@@ -23,20 +23,20 @@ from msgspec import Struct, msgpack
 
 from kvstore.protocol.model import RESULT_BYTES_MAX, prefix_end
 from kvstore.redis.arguments.registry import ALL_KEYS, NO_KEYS, Args, KeySpec, command
-from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.numbers import parse_int
 from kvstore.redis.protocol.reply import Reply, ReplyTooLarge
 from kvstore.redis.storage import elements, scores
-from kvstore.redis.storage.database import Database, Key, Kind, Stored, decode_record
-from kvstore.redis.storage.table import Large, Table, members_of
+from kvstore.redis.storage.database import Database, Key, KeyRecord, Kind, decode_record
+from kvstore.redis.storage.table import LargeTable, Table, members_prefix
 from kvstore.redis.storage.view import View
 
 # `_ENDS` is a speculative prefetch, so limit it to about a millisecond of work.
 _ENDS_BYTES_MAX = 128 * 1024
-_END_OVERHEAD_BYTES = 64
+_MEMBER_OVERHEAD_BYTES = 64
 _NAME_BYTES_PER_US = 32
 
 
-class Raw(Struct, array_like=True, gc=False):
+class RawRecords(Struct, array_like=True, gc=False):
     """Records in their stored form, with None for a missing record. `revisions` omits member records."""
 
     records: dict[bytes, bytes | None]
@@ -64,31 +64,31 @@ class Changes(Struct, array_like=True, gc=False):
     checksums: tuple[int, int]
 
 
-decode_raw = msgpack.Decoder(Raw).decode
+decode_raw = msgpack.Decoder(RawRecords).decode
 decode_changes = msgpack.Decoder(Changes).decode
 
 
 @command("_CHANGES", -2, KeySpec(2, -1))
 def changes(db: Database, args: Args) -> Reply:
     read = db.shared.read_changes
-    return None if read is None else read(integer(args[0]), [db.prefix + name for name in args[1:]])
+    return None if read is None else read(parse_int(args[0]), [db.prefix + name for name in args[1:]])
 
 
 @command("_RECORDS", -1, ALL_KEYS)
 def records(db: Database, args: Args) -> Reply:
-    found: list[Reply] = [db.now_ms]
+    reply: list[Reply] = [db.now_ms]
     view, prefix = db.shared.view, db.prefix
     for name in args:
-        record, stored = _stored(db, name)
+        record, stored = _load_record(db, name)
         if stored is None or not stored.deadline_ms:  # no expiry check is needed
-            found += (record, view.revision(prefix + name) if record else 0)
+            reply += (record, view.revision(prefix + name) if record else 0)
             continue
-        is_there = db.find(name) is not None
-        found += (db.record(name) if is_there else None, db.revision(name))
-    return found
+        exists = db.find(name) is not None
+        reply += (db.record(name) if exists else None, db.revision(name))
+    return reply
 
 
-def _stored(db: Database, name: bytes) -> tuple[bytes, Stored] | tuple[None, None]:
+def _load_record(db: Database, name: bytes) -> tuple[bytes, KeyRecord] | tuple[None, None]:
     """Return a key's raw and decoded record, even if it has expired. This is faster than `Database.find`."""
     view = db.shared.view
     record = view.get(db.prefix + name)
@@ -107,10 +107,10 @@ def members(db: Database, args: Args) -> Reply:
     # Without an id, the prefix would match the members of every key.
     if key is None or not key.table.stored_id:
         return None
-    prefix = members_of(db.shared.root, key.table.stored_id)
-    found = db.shared.view.scan(prefix + start, prefix + end if end else prefix_end(prefix), reverse == b"1")
+    prefix = members_prefix(db.shared.root, key.table.stored_id)
+    member_records = db.shared.view.scan(prefix + start, prefix + end if end else prefix_end(prefix), reverse == b"1")
     page: list[Reply] = []
-    for record_key, value in islice(found, int(count)):
+    for record_key, value in islice(member_records, int(count)):
         page += (record_key[len(prefix) :], value)
     return page
 
@@ -120,10 +120,10 @@ def members_at(db: Database, args: Args) -> Reply:
     key = _key_at(db, args[0], int(args[1]))
     if key is None or not key.table.stored_id:
         return None
-    prefix, view = members_of(db.shared.root, key.table.stored_id), db.shared.view
+    prefix, view = members_prefix(db.shared.root, key.table.stored_id), db.shared.view
     values, size_bytes = [], 0
-    for place in args[2:]:
-        values.append(value := view.get(prefix + place))
+    for suffix in args[2:]:
+        values.append(value := view.get(prefix + suffix))
         size_bytes += len(value or b"")
         if size_bytes > RESULT_BYTES_MAX:
             raise ReplyTooLarge
@@ -133,23 +133,23 @@ def members_at(db: Database, args: Args) -> Reply:
 @command("_ENDS", -3, KeySpec(2, -1))
 def ends(db: Database, args: Args) -> Reply:
     """Return one flat list per range: its start and end, followed by the key and value of each record."""
-    count, noted = int(args[0]), _NotedScans(db.shared.view)
+    count, recorder = int(args[0]), _RecordingView(db.shared.view)
     for name in args[1:]:
-        _, stored = _stored(db, name)
-        if stored is None or not isinstance(stored.body, Large) or stored.kind not in (Kind.LIST, Kind.SORTED_SET):
+        _, stored = _load_record(db, name)
+        if stored is None or not isinstance(stored.body, LargeTable) or stored.kind not in (Kind.LIST, Kind.SORTED_SET):
             continue
         if stored.deadline_ms and db.find(name) is None:
             continue
-        key = Key(name, stored.kind, Table(cast(View, noted), db.shared.root, stored.body))
+        key = Key(name, stored.kind, Table(cast(View, recorder), db.shared.root, stored.body))
         key.info = stored.info
         # Only the low end of a sorted set is prefetched, because queues pop from there.
         for reverse in (False, True) if key.kind == Kind.LIST and key.table.count > count else (False,):
-            for _ in islice(outermost(key, reverse), count):
+            for _ in islice(iter_from_end(key, reverse), count):
                 pass
-    return noted.ranges
+    return recorder.ranges
 
 
-def outermost(key: Key, reverse: bool) -> Iterator[bytes]:
+def iter_from_end(key: Key, reverse: bool) -> Iterator[bytes]:
     """Iterate over a list from either end, or over a sorted set from its low end. Yield nothing otherwise."""
     if key.kind == Kind.LIST:
         return (element for _, element in elements.scan(key, reverse=reverse))
@@ -158,29 +158,29 @@ def outermost(key: Key, reverse: bool) -> Iterator[bytes]:
     return iter(())
 
 
-class _NotedScans:
+class _RecordingView:
     """A minimal `View` that records what table scans read, and ends them at `_ENDS_BYTES_MAX`."""
 
     def __init__(self, view: View) -> None:
         self._view = view
         self.work, self.get, self.spend = view.work, view.get, view.spend
-        self._room_bytes = _ENDS_BYTES_MAX
+        self._remaining_bytes = _ENDS_BYTES_MAX
         self.ranges: list[list[bytes]] = []
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        self._room_bytes -= len(start) + len(end) + 16 * _END_OVERHEAD_BYTES
-        if self._room_bytes < 0:
+        self._remaining_bytes -= len(start) + len(end) + 16 * _MEMBER_OVERHEAD_BYTES
+        if self._remaining_bytes < 0:
             return
-        noted = [end, end] if reverse else [start, start]
-        self.ranges.append(noted)
+        scanned_range = [end, end] if reverse else [start, start]
+        self.ranges.append(scanned_range)
         for key, value in self._view.scan(start, end, reverse):
-            self._room_bytes -= len(key) + len(value) + _END_OVERHEAD_BYTES
-            if self._room_bytes < 0:
+            self._remaining_bytes -= len(key) + len(value) + _MEMBER_OVERHEAD_BYTES
+            if self._remaining_bytes < 0:
                 return
-            noted += (key, value)
-            noted[:2] = (key, end) if reverse else (start, key + b"\0")
+            scanned_range += (key, value)
+            scanned_range[:2] = (key, end) if reverse else (start, key + b"\0")
             yield key, value
-        noted[:2] = start, end
+        scanned_range[:2] = start, end
 
 
 def _key_at(db: Database, name: bytes, revision: int) -> Key | None:

@@ -38,7 +38,7 @@ class Effects(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
 _decode = msgpack.Decoder(Effects).decode
 
 
-def packed_if_small(effects: Effects) -> bytes | None:
+def pack_if_small(effects: Effects) -> bytes | None:
     """Return the packed effects, or None if they are too large for a node."""
     if max(len(effects.read), len(effects.written)) > RECORDS_MAX:
         return None

@@ -14,18 +14,18 @@ from kvstore.protocol.model import prefix_end
 from kvstore.redis.arguments.registry import NO_KEYS, Args, command
 from kvstore.redis.commands.streams.stream_groups import parse_orphan
 from kvstore.redis.protocol.reply import Reply
-from kvstore.redis.storage.cuts import GARBAGE, Garbage, Linked, decode_garbage, encode_garbage
+from kvstore.redis.storage.cuts import GARBAGE, Garbage, LinkKind, decode_garbage, encode_garbage
 from kvstore.redis.storage.database import EXPIRY, Database
-from kvstore.redis.storage.scores import stale_of
-from kvstore.redis.storage.table import member_of, members_of, place_of
+from kvstore.redis.storage.scores import parse_cut_name
+from kvstore.redis.storage.table import decode_member, members_prefix, record_suffix
 from kvstore.redis.storage.view import View
 
 # Batch sizes for expired keys and swept members. A batch takes a few milliseconds.
-_EXPIRED_MAX = 500
-_SWEPT_MAX = 2_000
+_EXPIRE_BATCH_MAX = 500
+_SWEEP_BATCH_MAX = 2_000
 # The sweep deletes one batch from each of several ranges, so it speeds up when it falls behind. It blocks other writes,
 # so these limits end a step after a few hundred milliseconds.
-_RANGES_MAX, _ALL_SWEPT_MAX, _ALL_SWEPT_BYTES_MAX = 48, 16_000, 8 * 1024 * 1024
+_RANGES_MAX, _STEP_RECORDS_MAX, _STEP_BYTES_MAX = 48, 16_000, 8 * 1024 * 1024
 _ID_BYTES = 12
 
 
@@ -51,10 +51,10 @@ def expire(db: Database, args: Args) -> Reply:
     def size_of(entry: bytes) -> int:
         return len(shared.view.get(shared.root + entry[len(start) + 8 :]) or b"")
 
-    due, _ = shared.portion((key for key, _ in shared.view.scan(start, end)), _EXPIRED_MAX, size_of)
+    due, _ = shared.take_batch((key for key, _ in shared.view.scan(start, end)), _EXPIRE_BATCH_MAX, size_of)
     for entry in due:
         number, _, name = entry[len(start) + 8 :].partition(b"/")
-        shared.database(int(number)).look_again(name)
+        shared.database(int(number)).check_expiry(name)
         if shared.view.get(entry) is not None:  # the key was deleted directly, bypassing Redis commands
             shared.view.delete(entry)
     return len(due)
@@ -64,46 +64,52 @@ def expire(db: Database, args: Args) -> Reply:
 def sweep(db: Database, args: Args) -> Reply:
     """Delete a batch of unreferenced members. Return the number of records changed, or 0 if there is no garbage."""
     shared, view = db.shared, db.shared.view
-    notes = shared.root + GARBAGE
+    garbage_prefix = shared.root + GARBAGE
     # Read everything before writing, because each scan must also search the request's own writes.
     changes: dict[bytes, bytes | None] = {}
     size_bytes = 0
-    for note, value in islice(view.scan(notes, prefix_end(notes)), _RANGES_MAX):
+    for garbage_key, value in islice(view.scan(garbage_prefix, prefix_end(garbage_prefix)), _RANGES_MAX):
         garbage = decode_garbage(value) if value else Garbage()
-        table = members_of(shared.root, note[len(notes) :][:_ID_BYTES])
-        prefix = table + garbage.tag
+        table_prefix = members_prefix(shared.root, garbage_key[len(garbage_prefix) :][:_ID_BYTES])
+        prefix = table_prefix + garbage.tag
         records = view.scan(prefix + garbage.start, prefix + garbage.end if garbage.end else prefix_end(prefix))
-        most = _SWEPT_MAX // 2 if garbage.linked else _SWEPT_MAX
-        found, _ = shared.portion((_swept(view, table, garbage, *one) for one in records), most, itemgetter(1))
-        for keys, read_bytes in found:
+        limit = _SWEEP_BATCH_MAX // 2 if garbage.linked else _SWEEP_BATCH_MAX
+        batch, _ = shared.take_batch(
+            (_keys_to_sweep(view, table_prefix, garbage, *record) for record in records), limit, itemgetter(1)
+        )
+        for keys, read_bytes in batch:
             size_bytes += read_bytes
             changes.update(dict.fromkeys(keys))
         # Resume at an existing record. This avoids skipping tombstones, and `cuts.py` relies on it.
-        following = next(records, None)
-        changes[note] = following and encode_garbage(replace(garbage, start=following[0][len(prefix) :]))
-        if len(changes) >= _ALL_SWEPT_MAX or size_bytes >= _ALL_SWEPT_BYTES_MAX:
+        next_record = next(records, None)
+        changes[garbage_key] = next_record and encode_garbage(replace(garbage, start=next_record[0][len(prefix) :]))
+        if len(changes) >= _STEP_RECORDS_MAX or size_bytes >= _STEP_BYTES_MAX:
             break
-    for key, new in changes.items():
-        if new is None:
+    for key, new_value in changes.items():
+        if new_value is None:
             view.delete(key)
         else:
-            view.put(key, new)
+            view.put(key, new_value)
     return len(changes)
 
 
-def _swept(view: View, table: bytes, garbage: Garbage, key: bytes, value: bytes) -> tuple[list[bytes], int]:
+def _keys_to_sweep(
+    view: View, table_prefix: bytes, garbage: Garbage, key: bytes, value: bytes
+) -> tuple[list[bytes], int]:
     """Return the record keys to delete for a removed member, and the number of bytes read.
 
     They include the linked record, which may be much larger, unless it has since been rewritten.
     """
     keys, size_bytes = [key], len(key) + len(value)
     if garbage.linked:
-        name, _ = member_of(key[len(table) + len(garbage.tag) :], value)
-        end, is_stale = stale_of(name, garbage.tag) if garbage.linked == Linked.MEMBER else parse_orphan(name)
-        place = place_of(garbage.links + end)
-        linked_key = table + garbage.links_tag + place
+        name, _ = decode_member(key[len(table_prefix) + len(garbage.tag) :], value)
+        linked_name, is_stale = (
+            parse_cut_name(name, garbage.tag) if garbage.linked == LinkKind.MEMBER else parse_orphan(name)
+        )
+        suffix = record_suffix(garbage.links + linked_name)
+        linked_key = table_prefix + garbage.links_tag + suffix
         if (linked := view.get(linked_key)) is not None:
             size_bytes += len(linked_key) + len(linked)
-            if is_stale(member_of(place, linked)[1]):
+            if is_stale(decode_member(suffix, linked)[1]):
                 keys.append(linked_key)
     return keys, size_bytes

@@ -18,10 +18,10 @@ from kvstore.protocol.model import prefix_end
 from kvstore.redis.arguments.patterns import build_matcher, literal_prefix
 from kvstore.redis.arguments.registry import Args
 from kvstore.redis.arguments.scans import CURSOR_PREFIX
-from kvstore.redis.storage.database import Database, Shared
+from kvstore.redis.storage.database import Database, SharedState
 
 LISTED = b"_LISTED"
-LISTING = frozenset({b"DBSIZE", b"KEYS", b"RANDOMKEY", b"SCAN"})
+LISTING_COMMANDS = frozenset({b"DBSIZE", b"KEYS", b"RANDOMKEY", b"SCAN"})
 """Commands whose reply depends on keys that are not in their arguments. SORT is excluded because it looks up each key
 by name, and FLUSHDB and FLUSHALL because the nodes run them again."""
 
@@ -50,7 +50,7 @@ class Listings:
             start, end = reply, reply + b"\0"
         self._starts[database, pattern, end] = min(start, self._starts.get((database, pattern, end), start))
 
-    def commands(self, before: Shared) -> list[tuple[bytes, ...]]:
+    def commands(self, before: SharedState) -> list[tuple[bytes, ...]]:
         """Return the `_LISTED` commands for all ranges. `before` is the state before the scripts ran."""
         return [
             (LISTED, b"%d" % number, start, end, pattern, digest(before.database(number), start, end, pattern))
@@ -60,11 +60,11 @@ class Listings:
 
 def digest(db: Database, start: bytes, end: bytes, pattern: bytes) -> bytes:
     """Return the SHA-256 of the names in a range that match a pattern. Raises `TooMuchWork`."""
-    fits, found = build_matcher(db.shared.view, pattern), sha256()
+    matches, hasher = build_matcher(db.shared.view, pattern), sha256()
     for name in db.names(start):
         if end and name >= end:
             break
-        if fits(name):
+        if matches(name):
             db.shared.view.work.spend(1)
-            found.update(b"%d:%b" % (len(name), name))
-    return found.digest()
+            hasher.update(b"%d:%b" % (len(name), name))
+    return hasher.digest()

@@ -49,16 +49,16 @@ from kvstore.redis.arguments.registry import (
     may_grow,
 )
 from kvstore.redis.protocol.errors import RequestRefused
-from kvstore.redis.storage.database import Kind, Shared
+from kvstore.redis.storage.database import Kind, SharedState
 
 TOO_LARGE = (
     f"ERR a command, a transaction or the writes of a script may have {BLOCK_BYTES_MAX >> 20} MiB, "
     f"{BLOCK_COMMANDS_MAX} commands and {BLOCK_ARGUMENTS_MAX} arguments; send less at a time"
 )
-GONE = "ERR not run: the store has got only a part of this large command in time; send it again"
+INCOMPLETE = "ERR not run: the store has got only a part of this large command in time; send it again"
 _DATABASE = -1
 # Much longer than a gateway waits for a block.
-_LIFE_MS = 30_000
+_TTL_MS = 30_000
 # Small enough for its log entry to be replicated and synced in a few milliseconds.
 _CHUNK_BYTES = 512 * 1024
 # Framing adds up to 5 bytes per argument, and up to 16 per watched key.
@@ -73,20 +73,20 @@ _Item = bytes | WatchedKey | None
 _decode = msgspec.msgpack.Decoder(Annotated[list[_Item], msgspec.Meta(max_length=_FRAME_ITEMS)]).decode
 
 
-def commands_for(block: Block, token: bytes) -> Iterator[tuple[bytes, ...]]:
+def build_commands(block: Block, token: bytes) -> Iterator[tuple[bytes, ...]]:
     """Yield the commands that upload a block, and then the one that runs it.
 
     `token` must be unique and at most 31 bytes long. Raises `RequestRefused` before yielding anything if the block is
     too large.
     """
-    name, digest = _mark_of({args[0][:_NAME_BYTES_MAX] for args in block.commands}) + token, sha256()
-    for number, chunk in enumerate(_chunks(block)):
+    name, digest = _quota_marker({args[0][:_NAME_BYTES_MAX] for args in block.commands}) + token, sha256()
+    for number, chunk in enumerate(_iter_chunks(block)):
         digest.update(chunk)
         yield UPLOAD, name, b"%d" % number, chunk
     yield UPLOADED, name, digest.digest()
 
 
-def _mark_of(names: Iterable[bytes]) -> bytes:
+def _quota_marker(names: Iterable[bytes]) -> bytes:
     """Return the quota marker for an upload with these command names."""
     kinds = {(may_grow((name,)), frees_space((name,))) for name in names}
     if (True, False) not in kinds:
@@ -94,14 +94,14 @@ def _mark_of(names: Iterable[bytes]) -> bytes:
     return ALSO_FREES if (False, True) in kinds else ONLY_ADDS
 
 
-def _chunks(block: Block) -> Iterator[bytes]:
-    sizes = [*map(len, chain.from_iterable(block.commands)), *[len(one.key) for one in block.watched]]
+def _iter_chunks(block: Block) -> Iterator[bytes]:
+    sizes = [*map(len, chain.from_iterable(block.commands)), *[len(watched.key) for watched in block.watched]]
     if len(block.commands) > BLOCK_COMMANDS_MAX or len(sizes) > BLOCK_ARGUMENTS_MAX or sum(sizes) > BLOCK_BYTES_MAX:
         raise RequestRefused(TOO_LARGE)
     if max(sizes) > REQUEST_BYTES_MAX:
-        raise RequestRefused(too_long(max(sizes)))
+        raise RequestRefused(argument_too_long(max(sizes)))
     stream = b""
-    for items in _frames(block):
+    for items in _iter_frames(block):
         body = msgspec.msgpack.encode(items)
         stream += len(body).to_bytes(4, "big") + body
         while len(stream) > _CHUNK_BYTES:
@@ -110,12 +110,12 @@ def _chunks(block: Block) -> Iterator[bytes]:
     yield stream
 
 
-def too_long(size_bytes: int) -> str:
+def argument_too_long(size_bytes: int) -> str:
     """Return the error message for an argument that is too large to store."""
     return f"ERR an argument of {size_bytes} bytes is too large: a value or a member may have 1 MiB; split it"
 
 
-def _frames(block: Block) -> Iterator[list[_Item]]:
+def _iter_frames(block: Block) -> Iterator[list[_Item]]:
     items: list[_Item] = []
     size_bytes = 0
     for item in chain(block.watched, chain.from_iterable((*args, None) for args in block.commands)):
@@ -128,7 +128,7 @@ def _frames(block: Block) -> Iterator[list[_Item]]:
     yield items
 
 
-def add(shared: Shared, owner: int, name: bytes, number: int, chunk: bytes) -> bool:
+def add_chunk(shared: SharedState, owner: int, name: bytes, number: int, chunk: bytes) -> bool:
     """Store a chunk. Return False if earlier chunks are missing. Raises `RequestRefused`."""
     if number >= _CHUNKS_MAX or len(chunk) > _CHUNK_BYTES:
         raise RequestRefused(TOO_LARGE)
@@ -137,24 +137,24 @@ def add(shared: Shared, owner: int, name: bytes, number: int, chunk: bytes) -> b
     if key is None or key.table.count != number:
         return False
     key.table.put(number.to_bytes(2, "big"), chunk)
-    key.expire_at(key.deadline_ms or shared.now_ms + _LIFE_MS)
+    key.expire_at(key.deadline_ms or shared.now_ms + _TTL_MS)
     db.save()
     return True
 
 
-def take(shared: Shared, owner: int, name: bytes, digest: bytes, block: Block) -> Block:
+def assemble_block(shared: SharedState, owner: int, name: bytes, digest: bytes, block: Block) -> Block:
     """Delete an upload, and return `block` with the uploaded commands and watched keys. Raises `RequestRefused`."""
     db, work = shared.database(_DATABASE), shared.view.work
     key = db.find(_key_name(owner, name))
     if key is None:
-        raise RequestRefused(GONE)
-    chunks, found = deque[bytes](), sha256()
+        raise RequestRefused(INCOMPLETE)
+    chunks, hasher = deque[bytes](), sha256()
     for _, chunk in key.table.scan():
         work.spend(len(chunk) // _HASHED_BYTES_PER_US)
-        found.update(chunk)
+        hasher.update(chunk)
         chunks.append(chunk)
-    if found.digest() != digest:
-        raise RequestRefused(GONE)
+    if hasher.digest() != digest:
+        raise RequestRefused(INCOMPLETE)
     commands: list[tuple[bytes, ...]] = []
     watched: list[WatchedKey] = []
     args: list[bytes] = []
@@ -178,8 +178,8 @@ def take(shared: Shared, owner: int, name: bytes, digest: bytes, block: Block) -
         if len(commands) > BLOCK_COMMANDS_MAX or count - len(commands) > BLOCK_ARGUMENTS_MAX:
             raise RequestRefused(TOO_LARGE)
     if args or reader.held_bytes:
-        raise RequestRefused(GONE)
-    if name[:1] != _mark_of(work.each(names, 2)):
+        raise RequestRefused(INCOMPLETE)
+    if name[:1] != _quota_marker(work.each(names, 2)):
         raise RequestRefused("ERR the name of an upload must begin with the mark that fits its commands")
     db.remove(key)
     return msgspec.structs.replace(block, commands=tuple(commands), watched=(*block.watched, *watched))

@@ -11,45 +11,45 @@ from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Database, Kind
 
-_MOVES = frozenset({"BLMOVE", "BRPOPLPUSH"})  # these block only on their source key
+_MOVE_COMMANDS = frozenset({"BLMOVE", "BRPOPLPUSH"})  # these block only on their source key
 
 
-def awaited(args: Args) -> list[bytes]:
+def blocking_keys(args: Args) -> list[bytes]:
     """Return the keys that a command blocks on. `args` includes the command name."""
-    found = COMMANDS[args[0].upper()]
-    keys = found.keys.extract(args)
-    return keys[:1] if found.name in _MOVES else keys
+    spec = COMMANDS[args[0].upper()]
+    keys = spec.keys.extract(args)
+    return keys[:1] if spec.name in _MOVE_COMMANDS else keys
 
 
-def _keys(args: Args) -> Args:
-    found = COMMANDS.get(args[1].upper())
-    return () if found is None or found.waits is None else found.keys.extract(args[1:])
+def _extract_keys(args: Args) -> Args:
+    spec = COMMANDS.get(args[1].upper())
+    return () if spec is None or spec.waits is None else spec.keys.extract(args[1:])
 
 
-@command("_READ_AGAIN", -2, KeySpec(other=_keys))
+@command("_READ_AGAIN", -2, KeySpec(other=_extract_keys))
 def read_again(db: Database, args: Args) -> Reply:
-    return _run(db, args, writes=False)
+    return _retry(db, args, writes=False)
 
 
-@command("_WRITE_AGAIN", -2, KeySpec(other=_keys), writes=True)
+@command("_WRITE_AGAIN", -2, KeySpec(other=_extract_keys), writes=True)
 def write_again(db: Database, args: Args) -> Reply:
-    return _run(db, args, writes=True)
+    return _retry(db, args, writes=True)
 
 
-def _run(db: Database, args: Args, *, writes: bool) -> Reply:
-    found = COMMANDS.get(args[0].upper())
-    if found is None or found.waits is None or found.writes != writes or not found.accepts(args):
+def _retry(db: Database, args: Args, *, writes: bool) -> Reply:
+    spec = COMMANDS.get(args[0].upper())
+    if spec is None or spec.waits is None or spec.writes != writes or not spec.accepts(args):
         raise CommandError("ERR this command cannot wait")
-    kind = Kind.STREAM if found.name[0] == "X" else Kind.SORTED_SET if found.name[:2] == "BZ" else Kind.LIST
-    keys = [db.find(name) for name in awaited(args)]
-    if found.name == "XREADGROUP":
+    kind = Kind.STREAM if spec.name[0] == "X" else Kind.SORTED_SET if spec.name[:2] == "BZ" else Kind.LIST
+    keys = [db.find(name) for name in blocking_keys(args)]
+    if spec.name == "XREADGROUP":
         if any(key is None or key.kind != kind for key in keys):
             raise CommandError("UNBLOCKED the stream key no longer exists")
         try:
-            return found.run(db, args[1:])
+            return spec.run(db, args[1:])
         except CommandError as error:
             if error.text.startswith("NOGROUP"):
                 error = CommandError("NOGROUP the consumer group this client was blocked on no longer exists")
             raise error from None
-    with db.without([key for key in keys if key is not None and key.kind != kind]):
-        return found.run(db, args[1:])
+    with db.hide_keys([key for key in keys if key is not None and key.kind != kind]):
+        return spec.run(db, args[1:])

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 
 from msgspec import msgpack
 
-from kvstore.redis.internal.copies import Changes, Raw
-from kvstore.redis.node.time import DOUBT_MS_MAX, RedisTime
+from kvstore.redis.internal.copies import Changes, RawRecords
+from kvstore.redis.node.time import UNCERTAINTY_MS_MAX, RedisTime
 from kvstore.redis.protocol.reply import ReplyTooLarge
 from kvstore.redis.storage.database import REDIS_ROOT, SETTINGS
-from kvstore.redis.storage.table import members_of
+from kvstore.redis.storage.table import members_prefix
 from kvstore.state.budget import BYTES_PER_US
 from kvstore.state.extension import ReadContext
 from kvstore.state.feed import RecentBatch
@@ -21,9 +21,9 @@ from kvstore.work import pace
 # This much takes a node a few milliseconds. Beyond it, re-reading the keys is cheaper for the gateway.
 _CHANGES_MAX, _CHANGED_BYTES_MAX = 2048, 256 * 1024
 # If the requested keys are larger than this, the gateway reads them without its mirror.
-_ASKED_BYTES_MAX = 512 * 1024
+_REQUESTED_BYTES_MAX = 512 * 1024
 _RECORD_US = 4
-_MEMBERS = members_of(REDIS_ROOT, b"")
+_MEMBERS_PREFIX = members_prefix(REDIS_ROOT, b"")
 
 
 def read_changes(
@@ -34,43 +34,47 @@ def read_changes(
     `time` is the committed Redis time, and `now_ms` the time of the read. Raises `ReplyTooLarge` or `TooMuchWork`.
     """
     # A recovery loses the latest revisions and then compacts them, but the gateway may already have seen them.
-    changed = _changed(context.feed.recent_batches(after, view.revision)) if view.is_readable(after) else None
-    asked, size_bytes = {}, 0
+    changed = _pack_batches(context.feed.recent_batches(after, view.revision)) if view.is_readable(after) else None
+    requested, size_bytes = {}, 0
     for key in view.budget.work.each([*keys, REDIS_ROOT + SETTINGS], _RECORD_US):
-        asked[key] = packed = view.get(key)
+        requested[key] = packed = view.get(key)
         size_bytes += len(key) + len(packed or b"")
-        if size_bytes > _ASKED_BYTES_MAX:
+        if size_bytes > _REQUESTED_BYTES_MAX:
             raise ReplyTooLarge
     view.budget.work.spend(size_bytes // BYTES_PER_US)
     latest_ms = context.latest_ms
-    is_sure = time.is_sure and latest_ms is not None and latest_ms - now_ms <= DOUBT_MS_MAX
-    late_ms = max(0, (latest_ms or 0) - now_ms) if is_sure else None
+    is_certain = time.is_certain and latest_ms is not None and latest_ms - now_ms <= UNCERTAINTY_MS_MAX
+    late_ms = max(0, (latest_ms or 0) - now_ms) if is_certain else None
     checksums = 0 if changed is None else view.checksum_at(after), view.checksum_at(view.revision)
-    records = changed, _packed(asked)
+    records = changed, _pack_records(requested)
     return msgpack.encode(
         Changes(view.revision, context.cluster_id, view.version, *records, now_ms, time.leapt_ms, late_ms, checksums)
     )
 
 
-def _changed(batches: list[RecentBatch] | None) -> list[bytes] | None:
+def _pack_batches(batches: list[RecentBatch] | None) -> list[bytes] | None:
     """Return the packed Redis records that each batch changed, or None if they are unavailable or too large."""
     if batches is None or sum([len(batch.changes) for batch in batches]) > _CHANGES_MAX:
         return None
-    found, size_bytes = [], 0
+    packed_batches, size_bytes = [], 0
     for batch in batches:
         if batch.for_mirrors is None:
             records = {key: change.record for key, change in batch.changes.items() if key.startswith(REDIS_ROOT)}
             is_small = sum(map(len, records)) + sum(map(len, filter(None, records.values()))) <= _CHANGED_BYTES_MAX
-            batch.for_mirrors = _packed(records) if is_small else b""
+            batch.for_mirrors = _pack_records(records) if is_small else b""
             pace(len(batch.changes))
         size_bytes += len(batch.for_mirrors)
         if not batch.for_mirrors or size_bytes > _CHANGED_BYTES_MAX:
             return None
-        found.append(batch.for_mirrors)
-    return found
+        packed_batches.append(batch.for_mirrors)
+    return packed_batches
 
 
-def _packed(records: Mapping[bytes, bytes | None]) -> bytes:
+def _pack_records(records: Mapping[bytes, bytes | None]) -> bytes:
     values = {key: packed and packed[HEADER_BYTES:] for key, packed in records.items()}
-    revisions = {key: unpack_mod_revision(one) for key, one in records.items() if one and not key.startswith(_MEMBERS)}
-    return msgpack.encode(Raw(values, revisions))
+    revisions = {
+        key: unpack_mod_revision(packed)
+        for key, packed in records.items()
+        if packed and not key.startswith(_MEMBERS_PREFIX)
+    }
+    return msgpack.encode(RawRecords(values, revisions))

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from kvstore.protocol.codec import ClockStamp
 from kvstore.raft.clocks import DRIFT
-from kvstore.redis.node.time import DOUBT_MS_MAX, RedisTime
+from kvstore.redis.node.time import UNCERTAINTY_MS_MAX, RedisTime
 from kvstore.state.extension import RealTime
 
 
@@ -46,11 +46,11 @@ class RedisClock:
         steady_ms = self._applied.now_ms + self._steady_ms() - self._applied_at_ms - 1  # -1 for rounding
         low_ms, high_ms = bounds
         now_ms = max(low_ms, steady_ms)
-        if self._applied.is_sure:
-            return now_ms if high_ms - now_ms <= DOUBT_MS_MAX else None
+        if self._applied.is_certain:
+            return now_ms if high_ms - now_ms <= UNCERTAINTY_MS_MAX else None
         # The leader's time was uncertain, so uncertainty is acceptable here too. This node may see different clocks,
         # however, and must not leap ahead on its own.
-        return now_ms if now_ms - steady_ms <= DOUBT_MS_MAX else None
+        return now_ms if now_ms - steady_ms <= UNCERTAINTY_MS_MAX else None
 
     def _steady_ms(self) -> int:
         """Return the monotonic time, scaled down so that it never runs faster than real time."""

@@ -24,11 +24,13 @@ from kvstore.work import paced
 
 # Fewer changes than this are processed without yielding.
 _UNPACED_MAX = 2048
-_NUMBERS = b"|".join(b"%d" % number for number in range(DATABASES))
+_DATABASE_NUMBERS = b"|".join(b"%d" % number for number in range(DATABASES))
 # Matches a key's own record, or its expiry index record, in which an 8-byte time precedes the database.
-_match = re.compile(b"%b(%b.{8})?(%b)/" % (re.escape(REDIS_ROOT), re.escape(EXPIRY), _NUMBERS), re.DOTALL).match
+_match_key = re.compile(
+    b"%b(%b.{8})?(%b)/" % (re.escape(REDIS_ROOT), re.escape(EXPIRY), _DATABASE_NUMBERS), re.DOTALL
+).match
 
-Changed = tuple[bytes, bytes | None, bytes | None]
+RecordChange = tuple[bytes, bytes | None, bytes | None]
 """A record key, and the packed record before and after a change (None if absent)."""
 
 
@@ -40,34 +42,34 @@ class RedisCounts(Struct, array_like=True, frozen=True, gc=False):
     expires: list[int]
 
 
-def of(records: Records) -> RedisCounts:
+def recount(records: Records) -> RedisCounts:
     """Compute the counts by scanning all Redis records."""
-    found = ((key, None, packed) for key, packed in records.scan(REDIS_ROOT, prefix_end(REDIS_ROOT)))
-    return after(RedisCounts(0, [0] * DATABASES, [0] * DATABASES), found)
+    changes = ((key, None, packed) for key, packed in records.scan(REDIS_ROOT, prefix_end(REDIS_ROOT)))
+    return apply_changes(RedisCounts(0, [0] * DATABASES, [0] * DATABASES), changes)
 
 
-def with_entry(counts: RedisCounts, view: Overlay) -> RedisCounts:
+def apply_entry(counts: RedisCounts, view: Overlay) -> RedisCounts:
     """Return the counts updated with an entry's changes so far. May yield to other tasks."""
     changes = view.changes.items() if len(view.changes) < _UNPACED_MAX else paced(view.changes.items(), 1)
-    found = [(key, one.before, one.record) for key, one in changes if key.startswith(REDIS_ROOT)]
-    return after(counts, paced(found, 1)) if found else counts
+    redis_changes = [(key, change.before, change.record) for key, change in changes if key.startswith(REDIS_ROOT)]
+    return apply_changes(counts, paced(redis_changes, 1)) if redis_changes else counts
 
 
-def after(counts: RedisCounts, changes: Iterable[Changed]) -> RedisCounts:
+def apply_changes(counts: RedisCounts, changes: Iterable[RecordChange]) -> RedisCounts:
     """Return the counts updated with `changes`, whose keys must all start with `REDIS_ROOT`."""
     size_bytes, keys, expires = counts.size_bytes, counts.keys.copy(), counts.expires.copy()
     for key, before, record in changes:
         if before is not None and record is not None:
             size_bytes += len(record) - len(before)
         elif (packed := before or record) is not None:
-            more = 1 if before is None else -1
-            size_bytes += more * (len(key) + len(packed))
-            if (found := _match(key)) is not None:
-                (expires if found[1] else keys)[int(found[2])] += more
+            delta = 1 if before is None else -1
+            size_bytes += delta * (len(key) + len(packed))
+            if (match := _match_key(key)) is not None:
+                (expires if match[1] else keys)[int(match[2])] += delta
     return RedisCounts(size_bytes, keys, expires)
 
 
-def shown(counts: RedisCounts, rights: Rights) -> bytes:
+def statistics_reply(counts: RedisCounts, rights: Rights) -> bytes:
     """Return the reply to `block_replies.STATISTICS`, limited to what the client may read."""
 
     def may_read(prefix: bytes) -> bool:

@@ -13,8 +13,8 @@ from kvstore.protocol.model import EFFECTS, Block, RunCommands
 from kvstore.redis.arguments.registry import COMMANDS, UPLOAD, UPLOADED, frees_space, may_grow
 from kvstore.redis.node import counts, time
 from kvstore.redis.node.clock import RedisClock
-from kvstore.redis.node.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
-from kvstore.redis.node.rights import could_forge, reach_of
+from kvstore.redis.node.commands import NO_PERMISSION, Environment, is_forbidden, run_reads, run_writes
+from kvstore.redis.node.rights import could_forge, get_redis_access
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.redis.touched import written_records
@@ -25,8 +25,8 @@ from kvstore.state.storage.layout import Position
 from kvstore.state.txn import RETRY_LATER, encode_error
 
 # TIME is treated as a write, because each call must return a different time.
-_WRITES = frozenset({b"TIME", EFFECTS, UPLOAD, UPLOADED, *(name for name in COMMANDS if COMMANDS[name].writes)})
-_ONLY_BY_COMMANDS = encode_error(
+_WRITE_COMMANDS = frozenset({b"TIME", EFFECTS, UPLOAD, UPLOADED, *(name for name in COMMANDS if COMMANDS[name].writes)})
+_GATEWAY_REQUIRED = encode_error(
     Refused("this access key may write Redis keys only through the gateway, `kvstore redis`", code="access_denied")
 )
 _FORBIDDEN = encode_error(Refused(NO_PERMISSION.removeprefix("NOPERM "), code="access_denied"))
@@ -37,8 +37,8 @@ class RedisExtension:
     needs_log = block_replies.NEEDS_LOG
     written_keys = staticmethod(written_records)
     clock = staticmethod(RedisClock)
-    leapt_ms = staticmethod(time.leapt_at_most)
-    restored_time = staticmethod(time.restored)
+    leapt_ms = staticmethod(time.max_leapt_ms)
+    restored_time = staticmethod(time.from_backup)
 
     def apply(
         self, view: Overlay, request: RunCommands, before: Position, clocks: ClockStamp | None, log_time_ms: int
@@ -46,21 +46,23 @@ class RedisExtension:
         if clocks is not None:
             now = time.advance(before.command_time, clocks, log_time_ms)
         elif before.command_time is None:
-            now = time.of_log_time(log_time_ms)
+            now = time.from_log_time(log_time_ms)
         else:
             return RETRY_LATER  # a new leader had not yet established the time
-        return run_writes(view, request, Moment(now.now_ms, now, before.command_counts, writes=True))
+        return run_writes(view, request, Environment(now.now_ms, now, before.command_counts, writes=True))
 
     def read(self, view: ReadView, request: RunCommands, rights: Rights, at: Position, context: ReadContext) -> bytes:
-        if not reach_of(rights).uses:  # even for keyless commands, which gateways use to check who may run scripts
+        if not get_redis_access(
+            rights
+        ).has_any:  # even for keyless commands, which gateways use to check who may run scripts
             return _FORBIDDEN
-        committed = at.command_time or time.of_log_time(at.log_time_ms)
+        committed = at.command_time or time.from_log_time(at.log_time_ms)
         now_ms = None if context.now_ms is None else max(context.now_ms, committed.now_ms)
-        return run_reads(view, request, rights, Moment(now_ms, committed, at.command_counts, False, context))
+        return run_reads(view, request, rights, Environment(now_ms, committed, at.command_counts, False, context))
 
     def authorize(self, request: object, rights: Rights, *, is_screening: bool = False) -> bytes | None:
-        if reach_of(rights).only_commands and could_forge(request):
-            return _ONLY_BY_COMMANDS
+        if get_redis_access(rights).commands_only and could_forge(request):
+            return _GATEWAY_REQUIRED
         return _FORBIDDEN if is_screening and type(request) is RunCommands and is_forbidden(request, rights) else None
 
     def predict_keys(self, root: bytes, block: Block, limit: int) -> list[bytes]:
@@ -75,25 +77,27 @@ class RedisExtension:
         """
         for block in request.blocks:
             for args in block.commands:
-                if args[0].upper() in _WRITES:
-                    if rights is None or reach_of(rights).writes:
+                if args[0].upper() in _WRITE_COMMANDS:
+                    if rights is None or get_redis_access(rights).writes:
                         return False
                     return self.authorize(request, rights, is_screening=True) is None
         return True
 
     def growth(self, request: RunCommands) -> Literal["none", "mixed", "only"]:
-        growing = [block for block in request.blocks if any(map(may_grow, block.commands))]
-        if not growing:
+        growing_blocks = [block for block in request.blocks if any(map(may_grow, block.commands))]
+        if not growing_blocks:
             return "none"
-        return "mixed" if all(any(map(frees_space, block.commands)) for block in growing) else "only"
+        return "mixed" if all(any(map(frees_space, block.commands)) for block in growing_blocks) else "only"
 
     def load(self, stored: Position, records: Records) -> Position:
-        counted = convert(stored.command_counts, counts.RedisCounts) if stored.command_counts else counts.of(records)
+        key_counts = (
+            convert(stored.command_counts, counts.RedisCounts) if stored.command_counts else counts.recount(records)
+        )
         now = stored.command_time and convert(stored.command_time, time.RedisTime)
-        return replace(stored, command_counts=counted, command_time=now)
+        return replace(stored, command_counts=key_counts, command_time=now)
 
     def state_after(
         self, view: Overlay, before: Position, clocks: ClockStamp | None, log_time_ms: int
     ) -> tuple[counts.RedisCounts, time.RedisTime | None]:
         now = before.command_time if clocks is None else time.advance(before.command_time, clocks, log_time_ms)
-        return counts.with_entry(before.command_counts, view), now
+        return counts.apply_entry(before.command_counts, view), now

@@ -19,28 +19,28 @@ from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.state.access.rights import Rights
 from kvstore.work import pace
 
-_ALL = REDIS_ROOT, prefix_end(REDIS_ROOT)
+_ROOT_RANGE = REDIS_ROOT, prefix_end(REDIS_ROOT)
 
 
-class Reach(NamedTuple):
-    uses: bool  # may read or write at least one record under the root
+class RedisAccess(NamedTuple):
+    has_any: bool  # may read or write at least one record under the root
     writes: bool  # may write at least one record
     has_all: bool  # may read, modify and delete every record
-    only_commands: bool  # must not send requests for which `could_forge` is true
+    commands_only: bool  # must not send requests for which `could_forge` is true
 
 
 @lru_cache(maxsize=ACCESS_KEYS_MAX)  # permissions are immutable
-def reach_of(rights: Rights) -> Reach:
+def get_redis_access(rights: Rights) -> RedisAccess:
     reads_all, writes_all, writes = (
-        rights.reads.contains(*_ALL),
-        rights.writes.contains(*_ALL),
-        rights.writes.overlaps(*_ALL),
+        rights.reads.contains(*_ROOT_RANGE),
+        rights.writes.contains(*_ROOT_RANGE),
+        rights.writes.overlaps(*_ROOT_RANGE),
     )
-    return Reach(
-        uses=writes or rights.reads.overlaps(*_ALL),
+    return RedisAccess(
+        has_any=writes or rights.reads.overlaps(*_ROOT_RANGE),
         writes=writes,
-        has_all=reads_all and writes_all and not rights.appends.overlaps(*_ALL),
-        only_commands=(not writes_all and any(map(_is_redis_key, rights.writes.prefixes)))
+        has_all=reads_all and writes_all and not rights.appends.overlaps(*_ROOT_RANGE),
+        commands_only=(not writes_all and any(map(_is_redis_key, rights.writes.prefixes)))
         or (not reads_all and any(map(_is_redis_key, rights.reads.prefixes))),
     )
 

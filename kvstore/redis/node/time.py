@@ -22,7 +22,7 @@ from msgspec import Struct
 from kvstore.protocol.codec import ClockStamp
 
 # The time is certain if real time can be at most this far ahead. A key may outlive its TTL by this much.
-DOUBT_MS_MAX = 500
+UNCERTAINTY_MS_MAX = 500
 
 
 class RedisTime(Struct, array_like=True, frozen=True, gc=False):
@@ -33,23 +33,23 @@ class RedisTime(Struct, array_like=True, frozen=True, gc=False):
     leapt_ms: int
 
     @property
-    def is_sure(self) -> bool:
-        return self.doubt_ms <= DOUBT_MS_MAX
+    def is_certain(self) -> bool:
+        return self.doubt_ms <= UNCERTAINTY_MS_MAX
 
 
-def of_log_time(log_time_ms: int) -> RedisTime:
+def from_log_time(log_time_ms: int) -> RedisTime:
     """Return the Redis time of a state that has not yet applied an entry with bounds."""
-    return RedisTime(log_time_ms, DOUBT_MS_MAX + 1, 0)
+    return RedisTime(log_time_ms, UNCERTAINTY_MS_MAX + 1, 0)
 
 
-def leapt_at_most(time: RedisTime | None, log_lag_ms: int) -> int:
+def max_leapt_ms(time: RedisTime | None, log_lag_ms: int) -> int:
     """Return `leapt_ms` plus the largest leap that may be pending. Log time is `log_lag_ms` behind the wall clock."""
     if time is None:
         return max(0, log_lag_ms)
-    return time.leapt_ms + (0 if time.is_sure else time.doubt_ms)
+    return time.leapt_ms + (0 if time.is_certain else time.doubt_ms)
 
 
-def restored(leapt_ms: int) -> RedisTime:
+def from_backup(leapt_ms: int) -> RedisTime:
     """Return the Redis time of a restored state. Its first entry catches up with the clocks, as after an outage."""
     return RedisTime(0, 0, leapt_ms)
 
@@ -64,6 +64,6 @@ def advance(before: RedisTime | None, stamp: ClockStamp, log_time_ms: int) -> Re
     if before.now_ms <= stamp.high_ms:
         now_ms = max(stamp.low_ms, min(steady_ms, stamp.high_ms))
     leap_ms = now_ms - steady_ms
-    if before.is_sure:
+    if before.is_certain:
         leap_ms = min(leap_ms, before.doubt_ms) if leap_ms > 0 else 0  # the remainder really elapsed
     return RedisTime(now_ms, max(0, stamp.high_ms - now_ms), before.leapt_ms + leap_ms)

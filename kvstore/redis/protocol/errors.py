@@ -32,7 +32,7 @@ def syntax_error() -> CommandError:
     return CommandError("ERR syntax error")
 
 
-def wrong_count(command: str) -> CommandError:
+def wrong_arity(command: str) -> CommandError:
     return CommandError(f"ERR wrong number of arguments for '{command.lower()}' command")
 
 

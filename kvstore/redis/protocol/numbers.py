@@ -12,7 +12,7 @@ from kvstore.redis.protocol.errors import CommandError, not_a_float, not_an_inte
 _DECIMALS_MAX = 17
 
 
-def integer(text: bytes) -> int:
+def parse_int(text: bytes) -> int:
     """Parse a signed 64-bit integer. Raises `CommandError` unless it is in canonical form."""
     try:
         number = int(text)
@@ -23,26 +23,26 @@ def integer(text: bytes) -> int:
     return number
 
 
-def natural(text: bytes, error: str, least: int = 0) -> int:
+def parse_unsigned(text: bytes, error: str, minimum: int = 0) -> int:
     """Parse an integer that is at least `minimum`. Raises `CommandError(error)`."""
     try:
-        number = integer(text)
+        number = parse_int(text)
     except CommandError:
         raise CommandError(error) from None
-    if number < least:
+    if number < minimum:
         raise CommandError(error)
     return number
 
 
-def random_count(text: bytes) -> int:
+def parse_sample_count(text: bytes) -> int:
     """Parse the count for SRANDMEMBER and similar commands. Negative counts allow repeats. Raises `CommandError`."""
-    number = integer(text)
+    number = parse_int(text)
     if number == INT64_MIN:
         raise CommandError(f"ERR value is out of range, value must between {-INT64_MAX} and {INT64_MAX}")
     return number
 
 
-def real(text: bytes, error: str = "") -> float:
+def parse_float(text: bytes, error: str = "") -> float:
     """Parse a double, which may be infinite. Raises `CommandError`, with `error` as the message if given."""
     try:
         number = float(text)
@@ -55,23 +55,23 @@ def real(text: bytes, error: str = "") -> float:
 
 def decimal_sum(text: bytes, increment: bytes) -> bytes:
     """Add two decimal strings, and format the sum as INCRBYFLOAT does. Raises `CommandError`."""
-    for part in (text, increment):
-        real(part)
+    for operand in (text, increment):
+        parse_float(operand)
     with localcontext() as context:
         context.prec = 40
         context.clear_traps()  # produce NaN or infinity instead of raising
         total = Decimal(text.decode()) + Decimal(increment.decode())
         if not total.is_finite() or abs(total) > Decimal("1e308"):
             raise CommandError("ERR increment would produce NaN or Infinity")
-        written = f"{total:.{_DECIMALS_MAX}f}".rstrip("0").rstrip(".")
-    return b"0" if written == "-0" else written.encode()
+        formatted = f"{total:.{_DECIMALS_MAX}f}".rstrip("0").rstrip(".")
+    return b"0" if formatted == "-0" else formatted.encode()
 
 
 class FixedPoint(float):
     """A double that Redis formats with up to 17 decimal places, such as a longitude."""
 
 
-def write_real(number: float) -> bytes:
+def format_float(number: float) -> bytes:
     """Format a double with up to 17 digits, as Redis does."""
     if isinstance(number, FixedPoint):
         return (b"%.17f" % number).rstrip(b"0").rstrip(b".")

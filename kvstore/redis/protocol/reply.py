@@ -7,10 +7,10 @@
 | `int` | an integer | the same |
 | `float` | a double | a bulk string |
 | `None` | null | a null string |
-| `NO_LIST` | null | a null array |
+| `NULL_ARRAY` | null | a null array |
 | a list or tuple | an array | the same |
 | a `dict` | a map | an array of alternating names and values |
-| `Named` | a map | an array of pairs |
+| `KeyedResults` | a map | an array of pairs |
 | `Pairs` | an array of pairs | an array of alternating names and values |
 | `Members` | a set | an array |
 | `CommandError` | an error | the same |
@@ -27,12 +27,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Union
 
 from kvstore.redis.protocol.errors import CommandError
-from kvstore.redis.protocol.numbers import write_real
+from kvstore.redis.protocol.numbers import format_float
 from kvstore.work import paced
 
 
-class NoList:
-    """The type of `NO_LIST`."""
+class NullArray:
+    """The type of `NULL_ARRAY`."""
 
 
 class Members(list[bytes]):
@@ -43,7 +43,7 @@ class Pairs(list[Any]):
     """(name, value) pairs, such as the members of a sorted set with their scores."""
 
 
-class Named(dict[bytes, Any]):
+class KeyedResults(dict[bytes, Any]):
     """Results by key name, such as the new entries of each stream."""
 
 
@@ -57,11 +57,11 @@ class Verbatim(bytes):
     format = b"txt"
 
 
-NO_LIST = NoList()
-_FEW_REPLIES = 8  # shorter lists are not worth metering (`kvstore/work.py`)
+NULL_ARRAY = NullArray()
+_PACED_ITEMS_MIN = 8  # shorter lists are not worth metering (`kvstore/work.py`)
 # A reply must fit in the memory of both the client and the gateway.
 REPLY_BYTES_MAX = 256 * 1024 * 1024
-Reply = Union[bytes, str, int, float, None, NoList, Sequence[Any], Mapping[Any, Any], CommandError]
+Reply = Union[bytes, str, int, float, None, NullArray, Sequence[Any], Mapping[Any, Any], CommandError]
 
 
 class ReplyTooLarge(Exception):
@@ -82,9 +82,9 @@ def encode(reply: Reply, protocol: int = 3, bytes_max: int = REPLY_BYTES_MAX) ->
         return b"+%b\r\n" % reply.encode()  # type: ignore[union-attr]
     if reply is None:
         return b"_\r\n" if protocol == 3 else b"$-1\r\n"
-    parts = bytearray()
-    _add(parts, reply, protocol, bytes_max)
-    return bytes(parts)
+    buffer = bytearray()
+    _encode_into(buffer, reply, protocol, bytes_max)
+    return bytes(buffer)
 
 
 def encode_all(replies: Iterable[Reply], protocol: int, bytes_max: int) -> bytes:
@@ -98,56 +98,56 @@ def encode_all(replies: Iterable[Reply], protocol: int, bytes_max: int) -> bytes
     return b"".join(parts)
 
 
-def _add(parts: bytearray, reply: Any, protocol: int, bytes_max: int) -> None:
+def _encode_into(buffer: bytearray, reply: Any, protocol: int, bytes_max: int) -> None:
     if isinstance(reply, (list, tuple)):
         if protocol == 2 and isinstance(reply, Pairs):
-            parts.extend(b"*%d\r\n" % (2 * len(reply)))
+            buffer.extend(b"*%d\r\n" % (2 * len(reply)))
             for pair in paced(reply, 4):
-                _add_all(parts, pair, protocol, bytes_max)
+                _encode_items(buffer, pair, protocol, bytes_max)
         else:
-            parts.extend(b"%b%d\r\n" % (b"~" if protocol == 3 and isinstance(reply, Members) else b"*", len(reply)))
-            _add_all(parts, reply, protocol, bytes_max)
+            buffer.extend(b"%b%d\r\n" % (b"~" if protocol == 3 and isinstance(reply, Members) else b"*", len(reply)))
+            _encode_items(buffer, reply, protocol, bytes_max)
     elif isinstance(reply, dict):
-        if protocol == 2 and isinstance(reply, Named):
-            _add(parts, list(reply.items()), protocol, bytes_max)
+        if protocol == 2 and isinstance(reply, KeyedResults):
+            _encode_into(buffer, list(reply.items()), protocol, bytes_max)
             return
-        parts.extend(b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply)))
+        buffer.extend(b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply)))
         for pair in paced(reply.items(), 2):
-            _add_all(parts, pair, protocol, bytes_max)
+            _encode_items(buffer, pair, protocol, bytes_max)
     elif isinstance(reply, float):
-        text = write_real(reply)
-        parts.extend(b",%b\r\n" % text if protocol == 3 else b"$%d\r\n%b\r\n" % (len(text), text))
+        text = format_float(reply)
+        buffer.extend(b",%b\r\n" % text if protocol == 3 else b"$%d\r\n%b\r\n" % (len(text), text))
     elif isinstance(reply, CommandError):
-        parts.extend(error(reply.text))
-    elif reply is NO_LIST:
-        parts.extend(b"_\r\n" if protocol == 3 else b"*-1\r\n")
+        buffer.extend(encode_error(reply.text))
+    elif reply is NULL_ARRAY:
+        buffer.extend(b"_\r\n" if protocol == 3 else b"*-1\r\n")
     elif isinstance(reply, bool):
-        parts.extend((b"#t\r\n" if reply else b"#f\r\n") if protocol == 3 else b":%d\r\n" % reply)
+        buffer.extend((b"#t\r\n" if reply else b"#f\r\n") if protocol == 3 else b":%d\r\n" % reply)
     elif isinstance(reply, (BigNumber, Verbatim)):
         if protocol == 2:
-            parts.extend(encode(bytes(reply)))
+            buffer.extend(encode(bytes(reply)))
         elif isinstance(reply, BigNumber):
-            parts.extend(b"(%b\r\n" % reply)
+            buffer.extend(b"(%b\r\n" % reply)
         else:
-            parts.extend(b"=%d\r\n%b:%b\r\n" % (len(reply) + 4, reply.format, reply))
+            buffer.extend(b"=%d\r\n%b:%b\r\n" % (len(reply) + 4, reply.format, reply))
     else:
-        parts.extend(encode(reply, protocol))
+        buffer.extend(encode(reply, protocol))
 
 
-def _add_all(parts: bytearray, replies: Sequence[Any], protocol: int, bytes_max: int) -> None:
-    for reply in replies if len(replies) < _FEW_REPLIES else paced(replies, 2):
+def _encode_items(buffer: bytearray, replies: Sequence[Any], protocol: int, bytes_max: int) -> None:
+    for reply in replies if len(replies) < _PACED_ITEMS_MIN else paced(replies, 2):
         if type(reply) is bytes:
-            parts.extend(b"$%d\r\n%b\r\n" % (len(reply), reply))
+            buffer.extend(b"$%d\r\n%b\r\n" % (len(reply), reply))
         elif type(reply) is int:
-            parts.extend(b":%d\r\n" % reply)
+            buffer.extend(b":%d\r\n" % reply)
         elif reply is None:
-            parts.extend(b"_\r\n" if protocol == 3 else b"$-1\r\n")
+            buffer.extend(b"_\r\n" if protocol == 3 else b"$-1\r\n")
         else:
-            _add(parts, reply, protocol, bytes_max)
-        if len(parts) > bytes_max:
+            _encode_into(buffer, reply, protocol, bytes_max)
+        if len(buffer) > bytes_max:
             raise ReplyTooLarge
 
 
-def error(text: str) -> bytes:
+def encode_error(text: str) -> bytes:
     """Encode an error, replacing line breaks with spaces."""
     return b"-%b\r\n" % text.encode(errors="surrogateescape").replace(b"\r", b" ").replace(b"\n", b" ")

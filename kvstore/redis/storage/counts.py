@@ -49,7 +49,7 @@ _HEIGHT_MAX = 40
 _FREE_NAMES, _NAMES_PER_CHANGE, _NAMES_MAX, _READ_BYTES_MAX = 2_000, 3, 50_000, 8 * 1024 * 1024
 _NODE_US, _BYTES_PER_US = 6, 512
 # A small record can expand to many long starts. Charging for them limits a request to about 200 MB of memory.
-_KEPT_BYTES_PER_US = 128
+_RETAINED_BYTES_PER_US = 128
 
 Scan = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
 """Yields the names in `[start, end)` with their values, in order."""
@@ -69,17 +69,17 @@ class Node(Struct, array_like=True, gc=False):
     children: Annotated[list[int], Meta(max_length=CHILDREN_MAX)]
     common: _Name = b""
 
-    def start(self, at: int) -> bytes:
-        return self.common + self.starts[at] if at else self.starts[0]
+    def start(self, index: int) -> bytes:
+        return self.common + self.starts[index] if index else self.starts[0]
 
-    def child_of(self, name: bytes) -> int:
+    def find_child(self, name: bytes) -> int:
         """Return the index of the child whose range covers `name`."""
         if name.startswith(self.common):
             return bisect_right(self.starts, name[len(self.common) :], 1) - 1
         return 0 if name < self.common else len(self.starts) - 1
 
 
-class Top(Struct, array_like=True, frozen=True, gc=False):
+class IndexHeader(Struct, array_like=True, frozen=True, gc=False):
     """The part of the index that is stored in the key's record.
 
     - `end`: the exclusive upper bound of the indexed names.
@@ -93,7 +93,7 @@ class Top(Struct, array_like=True, frozen=True, gc=False):
     unfinished: bytes | None = None
 
 
-class Allowance:
+class SplitBudget:
     """How many names a request may still read to split buckets, across all tables.
 
     Without this limit, a request that adds one member to each of many sets could exceed its budget on every attempt.
@@ -106,7 +106,7 @@ class Allowance:
         self.read = self.read_bytes = 0
 
     @property
-    def names(self) -> int:
+    def remaining(self) -> int:
         return 0 if self.read_bytes > _READ_BYTES_MAX else min(self.earned, _NAMES_MAX) - self.read
 
 
@@ -126,26 +126,26 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Node).decode
 
 
-def new_top(end: bytes, count: int) -> Top:
+def new_index_header(end: bytes, count: int) -> IndexHeader:
     """Return a single-bucket index for a table with `count` names before `end`."""
-    return Top(Node([b""], [count], []), end, unfinished=b"" if count else None)
+    return IndexHeader(Node([b""], [count], []), end, unfinished=b"" if count else None)
 
 
-class Counts:
+class CountIndex:
     """A table's index, loaded for one request. `prefix` is the prefix of the table's record keys."""
 
     __slots__ = ("_changed", "_changes", "_large", "_last_number", "_nodes", "_noted", "_prefix", "_view", "end")
 
-    def __init__(self, view: View, prefix: bytes, top: Top) -> None:
+    def __init__(self, view: View, prefix: bytes, header: IndexHeader) -> None:
         self._view = view
         self._prefix = prefix + NODE
-        self.end = top.end
-        self._last_number = top.last_number
-        self._nodes = {0: top.root}
-        self._changes: dict[bytes, int] = {}  # not yet applied to the nodes
-        self._noted = 0  # since the last `save`
-        self._changed: dict[int, Node | None] = {}  # None marks a dropped node
-        self._large = [] if top.unfinished is None else [top.unfinished]  # one name per bucket to split
+        self.end = header.end
+        self._last_number = header.last_number
+        self._nodes = {0: header.root}
+        self._pending: dict[bytes, int] = {}  # not yet applied to the nodes
+        self._change_count = 0  # since the last `save`
+        self._dirty_nodes: dict[int, Node | None] = {}  # None marks a dropped node
+        self._oversized = [] if header.unfinished is None else [header.unfinished]  # one name per bucket to split
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -153,67 +153,67 @@ class Counts:
         """Return the number of indexed names in `[start, end)`."""
         if start >= end:
             return 0
-        first = self._bucket_of(start)
+        first = self._find_bucket(start)
         if end >= self.end:
             below_end = sum(self._nodes[0].counts)
         elif end < first.end:
-            return _count(scan(max(start, first.start), end), first.count)
+            return _count_records(scan(max(start, first.start), end), first.count)
         else:
-            last = self._bucket_of(end)
-            below_end = last.rank + _count(scan(last.start, end), last.count)
+            last = self._find_bucket(end)
+            below_end = last.rank + _count_records(scan(last.start, end), last.count)
         if first.count > 2 * BUCKET_NAMES and start > first.start:  # oversized bucket: scan only the requested range
-            return below_end - first.rank - first.count + _count(scan(start, first.end), first.count)
-        return below_end - first.rank - _count(scan(first.start, start), first.count)
+            return below_end - first.rank - first.count + _count_records(scan(start, first.end), first.count)
+        return below_end - first.rank - _count_records(scan(first.start, start), first.count)
 
     def seek(self, rank: int) -> tuple[bytes, bytes, int]:
         """Return the start and end of the bucket that contains `rank`, and the offset within it."""
-        self._catch_up()
+        self._apply_pending()
         node, end = self._nodes[0], self.end
         for _ in range(_HEIGHT_MAX):
-            at = 0
-            while at < len(node.counts) - 1 and rank >= node.counts[at]:
-                rank -= node.counts[at]
-                at += 1
-            self._view.work.spend(1 + at // 8)
-            if at + 1 < len(node.starts):
-                end = node.start(at + 1)
+            index = 0
+            while index < len(node.counts) - 1 and rank >= node.counts[index]:
+                rank -= node.counts[index]
+                index += 1
+            self._view.work.spend(1 + index // 8)
+            if index + 1 < len(node.starts):
+                end = node.start(index + 1)
             if not node.children:
-                return node.start(at), end, rank
-            node = self._node(node.children[at])
-        raise _too_high()
+                return node.start(index), end, rank
+            node = self._load_node(node.children[index])
+        raise _too_many_levels()
 
-    def is_faster_than(self, skipped: int) -> bool:
+    def is_faster_than(self, offset: int) -> bool:
         """Return whether a lookup would read fewer than `offset` names, allowing for an oversized bucket."""
-        return skipped > BUCKET_NAMES and not (self._large and self._bucket_of(self._large[0]).count > skipped)
+        return offset > BUCKET_NAMES and not (self._oversized and self._find_bucket(self._oversized[0]).count > offset)
 
-    def _bucket_of(self, name: bytes) -> _Bucket:
-        self._catch_up()
-        return self._bucket(self._path(name))
+    def _find_bucket(self, name: bytes) -> _Bucket:
+        self._apply_pending()
+        return self._scan_bucket(self._find_path(name))
 
-    def _bucket(self, path: _Path) -> _Bucket:
+    def _scan_bucket(self, path: _Path) -> _Bucket:
         end, rank = self.end, 0
-        for _, node, at in path:
-            rank += sum(node.counts[:at])
-            if at + 1 < len(node.starts):
-                end = node.start(at + 1)
+        for _, node, index in path:
+            rank += sum(node.counts[:index])
+            if index + 1 < len(node.starts):
+                end = node.start(index + 1)
         self._view.work.spend(2 * len(path))
-        return _Bucket(node.start(at), end, rank, node.counts[at])
+        return _Bucket(node.start(index), end, rank, node.counts[index])
 
-    def _path(self, name: bytes) -> _Path:
+    def _find_path(self, name: bytes) -> _Path:
         """Return the path to the bucket whose range covers `name`."""
         path: _Path = []
         number, node = 0, self._nodes[0]
         for _ in range(_HEIGHT_MAX):
-            at = node.child_of(name)
-            path.append((number, node, at))
+            index = node.find_child(name)
+            path.append((number, node, index))
             if not node.children:
                 self._view.work.spend(len(path) * (1 + len(name) // _BYTES_PER_US))
                 return path
-            number = node.children[at]
-            node = self._nodes.get(number) or self._node(number)
-        raise _too_high()
+            number = node.children[index]
+            node = self._nodes.get(number) or self._load_node(number)
+        raise _too_many_levels()
 
-    def _node(self, number: int) -> Node:
+    def _load_node(self, number: int) -> Node:
         node = self._nodes.get(number)
         if node is None:
             record = self._view.get(self._prefix + b"%d" % number)
@@ -225,186 +225,190 @@ class Counts:
     def _expand(self, node: Node) -> None:
         """Restore the common prefix to a node's starts."""
         if node.common:
-            self._view.work.spend(_NODE_US + len(node.common) * len(node.starts) // _KEPT_BYTES_PER_US)
+            self._view.work.spend(_NODE_US + len(node.common) * len(node.starts) // _RETAINED_BYTES_PER_US)
             node.starts[1:], node.common = [node.common + start for start in node.starts[1:]], b""
 
     # --- updating counts ----------------------------------------------------------------------------------------------
 
-    def note(self, name: bytes, change: int) -> None:
+    def record_change(self, name: bytes, change: int) -> None:
         """Buffer the insertion (1) or removal (-1) of a name."""
-        if name < self.end and not self._changes.pop(name, 0):
-            self._changes[name] = change
+        if name < self.end and not self._pending.pop(name, 0):
+            self._pending[name] = change
 
     def cut(self, start: int, stop: int) -> None:
         """Remove the ranks `[start, stop)` from the index. The caller removes the names from the table."""
-        self._catch_up()
+        self._apply_pending()
         self._cut(0, start, stop, _HEIGHT_MAX)
-        self._shrink()
+        self._collapse_root()
 
     def _cut(self, number: int, start: int, stop: int, levels: int) -> None:
         if not levels:
-            raise _too_high()
-        node = self._changed[number] = self._node(number)
+            raise _too_many_levels()
+        node = self._dirty_nodes[number] = self._load_node(number)
         self._view.work.spend(_NODE_US + len(node.counts))
         end = sum(node.counts)
-        for at in reversed(range(len(node.counts))):
-            rank = end - node.counts[at]
-            if (lost := min(stop, end) - max(start, rank)) > 0:
+        for index in reversed(range(len(node.counts))):
+            rank = end - node.counts[index]
+            if (removed := min(stop, end) - max(start, rank)) > 0:
                 if node.children:
-                    self._cut(node.children[at], start - rank, stop - rank, levels - 1)
-                node.counts[at] -= lost
-                if not node.counts[at]:
-                    self._drop(node, at)
+                    self._cut(node.children[index], start - rank, stop - rank, levels - 1)
+                node.counts[index] -= removed
+                if not node.counts[index]:
+                    self._drop(node, index)
             end = rank
 
-    def _catch_up(self) -> None:
+    def _apply_pending(self) -> None:
         """Apply the buffered changes to the nodes."""
-        changes, self._changes = self._changes, {}
-        self._noted += len(changes)
+        changes, self._pending = self._pending, {}
+        self._change_count += len(changes)
         for name, change in changes.items():
             start = b""
-            for number, node, at in self._path(name):
-                self._changed.setdefault(number, node)
-                if not at and name < node.starts[0]:  # the children before this one were dropped
+            for number, node, index in self._find_path(name):
+                self._dirty_nodes.setdefault(number, node)
+                if not index and name < node.starts[0]:  # the children before this one were dropped
                     node.starts[0] = start
-                start = node.start(at)
-                count = node.counts[at] = node.counts[at] + change
+                start = node.start(index)
+                count = node.counts[index] = node.counts[index] + change
                 if not count:
-                    self._drop(node, at)
+                    self._drop(node, index)
             if not count:
-                self._shrink()
-            elif count > 2 * BUCKET_NAMES and self._large[-1:] != [start]:
-                self._view.work.spend(len(start) // _KEPT_BYTES_PER_US)
-                self._large.append(start)
+                self._collapse_root()
+            elif count > 2 * BUCKET_NAMES and self._oversized[-1:] != [start]:
+                self._view.work.spend(len(start) // _RETAINED_BYTES_PER_US)
+                self._oversized.append(start)
 
-    def _drop(self, node: Node, at: int) -> None:
+    def _drop(self, node: Node, index: int) -> None:
         self._expand(node)
-        del node.starts[at], node.counts[at]
+        del node.starts[index], node.counts[index]
         if node.children:
-            self._changed[node.children.pop(at)] = None
+            self._dirty_nodes[node.children.pop(index)] = None
 
-    def _shrink(self) -> None:
+    def _collapse_root(self) -> None:
         """Replace a single-child root with its child, and an empty root with an empty bucket."""
         while len((root := self._nodes[0]).children) == 1:
             self._view.work.spend(1)
-            self._nodes[0] = self._node(root.children[0])
-            self._changed[root.children[0]] = None
+            self._nodes[0] = self._load_node(root.children[0])
+            self._dirty_nodes[root.children[0]] = None
         if not root.counts:
             self._nodes[0] = Node([b""], [0], [])
 
     # --- splitting and saving -----------------------------------------------------------------------------------------
 
-    def fill(self, known: int, name_at: Callable[[int], bytes]) -> None:
+    def fill(self, known_count: int, name_at: Callable[[int], bytes]) -> None:
         """Split a new index's only bucket without a scan. `name_at` maps each rank below `known_count` to its name."""
-        self._divide(self._path(b""), known, name_at)
-        self._large = [name_at(known - 1)]
+        self._divide(self._find_path(b""), known_count, name_at)
+        self._oversized = [name_at(known_count - 1)]
 
-    def save(self, allowance: Allowance, scan: Scan) -> Top:
+    def save(self, split_budget: SplitBudget, scan: Scan) -> IndexHeader:
         """Split oversized buckets, write the modified nodes, and return the header for the key's record."""
-        self._catch_up()
-        allowance.earned += _NAMES_PER_CHANGE * self._noted
-        self._noted = 0
-        unfinished, most = None, 2 * BUCKET_NAMES
-        for name in dict.fromkeys(self._large):
-            left = self._split(name, allowance, scan)
-            if left.count > most:
-                unfinished, most = left.start, left.count
-        self._large = [] if unfinished is None else [unfinished]
-        self._changed.pop(0, None)
-        for number, node in self._changed.items():
+        self._apply_pending()
+        split_budget.earned += _NAMES_PER_CHANGE * self._change_count
+        self._change_count = 0
+        unfinished, largest_count = None, 2 * BUCKET_NAMES
+        for name in dict.fromkeys(self._oversized):
+            remainder = self._split(name, split_budget, scan)
+            if remainder.count > largest_count:
+                unfinished, largest_count = remainder.start, remainder.count
+        self._oversized = [] if unfinished is None else [unfinished]
+        self._dirty_nodes.pop(0, None)
+        for number, node in self._dirty_nodes.items():
             key = self._prefix + b"%d" % number
             if node is not None:
                 self._view.work.spend(_NODE_US + len(node.starts[-1]) * len(node.starts) // _BYTES_PER_US)
-                self._view.put(key, _encode(_shortened(node)))
+                self._view.put(key, _encode(_compress(node)))
             elif self._view.get(key) is not None:  # a node that `fill` created in this request has no record yet
                 self._view.delete(key)
-        self._changed.clear()
-        return Top(_shortened(self._nodes[0]), self.end, self._last_number, unfinished)
+        self._dirty_nodes.clear()
+        return IndexHeader(_compress(self._nodes[0]), self.end, self._last_number, unfinished)
 
-    def _split(self, name: bytes, allowance: Allowance, scan: Scan) -> _Bucket:
+    def _split(self, name: bytes, split_budget: SplitBudget, scan: Scan) -> _Bucket:
         """Split the bucket that covers `name` as far as the budget allows, and return the last resulting bucket."""
-        path = self._path(name)
-        bucket = self._bucket(path)
-        if min(bucket.count, allowance.names) <= 2 * BUCKET_NAMES:
+        path = self._find_path(name)
+        bucket = self._scan_bucket(path)
+        if min(bucket.count, split_budget.remaining) <= 2 * BUCKET_NAMES:
             return bucket
         names = []
         # Unread names stay in the last bucket.
-        wanted = min(bucket.count - BUCKET_NAMES, allowance.names - 1) // BUCKET_NAMES * BUCKET_NAMES + 1
-        for found, value in islice(scan(bucket.start, bucket.end), wanted):
-            names.append(found)
-            allowance.read_bytes += len(found) + len(value)
-            if allowance.read_bytes > _READ_BYTES_MAX:
+        limit = min(bucket.count - BUCKET_NAMES, split_budget.remaining - 1) // BUCKET_NAMES * BUCKET_NAMES + 1
+        for member_name, value in islice(scan(bucket.start, bucket.end), limit):
+            names.append(member_name)
+            split_budget.read_bytes += len(member_name) + len(value)
+            if split_budget.read_bytes > _READ_BYTES_MAX:
                 break
-        allowance.read += len(names)
+        split_budget.read += len(names)
         self._divide(path, len(names), names.__getitem__)
-        return self._bucket(self._path(names[-1]))
+        return self._scan_bucket(self._find_path(names[-1]))
 
-    def _divide(self, path: _Path, known: int, name_at: Callable[[int], bytes]) -> None:
+    def _divide(self, path: _Path, known_count: int, name_at: Callable[[int], bytes]) -> None:
         """Divide the bucket at `path`. `name_at` maps each offset below `known_count` to its name."""
         for _, node, _ in path:
             self._expand(node)
-        _, node, at = path[-1]
-        size = max(1, min(BUCKET_NAMES, known - 1)) if known < node.counts[at] else BUCKET_NAMES
-        cuts = range(size, known, size)
+        _, node, index = path[-1]
+        size = max(1, min(BUCKET_NAMES, known_count - 1)) if known_count < node.counts[index] else BUCKET_NAMES
+        boundaries = range(size, known_count, size)
         starts = []
-        for cut in cuts:
-            name = name_at(cut)
+        for boundary in boundaries:
+            name = name_at(boundary)
             self._view.work.spend(3 + 4 * len(name) // _BYTES_PER_US)
-            starts.append(name[: _common_bytes(name_at(cut - 1), name) + 1])
-        node.starts[at + 1 : at + 1] = starts
-        node.counts[at : at + 1] = [size] * len(cuts) + [node.counts[at] - size * len(cuts)]
+            starts.append(name[: _common_prefix_length(name_at(boundary - 1), name) + 1])
+        node.starts[index + 1 : index + 1] = starts
+        node.counts[index : index + 1] = [size] * len(boundaries) + [node.counts[index] - size * len(boundaries)]
         for level in range(len(path) - 1, 0, -1):
-            (number, node, _), (_, parent, at) = path[level], path[level - 1]
-            first, *others = self._parts(node)
-            self._nodes[number] = self._changed[number] = first
-            parent.counts[at] = sum(first.counts)
-            self._adopt(parent, at + 1, others)
-        while len(parts := self._parts(self._nodes[0])) > 1:
+            (number, node, _), (_, parent, index) = path[level], path[level - 1]
+            first, *others = self._split_node(node)
+            self._nodes[number] = self._dirty_nodes[number] = first
+            parent.counts[index] = sum(first.counts)
+            self._insert_children(parent, index + 1, others)
+        while len(parts := self._split_node(self._nodes[0])) > 1:
             self._nodes[0] = Node([], [], [])
-            self._adopt(self._nodes[0], 0, parts)
+            self._insert_children(self._nodes[0], 0, parts)
 
-    def _parts(self, node: Node) -> list[Node]:
+    def _split_node(self, node: Node) -> list[Node]:
         """Return `[node]`, or several smaller nodes if it is too large."""
         starts, size = node.starts, len(node.starts)
         self._view.work.spend(_NODE_US + size // 8 + len(starts[-1]) * min(size, CHILDREN_MAX) // _BYTES_PER_US)
         if size <= CHILDREN_MAX and (
-            size < 2 * _CHILDREN_MIN or sum(map(len, _shortened(node).starts[1:])) <= _NODE_BYTES_MAX
+            size < 2 * _CHILDREN_MIN or sum(map(len, _compress(node).starts[1:])) <= _NODE_BYTES_MAX
         ):
             return [node]
         halves = slice(size // 2), slice(size // 2, size)
-        return [part for one in halves for part in self._parts(Node(starts[one], node.counts[one], node.children[one]))]
+        return [
+            part
+            for half in halves
+            for part in self._split_node(Node(starts[half], node.counts[half], node.children[half]))
+        ]
 
-    def _adopt(self, parent: Node, at: int, nodes: Sequence[Node]) -> None:
+    def _insert_children(self, parent: Node, index: int, nodes: Sequence[Node]) -> None:
         """Assign numbers to new nodes, and insert them into `parent`."""
         numbers = range(self._last_number + 1, self._last_number + 1 + len(nodes))
         self._last_number += len(nodes)
         for number, node in zip(numbers, nodes, strict=True):
-            self._nodes[number] = self._changed[number] = node
-        parent.starts[at:at] = [node.starts[0] for node in nodes]
-        parent.counts[at:at] = [sum(node.counts) for node in nodes]
-        parent.children[at:at] = numbers
+            self._nodes[number] = self._dirty_nodes[number] = node
+        parent.starts[index:index] = [node.starts[0] for node in nodes]
+        parent.counts[index:index] = [sum(node.counts) for node in nodes]
+        parent.children[index:index] = numbers
 
 
-def _count(records: Iterator[tuple[bytes, bytes]], most: int) -> int:
+def _count_records(records: Iterator[tuple[bytes, bytes]], limit: int) -> int:
     """Count up to `limit` records. Stopping at a bucket's last name avoids scanning the tombstones after it."""
-    return sum(1 for _ in islice(records, most))
+    return sum(1 for _ in islice(records, limit))
 
 
-def _common_bytes(left: bytes, right: bytes) -> int:
+def _common_prefix_length(left: bytes, right: bytes) -> int:
     size = min(len(left), len(right))
     return size - ((int.from_bytes(left[:size]) ^ int.from_bytes(right[:size])).bit_length() + 7) // 8
 
 
-def _shortened(node: Node) -> Node:
+def _compress(node: Node) -> Node:
     """Return the node with the common prefix of its starts factored out, if that is worthwhile."""
     starts = node.starts
     if node.common or len(starts) < 3 or len(starts[1]) < _COMMON_BYTES_MIN:
         return node
-    size = _common_bytes(starts[1], starts[-1])
+    size = _common_prefix_length(starts[1], starts[-1])
     if size < _COMMON_BYTES_MIN:
         return node
     return Node([starts[0], *[start[size:] for start in starts[1:]]], node.counts, node.children, starts[1][:size])
 
 
-def _too_high() -> ValueError:
+def _too_many_levels() -> ValueError:
     return ValueError("the count index is damaged: it has too many levels")

@@ -40,10 +40,10 @@ GARBAGE = b"*garbage/"
 FIRST, LAST = b"\x01", b"\xff"
 TAG_BYTES = 7
 # This many parts take about 200 bytes in the key's record. Beyond that, each cut tries to merge this many parts.
-PARTS_FEW = 8
+PARTS_SOFT_MAX = 8
 
 
-class Linked(IntEnum):
+class LinkKind(IntEnum):
     """The kind of record to delete along with each record that was cut. The values are stored and must not change."""
 
     NOTHING = 0
@@ -62,7 +62,7 @@ class Garbage(Struct, array_like=True, frozen=True, gc=False):
     tag: bytes = b""
     start: bytes = b""
     end: bytes = b""
-    linked: Linked = Linked.NOTHING
+    linked: LinkKind = LinkKind.NOTHING
     links: bytes = b""
     links_tag: bytes = b""
 
@@ -79,7 +79,7 @@ encode_garbage = msgspec.msgpack.Encoder().encode
 decode_garbage = msgspec.msgpack.Decoder(Garbage).decode
 
 
-def name_in(tagged: bytes) -> bytes:
+def strip_tag(tagged: bytes) -> bytes:
     """Remove the tag, if any, from a record key suffix. Only valid for tables that can be cut."""
     return tagged[TAG_BYTES:] if tagged < FIRST else tagged
 
@@ -96,7 +96,7 @@ class Cuts:
         self._view = view
         self._prefix = prefix
         self._garbage_prefix = garbage_prefix
-        self._is_tidy = True
+        self._is_compacted = True
         self.parts = parts or Parts([FIRST], [b""])
         view.work.spend(1 + len(self.parts.starts) // 2)
 
@@ -112,54 +112,54 @@ class Cuts:
     def _segments(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes, bytes]]:
         """Yield the tag, start and end of each part's overlap with `[start, end)`."""
         starts = self.parts.starts
-        met = range(bisect_right(starts, start, 1) - 1, bisect_left(starts, end))
-        for at in reversed(met) if reverse else met:
-            low, high = max(start, starts[at]), min(end, self._end_of(at))
+        overlapping = range(bisect_right(starts, start, 1) - 1, bisect_left(starts, end))
+        for index in reversed(overlapping) if reverse else overlapping:
+            low, high = max(start, starts[index]), min(end, self._part_end(index))
             if low < high:
-                yield self.parts.tags[at], low, high
+                yield self.parts.tags[index], low, high
 
-    def _end_of(self, at: int) -> bytes:
-        return self.parts.starts[at + 1] if at + 1 < len(self.parts.starts) else LAST
+    def _part_end(self, index: int) -> bytes:
+        return self.parts.starts[index + 1] if index + 1 < len(self.parts.starts) else LAST
 
     def _scan(self, tag: bytes, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         self._view.spend(2)  # charge for the seek even if it finds nothing
         prefix = self._prefix + tag
-        at = len(prefix)
-        return ((key[at:], value) for key, value in self._view.scan(prefix + start, prefix + end, reverse))
+        prefix_length = len(prefix)
+        return ((key[prefix_length:], value) for key, value in self._view.scan(prefix + start, prefix + end, reverse))
 
-    def discard(self, start: bytes, end: bytes, linked: Linked, links: bytes) -> None:
+    def discard(self, start: bytes, end: bytes, linked: LinkKind, links: bytes) -> None:
         """Queue the records with names in `[start, end)` for the sweep. They remain visible until then."""
         for tag, low, high in self._segments(start, end):
             if (first := next(self._scan(tag, low, high), None)) is not None:
                 garbage = Garbage(tag, first[0], high, linked, links, self.tag(links))
                 self._view.put(self._garbage_prefix + self._next_number(), encode_garbage(garbage))
 
-    def renew(self, start: bytes, end: bytes) -> None:
+    def retag(self, start: bytes, end: bytes) -> None:
         """Turn `[start, end)` into a part with an unused tag, which hides its existing records."""
         starts, tags = self.parts.starts, self.parts.tags
         self._view.work.spend(2 + len(starts) // 8)
-        replaced, after = slice(bisect_left(starts, start), bisect_right(starts, end)), self.tag(end)
+        replaced, following_tag = slice(bisect_left(starts, start), bisect_right(starts, end)), self.tag(end)
         starts[replaced] = start, end
-        tags[replaced] = self._next_number(), after
-        self._is_tidy = False
+        tags[replaced] = self._next_number(), following_tag
+        self._is_compacted = False
 
     def _next_number(self) -> bytes:
         """Return the next tag or garbage number. The first 2^48 start with a zero byte."""
         self.parts.number += 1
         return self.parts.number.to_bytes(TAG_BYTES, "big")
 
-    def stored(self) -> Parts:
+    def to_stored(self) -> Parts:
         """Return the parts to store in the key's record. After a cut, first merge some redundant parts."""
         starts, tags = self.parts.starts, self.parts.tags
-        at = self.parts.number * PARTS_FEW  # rotate the starting point between cuts
-        for _ in range(0 if self._is_tidy or len(starts) <= PARTS_FEW else PARTS_FEW):
-            at = 1 + (at - 1) % (len(starts) - 1)
-            start, end = starts[at], self._end_of(at)
-            if tags[at] == tags[at - 1] or not any(
-                next(self._scan(tag, start, end), None) for tag in (tags[at], tags[at - 1])
+        index = self.parts.number * PARTS_SOFT_MAX  # rotate the starting point between cuts
+        for _ in range(0 if self._is_compacted or len(starts) <= PARTS_SOFT_MAX else PARTS_SOFT_MAX):
+            index = 1 + (index - 1) % (len(starts) - 1)
+            start, end = starts[index], self._part_end(index)
+            if tags[index] == tags[index - 1] or not any(
+                next(self._scan(tag, start, end), None) for tag in (tags[index], tags[index - 1])
             ):
-                del starts[at], tags[at]
+                del starts[index], tags[index]
             else:
-                at += 1
-        self._is_tidy = True
+                index += 1
+        self._is_compacted = True
         return self.parts

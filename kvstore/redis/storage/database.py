@@ -20,9 +20,9 @@ from msgspec import Struct
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import INT64_MAX, VALUE_BYTES_MAX, prefix_end
 from kvstore.redis.protocol.errors import CommandError, wrong_type
-from kvstore.redis.storage.counts import Allowance
+from kvstore.redis.storage.counts import SplitBudget
 from kvstore.redis.storage.cuts import GARBAGE
-from kvstore.redis.storage.table import SMALL_BYTES_MAX, Large, Table
+from kvstore.redis.storage.table import SMALL_BYTES_MAX, LargeTable, Table
 from kvstore.redis.storage.view import TimeNotCommitted, View
 from kvstore.work import paced
 
@@ -34,17 +34,17 @@ KEY_NAME_BYTES_MAX = KEY_BYTES_MAX - 300
 STRING_BYTES_MAX = VALUE_BYTES_MAX - 64
 # Charge for strings of at least this size, because a short command such as SETRANGE can create a large one. Smaller
 # strings add up to at most about 50 MiB per log entry.
-_COUNTED_BYTES_MIN = 512
+_CHARGED_BYTES_MIN = 512
 # Most commands copy the string that they use. See `View.spend` for steps.
 _COPIED_BYTES_PER_STEP = 128 * 1024
 _COPIED_BYTES_PER_US = 4096
 # A request retains its key names and messages in memory. Charging for them limits that to about 50 MiB.
-_KEPT_BYTES_PER_US = 32
-_FEW_KEYS = 256
+_RETAINED_BYTES_PER_US = 32
+_PACED_KEYS_MIN = 256
 # The cost of skipping a small table's members while decoding a record. Skipping a string takes constant time.
-_PASSED_BYTES_PER_US = 512
+_SKIPPED_BYTES_PER_US = 512
 # The size of one deletion batch. A request can afford one batch in every database.
-_PORTION_BYTES = 1024 * 1024
+_BATCH_BYTES = 1024 * 1024
 # The maximum encoding overhead of a message, excluding its channel and payload.
 _MESSAGE_OVERHEAD_BYTES = 16
 REDIS_ROOT = b"redis/"
@@ -66,10 +66,10 @@ class Kind(IntEnum):
 
 _STRING = Kind.STRING.value  # enum members are slow to look up and encode in Python 3.11
 # Keys of other types are deleted when their last member is removed.
-_WITHOUT_MEMBERS = frozenset({Kind.STRING.value, Kind.STREAM.value})
+_KINDS_ALLOWED_EMPTY = frozenset({Kind.STRING.value, Kind.STREAM.value})
 
 
-class Stored(Struct, array_like=True, frozen=True, gc=False):
+class KeyRecord(Struct, array_like=True, frozen=True, gc=False):
     """The stored form of a key.
 
     - `body`: the string value, or the members.
@@ -81,14 +81,14 @@ class Stored(Struct, array_like=True, frozen=True, gc=False):
     """
 
     kind: int
-    body: bytes | dict[bytes, bytes] | Large
+    body: bytes | dict[bytes, bytes] | LargeTable
     deadline_ms: int = 0
     looked_at_ms: int = 0
     info: bytes = b""
     leapt_ms: int | None = 0
 
 
-class _Head(Struct, array_like=True, gc=False):
+class _RecordHead(Struct, array_like=True, gc=False):
     """The leading fields of `KeyRecord`, with the body left undecoded."""
 
     kind: int
@@ -96,10 +96,10 @@ class _Head(Struct, array_like=True, gc=False):
     deadline_ms: int = 0
 
 
-_decode_head = msgspec.msgpack.Decoder(_Head).decode
+_decode_head = msgspec.msgpack.Decoder(_RecordHead).decode
 _encode = msgspec.msgpack.Encoder().encode
-decode_record = msgspec.msgpack.Decoder(Stored).decode
-_EVENTS = "notify-keyspace-events"
+decode_record = msgspec.msgpack.Decoder(KeyRecord).decode
+_EVENTS_SETTING = "notify-keyspace-events"
 _decode_settings = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 
@@ -129,11 +129,11 @@ class Key:
         self.name = name
         self.kind = kind
         self.value = body if isinstance(body, bytes) else b""
-        self.counted_bytes = len(self.value)  # how much of the value has been charged to the request
+        self.charged_bytes = len(self.value)  # how much of the value has been charged to the request
         self.table: Table = body if isinstance(body, Table) else _NO_TABLE
         self.deadline_ms = 0
         self.stored_deadline_ms = 0  # the deadline when the key was loaded
-        self.is_deadline_sure = False  # time leaps do not shift the stored deadline
+        self.is_deadline_fixed = False  # time leaps do not shift the stored deadline
         self.looked_at_ms = 0
         self.info = b""
         self.is_stored = False  # the key has a record
@@ -157,12 +157,12 @@ class Key:
         self.is_changed = True
 
 
-COUNTED: dict[int, Callable[[Key], tuple[bytes, int]]] = {}
+INDEXED_KINDS: dict[int, Callable[[Key], tuple[bytes, int]]] = {}
 """The types whose tables get a count index, registered by their own modules. Each function returns the upper bound and
 the number of the names to index. An empty bound means that the key needs no new index."""
 
 
-class Shared:
+class SharedState:
     """The state shared by all databases in a request.
 
     - `now_ms`: the Redis time (`redis/node/time.py`) for all commands in the request.
@@ -206,18 +206,18 @@ class Shared:
     def __init__(self, view: View, root: bytes, now_ms: int, committed_ms: int, seed: int, *, writes: bool) -> None:
         self.view = view
         self.root = root
-        self.now_ms = self.lives_from_ms = now_ms
+        self.now_ms = self.ttl_base_ms = now_ms
         self.committed_ms = committed_ms
-        self.is_time_logged, self.is_time_sure = writes, False
+        self.is_time_logged, self.is_time_certain = writes, False
         self.leapt_ms = 0
         self.writes = writes
         self.seed = seed
         self.count_keys: Callable[[int], int] | None = None
         self.read_changes: Callable[[int, list[bytes]], bytes] | None = None
         self.relative_deadlines: list[int] = []
-        self._chance: random.Random | None = None
+        self._rng: random.Random | None = None
         self._events: str | None = None
-        self.allowance = Allowance()
+        self.split_budget = SplitBudget()
         self.messages: list[tuple[bytes, bytes]] = []
         self.selected = Database(self, 0)
         self._databases = {0: self.selected}
@@ -229,52 +229,52 @@ class Shared:
 
     def random(self) -> float:
         """Return a random number in [0, 1). The sequence is the same on all replicas and in the gateway."""
-        if self._chance is None:
-            self._chance = random.Random(self.seed)  # noqa: S311  # not for secrets
-        return self._chance.random()
+        if self._rng is None:
+            self._rng = random.Random(self.seed)  # noqa: S311  # not for secrets
+        return self._rng.random()
 
-    def has_written(self) -> None:
+    def advance_seed(self) -> None:
         """Start a new random sequence. Called after each write command."""
         self.seed += 1
-        self._chance = None
+        self._rng = None
 
     def rewind_random(self) -> None:
         """Rewind the random sequence to its state after the last write command."""
-        self._chance = None
+        self._rng = None
 
     @property
     def events(self) -> str:
         """The `notify-keyspace-events` flags, which select the events to publish."""
         if self._events is None:
             record = self.view.get(self.root + SETTINGS)
-            self._events = "" if record is None else _decode_settings(record).get(_EVENTS, "")
+            self._events = "" if record is None else _decode_settings(record).get(_EVENTS_SETTING, "")
         return self._events
 
-    def set_events(self, letters: str) -> None:
-        self.view.put(self.root + SETTINGS, _encode({_EVENTS: letters}))
-        self._events = letters
+    def set_events(self, flags: str) -> None:
+        self.view.put(self.root + SETTINGS, _encode({_EVENTS_SETTING: flags}))
+        self._events = flags
 
-    def portion(self, items: Iterable[T], most: int, size_of: Callable[[T], int]) -> tuple[list[T], bool]:
+    def take_batch(self, items: Iterable[T], limit: int, size_of: Callable[[T], int]) -> tuple[list[T], bool]:
         """Return the next batch of items to delete, and whether more may remain.
 
         The batch is limited by size as well as count. Otherwise large items would exceed the budget on every attempt.
         """
-        taken, size_bytes = [], 0
-        for item in islice(items, most):
-            taken.append(item)
-            if (size_bytes := size_bytes + size_of(item)) > _PORTION_BYTES:
-                return taken, True
-        return taken, len(taken) == most
+        batch, size_bytes = [], 0
+        for item in islice(items, limit):
+            batch.append(item)
+            if (size_bytes := size_bytes + size_of(item)) > _BATCH_BYTES:
+                return batch, True
+        return batch, len(batch) == limit
 
     def publish(self, channel: bytes, payload: bytes) -> None:
         """Queue a message, to be published when the request commits."""
-        self.view.work.spend(3 + (len(channel) + len(payload)) // _KEPT_BYTES_PER_US)
+        self.view.work.spend(3 + (len(channel) + len(payload)) // _RETAINED_BYTES_PER_US)
         self.messages.append((channel, payload))
 
-    def prolong(self, time_ms: int) -> None:
+    def extend_ttls(self, time_ms: int) -> None:
         """Extend all TTLs set so far in this request by `time_ms`."""
         for database in self._databases.values() if self.relative_deadlines and time_ms else ():
-            database.prolong(time_ms)
+            database.extend_ttls(time_ms)
 
     def close(self) -> None:
         """Break the reference cycles with the databases, so that their keys are freed without garbage collection."""
@@ -286,11 +286,11 @@ class Shared:
         for database in self._databases.values():
             database.save()
         if self.messages:
-            for number, part in enumerate(_parts(self.messages)):
+            for number, part in enumerate(_split_messages(self.messages)):
                 self.view.put(self.root + MESSAGES + (b"/%d" % number if number else b""), _encode(part))
 
 
-def _parts(messages: list[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+def _split_messages(messages: list[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
     """Split messages into groups that each fit in a record, unless a single message is too large."""
     part: list[tuple[bytes, bytes]] = []
     part_bytes = 0
@@ -307,7 +307,7 @@ def _parts(messages: list[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, by
 class Database:
     __slots__ = ("_keys", "_used", "_work", "now_ms", "number", "prefix", "shared")
 
-    def __init__(self, shared: Shared, number: int) -> None:
+    def __init__(self, shared: SharedState, number: int) -> None:
         self.shared = shared
         self._work = shared.view.work
         self.number = number
@@ -320,12 +320,12 @@ class Database:
 
     def find(self, name: bytes, kind: int = 0) -> Key | None:
         """Return the key, or None. Raises `CommandError(WRONGTYPE)` if `kind` is given and does not match."""
-        self._work.spend(2 + len(name) // _KEPT_BYTES_PER_US)
+        self._work.spend(2 + len(name) // _RETAINED_BYTES_PER_US)
         if name in self._keys:
             key = self._keys[name]
         else:
             record = self.shared.view.get(self.prefix + name)
-            key = self._keys[name] = None if record is None else self._key_of(name, record)
+            key = self._keys[name] = None if record is None else self._decode_key(name, record)
         if key is None:
             return None
         if key.deadline_ms and key.deadline_ms <= self.now_ms:
@@ -344,19 +344,19 @@ class Database:
         """Return the revision at which the key was last changed before this request, or 0 if there is no such key."""
         return 0 if self.find(name) is None else self.shared.view.revision(self.prefix + name)
 
-    def make(self, name: bytes, kind: int) -> Key:
+    def get_or_create(self, name: bytes, kind: int) -> Key:
         """Return the key, creating an empty one if necessary. A new key is stored only once it has a value or member.
 
         Raises `CommandError(WRONGTYPE)` if the key has a different type.
         """
-        return self.find(name, kind) or self._new(name, kind, None)
+        return self.find(name, kind) or self._create_key(name, kind, None)
 
     def replace(self, name: bytes, kind: int) -> Key:
         """Delete any existing key with this name, and return a new, empty one."""
         old = self.find(name)
         if old is not None:
             self.remove(old)
-        return self._new(name, kind, old)
+        return self._create_key(name, kind, old)
 
     def set_string(self, name: bytes, value: bytes, deadline_ms: int = 0) -> None:
         """Set the key to a string, whatever its previous type."""
@@ -366,12 +366,12 @@ class Database:
                 raise value_too_long()
             if key is not None:
                 self.remove(key)
-            key = self._new(name, _STRING, key)
+            key = self._create_key(name, _STRING, key)
         key.set_value(value)
         key.deadline_ms = deadline_ms
 
     @contextmanager
-    def without(self, keys: Sequence[Key]) -> Iterator[None]:
+    def hide_keys(self, keys: Sequence[Key]) -> Iterator[None]:
         """Temporarily make these keys appear to be missing."""
         self._keys.update(dict.fromkeys([key.name for key in keys]))
         try:
@@ -381,21 +381,21 @@ class Database:
 
     def remove(self, key: Key) -> None:
         """Delete a key. A large key's member records are swept later by `expiry.py`."""
-        view, stored = self.shared.view, key.table.stored_id if key.kind != _STRING else b""
-        if stored:
-            view.put(self.shared.root + GARBAGE + stored, b"")
-        self._forget(key)
+        view, table_id = self.shared.view, key.table.stored_id if key.kind != _STRING else b""
+        if table_id:
+            view.put(self.shared.root + GARBAGE + table_id, b"")
+        self._unlink(key)
 
     def rename(self, key: Key, name: bytes) -> None:
         """Rename a key without moving its members. The new name must be unused."""
         assert len(name) <= KEY_NAME_BYTES_MAX, "the caller must check the name's length before making any change"
-        self._forget(key)
+        self._unlink(key)
         key.name = name
         key.is_changed = key.is_new = True
         self._keys[name] = key
-        self._announce(name)
+        self._notify_if_new(name)
 
-    def _new(self, name: bytes, kind: int, old: Key | None) -> Key:
+    def _create_key(self, name: bytes, kind: int, old: Key | None) -> Key:
         """Create a key. `old` is the deleted key that it replaces, if any."""
         if len(name) > KEY_NAME_BYTES_MAX:
             raise key_too_long()
@@ -405,34 +405,34 @@ class Database:
         self._used.append(key)
         return key
 
-    def _key_of(self, name: bytes, record: bytes) -> Key:
+    def _decode_key(self, name: bytes, record: bytes) -> Key:
         stored = decode_record(record)
         body = stored.body
         self._work.spend(3 + len(body) // 4 if isinstance(body, dict) else 3)
-        key = Key(name, stored.kind, body if isinstance(body, bytes) else self._table(body))
+        key = Key(name, stored.kind, body if isinstance(body, bytes) else self._load_table(body))
         key.deadline_ms, key.looked_at_ms, key.info = stored.deadline_ms, stored.looked_at_ms, stored.info
         if stored.deadline_ms:
-            key.deadline_ms = key.stored_deadline_ms = deadline_of(stored, self.shared.leapt_ms)
-            key.is_deadline_sure = stored.leapt_ms is None
+            key.deadline_ms = key.stored_deadline_ms = effective_deadline(stored, self.shared.leapt_ms)
+            key.is_deadline_fixed = stored.leapt_ms is None
         key.is_stored = True
         return key
 
-    def _table(self, stored: dict[bytes, bytes] | Large) -> Table:
+    def _load_table(self, stored: dict[bytes, bytes] | LargeTable) -> Table:
         return Table(self.shared.view, self.shared.root, stored)
 
-    def _forget(self, key: Key) -> None:
+    def _unlink(self, key: Key) -> None:
         """Delete a key's own record and expiry index entry, but not its members."""
         if key.is_stored:
             self.shared.view.delete(self.prefix + key.name)
             key.is_stored = False
-        self._look_at(key, 0)
+        self._schedule_expiry_check(key, 0)
         self._keys[key.name] = None
 
-    def look_again(self, name: bytes) -> None:
+    def check_expiry(self, name: bytes) -> None:
         """Delete the key if it has expired, or schedule its next expiry check."""
         key = self.find(name)
         if key is not None:
-            self._look_at(key, key.deadline_ms)
+            self._schedule_expiry_check(key, key.deadline_ms)
             key.is_changed = True
 
     def record(self, name: bytes) -> bytes | None:
@@ -441,7 +441,7 @@ class Database:
         if record is None or not self.shared.leapt_ms:
             return record
         stored = decode_record(record)  # not charged: `find` paid for one decode, and the reply is charged by size
-        deadline_ms = deadline_of(stored, self.shared.leapt_ms)
+        deadline_ms = effective_deadline(stored, self.shared.leapt_ms)
         if deadline_ms == stored.deadline_ms:
             return record
         return _encode(msgspec.structs.replace(stored, deadline_ms=deadline_ms, leapt_ms=None))
@@ -453,7 +453,7 @@ class Database:
         self.save()
         prefix, now_ms = self.prefix, self.now_ms
         for record_key, record in self.shared.view.scan(prefix + start, prefix_end(prefix)):
-            key = self._key_of(record_key[len(prefix) :], record)
+            key = self._decode_key(record_key[len(prefix) :], record)
             if not key.deadline_ms or key.deadline_ms > now_ms:
                 yield key
             elif key.deadline_ms > self.shared.committed_ms:
@@ -464,10 +464,10 @@ class Database:
         self.save()
         prefix, now_ms, spend = self.prefix, self.now_ms, self._work.spend
         for record_key, record in self.shared.view.scan(prefix + start, prefix_end(prefix)):
-            spend(1 + min(len(record), SMALL_BYTES_MAX) // _PASSED_BYTES_PER_US)
+            spend(1 + min(len(record), SMALL_BYTES_MAX) // _SKIPPED_BYTES_PER_US)
             name = record_key[len(prefix) :]
             if 0 < _decode_head(record).deadline_ms <= now_ms:
-                deadline_ms = self._key_of(name, record).deadline_ms  # a time leap may have postponed it
+                deadline_ms = self._decode_key(name, record).deadline_ms  # a time leap may have postponed it
                 if self.shared.committed_ms < deadline_ms <= now_ms:
                     raise TimeNotCommitted
                 if deadline_ms <= now_ms:
@@ -476,25 +476,25 @@ class Database:
 
     # --- finishing commands and requests ------------------------------------------------------------------------------
 
-    def settle(self) -> None:
+    def finish_command(self) -> None:
         """Delete the keys that the command left empty, and charge for the large strings that it used."""
-        for key in self._used if len(self._used) < _FEW_KEYS else paced(self._used, 1):
-            if (size_bytes := len(key.value)) >= _COUNTED_BYTES_MIN:
+        for key in self._used if len(self._used) < _PACED_KEYS_MIN else paced(self._used, 1):
+            if (size_bytes := len(key.value)) >= _CHARGED_BYTES_MIN:
                 self._work.spend(size_bytes // _COPIED_BYTES_PER_US)
-                self.shared.view.spend(size_bytes // _COPIED_BYTES_PER_STEP, max(0, size_bytes - key.counted_bytes))
-                key.counted_bytes = size_bytes
-            if not key.table.count and key.kind not in _WITHOUT_MEMBERS and self._keys.get(key.name) is key:
-                was_there = key.is_stored or key.table.is_changed
+                self.shared.view.spend(size_bytes // _COPIED_BYTES_PER_STEP, max(0, size_bytes - key.charged_bytes))
+                key.charged_bytes = size_bytes
+            if not key.table.count and key.kind not in _KINDS_ALLOWED_EMPTY and self._keys.get(key.name) is key:
+                existed = key.is_stored or key.table.is_changed
                 self.remove(key)
-                if was_there:
+                if existed:
                     self.notify("g", "del", key.name)
         self._used.clear()
 
-    def prolong(self, time_ms: int) -> None:
+    def extend_ttls(self, time_ms: int) -> None:
         """Extend the TTLs that this request has set in this database by `time_ms`."""
-        relative = set(map(id, self.shared.relative_deadlines))  # by identity, since an older deadline may be equal
+        relative_ids = set(map(id, self.shared.relative_deadlines))  # by identity, since an older deadline may be equal
         for key in self._keys.values():
-            if key is not None and id(key.deadline_ms) in relative:
+            if key is not None and id(key.deadline_ms) in relative_ids:
                 key.expire_at(min(INT64_MAX, key.deadline_ms + time_ms))
 
     def save(self) -> None:
@@ -508,13 +508,13 @@ class Database:
             # no new expiry index entry.
             if not key.deadline_ms:
                 if key.looked_at_ms:
-                    self._look_at(key, 0)
+                    self._schedule_expiry_check(key, 0)
             elif not key.looked_at_ms or key.deadline_ms < key.looked_at_ms:
-                self._look_at(key, key.deadline_ms)
-            body = key.value if key.kind == _STRING else self._stored_table(key)
-            stored: tuple[object, ...] = (key.kind, body, key.deadline_ms, key.looked_at_ms, key.info)  # a `Stored`
+                self._schedule_expiry_check(key, key.deadline_ms)
+            body = key.value if key.kind == _STRING else self._save_table(key)
+            stored: tuple[object, ...] = (key.kind, body, key.deadline_ms, key.looked_at_ms, key.info)  # a `KeyRecord`
             if key.deadline_ms:
-                if key.is_deadline_sure if key.deadline_ms == key.stored_deadline_ms else self.shared.is_time_sure:
+                if key.is_deadline_fixed if key.deadline_ms == key.stored_deadline_ms else self.shared.is_time_certain:
                     stored += (None,)
                 elif self.shared.leapt_ms:
                     stored += (self.shared.leapt_ms,)
@@ -522,23 +522,23 @@ class Database:
             key.is_stored = True
             key.is_changed = key.table.is_changed = False
 
-    def _stored_table(self, key: Key) -> dict[bytes, bytes] | Large:
+    def _save_table(self, key: Key) -> dict[bytes, bytes] | LargeTable:
         table, shared = key.table, self.shared
-        if key.kind in COUNTED:
-            return table.stored(shared.allowance, *COUNTED[key.kind](key))
-        return table.stored(shared.allowance)
+        if key.kind in INDEXED_KINDS:
+            return table.to_stored(shared.split_budget, *INDEXED_KINDS[key.kind](key))
+        return table.to_stored(shared.split_budget)
 
-    def _look_at(self, key: Key, time_ms: int) -> None:
+    def _schedule_expiry_check(self, key: Key, time_ms: int) -> None:
         """Move the key's expiry index entry to `time_ms`, or remove it if that is 0."""
         view = self.shared.view
         if key.looked_at_ms and key.looked_at_ms != time_ms:
-            view.delete(self._looked_at(key))
+            view.delete(self._expiry_index_key(key))
         if time_ms and key.looked_at_ms != time_ms:
             key.looked_at_ms = time_ms
-            view.put(self._looked_at(key), b"")
+            view.put(self._expiry_index_key(key), b"")
         key.looked_at_ms = time_ms
 
-    def _looked_at(self, key: Key) -> bytes:
+    def _expiry_index_key(self, key: Key) -> bytes:
         return self.shared.root + EXPIRY + b"%b%d/%b" % (key.looked_at_ms.to_bytes(8, "big"), self.number, key.name)
 
     # --- messages -----------------------------------------------------------------------------------------------------
@@ -552,14 +552,14 @@ class Database:
         events = self.shared.events
         if not events or self.number < 0:  # the upload database is hidden from clients
             return
-        self._announce(name)
+        self._notify_if_new(name)
         if event_class in events or ("A" in events and event_class not in "mn"):
             if "K" in events:
                 self.shared.publish(b"__keyspace@%d__:%b" % (self.number, name), event.encode())
             if "E" in events:
                 self.shared.publish(b"__keyevent@%d__:%b" % (self.number, event.encode()), name)
 
-    def _announce(self, name: bytes) -> None:
+    def _notify_if_new(self, name: bytes) -> None:
         """Publish the `new` event for a newly created key, which must precede its other events."""
         key = self._keys.get(name) if "n" in self.shared.events else None
         if key is not None and key.is_new:
@@ -568,7 +568,7 @@ class Database:
 
 
 class _Timed(Struct, array_like=True, gc=False):
-    """The beginning of `Stored`, with a body that is skipped."""
+    """The beginning of `KeyRecord`, with a body that is skipped."""
 
     kind: int
     body: msgspec.Raw
@@ -578,14 +578,14 @@ class _Timed(Struct, array_like=True, gc=False):
 _decode_timed = msgspec.msgpack.Decoder(_Timed).decode
 
 
-def deadline_of(stored: Stored, leapt_ms: int) -> int:
+def effective_deadline(stored: KeyRecord, leapt_ms: int) -> int:
     """Return a record's deadline in ms, shifted by the leaps since it was written. `leapt_ms` is the current total."""
     if not stored.deadline_ms or stored.leapt_ms is None or leapt_ms <= stored.leapt_ms:
         return stored.deadline_ms
     return min(INT64_MAX, stored.deadline_ms + leapt_ms - stored.leapt_ms)
 
 
-def deadline_in(record: bytes) -> int:
+def earliest_deadline(record: bytes) -> int:
     """Return the deadline of an encoded record in ms, ignoring leaps, or 0 if it never expires."""
     return _decode_timed(record).deadline_ms
 

@@ -18,24 +18,24 @@ import struct
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
-from kvstore.redis.storage.database import COUNTED, Database, Key, Kind
-from kvstore.redis.storage.table import ALWAYS_FEW
+from kvstore.redis.storage.database import INDEXED_KINDS, Database, Key, Kind
+from kvstore.redis.storage.table import SAFE_DELETE_COUNT
 
 # Allows 2^47 pushes at each end, and 16 insertions at the same point before other elements must move.
 STEP = 1 << 16
-_EMPTY = ((1 << 63) + STEP, 1 << 63, False)
+_EMPTY_INFO = ((1 << 63) + STEP, 1 << 63, False)
 _INFO = struct.Struct(">QQ?")
 # Bounds for all names.
 _BEFORE_ALL, _AFTER_ALL = b"$", b"\xfe"
 # Lists up to this length need no count index, because a scan from the nearer end takes at most a millisecond.
-SEARCHED_MAX = 1000
+UNINDEXED_LENGTH_MAX = 1000
 # Computing the buckets for this many evenly spaced elements takes about 100 ms.
-_COMPUTED_MAX = 2_000_000
+_COMPUTED_NAMES_MAX = 2_000_000
 
 
-def _ends(key: Key) -> tuple[int, int, bool]:
+def _unpack_info(key: Key) -> tuple[int, int, bool]:
     """Return the first position, the last position and the insertion flag. If empty, last is `first - STEP`."""
-    return _INFO.unpack(key.info) if key.info else _EMPTY
+    return _INFO.unpack(key.info) if key.info else _EMPTY_INFO
 
 
 def _name(position: int) -> bytes:
@@ -57,7 +57,7 @@ def bounds(info: bytes) -> tuple[bytes, bytes]:
 
 def push(key: Key, elements: Sequence[bytes], *, is_left: bool) -> None:
     """Push the elements onto one end, in order."""
-    first, last, had_insertion = _ends(key)
+    first, last, had_insertion = _unpack_info(key)
     put = key.table.put
     for element in elements:
         if is_left:
@@ -72,13 +72,13 @@ def push(key: Key, elements: Sequence[bytes], *, is_left: bool) -> None:
 def pop(key: Key, *, is_left: bool) -> bytes:
     """Remove and return the element at one end. The list must not be empty."""
     table = key.table
-    first, last, had_insertion = _ends(key)
-    is_even = _is_even(key)
+    first, last, had_insertion = _unpack_info(key)
+    is_evenly_spaced = _is_evenly_spaced(key)
     name = _name(first if is_left else last)
     element = table.get(name)
     assert element is not None, "the element at the end of the list is missing"
     table.delete(name)
-    if not is_even and table.count:
+    if not is_evenly_spaced and table.count:
         end = _position(next(scan(key, reverse=not is_left))[0])
         first, last = (end, last) if is_left else (first, end)
     elif is_left:
@@ -89,70 +89,75 @@ def pop(key: Key, *, is_left: bool) -> bytes:
     return element
 
 
-def keep(db: Database, key: Key, start: int, stop: int) -> None:
+def trim(db: Database, key: Key, start: int, stop: int) -> None:
     """Keep only the elements with an index in `[start, stop)`. `key` must not be used afterwards."""
     table = key.table
     count = table.count
     if start >= stop:
         db.remove(key)
         db.notify("g", "del", key.name)
-    elif not table.is_small and stop - start < count // 2 and stop - start <= ALWAYS_FEW:
+    elif not table.is_small and stop - start < count // 2 and stop - start <= SAFE_DELETE_COUNT:
         # Rebuilding the list from the remaining elements changes fewer records, and lets its table be small again.
-        kept = [element for _, element in members(key, start, stop)]
-        new = db.replace(key.name, Kind.LIST)
-        new.expire_at(key.deadline_ms)
-        push(new, kept, is_left=False)
+        remaining = [element for _, element in slice_members(key, start, stop)]
+        new_key = db.replace(key.name, Kind.LIST)
+        new_key.expire_at(key.deadline_ms)
+        push(new_key, remaining, is_left=False)
     else:
-        (first,), (last,) = names(key, start, start + 1), names(key, stop - 1, stop)
-        if start + count - stop <= ALWAYS_FEW:  # few enough to delete without checking their size
-            for name in names(key, 0, start) + names(key, stop, count):
+        (first,), (last,) = slice_names(key, start, start + 1), slice_names(key, stop - 1, stop)
+        if start + count - stop <= SAFE_DELETE_COUNT:  # few enough to delete without checking their size
+            for name in slice_names(key, 0, start) + slice_names(key, stop, count):
                 table.delete(name)
         else:
-            old_first, old_last, _ = _ends(key)
+            old_first, old_last, _ = _unpack_info(key)
             table.remove(_name(old_first), first, start, (_BEFORE_ALL, first))
             table.remove(last + b"\0", _name(old_last + 1), count - stop, (last + b"\0", _AFTER_ALL), stop - start)
-        key.set_info(_INFO.pack(_position(first), _position(last), _ends(key)[2]))
+        key.set_info(_INFO.pack(_position(first), _position(last), _unpack_info(key)[2]))
 
 
 # --- by index ---------------------------------------------------------------------------------------------------------
 
 
-def _is_even(key: Key) -> bool:
-    first, last, had_insertion = _ends(key)
+def _is_evenly_spaced(key: Key) -> bool:
+    first, last, had_insertion = _unpack_info(key)
     return not had_insertion and last - first == STEP * (key.table.count - 1)
 
 
-def _needs_counts(key: Key) -> bool:
-    return key.table.count > SEARCHED_MAX and not key.table.has_counts
+def _needs_index(key: Key) -> bool:
+    return key.table.count > UNINDEXED_LENGTH_MAX and not key.table.has_index
 
 
-COUNTED[Kind.LIST] = lambda key: (_AFTER_ALL if _needs_counts(key) and not _is_even(key) else b"", key.table.count)
+INDEXED_KINDS[Kind.LIST] = lambda key: (
+    _AFTER_ALL if _needs_index(key) and not _is_evenly_spaced(key) else b"",
+    key.table.count,
+)
 
 
 def _prepare_for_gap(key: Key) -> None:
     """Index a long list just before it stops being evenly spaced, while its names can still be computed."""
-    if _needs_counts(key) and _is_even(key) and not key.table.is_small:
-        first, count = _ends(key)[0], key.table.count
-        key.table.begin_counts(_AFTER_ALL, count, min(count, _COMPUTED_MAX), lambda index: _name(first + STEP * index))
+    if _needs_index(key) and _is_evenly_spaced(key) and not key.table.is_small:
+        first, count = _unpack_info(key)[0], key.table.count
+        key.table.create_index(
+            _AFTER_ALL, count, min(count, _COMPUTED_NAMES_MAX), lambda index: _name(first + STEP * index)
+        )
 
 
-def names(key: Key, start: int, stop: int) -> list[bytes]:
+def slice_names(key: Key, start: int, stop: int) -> list[bytes]:
     """Return the names with an index in `[start, stop)`. Both bounds must be between 0 and the list's length."""
-    if _is_even(key):
-        first = _ends(key)[0]
+    if _is_evenly_spaced(key):
+        first = _unpack_info(key)[0]
         return [_name(first + STEP * index) for index in range(start, stop)]
-    return [name for name, _ in members(key, start, stop)]
+    return [name for name, _ in slice_members(key, start, stop)]
 
 
-def members(key: Key, start: int, stop: int) -> Iterator[tuple[bytes, bytes]]:
+def slice_members(key: Key, start: int, stop: int) -> Iterator[tuple[bytes, bytes]]:
     """Yield (name, element) for each index in `[start, stop)`. Both bounds must be between 0 and the list's length."""
     count = key.table.count
     if start >= stop:
         return iter(())
-    if _is_even(key):
-        first = _ends(key)[0]
+    if _is_evenly_spaced(key):
+        first = _unpack_info(key)[0]
         return key.table.scan(_name(first + STEP * start), _name(first + STEP * stop))
-    if (indexed := key.table.ranked(start, stop, count)) is not None:
+    if (indexed := key.table.slice_by_rank(start, stop, count)) is not None:
         return indexed
     if start <= count - stop:
         return islice(scan(key), start, stop)
@@ -164,40 +169,40 @@ def members(key: Key, start: int, stop: int) -> Iterator[tuple[bytes, bytes]]:
 
 def scan(key: Key, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
     """Yield (name, element) for the whole list. Do not modify it while iterating."""
-    first, last, _ = _ends(key)
+    first, last, _ = _unpack_info(key)
     return key.table.scan(_name(first), _name(last + 1), reverse)
 
 
 def insert(db: Database, key: Key, pivot: bytes, element: bytes, *, is_before: bool) -> bool:
     """Insert an element before or after the first occurrence of `pivot`. Return False if there is none."""
-    left, found = b"", scan(key)
-    for right, other in found:
-        if other == pivot:
+    left, items = b"", scan(key)
+    for right, candidate in items:
+        if candidate == pivot:
             break
         left = right
     else:
         return False
     if not is_before:
-        left, right = right, next(found, (b"", b""))[0]
+        left, right = right, next(items, (b"", b""))[0]
     if not left or not right:
         push(key, [element], is_left=not left)
         return True
     _prepare_for_gap(key)
     low, high = _position(left), _position(right)
-    at, step = (low + high + 1) // 2, 1
+    position, step = (low + high + 1) // 2, 1
     if high - low == 1 and key.table.get(_name(low - 1)) is None:
-        at, step = low, -1
+        position, step = low, -1
     # If the position is taken, shift elements by one until a free position is reached. One is usually close, because
     # repeated insertions at the same point tend to leave a gap on one side.
-    moved: bytes | None = element
-    while moved is not None:
-        name = _name(at)
+    displaced: bytes | None = element
+    while displaced is not None:
+        name = _name(position)
         old = key.table.get(name)
-        key.table.put(name, moved)
-        moved = old
-        at += step
-    first, last, _ = _ends(key)
-    key.set_info(_INFO.pack(min(first, at - step), max(last, at - step), True))
+        key.table.put(name, displaced)
+        displaced = old
+        position += step
+    first, last, _ = _unpack_info(key)
+    key.set_info(_INFO.pack(min(first, position - step), max(last, position - step), True))
     return True
 
 
@@ -206,13 +211,13 @@ def remove(db: Database, key: Key, element: bytes, count: int) -> int:
 
     A negative `count` removes from the end, and 0 removes all occurrences.
     """
-    equal = (name for name, other in scan(key, reverse=count < 0) if other == element)
-    found = list(islice(equal, min(abs(count) or key.table.count, key.table.count)))
-    if any(_position(name) not in _ends(key)[:2] for name in found[:3]):
+    matches = (name for name, candidate in scan(key, reverse=count < 0) if candidate == element)
+    removed = list(islice(matches, min(abs(count) or key.table.count, key.table.count)))
+    if any(_position(name) not in _unpack_info(key)[:2] for name in removed[:3]):
         _prepare_for_gap(key)
-    for name in found:
+    for name in removed:
         key.table.delete(name)
-    if found and key.table.count:
+    if removed and key.table.count:
         (first, _), (last, _) = next(scan(key)), next(scan(key, reverse=True))
-        key.set_info(_INFO.pack(_position(first), _position(last), _ends(key)[2]))
-    return len(found)
+        key.set_info(_INFO.pack(_position(first), _position(last), _unpack_info(key)[2]))
+    return len(removed)

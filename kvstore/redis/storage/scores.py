@@ -31,20 +31,20 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 
 from kvstore.redis.protocol.errors import CommandError
-from kvstore.redis.protocol.numbers import real
-from kvstore.redis.storage.cuts import Linked
-from kvstore.redis.storage.database import COUNTED, Database, Key, Kind
-from kvstore.redis.storage.table import DELETED_MAX
+from kvstore.redis.protocol.numbers import parse_float
+from kvstore.redis.storage.cuts import LinkKind
+from kvstore.redis.storage.database import INDEXED_KINDS, Database, Key, Kind
+from kvstore.redis.storage.table import EAGER_DELETE_MAX
 from kvstore.work import paced
 
-Scored = tuple[bytes, bytes]
+ScoredMember = tuple[bytes, bytes]
 """A member and its packed score."""
 
 # Name prefixes. `MEMBER` is also the upper bound of the by-score names.
 SCORE, MEMBER = b"s", b"t"
 SCORE_BYTES = 8
-_MEMBER_AT = 9  # within a by-score name
-_SIGN, _ALL = 1 << 63, (1 << 64) - 1
+_MEMBER_OFFSET = 9  # within a by-score name
+_SIGN_BIT, _ALL_BITS = 1 << 63, (1 << 64) - 1
 _DOUBLE = struct.Struct(">d")
 # Longer bounds are not stored, because every change to the key rewrites `info`.
 _INFO_BYTES_MAX = 256
@@ -53,9 +53,9 @@ _INFO_BYTES_MAX = 256
 # --- scores -----------------------------------------------------------------------------------------------------------
 
 
-def read_score(text: bytes, error: str = "ERR value is not a valid float") -> float:
+def parse_score(text: bytes, error: str = "ERR value is not a valid float") -> float:
     """Parse a score, which may be infinite. Raises `CommandError(error)`."""
-    score = real(text, error)
+    score = parse_float(text, error)
     if math.isinf(score) and b"n" not in text.lower():  # accept "inf", but reject overflows such as "1e999"
         raise CommandError(error)
     return score
@@ -64,13 +64,13 @@ def read_score(text: bytes, error: str = "ERR value is not a valid float") -> fl
 def pack(score: float) -> bytes:
     """Encode a score as 8 bytes that sort in numeric order."""
     bits = int.from_bytes(_DOUBLE.pack(score + 0.0), "big")  # -0.0 + 0.0 is 0.0
-    return (bits ^ (_ALL if bits & _SIGN else _SIGN)).to_bytes(8, "big")
+    return (bits ^ (_ALL_BITS if bits & _SIGN_BIT else _SIGN_BIT)).to_bytes(8, "big")
 
 
 def unpack(packed: bytes) -> float:
     """Decode the result of `pack`."""
     bits = int.from_bytes(packed, "big")
-    score: float = _DOUBLE.unpack((bits ^ (_SIGN if bits & _SIGN else _ALL)).to_bytes(8, "big"))[0]
+    score: float = _DOUBLE.unpack((bits ^ (_SIGN_BIT if bits & _SIGN_BIT else _ALL_BITS)).to_bytes(8, "big"))[0]
     return score
 
 
@@ -82,7 +82,7 @@ def count(key: Key | None) -> int:
     return 0 if key is None else key.table.count // 2
 
 
-COUNTED[Kind.SORTED_SET] = lambda key: (MEMBER, count(key))
+INDEXED_KINDS[Kind.SORTED_SET] = lambda key: (MEMBER, count(key))
 
 
 def is_stale(key: Key, member: bytes, value: bytes) -> bool:
@@ -90,57 +90,57 @@ def is_stale(key: Key, member: bytes, value: bytes) -> bool:
     return key.table.was_cut and value[SCORE_BYTES:] != key.table.tag(SCORE + value[:SCORE_BYTES] + member)
 
 
-def packed_of(key: Key, member: bytes) -> bytes | None:
+def get_packed_score(key: Key, member: bytes) -> bytes | None:
     """Return the packed score of a member, or None."""
     value = key.table.get(MEMBER + member)
     return None if value is None or is_stale(key, member, value) else value[:SCORE_BYTES]
 
 
-def by_name(key: Key, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[Scored]:
+def scan_by_member(key: Key, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[ScoredMember]:
     """Yield the members whose by-member names are in `[start, end)`. Do not modify the set while iterating."""
-    if key.table.was_cut and (ends := by_score(key, start, end)):  # by-score entries are never stale
-        return scan(key, *ends, reverse=reverse)
-    found = ((name[len(MEMBER) :], value) for name, value in key.table.scan(start, end, reverse))
-    return ((member, value[:SCORE_BYTES]) for member, value in found if not is_stale(key, member, value))
+    if key.table.was_cut and (bounds := to_score_range(key, start, end)):  # by-score entries are never stale
+        return scan(key, *bounds, reverse=reverse)
+    entries = ((name[len(MEMBER) :], value) for name, value in key.table.scan(start, end, reverse))
+    return ((member, value[:SCORE_BYTES]) for member, value in entries if not is_stale(key, member, value))
 
 
-def in_any_order(key: Key) -> Iterator[Scored]:
+def scan_unordered(key: Key) -> Iterator[ScoredMember]:
     """Yield all members. Do not modify the set while iterating."""
-    return scan(key) if key.table.was_cut else by_name(key, MEMBER, b"")
+    return scan(key) if key.table.was_cut else scan_by_member(key, MEMBER, b"")
 
 
-def choose(key: Key, wanted: int, random: Callable[[], float]) -> list[Scored]:
+def choose(key: Key, sample_size: int, random: Callable[[], float]) -> list[ScoredMember]:
     """Return random members, as `Table.choose_many` does."""
     table = key.table
     if table.was_cut:
-        found = table.choose_many(wanted, random, SCORE, MEMBER)
-        return [(name[_MEMBER_AT:], name[1:_MEMBER_AT]) for name, _ in paced(found, 1)]
-    return [(name[len(MEMBER) :], packed) for name, packed in paced(table.choose_many(wanted, random, MEMBER), 1)]
+        entries = table.choose_many(sample_size, random, SCORE, MEMBER)
+        return [(name[_MEMBER_OFFSET:], name[1:_MEMBER_OFFSET]) for name, _ in paced(entries, 1)]
+    return [(name[len(MEMBER) :], packed) for name, packed in paced(table.choose_many(sample_size, random, MEMBER), 1)]
 
 
-def stale_of(name: bytes, tag: bytes) -> tuple[bytes, Callable[[bytes], bool]]:
+def parse_cut_name(name: bytes, tag: bytes) -> tuple[bytes, Callable[[bytes], bool]]:
     """Parse a by-score name that was cut while it had `tag`.
 
     Return the member, and a predicate that tests whether the value of its by-member entry is still the stale one.
     """
-    return name[_MEMBER_AT:], lambda value: value == name[1:_MEMBER_AT] + tag
+    return name[_MEMBER_OFFSET:], lambda value: value == name[1:_MEMBER_OFFSET] + tag
 
 
-def score_of(key: Key | None, member: bytes) -> float | None:
+def get_score(key: Key | None, member: bytes) -> float | None:
     """Return the score of a member, or None."""
-    packed = None if key is None else packed_of(key, member)
+    packed = None if key is None else get_packed_score(key, member)
     return None if packed is None else unpack(packed)
 
 
-def scan(key: Key, start: bytes = SCORE, end: bytes = MEMBER, *, reverse: bool = False) -> Iterator[Scored]:
+def scan(key: Key, start: bytes = SCORE, end: bytes = MEMBER, *, reverse: bool = False) -> Iterator[ScoredMember]:
     """Yield the members whose by-score names are in `[start, end)`. Do not modify the set while iterating."""
-    found = key.table.scan(start, min(end, key.info or MEMBER), reverse)
-    return ((name[_MEMBER_AT:], name[1:_MEMBER_AT]) for name, _ in found)
+    entries = key.table.scan(start, min(end, key.info or MEMBER), reverse)
+    return ((name[_MEMBER_OFFSET:], name[1:_MEMBER_OFFSET]) for name, _ in entries)
 
 
 def count_between(key: Key, start: bytes = SCORE, end: bytes = MEMBER) -> int:
     """Return the number of by-score names in `[start, end)`."""
-    return key.table.count_between(start, end if key.table.has_counts else min(end, key.info or MEMBER))
+    return key.table.count_between(start, end if key.table.has_index else min(end, key.info or MEMBER))
 
 
 def rank_of(key: Key, name: bytes) -> int:
@@ -150,10 +150,12 @@ def rank_of(key: Key, name: bytes) -> int:
 
 def name_at(key: Key, rank: int) -> bytes:
     """Return the by-score name at `rank`, or `MEMBER` if `rank` equals the size of the set."""
-    return next((SCORE + packed + member for member, packed in ranked(key, rank, min(rank + 1, count(key)))), MEMBER)
+    return next(
+        (SCORE + packed + member for member, packed in slice_by_rank(key, rank, min(rank + 1, count(key)))), MEMBER
+    )
 
 
-def by_score(key: Key, start: bytes, end: bytes) -> tuple[bytes, bytes] | None:
+def to_score_range(key: Key, start: bytes, end: bytes) -> tuple[bytes, bytes] | None:
     """Convert a range of by-member names to the equivalent range of by-score names.
 
     Return None unless all scores are equal, because the two orders may otherwise differ.
@@ -165,22 +167,26 @@ def by_score(key: Key, start: bytes, end: bytes) -> tuple[bytes, bytes] | None:
     return first, last
 
 
-def span(key: Key, first: int, last: int) -> tuple[int, int]:
+def rank_range(key: Key, first: int, last: int) -> tuple[int, int]:
     """Convert an inclusive rank range to `[start, stop)`. Negative ranks count from the end."""
     size = count(key)
     start = max(0, first + size if first < 0 else first)
     return start, min(size, (last + size if last < 0 else last) + 1)
 
 
-def ranked(key: Key, start: int, stop: int, *, reverse: bool = False) -> Iterable[Scored]:
+def slice_by_rank(key: Key, start: int, stop: int, *, reverse: bool = False) -> Iterable[ScoredMember]:
     """Return the members with a rank in `[start, stop)`. With `reverse`, the highest score has rank 0."""
     size = count(key)
     if start >= stop:
         return []
-    indexed = key.table.ranked(size - stop, size - start, size) if reverse else key.table.ranked(start, stop, size)
+    indexed = (
+        key.table.slice_by_rank(size - stop, size - start, size)
+        if reverse
+        else key.table.slice_by_rank(start, stop, size)
+    )
     if indexed is not None:
-        found = [(name[_MEMBER_AT:], name[1:_MEMBER_AT]) for name, _ in indexed]
-        return reversed(found) if reverse else found
+        members = [(name[_MEMBER_OFFSET:], name[1:_MEMBER_OFFSET]) for name, _ in indexed]
+        return reversed(members) if reverse else members
     if start <= size - stop:
         return islice(scan(key, reverse=reverse), start, stop)
     return reversed(list(islice(scan(key, reverse=not reverse), size - stop, size - start)))
@@ -192,34 +198,34 @@ def ranked(key: Key, start: int, stop: int, *, reverse: bool = False) -> Iterabl
 def put(key: Key, member: bytes, packed: bytes, old: bytes | None = None) -> None:
     """Set a member's packed score. `old` is its current score, or None if the member is new."""
     if old is not None:
-        key.table.delete_run([SCORE + old + member])
+        key.table.delete_consecutive([SCORE + old + member])
     elif key.table.was_cut:
-        key.table.drop(MEMBER + member)
+        key.table.delete_stale(MEMBER + member)
     name = SCORE + packed + member
     key.table.put(name, b"")
     key.table.put(MEMBER + member, packed + key.table.tag(name))
     if key.info and name >= key.info:
-        _end_at(key, name + b"\0")
+        _set_upper_bound(key, name + b"\0")
 
 
 def remove(key: Key, member: bytes) -> bool:
     """Remove a member, and return whether it existed."""
-    packed = packed_of(key, member)
+    packed = get_packed_score(key, member)
     if packed is None:
         return False
-    key.table.delete_run([SCORE + packed + member])
+    key.table.delete_consecutive([SCORE + packed + member])
     key.table.delete(MEMBER + member)
     return True
 
 
-def remove_run(db: Database, key: Key, run: Sequence[Scored], event: str) -> None:
+def remove_consecutive(db: Database, key: Key, members: Sequence[ScoredMember], event: str) -> None:
     """Remove consecutive members, given in score order, and emit `event`."""
     db.notify("z", event, key.name)
-    if len(run) == count(key):
+    if len(members) == count(key):
         _delete(db, key.name)  # cheaper than deleting each member
         return
-    key.table.delete_run([SCORE + packed + member for member, packed in run])
-    for member, _ in run:
+    key.table.delete_consecutive([SCORE + packed + member for member, packed in members])
+    for member, _ in members:
         key.table.delete(MEMBER + member)
 
 
@@ -229,24 +235,28 @@ def remove_between(db: Database, key: Key, start: bytes, end: bytes, event: str)
     Emits `event` if any were removed. The table must be large.
     """
     table = key.table
-    run = table.few(scan(key, start, end))
-    if run is not None:
-        if run:
-            remove_run(db, key, run, event)
+    members = table.collect_if_few(scan(key, start, end))
+    if members is not None:
+        if members:
+            remove_consecutive(db, key, members, event)
             if end == MEMBER:
-                _end_at(key, SCORE + run[0][1] + run[0][0])
-        return len(run)
+                _set_upper_bound(key, SCORE + members[0][1] + members[0][0])
+        return len(members)
     db.notify("z", event, key.name)
-    size = count_between(key, start, end) if table.is_far(DELETED_MAX) else _count_smaller_side(key, start, end)
+    size = (
+        count_between(key, start, end)
+        if table.should_use_index(EAGER_DELETE_MAX)
+        else _count_smaller_side(key, start, end)
+    )
     if size == count(key):
         _delete(db, key.name)
         return size
     is_lowest = next(scan(key, end=start), None) is None
-    if table.has_counts:
+    if table.has_index:
         rank = 0 if is_lowest else rank_of(key, start)
-        table.uncount(rank, rank + size)
-    following = next((SCORE + packed + member for member, packed in scan(key, end)), MEMBER)
-    table.cut(start, end, size, (SCORE if is_lowest else start, following), Linked.MEMBER, MEMBER)
+        table.remove_from_index(rank, rank + size)
+    next_name = next((SCORE + packed + member for member, packed in scan(key, end)), MEMBER)
+    table.cut(start, end, size, (SCORE if is_lowest else start, next_name), LinkKind.MEMBER, MEMBER)
     return size
 
 
@@ -265,33 +275,33 @@ def _count_smaller_side(key: Key, start: bytes, end: bytes) -> int:
     return size
 
 
-def pop(db: Database, key: Key, size: int, event: str, *, is_highest: bool) -> list[Scored]:
+def pop(db: Database, key: Key, size: int, event: str, *, is_highest: bool) -> list[ScoredMember]:
     """Remove and return up to `size` members with the lowest or highest scores, in the order they are popped."""
     if size >= count(key):
-        found = list(scan(key, reverse=is_highest))
-        remove_run(db, key, found, event)
-        return found
-    if not key.table.is_small and key.table.are_many(size):
-        found = list(islice(scan(key, reverse=is_highest), size + 1))
-        outer, inner = (SCORE + packed + member for member, packed in found[-2:])
-        remove_between(db, key, *((outer, MEMBER) if is_highest else (SCORE, inner)), event)
-        return found[:-1]
+        members = list(scan(key, reverse=is_highest))
+        remove_consecutive(db, key, members, event)
+        return members
+    if not key.table.is_small and key.table.should_cut(size):
+        members = list(islice(scan(key, reverse=is_highest), size + 1))
+        last_popped, first_remaining = (SCORE + packed + member for member, packed in members[-2:])
+        remove_between(db, key, *((last_popped, MEMBER) if is_highest else (SCORE, first_remaining)), event)
+        return members[:-1]
     db.notify("z", event, key.name)
     if is_highest:
-        found = list(islice(scan(key, reverse=True), size))
-        names = [SCORE + packed + member for member, packed in found]
+        members = list(islice(scan(key, reverse=True), size))
+        names = [SCORE + packed + member for member, packed in members]
         for name in names:
             key.table.delete(name)
         if not key.table.is_small:
-            _end_at(key, names[-1])
+            _set_upper_bound(key, names[-1])
     else:
-        found = [(name[_MEMBER_AT:], name[1:_MEMBER_AT]) for name, _ in key.table.take_first(size, MEMBER)]
-    for member, _ in found:
+        members = [(name[_MEMBER_OFFSET:], name[1:_MEMBER_OFFSET]) for name, _ in key.table.pop_first(size, MEMBER)]
+    for member, _ in members:
         key.table.delete(MEMBER + member)
-    return found
+    return members
 
 
-def store(db: Database, name: bytes, members: Sequence[Scored], event: str) -> int:
+def store(db: Database, name: bytes, members: Sequence[ScoredMember], event: str) -> int:
     """Replace the key, whatever its type, with a sorted set of `members`. Return their count."""
     if not members:
         _delete(db, name)
@@ -309,6 +319,6 @@ def _delete(db: Database, name: bytes) -> None:
         db.notify("g", "del", name)
 
 
-def _end_at(key: Key, name: bytes) -> None:
+def _set_upper_bound(key: Key, name: bytes) -> None:
     """Record that all by-score names sort before `name`."""
     key.set_info(name if len(name) <= _INFO_BYTES_MAX else b"")

@@ -24,7 +24,7 @@ ENTRIES_MAX = 500
 _BYTES_MAX = 2 * 1024 * 1024
 
 
-def note_added(stream: Stream, entry_id: bytes, size_bytes: int) -> None:
+def record_addition(stream: Stream, entry_id: bytes, size_bytes: int) -> None:
     """Update the counts for a new entry. The caller must save the stream."""
     state = stream.state
     block = state.block
@@ -35,10 +35,10 @@ def note_added(stream: Stream, entry_id: bytes, size_bytes: int) -> None:
     if block is not None:
         if block.first > state.entries.low:
             stream.table.put(BLOCKS + block.first, b"%d" % block.count)
-        _forget(stream, state.entries.low)
+        _drop_blocks(stream, state.entries.low)
 
 
-def note_deleted(stream: Stream, entry_id: bytes) -> None:
+def record_deletion(stream: Stream, entry_id: bytes) -> None:
     """Update the counts for an entry deleted by XDEL. The caller must save the stream."""
     block = stream.state.block
     if block is not None and entry_id >= block.first:
@@ -50,69 +50,69 @@ def note_deleted(stream: Stream, entry_id: bytes) -> None:
             stream.table.delete(BLOCKS + block.first)
 
 
-def forget_all(stream: Stream) -> None:
+def drop_all(stream: Stream) -> None:
     """Drop all blocks, which moves their entries to the head. The caller must save the stream."""
     if stream.state.block is not None:
         stream.state.block = None
-        _forget(stream, HIGHEST)
+        _drop_blocks(stream, HIGHEST)
 
 
 def cut(stream: Stream, count: int) -> None:
     """Remove the first `count` entries, which may be arbitrarily many. The caller must save the stream."""
     entries = stream.entries
     entries.cut_first(count, _id_at(stream, count - 1))
-    _forget(stream, entries.front.low)
+    _drop_blocks(stream, entries.state.low)
 
 
 def count_up_to(stream: Stream, last: bytes) -> int:
     """Return how many entries have an id up to `last`."""
     entries = stream.entries
-    near = _near(stream)
-    if (count := sum(1 for _ in islice(entries.scan(last=last), near))) < near:
+    scan_limit = _direct_scan_limit(stream)
+    if (count := sum(1 for _ in islice(entries.scan(last=last), scan_limit))) < scan_limit:
         return count
-    block, end, rank = next(found for found in _from_the_end(stream) if found[0].first <= last)
+    block, end, rank = next(item for item in _blocks_newest_first(stream) if item[0].first <= last)
     # The head may be large, so count on both sides of `last` until one side ends.
     below, above = entries.scan(block.first, last), entries.scan(last, end)
-    for count, (low, high) in enumerate(zip_longest(below, (one for one in above if one[0] != last))):
+    for count, (low, high) in enumerate(zip_longest(below, (entry for entry in above if entry[0] != last))):
         if low is None or high is None:
             return rank + (count if low is None else block.count - count)
     return rank + block.count // 2
 
 
-def _id_at(stream: Stream, wanted: int) -> bytes:
+def _id_at(stream: Stream, index: int) -> bytes:
     """Return the id of the entry at a zero-based index."""
-    if wanted < _near(stream):
-        return next(islice(stream.entries.scan(), wanted, None))[0]
-    block, end, rank = next(found for found in _from_the_end(stream) if found[2] <= wanted)
-    before, after = wanted - rank, rank + block.count - 1 - wanted
+    if index < _direct_scan_limit(stream):
+        return next(islice(stream.entries.scan(), index, None))[0]
+    block, end, rank = next(item for item in _blocks_newest_first(stream) if item[2] <= index)
+    before, after = index - rank, rank + block.count - 1 - index
     return next(islice(stream.entries.scan(block.first, end, reverse=after < before), min(before, after), None))[0]
 
 
-def _near(stream: Stream) -> int:
+def _direct_scan_limit(stream: Stream) -> int:
     """Return how many entries can be scanned in the time it takes to read all block counts."""
-    return stream.entries.front.count // ENTRIES_MAX
+    return stream.entries.state.count // ENTRIES_MAX
 
 
-def _from_the_end(stream: Stream) -> Iterator[tuple[Block, bytes, int]]:
+def _blocks_newest_first(stream: Stream) -> Iterator[tuple[Block, bytes, int]]:
     """Yield each block with its highest possible id and its starting rank, from the newest block to the head."""
-    newest, front = stream.state.block, stream.entries.front
-    end, rank = HIGHEST, front.count
-    if newest is not None and newest.first > front.low:
+    newest, state = stream.state.block, stream.entries.state
+    end, rank = HIGHEST, state.count
+    if newest is not None and newest.first > state.low:
         for blocks in ([newest], _full_blocks(stream, HIGHEST)):
             for block in blocks:
                 rank -= block.count
                 yield block, end, rank
-                end = stream_ids.before(block.first)
+                end = stream_ids.predecessor(block.first)
     yield Block(LOWEST, rank), end, 0
 
 
 def _full_blocks(stream: Stream, last: bytes) -> Iterator[Block]:
     """Yield the blocks in the table that start at or before `last`, newest first."""
-    found = stream.table.scan(BLOCKS + stream.entries.front.low + b"\0", BLOCKS + last + b"\0", reverse=True)
-    return (Block(name[len(BLOCKS) :], int(count)) for name, count in found)
+    members = stream.table.scan(BLOCKS + stream.entries.state.low + b"\0", BLOCKS + last + b"\0", reverse=True)
+    return (Block(name[len(BLOCKS) :], int(count)) for name, count in members)
 
 
-def _forget(stream: Stream, last: bytes) -> None:
+def _drop_blocks(stream: Stream, last: bytes) -> None:
     """Remove the blocks that start at or before `last`."""
     end = BLOCKS + last + b"\0"
     stream.table.remove(BLOCKS, end, stream.table.count_between(BLOCKS, end))

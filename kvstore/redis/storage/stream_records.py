@@ -26,7 +26,7 @@ from msgspec.structs import astuple
 
 from kvstore.protocol.model import RESULT_BYTES_MAX, prefix_end
 from kvstore.redis.storage import stream_ids
-from kvstore.redis.storage.cuts import Linked
+from kvstore.redis.storage.cuts import LinkKind
 from kvstore.redis.storage.database import Database, Key, Kind, decode_record
 from kvstore.redis.storage.stream_ids import HIGHEST, LOWEST
 from kvstore.redis.storage.table import Table
@@ -34,7 +34,7 @@ from kvstore.redis.storage.table import Table
 ENTRIES = b"e"
 _NUMBER_BYTES = 6
 # Refresh the lower bound after this many deletions. That costs about as much as skipping a few dozen tombstones.
-_GONE_MAX = 100
+_TOMBSTONES_MAX = 100
 # The size limit for the entries in one reply, which leaves room for the stream names.
 ENTRIES_BYTES_MAX = RESULT_BYTES_MAX - 64 * 1024
 
@@ -45,7 +45,7 @@ encode = msgspec.msgpack.Encoder().encode
 _decode_fields = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
-class Front(Struct, array_like=True, gc=False):
+class IdMapState(Struct, array_like=True, gc=False):
     """The size and lower bound of an `IdMap`.
 
     - `low`: a lower bound on its ids.
@@ -57,34 +57,34 @@ class Front(Struct, array_like=True, gc=False):
     gone: int = 0
 
 
-class Row:
+class IdMap:
     """An ordered map of ids to values, stored under a prefix in a table. The caller must persist `state`."""
 
     __slots__ = ("_prefix", "_table", "front")
 
-    def __init__(self, table: Table, prefix: bytes, front: Front) -> None:
+    def __init__(self, table: Table, prefix: bytes, state: IdMapState) -> None:
         self._table = table
         self._prefix = prefix
-        self.front = front
+        self.state = state
 
     def get(self, entry_id: bytes) -> bytes | None:
         return self._table.get(self._prefix + entry_id)
 
     def put(self, entry_id: bytes, value: bytes) -> None:
-        front = self.front
+        state = self.state
         if self._table.put(self._prefix + entry_id, value):
-            if not front.count or entry_id <= front.low:
-                front.low, front.gone = entry_id, 0
-            front.count += 1
+            if not state.count or entry_id <= state.low:
+                state.low, state.gone = entry_id, 0
+            state.count += 1
 
     def delete(self, entry_id: bytes) -> bool:
         """Delete a member, and return whether it existed."""
         if not self._table.delete(self._prefix + entry_id):
             return False
-        front = self.front
-        front.count -= 1
-        if front.gone or entry_id == front.low:
-            front.gone += 1
+        state = self.state
+        state.count -= 1
+        if state.gone or entry_id == state.low:
+            state.gone += 1
         return True
 
     def delete_first(self, entry_ids: list[bytes]) -> None:
@@ -92,50 +92,50 @@ class Row:
         for entry_id in entry_ids:
             self._table.delete(self._prefix + entry_id)
         if entry_ids:
-            self.front.count -= len(entry_ids)
-            self.front.low, self.front.gone = entry_ids[-1], 1
+            self.state.count -= len(entry_ids)
+            self.state.low, self.state.gone = entry_ids[-1], 1
 
     def cut_first(self, count: int, last: bytes) -> None:
         """Remove the first `count` members, which may be arbitrarily many. `last` is the highest id among them."""
-        front, end = self.front, self._prefix + last + b"\0"
-        self._table.remove(self._prefix + front.low, end, count, (self._prefix, end))
-        front.count -= count
-        front.low, front.gone = last, 1
+        state, end = self.state, self._prefix + last + b"\0"
+        self._table.remove(self._prefix + state.low, end, count, (self._prefix, end))
+        state.count -= count
+        state.low, state.gone = last, 1
 
-    def discard(self, linked: Linked = Linked.NOTHING, links: bytes = b"") -> None:
+    def discard(self, linked: LinkKind = LinkKind.NOTHING, links: bytes = b"") -> None:
         """Leave all members to the sweep, as `Table.discard` does. The prefix must never be reused."""
-        if self.front.count:
-            start = self._prefix + self.front.low
-            self._table.discard(start, prefix_end(self._prefix), self.front.count, linked, links)
+        if self.state.count:
+            start = self._prefix + self.state.low
+            self._table.discard(start, prefix_end(self._prefix), self.state.count, linked, links)
 
     def first(self) -> bytes:
         """Return the first id, or `LOWEST` if the map is empty."""
-        front = self.front
-        if not front.count:
+        state = self.state
+        if not state.count:
             return LOWEST
-        if front.gone:
-            front.low, front.gone = next(self.scan())[0], 0
-        return front.low
+        if state.gone:
+            state.low, state.gone = next(self.scan())[0], 0
+        return state.low
 
-    def tidy(self, scan: Callable[[], Iterator[tuple[bytes, object]]] | None = None) -> None:
+    def refresh_lower_bound(self, scan: Callable[[], Iterator[tuple[bytes, object]]] | None = None) -> None:
         """Advance the lower bound to the first id after many deletions. Call this before storing `state`.
 
         Pass `scan` if the map contains records that must be skipped.
         """
-        if self.front.count and self.front.gone >= _GONE_MAX:
-            self.front.low, self.front.gone = next((scan or self.scan)())[0], 0
+        if self.state.count and self.state.gone >= _TOMBSTONES_MAX:
+            self.state.low, self.state.gone = next((scan or self.scan)())[0], 0
 
     def scan(
         self, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield (id, value) from `first` to `last`, in order. Do not modify the table while iterating."""
-        first = max(first, self.front.low)
-        if not self.front.count or first > last:
+        first = max(first, self.state.low)
+        if not self.state.count or first > last:
             return iter(())
         prefix = self._prefix
-        at = len(prefix)
-        found = self._table.scan(prefix + first, prefix + last + b"\0", reverse)
-        return ((name[at:], value) for name, value in found)
+        prefix_length = len(prefix)
+        members = self._table.scan(prefix + first, prefix + last + b"\0", reverse)
+        return ((name[prefix_length:], value) for name, value in members)
 
 
 class Block(Struct, array_like=True, gc=False):
@@ -155,7 +155,7 @@ class StreamState(Struct, array_like=True, gc=False):
     - `block`: the newest block. Omitted from the record if None.
     """
 
-    entries: Front = field(default_factory=Front)
+    entries: IdMapState = field(default_factory=IdMapState)
     last_id: bytes = LOWEST
     deleted_id: bytes = LOWEST
     added: int = 0
@@ -178,7 +178,7 @@ class Stream:
         self.now_ms = db.now_ms
         self.table = key.table
         self.state = _decode_state(key.info) if key.info else StreamState()
-        self.entries = Row(key.table, ENTRIES, self.state.entries)
+        self.entries = IdMap(key.table, ENTRIES, self.state.entries)
 
     @classmethod
     def find(cls, db: Database, name: bytes) -> Stream | None:
@@ -187,12 +187,12 @@ class Stream:
         return None if key is None else cls(db, key)
 
     @classmethod
-    def make(cls, db: Database, name: bytes) -> Stream:
+    def get_or_create(cls, db: Database, name: bytes) -> Stream:
         """Return the stream, creating an empty one if necessary. Raises `CommandError(WRONGTYPE)`."""
-        return cls(db, db.make(name, Kind.STREAM))
+        return cls(db, db.get_or_create(name, Kind.STREAM))
 
     def save(self) -> None:
-        self.entries.tidy()
+        self.entries.refresh_lower_bound()
         self._key.set_info(encode(self.state if self.state.block else astuple(self.state)[:-1]))
 
     def notify(self, event: str) -> None:
@@ -207,14 +207,14 @@ class Stream:
 
     def get(self, entry_id: bytes) -> Entry | None:
         value = self.entries.get(entry_id)
-        return None if value is None else self._entry(entry_id, value)
+        return None if value is None else self._decode_entry(entry_id, value)
 
     def range(self, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False) -> Iterator[Entry]:
         """Yield the entries from `first` to `last`, in order. Do not modify the stream while iterating."""
-        found = self.entries.scan(first, last, reverse=reverse)
-        return (self._entry(entry_id, value) for entry_id, value in found)
+        members = self.entries.scan(first, last, reverse=reverse)
+        return (self._decode_entry(entry_id, value) for entry_id, value in members)
 
-    def _entry(self, entry_id: bytes, value: bytes) -> Entry:
+    def _decode_entry(self, entry_id: bytes, value: bytes) -> Entry:
         fields = _decode_fields(value)
         self._db.shared.view.work.spend(3 + len(fields))
         return entry_id, fields
@@ -224,13 +224,13 @@ class Stream:
     def has_gap_after(self, entry_id: bytes) -> bool:
         """Return whether XDEL may have deleted entries at or after this id, which makes their count unknown."""
         deleted_id, entries = self.state.deleted_id, self.entries
-        if deleted_id == LOWEST or entry_id > deleted_id or not entries.front.count:
+        if deleted_id == LOWEST or entry_id > deleted_id or not entries.state.count:
             return False
         return entries.first() <= deleted_id
 
     def position(self, entry_id: bytes) -> int:
         """Return how many entries were ever added up to this id, or -1 if this is not known."""
-        state, count = self.state, self.entries.front.count
+        state, count = self.state, self.entries.state.count
         if not state.added:
             return 0
         if entry_id == state.last_id or (not count and entry_id < state.last_id):
@@ -242,9 +242,9 @@ class Stream:
         return -1
 
 
-def shown(entry: Entry) -> list[object]:
+def format_entry(entry: Entry) -> list[object]:
     """Return an entry as clients see it."""
-    return [stream_ids.written(entry[0]), entry[1]]
+    return [stream_ids.to_text(entry[0]), entry[1]]
 
 
 def reply_bytes(fields: Sequence[bytes]) -> int:
@@ -252,7 +252,7 @@ def reply_bytes(fields: Sequence[bytes]) -> int:
     return 64 + sum(map(len, fields)) + 16 * len(fields)
 
 
-def last_id_in(info: bytes) -> bytes:
+def decode_last_id(info: bytes) -> bytes:
     """Return the last generated id of the stream with this `info`."""
     return _decode_state(info).last_id if info else LOWEST
 
@@ -262,7 +262,7 @@ def is_entry_after(name: bytes, entry_id: bytes) -> bool:
     return name.startswith(ENTRIES) and name[len(ENTRIES) :] > entry_id
 
 
-def news_of(record: bytes) -> tuple[bytes, int] | None:
+def wakeup_token(record: bytes) -> tuple[bytes, int] | None:
     """Return a value that changes when clients blocked on a stream should wake: on a new entry or a deleted group.
 
     Return None if the key record is not a stream.

@@ -106,7 +106,7 @@ def _uploaded(machine: Machine, requests: list[Any], actor: int) -> list[Any]:
         return requests
     last: tuple[bytes, ...] = (registry.UPLOADED, b"a", b"")
     with suppress(RequestRefused):  # then the node finds no upload
-        for last in uploads.commands_for(block, b"a"):
+        for last in uploads.build_commands(block, b"a"):
             if last[0] == registry.UPLOAD:
                 _applying(machine, [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (last,)),))], actor)()
     return [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (last,)),))]

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from kvstore.redis.protocol.reply import encode
 from kvstore.redis.run import run_all
-from kvstore.redis.storage.database import Shared
+from kvstore.redis.storage.database import SharedState
 from kvstore.work import Work
 
 ROOT = b"redis/"
@@ -66,7 +66,7 @@ class Store:
     def run(self, *commands: Sequence[bytes]) -> list[bytes]:
         """Run the commands as one request, and return the bytes of their replies."""
         self.view.now_revision += 1
-        shared = Shared(self.view, ROOT, self.now_ms, self.now_ms, self.view.now_revision, writes=True)
+        shared = SharedState(self.view, ROOT, self.now_ms, self.now_ms, self.view.now_revision, writes=True)
         replies = [encode(reply) for reply in run_all(shared, commands)]
         self.messages += shared.messages
         return replies

@@ -16,8 +16,8 @@ from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.redis.protocol.errors import DAMAGED
 from kvstore.redis.protocol.reply import encode
 from kvstore.redis.storage import counts, elements, table
-from kvstore.redis.storage.database import COUNTED, GARBAGE, decode_record
-from kvstore.redis.storage.table import NAME_BYTES_MAX, Large
+from kvstore.redis.storage.database import GARBAGE, INDEXED_KINDS, decode_record
+from kvstore.redis.storage.table import NAME_BYTES_MAX, LargeTable
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store
 from tests.kvstore.redis.test_state import Node, block
 from tests.support.checkers.redis.redis_records import check_records
@@ -33,13 +33,13 @@ def zadd(members: dict[bytes, int], key: str = "z") -> list[bytes]:
 
 def run_without_index(store: Store | Node, *commands: Any) -> None:
     """Write sorted sets without an index of counts. A data directory of 1.0.0 may have such sets."""
-    with mock.patch.dict(COUNTED, clear=True):
+    with mock.patch.dict(INDEXED_KINDS, clear=True):
         store.run(*commands)
 
 
-def top_of(store: Store, key: bytes = b"z") -> counts.Top | None:
+def top_of(store: Store, key: bytes = b"z") -> counts.IndexHeader | None:
     body = decode_record(store.view.records[ROOT + b"0/" + key]).body
-    assert isinstance(body, Large)
+    assert isinstance(body, LargeTable)
     return body.counts
 
 
@@ -186,9 +186,9 @@ def test_a_write_is_not_refused_for_the_buckets_that_it_fills(monkeypatch: pytes
 @pytest.mark.usefixtures("small_nodes")
 @pytest.mark.parametrize("first_size", [3, 150])
 def test_an_uneven_list_has_the_indexes_of_a_python_list(first_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(elements, "SEARCHED_MAX", 10)
-    monkeypatch.setattr(elements, "_COMPUTED_MAX", 100)
-    monkeypatch.setattr(table, "DELETED_MAX", 8)
+    monkeypatch.setattr(elements, "UNINDEXED_LENGTH_MAX", 10)
+    monkeypatch.setattr(elements, "_COMPUTED_NAMES_MAX", 100)
+    monkeypatch.setattr(table, "EAGER_DELETE_MAX", 8)
     chance, store, fresh = Random(first_size), Store(), (b"%d" % number for number in range(10_000))
     model = list(islice(fresh, first_size))
     store.run(words("RPUSH", "z", *model))
@@ -225,7 +225,7 @@ def test_a_node_with_a_start_that_is_longer_than_any_name_is_damaged() -> None:
     node, key = Node(), ROOT + b"0/z"
     node.run(block("ZADD z " + " ".join(f"{number} m{number}" for number in range(300))))
     stored = decode_record(node.read(limits.Range(key)).records[0].value)
-    assert isinstance(stored.body, Large)
+    assert isinstance(stored.body, LargeTable)
     assert stored.body.counts is not None
     stored.body.counts.root.starts[-1] = bytes(KEY_BYTES_MAX + 1)
     node.do(limits.Put(key, msgspec.msgpack.encode(stored)))

@@ -15,7 +15,7 @@ from kvstore.redis.commands.streams import stream_groups
 from kvstore.redis.internal import expiry
 from kvstore.redis.storage import counts, cuts, elements, stream_blocks, table
 from kvstore.redis.storage.database import decode_record
-from kvstore.redis.storage.table import Large
+from kvstore.redis.storage.table import LargeTable
 from tests.kvstore.redis.alike import both, random_commands
 from tests.kvstore.redis.fakes import ROOT, Store
 from tests.kvstore.redis.real import needs_redis
@@ -29,12 +29,12 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make every table large, cut nearly every range, and let the sweep be slow."""
     for module, name, value in (
         (table, "SMALL_MEMBERS_MAX", 0),
-        (table, "DELETED_MAX", 1),
-        (table, "_DELETED_FACTOR_MAX", 2),
-        (elements, "ALWAYS_FEW", 1),
-        (elements, "SEARCHED_MAX", 12),
-        (sorted_sets, "ALWAYS_FEW", 1),
-        (cuts, "PARTS_FEW", 2),
+        (table, "EAGER_DELETE_MAX", 1),
+        (table, "_EAGER_DELETE_FACTOR_MAX", 2),
+        (elements, "SAFE_DELETE_COUNT", 1),
+        (elements, "UNINDEXED_LENGTH_MAX", 12),
+        (sorted_sets, "SAFE_DELETE_COUNT", 1),
+        (cuts, "PARTS_SOFT_MAX", 2),
         (counts, "BUCKET_NAMES", 2),
         (expiry, "_SWEPT_MAX", 2),
         (expiry, "_RANGES_MAX", 2),
@@ -60,7 +60,7 @@ def numbers(count: int) -> str:
 
 def parts_of(store: Store, name: bytes) -> int:
     body = decode_record(store.view.records[ROOT + b"0/" + name]).body
-    assert isinstance(body, Large)
+    assert isinstance(body, LargeTable)
     return 0 if body.parts is None else len(body.parts.starts)
 
 
@@ -142,7 +142,7 @@ def test_removed_members_are_not_scanned_or_chosen() -> None:
 
 @pytest.mark.usefixtures("small")
 def test_a_key_that_is_cut_again_and_again_keeps_few_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cuts, "PARTS_FEW", 8)
+    monkeypatch.setattr(cuts, "PARTS_SOFT_MAX", 8)
     store = Store()
     for turn in range(60):
         run(store, *[f"ZADD {key} {10 * turn + n} {turn}.{n}" for key in ("front", "middle") for n in range(10)])
@@ -181,8 +181,8 @@ READ = [
 def test_neither_a_removal_nor_a_read_after_it_meets_all_records(
     made: list[str], removal: str, reply: str, read: str, found: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table, "DELETED_MAX", 100)
-    monkeypatch.setattr(elements, "SEARCHED_MAX", 100)
+    monkeypatch.setattr(table, "EAGER_DELETE_MAX", 100)
+    monkeypatch.setattr(elements, "UNINDEXED_LENGTH_MAX", 100)
     monkeypatch.setattr(stream_blocks, "ENTRIES_MAX", 100)
     node = Node()
     node.run(block(*made[:-1]), block(made[-1]))
@@ -198,7 +198,7 @@ def test_neither_a_removal_nor_a_read_after_it_meets_all_records(
 
 def test_large_linked_records_do_not_stop_the_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each pending entry holds the name of its consumer. A step that is refused would be refused for ever."""
-    monkeypatch.setattr(table, "DELETED_MAX", 10)
+    monkeypatch.setattr(table, "EAGER_DELETE_MAX", 10)
     node, name = Node(), "c" * 100_000
     node.run(block(*ADDED[:30], "XGROUP CREATE k g 0", f"XREADGROUP GROUP g {name} STREAMS k >"))
     assert node.run(block(f"XGROUP DELCONSUMER k g {name}")) == [b":30\r\n"]
@@ -209,7 +209,7 @@ def test_large_linked_records_do_not_stop_the_sweep(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("is_changed", [False, True], ids=["no index", "half an index"])
 def test_an_old_set_of_any_size_can_be_cut_down(is_changed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(table, "DELETED_MAX", 10)
+    monkeypatch.setattr(table, "EAGER_DELETE_MAX", 10)
     monkeypatch.setattr(counts, "_FREE_NAMES", 300)
     node = Node()
     added = block("ZADD k " + " ".join(f"{n} {n}" for n in range(SIZE)))
@@ -221,7 +221,7 @@ def test_an_old_set_of_any_size_can_be_cut_down(is_changed: bool, monkeypatch: p
 
 @pytest.mark.usefixtures("small")
 def test_a_request_may_drop_nodes_of_the_index_that_it_has_made(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(elements, "SEARCHED_MAX", 10)
+    monkeypatch.setattr(elements, "UNINDEXED_LENGTH_MAX", 10)
     store = Store()
     run(store, "RPUSH l first " + "x " * 300 + "last")
     assert run(store, "LREM l 0 x", "LINDEX l 1") == [b":300\r\n", b"$4\r\nlast\r\n"]

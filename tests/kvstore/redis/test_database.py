@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.redis.storage.counts import Allowance
-from kvstore.redis.storage.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX, Database, Kind, Shared
+from kvstore.redis.storage.counts import SplitBudget
+from kvstore.redis.storage.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX, Database, Kind, SharedState
 from kvstore.redis.storage.table import NAME_BYTES_MAX, SMALL_MEMBERS_MAX
 from kvstore.redis.storage.view import TimeNotCommitted
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store
 
 
 def database(view: FakeView, now_ms: int = 1000, *, writes: bool = True, committed_ms: int = 0) -> Database:
-    return Shared(view, ROOT, now_ms, committed_ms or now_ms, 1, writes=writes).database(0)
+    return SharedState(view, ROOT, now_ms, committed_ms or now_ms, 1, writes=writes).database(0)
 
 
 def names(view: FakeView) -> list[bytes]:
@@ -22,17 +22,17 @@ def names(view: FakeView) -> list[bytes]:
 def test_members_get_records_of_their_own_if_there_are_many() -> None:
     view = FakeView()
     db = database(view)
-    db.make(b"h", Kind.HASH).table.put(b"f", b"v")
+    db.get_or_create(b"h", Kind.HASH).table.put(b"f", b"v")
     db.save()
     assert names(view) == [b"0/h"]
-    table = db.make(b"h", Kind.HASH).table
+    table = db.get_or_create(b"h", Kind.HASH).table
     for number in range(SMALL_MEMBERS_MAX):
         assert table.put(b"%03d" % number, b"")
     assert not table.put(b"f", b"w")
     db.save()
     assert len(view.records) == SMALL_MEMBERS_MAX + 2
 
-    again = database(view).make(b"h", Kind.HASH).table
+    again = database(view).get_or_create(b"h", Kind.HASH).table
     assert again.count == SMALL_MEMBERS_MAX + 1
     assert again.get(b"f") == b"w"
     assert [name for name, _ in again.scan(b"001", b"003")] == [b"001", b"002"]
@@ -45,17 +45,17 @@ def test_each_change_of_a_member_changes_the_record_of_its_key() -> None:
         view.now_revision = turn + 1
         db = database(view)
         for number in range(SMALL_MEMBERS_MAX + 1):
-            db.make(b"h", Kind.HASH).table.put(b"%d" % number, b"%d" % turn)
+            db.get_or_create(b"h", Kind.HASH).table.put(b"%d" % number, b"%d" % turn)
         db.save()
         assert view.revision(ROOT + b"0/h") == turn + 1
 
 
 def test_taking_from_the_front_does_not_meet_what_was_taken_before() -> None:
     view = FakeView()
-    table = database(view).make(b"h", Kind.HASH).table
+    table = database(view).get_or_create(b"h", Kind.HASH).table
     for number in range(200):
         table.put(b"%03d" % number, b"")
-    table.stored(Allowance())
+    table.stored(SplitBudget())
     assert [name for name, _ in table.take_first(2)] == [b"000", b"001"]
     assert [name for name, _ in table.take_first(5, end=b"004")] == [b"002", b"003"]
     table.put(b"001", b"new")
@@ -65,14 +65,14 @@ def test_taking_from_the_front_does_not_meet_what_was_taken_before() -> None:
 def test_an_emptied_key_goes_with_its_time() -> None:
     view = FakeView()
     db = database(view)
-    key = db.make(b"h", Kind.HASH)
+    key = db.get_or_create(b"h", Kind.HASH)
     key.table.put(b"f", b"")
     key.expire_at(5000)
-    db.settle()
+    db.finish_command()
     db.save()
     assert len(view.records) == 2
-    db.make(b"h", Kind.HASH).table.delete(b"f")
-    db.settle()
+    db.get_or_create(b"h", Kind.HASH).table.delete(b"f")
+    db.finish_command()
     assert db.find(b"h") is None
     db.save()
     assert not view.records
@@ -82,7 +82,7 @@ def test_a_deleted_large_key_leaves_its_members_to_be_swept() -> None:
     view = FakeView()
     db = database(view)
     for number in range(SMALL_MEMBERS_MAX + 1):
-        db.make(b"h", Kind.HASH).table.put(b"%d" % number, b"")
+        db.get_or_create(b"h", Kind.HASH).table.put(b"%d" % number, b"")
     db.save()
     store = Store()
     store.view = view

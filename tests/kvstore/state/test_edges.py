@@ -37,7 +37,7 @@ from kvstore.protocol.model import (
     Target,
     Txn,
 )
-from kvstore.redis.node.rights import could_forge, reach_of
+from kvstore.redis.node.rights import could_forge, get_redis_access
 from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.state.access.keys import Access
 from kvstore.state.access.rights import Rights
@@ -217,7 +217,7 @@ def test_a_denial_names_the_right_the_keys_and_the_operation() -> None:
 def test_a_key_with_some_redis_keys_is_known_and_so_are_its_raw_writes() -> None:
     redis = REDIS_ROOT + b"0/cart"
     for prefixes, has_some in (((redis,), True), ((redis, REDIS_ROOT), False), ((b"0",), False)):
-        assert reach_of(Rights(AccessKey("app", 2, (), prefixes, False))).only_commands is has_some
+        assert get_redis_access(Rights(AccessKey("app", 2, (), prefixes, False))).commands_only is has_some
     assert all(map(could_forge, (Put(redis, b""), txn(Add(redis, 1)), Txn((), (), (Put(redis, b""),)))))
     assert not any(map(could_forge, (Put(b"0", b""), Put(REDIS_ROOT + b"x", b""), txn(Delete(redis)))))
     assert [could_forge(model.RunCommands(root, ())) for root in (redis, REDIS_ROOT)] == [True, False]

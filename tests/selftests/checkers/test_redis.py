@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from kvstore.redis.storage import table
-from kvstore.redis.storage.database import Stored, _encode
-from kvstore.redis.storage.table import Large
+from kvstore.redis.storage.database import KeyRecord, _encode
+from kvstore.redis.storage.table import LargeTable
 from tests.campaigns.simulation.faults.mutants import MUTANTS
 from tests.support.checkers.history import Entry, History, Outcome
 from tests.support.checkers.linearizability import check
@@ -169,7 +169,7 @@ def test_members_belong_to_one_key() -> None:
     one, other = b"1" * 12, b"2" * 12
 
     def key(table_id: bytes, count: int) -> bytes:
-        return _encode(Stored(2, Large(table_id, count)))
+        return _encode(KeyRecord(2, LargeTable(table_id, count)))
 
     records = {
         ROOT + b"0/a": key(one, 2),

@@ -15,13 +15,13 @@ from itertools import islice
 from msgspec import Struct
 
 from kvstore.redis.arguments.registry import Args, command
-from kvstore.redis.protocol.errors import CommandError, no_such_key, syntax_error, wrong_count
-from kvstore.redis.protocol.numbers import integer
-from kvstore.redis.protocol.reply import NO_LIST, Reply
+from kvstore.redis.protocol.errors import CommandError, no_such_key, syntax_error, wrong_arity
+from kvstore.redis.protocol.numbers import parse_int
+from kvstore.redis.protocol.reply import NULL_ARRAY, Reply
 from kvstore.redis.storage import stream_blocks, stream_ids
 from kvstore.redis.storage.database import Database
 from kvstore.redis.storage.stream_ids import HIGHEST, LOWEST
-from kvstore.redis.storage.stream_records import ENTRIES_BYTES_MAX, Stream, encode, reply_bytes, shown
+from kvstore.redis.storage.stream_records import ENTRIES_BYTES_MAX, Stream, encode, format_entry, reply_bytes
 
 # Approximate trimming (`~`) removes whole blocks. In Redis, a block holds up to 100 entries or 4 KiB.
 BLOCK_ENTRIES = 100
@@ -47,14 +47,14 @@ class _TrimStrategy(Struct):
 def _trim(stream: Stream, strategy: _TrimStrategy) -> int:
     """Trim the stream and return the number of entries removed. The caller must save the stream."""
     entries = stream.entries
-    count = entries.front.count
+    count = entries.state.count
     excess = max(0, count - strategy.length)
     if strategy.is_rough:
         excess = _round_to_blocks(min(excess, strategy.limit or excess), count)
     if not excess:
         return 0
     members = islice(entries.scan(last=strategy.last), excess)
-    batch = stream.table.few(members)
+    batch = stream.table.collect_if_few(members)
     if batch is None:
         if strategy.last != HIGHEST:
             excess = min(excess, stream_blocks.count_up_to(stream, strategy.last))
@@ -79,9 +79,9 @@ def _parse_trim_strategy(args: Args, pos: int) -> tuple[_TrimStrategy, int]:
         pos, modifier = pos + 1, args[pos + 1]
     value = args[pos + 1]
     if name == b"MINID":
-        first = stream_ids.read(value)
-        return _TrimStrategy(0, stream_ids.before(first) if first != LOWEST else LOWEST, modifier == b"~"), pos + 2
-    length = integer(value)
+        first = stream_ids.parse(value)
+        return _TrimStrategy(0, stream_ids.predecessor(first) if first != LOWEST else LOWEST, modifier == b"~"), pos + 2
+    length = parse_int(value)
     if length < 0:
         raise CommandError("ERR The MAXLEN argument must be >= 0.")
     return _TrimStrategy(length, HIGHEST, modifier == b"~"), pos + 2
@@ -111,7 +111,7 @@ def _parse_options(args: Args, *, is_xadd: bool) -> _Options:
                 raise CommandError("ERR syntax error, MAXLEN and MINID options at the same time are not compatible")
             options.trim, pos = _parse_trim_strategy(args, pos)
         elif option == b"LIMIT" and has_value:
-            limit = integer(args[pos + 1])
+            limit = parse_int(args[pos + 1])
             if limit < 0:
                 raise CommandError("ERR The LIMIT argument must be >= 0.")
             pos += 2
@@ -121,7 +121,7 @@ def _parse_options(args: Args, *, is_xadd: bool) -> _Options:
             options.makes = False
             pos += 1
         else:
-            options.new_id = stream_ids.read_new(args[pos])
+            options.new_id = stream_ids.parse_partial(args[pos])
             break
     options.id_at = pos
     if limit > 0 and options.trim is None:
@@ -157,8 +157,8 @@ def _next_id(stream: Stream, id_prefix: bytes) -> bytes:
         raise CommandError("ERR The stream has exhausted the last possible ID, unable to add more items")
     new_id = id_prefix
     if len(id_prefix) < len(last_id):
-        earliest = id_prefix + bytes(8) if id_prefix else stream_ids.of_time(stream.now_ms)
-        new_id = max(earliest, stream_ids.after(last_id))
+        earliest = id_prefix + bytes(8) if id_prefix else stream_ids.from_time(stream.now_ms)
+        new_id = max(earliest, stream_ids.successor(last_id))
     if new_id <= last_id or not new_id.startswith(id_prefix):
         raise CommandError("ERR The ID specified in XADD is equal or smaller than the target stream top item")
     return new_id
@@ -169,19 +169,19 @@ def xadd(db: Database, args: Args) -> Reply:
     options = _parse_options(args, is_xadd=True)
     fields = args[options.id_at + 1 :]
     if not fields or len(fields) % 2:
-        raise wrong_count("xadd")
+        raise wrong_arity("xadd")
     if options.new_id == LOWEST:
         raise CommandError("ERR The ID specified in XADD must be greater than 0-0")
     if reply_bytes(fields) > ENTRIES_BYTES_MAX:
         raise CommandError("ERR Elements are too large to be stored")
     if not options.makes and Stream.find(db, args[0]) is None:
         return None
-    stream = Stream.make(db, args[0])
+    stream = Stream.get_or_create(db, args[0])
     state = stream.state
     new_id = _next_id(stream, options.new_id)
     value = encode(tuple(fields))
     stream.entries.put(new_id, value)
-    stream_blocks.note_added(stream, new_id, len(value))
+    stream_blocks.record_addition(stream, new_id, len(value))
     state.last_id = new_id
     state.added += 1
     trim, trimmed = options.trim, 0
@@ -192,7 +192,7 @@ def xadd(db: Database, args: Args) -> Reply:
     stream.notify("xadd")
     if trimmed:
         stream.notify("xtrim")
-    return stream_ids.written(new_id)
+    return stream_ids.to_text(new_id)
 
 
 @command("XDEL", -3, writes=True)
@@ -200,10 +200,10 @@ def xdel(db: Database, args: Args) -> Reply:
     stream = Stream.find(db, args[0])
     if stream is None:
         return 0
-    entry_ids = [stream_ids.read(text) for text in args[1:]]
+    entry_ids = [stream_ids.parse(text) for text in args[1:]]
     deleted = [entry_id for entry_id in entry_ids if stream.entries.delete(entry_id)]
     for entry_id in deleted:
-        stream_blocks.note_deleted(stream, entry_id)
+        stream_blocks.record_deletion(stream, entry_id)
     if deleted:
         stream.state.deleted_id = max(stream.state.deleted_id, *deleted)
         stream.save()
@@ -213,16 +213,16 @@ def xdel(db: Database, args: Args) -> Reply:
 
 @command("XSETID", -3, writes=True)
 def xsetid(db: Database, args: Args) -> Reply:
-    last_id, deleted_id, added = stream_ids.read(args[1]), LOWEST, -1
+    last_id, deleted_id, added = stream_ids.parse(args[1]), LOWEST, -1
     options = iter(args[2:])
     for argument in options:
         option, value = argument.upper(), next(options, None)
         if option == b"ENTRIESADDED" and value is not None:
-            added = integer(value)
+            added = parse_int(value)
             if added < 0:
                 raise CommandError("ERR entries_added must be positive")
         elif option == b"MAXDELETEDID" and value is not None:
-            deleted_id = stream_ids.read(value)
+            deleted_id = stream_ids.parse(value)
             if last_id < deleted_id:
                 raise CommandError("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id")
         else:
@@ -230,14 +230,14 @@ def xsetid(db: Database, args: Args) -> Reply:
     stream = Stream.find(db, args[0])
     if stream is None:
         raise no_such_key()
-    count = stream.entries.front.count
+    count = stream.entries.state.count
     if count and last_id < next(stream.entries.scan(reverse=True))[0]:
         raise CommandError("ERR The ID specified in XSETID is smaller than the target stream top item")
     if -1 < added < count:
         raise CommandError("ERR The entries_added specified in XSETID is smaller than the target stream length")
     state = stream.state
     if last_id < state.last_id:  # new ids could fall inside existing blocks
-        stream_blocks.forget_all(stream)
+        stream_blocks.drop_all(stream)
     state.last_id = last_id
     state.added = state.added if added < 0 else added
     state.deleted_id = state.deleted_id if deleted_id == LOWEST else deleted_id
@@ -252,21 +252,21 @@ def xsetid(db: Database, args: Args) -> Reply:
 @command("XLEN", 2)
 def xlen(db: Database, args: Args) -> Reply:
     stream = Stream.find(db, args[0])
-    return 0 if stream is None else stream.entries.front.count
+    return 0 if stream is None else stream.entries.state.count
 
 
 def _range(db: Database, name: bytes, first: bytes, last: bytes, options: Args, *, reverse: bool) -> Reply:
-    first_id, last_id, count = stream_ids.read_first(first), stream_ids.read_last(last), None
+    first_id, last_id, count = stream_ids.parse_range_start(first), stream_ids.parse_range_end(last), None
     for pos in range(0, len(options), 2):
         if options[pos].upper() != b"COUNT" or pos + 1 == len(options):
             raise syntax_error()
-        count = max(0, integer(options[pos + 1]))
+        count = max(0, parse_int(options[pos + 1]))
     stream = Stream.find(db, name)
     if stream is None:
         return []
     if count == 0:
-        return NO_LIST
-    return [shown(entry) for entry in islice(stream.range(first_id, last_id, reverse=reverse), count)]
+        return NULL_ARRAY
+    return [format_entry(entry) for entry in islice(stream.range(first_id, last_id, reverse=reverse), count)]
 
 
 @command("XRANGE", -4)

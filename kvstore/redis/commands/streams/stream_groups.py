@@ -20,22 +20,22 @@ from msgspec import Struct, field
 from kvstore.protocol.model import INT64_MAX, prefix_end
 from kvstore.redis.arguments.registry import Args, KeySpec, command, find_subcommand, subcommand_error
 from kvstore.redis.protocol.errors import CommandError, syntax_error
-from kvstore.redis.protocol.numbers import integer, natural
-from kvstore.redis.protocol.reply import NO_LIST, Reply
+from kvstore.redis.protocol.numbers import parse_int, parse_unsigned
+from kvstore.redis.protocol.reply import NULL_ARRAY, Reply
 from kvstore.redis.storage import stream_blocks, stream_ids
-from kvstore.redis.storage.cuts import Linked
+from kvstore.redis.storage.cuts import LinkKind
 from kvstore.redis.storage.database import Database, Key
 from kvstore.redis.storage.stream_ids import HIGHEST, LOWEST
 from kvstore.redis.storage.stream_records import (
     ENTRIES,
     ENTRIES_BYTES_MAX,
     Entry,
-    Front,
-    Row,
+    IdMap,
+    IdMapState,
     Stream,
     encode,
+    format_entry,
     reply_bytes,
-    shown,
 )
 
 _GROUPS, _CONSUMERS, _PENDING, _OWNED = b"g", b"c", b"p", b"o"
@@ -54,7 +54,7 @@ class GroupState(Struct, array_like=True, gc=False):
     number: bytes
     last_id: bytes = LOWEST
     entries_read: int = UNKNOWN
-    pending: Front = field(default_factory=Front)
+    pending: IdMapState = field(default_factory=IdMapState)
 
 
 class ConsumerState(Struct, array_like=True, gc=False):
@@ -62,7 +62,7 @@ class ConsumerState(Struct, array_like=True, gc=False):
 
     number: bytes
     seen_ms: int
-    pending: Front = field(default_factory=Front)
+    pending: IdMapState = field(default_factory=IdMapState)
 
 
 class Pending(Struct, array_like=True, gc=False):
@@ -94,7 +94,7 @@ class Consumer:
     def __init__(self, stream: Stream, name: bytes, state: ConsumerState) -> None:
         self.name = name
         self.state = state
-        self.pending = Row(stream.table, _OWNED + state.number, state.pending)
+        self.pending = IdMap(stream.table, _OWNED + state.number, state.pending)
 
 
 class Group:
@@ -106,7 +106,7 @@ class Group:
         self.stream = stream
         self.name = name
         self.state = state
-        self._pending = Row(stream.table, _PENDING + state.number, state.pending)
+        self._pending = IdMap(stream.table, _PENDING + state.number, state.pending)
         self._consumers: dict[bytes, Consumer] = {}  # the consumers loaded so far
 
     @classmethod
@@ -128,15 +128,15 @@ class Group:
         """Store the group and its loaded consumers."""
         table = self.stream.table
         for consumer in self._consumers.values():
-            consumer.pending.tidy()
+            consumer.pending.refresh_lower_bound()
             table.put(self._consumer_prefix + consumer.name, encode(consumer.state))
-        self._pending.tidy(self.scan)
+        self._pending.refresh_lower_bound(self.scan)
         table.put(_GROUPS + self.name, encode(self.state))
 
     def destroy(self) -> None:
         """Delete the group and its consumers. Large pending lists are left to the sweep without being read."""
         table, consumers, prefix = self.stream.table, self.consumers(), self._consumer_prefix
-        if self.stream.table.are_many(len(consumers) + self.state.pending.count):
+        if self.stream.table.should_cut(len(consumers) + self.state.pending.count):
             for consumer in consumers:
                 consumer.pending.discard()
             self._pending.discard()
@@ -197,8 +197,8 @@ class Group:
         table, pending_state, count = self.stream.table, self.state.pending, consumer.state.pending.count
         table.delete(self._consumer_prefix + consumer.name)
         self._consumers.pop(consumer.name, None)
-        if self.stream.table.are_many(count):
-            consumer.pending.discard(Linked.PENDING, _PENDING + self.state.number)
+        if self.stream.table.should_cut(count):
+            consumer.pending.discard(LinkKind.PENDING, _PENDING + self.state.number)
             pending_state.count -= count
             pending_state.low, pending_state.gone = next(self.scan(), (LOWEST,))[0], 0
         else:
@@ -254,7 +254,7 @@ class Group:
         if self.stream.table.was_cut:
             new.owner = self._consumers[new.consumer].state.number
             if old is None:
-                self.stream.table.drop(_PENDING + self.state.number + entry_id)  # remove any orphan
+                self.stream.table.delete_stale(_PENDING + self.state.number + entry_id)  # remove any orphan
         self._pending.put(entry_id, new.to_bytes())
 
     def release(self, entry_id: bytes) -> bool:
@@ -266,7 +266,7 @@ class Group:
         self._owner_pending_ids(pending).delete(entry_id)
         return True
 
-    def _owner_pending_ids(self, pending: Pending) -> Row:
+    def _owner_pending_ids(self, pending: Pending) -> IdMap:
         consumer = self.consumer(pending.consumer)
         assert consumer is not None, "a pending entry belongs to a deleted consumer"
         return consumer.pending
@@ -344,7 +344,7 @@ def _parse_group_options(args: Args, *, is_create: bool) -> tuple[bool, int]:
         if is_create and option == b"MKSTREAM":
             create_stream = True
         elif option == b"ENTRIESREAD" and (value := next(options, None)) is not None:
-            entries_read = integer(value)
+            entries_read = parse_int(value)
             if entries_read < UNKNOWN:
                 raise CommandError("ERR value for ENTRIESREAD must be positive or -1")
         else:
@@ -375,11 +375,11 @@ def _create(db: Database, args: Args) -> Reply:
     if len(args) > 7:
         raise subcommand_error("XGROUP", args)
     if args[3] != b"$":
-        last_id = stream_ids.read(args[3])
+        last_id = stream_ids.parse(args[3])
     else:
         last_id = LOWEST if stream is None else stream.state.last_id
     if stream is None:
-        stream = Stream.make(db, args[1])
+        stream = Stream.get_or_create(db, args[1])
     elif Group.find(stream, args[2]) is not None:
         raise CommandError("BUSYGROUP Consumer Group name already exists")
     Group.create(stream, args[2], last_id, entries_read)
@@ -392,7 +392,7 @@ def _set_id(db: Database, args: Args) -> Reply:
     group = _require_group(db, args)
     if len(args) not in (4, 6):
         raise subcommand_error("XGROUP", args)
-    group.state.last_id = group.stream.state.last_id if args[3] == b"$" else stream_ids.read_any(args[3])
+    group.state.last_id = group.stream.state.last_id if args[3] == b"$" else stream_ids.parse_bound(args[3])
     group.state.entries_read = entries_read
     group.save()
     group.stream.notify("xgroup-setid")
@@ -457,7 +457,7 @@ def xack(db: Database, args: Args) -> Reply:
     group = None if stream is None else Group.find(stream, args[1])
     if group is None:
         return 0
-    entry_ids = [stream_ids.read(text) for text in args[2:]]
+    entry_ids = [stream_ids.parse(text) for text in args[2:]]
     count = sum([group.release(entry_id) for entry_id in entry_ids])
     if count:
         group.save()
@@ -475,11 +475,11 @@ def xpending(db: Database, args: Args) -> Reply:
         raise syntax_error()
     min_idle_ms, range_args = 0, args[2:]
     if range_args[0].upper() == b"IDLE":
-        min_idle_ms, range_args = integer(range_args[1]), range_args[2:]
+        min_idle_ms, range_args = parse_int(range_args[1]), range_args[2:]
         if len(range_args) < 3:
             raise syntax_error()
-    count = max(0, integer(range_args[2]))
-    first, last = stream_ids.read_first(range_args[0]), stream_ids.read_last(range_args[1])
+    count = max(0, parse_int(range_args[2]))
+    first, last = stream_ids.parse_range_start(range_args[0]), stream_ids.parse_range_end(range_args[1])
     group = find_group(db, args[0], args[1])
     if len(range_args) < 4:
         entries = group.scan(first, last)
@@ -488,7 +488,7 @@ def xpending(db: Database, args: Args) -> Reply:
         entries = iter(()) if consumer is None else group.scan_consumer(consumer, first, last)
     idle_entries = (entry for entry in entries if _is_idle(db, entry[1], min_idle_ms))
     return [
-        [stream_ids.written(entry_id), pending.consumer, max(0, db.now_ms - pending.delivered_ms), pending.deliveries]
+        [stream_ids.to_text(entry_id), pending.consumer, max(0, db.now_ms - pending.delivered_ms), pending.deliveries]
         for entry_id, pending in islice(idle_entries, count)
     ]
 
@@ -497,13 +497,13 @@ def _pending_summary(group: Group) -> Reply:
     """Return the number of pending entries, their lowest and highest ids, and the count per consumer."""
     count = group.state.pending.count
     if not count:
-        return [0, None, None, NO_LIST]
+        return [0, None, None, NULL_ARRAY]
     first, last = next(group.scan())[0], next(group.scan(reverse=True))[0]
     consumers = [(consumer.name, consumer.state.pending.count) for consumer in group.consumers()]
     return [
         count,
-        stream_ids.written(first),
-        stream_ids.written(last),
+        stream_ids.to_text(first),
+        stream_ids.to_text(last),
         [[name, b"%d" % pending_count] for name, pending_count in consumers if pending_count],
     ]
 
@@ -514,7 +514,7 @@ def _pending_summary(group: Group) -> Reply:
 def _parse_int_argument(text: bytes, argument: str) -> int:
     """Parse an integer. `argument` describes it in the error message."""
     try:
-        return integer(text)
+        return parse_int(text)
     except CommandError:
         raise CommandError(f"ERR Invalid {argument}") from None
 
@@ -544,7 +544,7 @@ def _parse_claim_options(db: Database, args: Args) -> _ClaimOptions:
             claim.only_ids = True
         elif option in (b"IDLE", b"TIME", b"RETRYCOUNT", b"LASTID") and (value := next(options, None)) is not None:
             if option == b"LASTID":
-                claim.last_id = stream_ids.read(value)
+                claim.last_id = stream_ids.parse(value)
                 continue
             number = _parse_int_argument(value, f"{option.decode()} option argument for XCLAIM")
             if option == b"RETRYCOUNT":
@@ -563,7 +563,7 @@ def _parse_leading_ids(args: Args) -> list[bytes]:
     entry_ids = []
     for text in args:
         try:
-            entry_ids.append(stream_ids.read(text))
+            entry_ids.append(stream_ids.parse(text))
         except CommandError:
             break
     return entry_ids
@@ -589,7 +589,7 @@ def xclaim(db: Database, args: Args) -> Reply:
                 deliveries = options.deliveries
             group.touch_consumer(consumer)
             group.assign(entry_id, old, Pending(consumer, options.delivered_ms, deliveries))
-            claimed.append(stream_ids.written(entry_id) if options.only_ids else shown(entry))
+            claimed.append(stream_ids.to_text(entry_id) if options.only_ids else format_entry(entry))
     if claimed or is_changed:
         group.save()
     return claimed
@@ -598,7 +598,7 @@ def xclaim(db: Database, args: Args) -> Reply:
 @command("XAUTOCLAIM", -6, writes=True)
 def xautoclaim(db: Database, args: Args) -> Reply:
     consumer, min_idle_ms = args[2], _parse_int_argument(args[3], "min-idle-time argument for XAUTOCLAIM")
-    first_id, count, only_ids = stream_ids.read_first(args[4]), _DEFAULT_CLAIM_COUNT, False
+    first_id, count, only_ids = stream_ids.parse_range_start(args[4]), _DEFAULT_CLAIM_COUNT, False
     options = iter(args[5:])
     for argument in options:
         option = argument.upper()
@@ -618,15 +618,15 @@ def xautoclaim(db: Database, args: Args) -> Reply:
     if claimed or deleted:
         group.save()
     return [
-        stream_ids.written(next_id),
-        [stream_ids.written(entry[0]) if only_ids else shown(entry) for entry, _ in claimed],
-        [stream_ids.written(entry_id) for entry_id in deleted],
+        stream_ids.to_text(next_id),
+        [stream_ids.to_text(entry[0]) if only_ids else format_entry(entry) for entry, _ in claimed],
+        [stream_ids.to_text(entry_id) for entry_id in deleted],
     ]
 
 
 def _parse_claim_count(text: bytes) -> int:
     error = "ERR COUNT must be > 0"
-    count = natural(text, error)
+    count = parse_unsigned(text, error)
     if not 0 < count <= _CLAIM_COUNT_MAX:
         raise CommandError(error)
     return count

@@ -8,11 +8,11 @@ from kvstore.redis.arguments.registry import Args, KeySpec, command, find_subcom
 from kvstore.redis.commands.streams.entries import BLOCK_ENTRIES
 from kvstore.redis.commands.streams.stream_groups import UNKNOWN, Consumer, Group, no_such_group
 from kvstore.redis.protocol.errors import no_such_key
-from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.numbers import parse_int
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage import stream_ids
 from kvstore.redis.storage.database import Database
-from kvstore.redis.storage.stream_records import Stream, shown
+from kvstore.redis.storage.stream_records import Stream, format_entry
 
 # The default length limit for each list in XINFO STREAM FULL.
 _DEFAULT_COUNT = 10
@@ -34,17 +34,17 @@ def _stream_summary(stream: Stream) -> _Info:
         b"length": state.entries.count,
         b"radix-tree-keys": blocks,  # emulated: what Redis would report for a new stream with small entries
         b"radix-tree-nodes": blocks + 1,
-        b"last-generated-id": stream_ids.written(state.last_id),
-        b"max-deleted-entry-id": stream_ids.written(state.deleted_id),
+        b"last-generated-id": stream_ids.to_text(state.last_id),
+        b"max-deleted-entry-id": stream_ids.to_text(state.deleted_id),
         b"entries-added": state.added,
-        b"recorded-first-entry-id": stream_ids.written(stream.entries.first()),
+        b"recorded-first-entry-id": stream_ids.to_text(stream.entries.first()),
     }
 
 
 def _group_summary(group: Group) -> _Info:
     entries_read = group.state.entries_read
     return {
-        b"last-delivered-id": stream_ids.written(group.state.last_id),
+        b"last-delivered-id": stream_ids.to_text(group.state.last_id),
         b"entries-read": None if entries_read == UNKNOWN else entries_read,
         b"lag": group.lag(),
     }
@@ -59,7 +59,7 @@ def _group_details(group: Group, count: int | None) -> _Info:
         **_group_summary(group),
         b"pel-count": group.state.pending.count,
         b"pending": [
-            [stream_ids.written(entry_id), pending.consumer, pending.delivered_ms, pending.deliveries]
+            [stream_ids.to_text(entry_id), pending.consumer, pending.delivered_ms, pending.deliveries]
             for entry_id, pending in islice(group.scan(), count)
         ],
         b"consumers": [_consumer_details(group, consumer, count) for consumer in group.consumers()],
@@ -72,7 +72,7 @@ def _consumer_details(group: Group, consumer: Consumer, count: int | None) -> _I
         b"seen-time": consumer.state.seen_ms,
         b"pel-count": consumer.state.pending.count,
         b"pending": [
-            [stream_ids.written(entry_id), pending.delivered_ms, pending.deliveries]
+            [stream_ids.to_text(entry_id), pending.delivered_ms, pending.deliveries]
             for entry_id, pending in islice(group.scan_consumer(consumer), count)
         ],
     }
@@ -88,17 +88,17 @@ def _info_stream(db: Database, args: Args) -> Reply:
         return {
             **_stream_summary(stream),
             b"groups": len(Group.all(stream)),
-            b"first-entry": None if first is None else shown(first),
-            b"last-entry": None if last is None else shown(last),
+            b"first-entry": None if first is None else format_entry(first),
+            b"last-entry": None if last is None else format_entry(last),
         }
     names = [option.upper() for option in options[:2]]
     if len(options) == 2 or len(options) > 3 or names not in ([b"FULL"], [b"FULL", b"COUNT"]):
         raise subcommand_error("XINFO", args)
-    count = integer(options[2]) if len(options) == 3 else _DEFAULT_COUNT
+    count = parse_int(options[2]) if len(options) == 3 else _DEFAULT_COUNT
     limit = (count if count > 0 else _DEFAULT_COUNT) if count else None
     return {
         **_stream_summary(stream),
-        b"entries": [shown(entry) for entry in islice(stream.range(), limit)],
+        b"entries": [format_entry(entry) for entry in islice(stream.range(), limit)],
         b"groups": [_group_details(group, limit) for group in Group.all(stream)],
     }
 

@@ -15,12 +15,12 @@ from msgspec import Struct
 from kvstore.redis.arguments.registry import Args, KeySpec, command, meter_args
 from kvstore.redis.commands.streams.stream_groups import Group, Pending, find_group
 from kvstore.redis.protocol.errors import CommandError, syntax_error
-from kvstore.redis.protocol.numbers import integer
-from kvstore.redis.protocol.reply import NO_LIST, Named, Reply
+from kvstore.redis.protocol.numbers import parse_int
+from kvstore.redis.protocol.reply import NULL_ARRAY, KeyedResults, Reply
 from kvstore.redis.storage import stream_ids
 from kvstore.redis.storage.database import Database
 from kvstore.redis.storage.stream_ids import HIGHEST
-from kvstore.redis.storage.stream_records import ENTRIES_BYTES_MAX, Entry, Stream, reply_bytes, shown
+from kvstore.redis.storage.stream_records import ENTRIES_BYTES_MAX, Entry, Stream, format_entry, reply_bytes
 from kvstore.work import paced
 
 _UNDELIVERED = HIGHEST  # XREADGROUP with `>`: the entries that the group has not yet delivered
@@ -68,7 +68,7 @@ def _parse_request(args: Args) -> _ReadRequest:
             request.wait_ms = _parse_timeout_ms(args[pos + 1])
             pos += 2
         elif option == b"COUNT" and remaining:
-            count = integer(args[pos + 1])
+            count = parse_int(args[pos + 1])
             request.count = count if count > 0 else None
             pos += 2
         elif option == b"STREAMS" and remaining:
@@ -100,7 +100,7 @@ def _parse_request(args: Args) -> _ReadRequest:
 
 def _parse_timeout_ms(text: bytes) -> int:
     try:
-        wait_ms = integer(text)
+        wait_ms = parse_int(text)
     except CommandError:
         raise CommandError("ERR timeout is not an integer or out of range") from None
     if wait_ms < 0:
@@ -140,15 +140,15 @@ def xread(db: Database, args: Args) -> Reply:
                 "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option."
             )
         else:
-            last_id = stream_ids.read(text)
+            last_id = stream_ids.parse(text)
         streams.append((name, stream, last_id))
-    reply = Named()
+    reply = KeyedResults()
     for name, stream, last_id in paced(streams, 2):
         if stream is not None and last_id < stream.state.last_id:
-            entries = request.take(stream.range(stream_ids.after(last_id)))
+            entries = request.take(stream.range(stream_ids.successor(last_id)))
             if entries:
-                reply.setdefault(name, []).extend(map(shown, entries))
-    return reply or NO_LIST
+                reply.setdefault(name, []).extend(map(format_entry, entries))
+    return reply or NULL_ARRAY
 
 
 # --- XREADGROUP -------------------------------------------------------------------------------------------------------
@@ -169,8 +169,8 @@ def xreadgroup(db: Database, args: Args) -> Reply:
                 "consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return "
                 "an empty result set."
             )
-        last_ids.append(_UNDELIVERED if text == b">" else stream_ids.read(text))
-    reply = Named()
+        last_ids.append(_UNDELIVERED if text == b">" else stream_ids.parse(text))
+    reply = KeyedResults()
     for name, last_id in zip(request.keys, last_ids, strict=True):
         if request.room_bytes < 0:
             break
@@ -180,7 +180,7 @@ def xreadgroup(db: Database, args: Args) -> Reply:
         if entries or (last_id != _UNDELIVERED and request.room_bytes >= 0):
             reply.setdefault(name, []).extend(entries)
             group.save()
-    return reply or NO_LIST
+    return reply or NULL_ARRAY
 
 
 def _deliver_new(group: Group, request: _ReadRequest) -> list[object]:
@@ -188,7 +188,7 @@ def _deliver_new(group: Group, request: _ReadRequest) -> list[object]:
     stream, last_id = group.stream, group.state.last_id
     if last_id >= stream.state.last_id:
         return []
-    entries = request.take(stream.range(stream_ids.after(last_id)))
+    entries = request.take(stream.range(stream_ids.successor(last_id)))
     if entries:
         group.touch_consumer(request.consumer)
     for entry_id, _ in entries:
@@ -196,16 +196,16 @@ def _deliver_new(group: Group, request: _ReadRequest) -> list[object]:
         if request.is_pending:
             # The entry may already be pending if XGROUP SETID has rewound the group.
             group.assign(entry_id, group.pending(entry_id), Pending(request.consumer, stream.now_ms, 1))
-    return [shown(entry) for entry in entries]
+    return [format_entry(entry) for entry in entries]
 
 
 def _redeliver(group: Group, request: _ReadRequest, last_id: bytes) -> list[object]:
     """Return the consumer's pending entries after `last_id`. Entries deleted from the stream have null fields."""
     stream = group.stream
-    pending_ids = group.touch_consumer(request.consumer).pending.scan(stream_ids.after(last_id))
+    pending_ids = group.touch_consumer(request.consumer).pending.scan(stream_ids.successor(last_id))
     entries = request.take(stream.get(entry_id) or (entry_id, []) for entry_id, _ in pending_ids)
     for entry_id, fields in entries:
         pending = group.pending(entry_id)
         if fields and pending is not None:
             group.assign(entry_id, pending, Pending(pending.consumer, stream.now_ms, pending.deliveries + 1))
-    return [shown(entry) if entry[1] else [stream_ids.written(entry[0]), NO_LIST] for entry in entries]
+    return [format_entry(entry) if entry[1] else [stream_ids.to_text(entry[0]), NULL_ARRAY] for entry in entries]

@@ -38,7 +38,7 @@ from kvstore.redis.arguments.registry import UPLOADED
 from kvstore.redis.internal import uploads
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import RequestRefused
-from kvstore.redis.protocol.reply import error
+from kvstore.redis.protocol.reply import encode_error
 from kvstore.redis.touched import written_records
 from kvstore.shares import ADMINS, Caller
 
@@ -81,7 +81,7 @@ _TIMED_OUT = (
     f"timed out after {TIMEOUT_S} s in the gateway while earlier work was running; if this happens often, send "
     "smaller batches"
 )
-INTERNAL_ERROR = error("ERR internal error; see the gateway log for details")
+INTERNAL_ERROR = encode_error("ERR internal error; see the gateway log for details")
 _OVERSIZED_CODES = ("request_too_large", "too_many_operations")
 _UNAUTHENTICATED_CODES = ("unauthenticated", "certificate_missing")
 
@@ -274,7 +274,7 @@ class _Upload:
     def __init__(self, store: Store, pending: PendingBlock) -> None:
         self._store = store
         self._pending = pending
-        self._commands = uploads.commands_for(pending.block, b"%030x" % store.rng.getrandbits(120))
+        self._commands = uploads.build_commands(pending.block, b"%030x" % store.rng.getrandbits(120))
 
     def send_next(self) -> None:
         """Send the next chunk or, after the last chunk, the command that runs the upload."""
@@ -417,18 +417,18 @@ def _deliver_late_replies(batch: list[PendingBlock], result: CommandsResult) -> 
 def rejection_reply(reply: bytes) -> bytes:
     """Convert `block_replies.REFUSED` or `TOO_LARGE` to an error reply."""
     if reply == block_replies.TOO_LARGE:
-        return error(f"ERR reply exceeds the limit of {RESULT_BYTES_MAX} bytes; request less data at a time")
-    return error(reply.removeprefix(block_replies.REFUSED).decode())
+        return encode_error(f"ERR reply exceeds the limit of {RESULT_BYTES_MAX} bytes; request less data at a time")
+    return encode_error(reply.removeprefix(block_replies.REFUSED).decode())
 
 
 def loading_error(reason: str) -> bytes:
     """Return the error for a command that did not run because the store is unavailable."""
-    return LOADING + error(reason)[1:]
+    return LOADING + encode_error(reason)[1:]
 
 
 def not_run_error(reason: str) -> bytes:
     """Return the error for a command that did not run, although the store may be healthy."""
-    return NOT_RUN + error(reason)[1:]
+    return NOT_RUN + encode_error(reason)[1:]
 
 
 def error_reply(failure: KvError) -> bytes:
@@ -436,15 +436,15 @@ def error_reply(failure: KvError) -> bytes:
     if isinstance(failure, GatewayBusy):
         return not_run_error(failure.message)
     if not isinstance(failure, (Refused, Unavailable)):  # only these two guarantee that nothing changed
-        return error(f"ERR outcome unknown: {failure.message}")
+        return encode_error(f"ERR outcome unknown: {failure.message}")
     if isinstance(failure, Refused):
         if failure.code == "quota_exceeded":
-            return error(
+            return encode_error(
                 "OOM command not allowed when used memory > 'maxmemory'. Delete keys, or raise the store's quota"
             )
         if failure.code in _UNAUTHENTICATED_CODES:
-            return error("NOAUTH Authentication required.")
+            return encode_error("NOAUTH Authentication required.")
         if failure.code == "access_denied":
-            return error(f"NOPERM {failure.message}")
-        return error(f"ERR {failure.message} [{failure.code}]")
+            return encode_error(f"NOPERM {failure.message}")
+        return encode_error(f"ERR {failure.message} [{failure.code}]")
     return loading_error(f"the store is unavailable, so the command did not run: {failure.message} [{failure.code}]")

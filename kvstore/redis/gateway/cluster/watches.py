@@ -7,7 +7,7 @@ from typing import Protocol
 
 from kvstore.protocol.errors import KvError
 from kvstore.redis.gateway.cluster.store import Store
-from kvstore.redis.storage.stream_records import news_of
+from kvstore.redis.storage.stream_records import wakeup_token
 
 
 class Waiter(Protocol):
@@ -75,7 +75,7 @@ class Watches:
                 if not is_stream:
                     next(iter(watched.waiters)).wake()  # `remove` wakes the next waiter in turn
                     continue
-                stream_state = None if event.record is None else news_of(event.record.value)
+                stream_state = None if event.record is None else wakeup_token(event.record.value)
                 if stream_state != watched.stream_state:
                     watched.stream_state = stream_state
                     for waiter in tuple(watched.waiters):  # several clients may read the same entry

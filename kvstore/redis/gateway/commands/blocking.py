@@ -23,9 +23,9 @@ from kvstore.redis.gateway.connections.connection import Connection, handler
 from kvstore.redis.gateway.connections.permissions import Permission
 from kvstore.redis.gateway.resp.replies import split
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.internal.waiting import awaited
-from kvstore.redis.protocol.reply import NO_LIST, error
-from kvstore.redis.run import find
+from kvstore.redis.internal.waiting import blocking_keys
+from kvstore.redis.protocol.reply import NULL_ARRAY, encode_error
+from kvstore.redis.run import find_command
 
 _NULLS = frozenset({b"_\r\n", b"$-1\r\n", b"*-1\r\n"})
 # A client with a timeout this short gives up soon after it expires, so retries keep the original deadline.
@@ -45,9 +45,9 @@ class _BlockedCommand:
         self._watches = connection.backend.watches_for(connection.store)
         self._store, self._database = connection.store, connection.database
         self._args = args
-        self._writes = find(args).writes
+        self._writes = find_command(args).writes
         prefix = connection.store.root + b"%d/" % connection.database
-        self.records = tuple(dict.fromkeys(prefix + key for key in awaited(args)))
+        self.records = tuple(dict.fromkeys(prefix + key for key in blocking_keys(args)))
         """The keys of the awaited records."""
         self.reads_streams = args[0][:1] in b"Xx"
         self._has_short_timeout = 0 < timeout_s <= _SHORT_TIMEOUT_S
@@ -76,7 +76,7 @@ class _BlockedCommand:
         self._is_in_flight = False
         if reply in _NULLS:
             self._has_blocked = True
-            self._null_reply = self._connection.encode(NO_LIST)  # a timeout returns a null array for every command
+            self._null_reply = self._connection.encode(NULL_ARRAY)  # a timeout returns a null array for every command
             if self._cancel_reply is not None:
                 return self._finish(self._cancel_reply or self._null_reply)
             if self._needs_retry:
@@ -102,7 +102,7 @@ class _BlockedCommand:
 
     def _cancel(self, reason: str) -> None:
         """Unblock the client. `reason` is "timeout", "error", or empty if the client has disconnected."""
-        self._cancel_reply = error("UNBLOCKED client unblocked via CLIENT UNBLOCK") if reason == "error" else b""
+        self._cancel_reply = encode_error("UNBLOCKED client unblocked via CLIENT UNBLOCK") if reason == "error" else b""
         if not self._is_in_flight:  # an attempt in flight may still pop an element, which must not be lost
             self._connection.started_at = self._connection.backend.now()
             self._connection.send_reply(self._finish(self._cancel_reply or self._null_reply))
@@ -142,18 +142,18 @@ def _undo_command(args: Command, reply: bytes) -> Command:
 
 
 def run_blocking(connection: Connection, args: Command) -> bytes | None:
-    parse_timeout = find(args).waits
+    parse_timeout = find_command(args).waits
     assert parse_timeout is not None, "not a blocking command"
     timeout_s = parse_timeout(args)
     if timeout_s is not None:
         if connection.at_eof:
             connection.close_soon()
             return b""
-        size_bytes = _WATCH_BYTES * len(awaited(args))
+        size_bytes = _WATCH_BYTES * len(blocking_keys(args))
         connection.check_memory(size_bytes)
         connection.running_bytes += size_bytes
     if timeout_s is None:
-        connection.run(args, lambda reply, _: reply, writes=find(args).writes)
+        connection.run(args, lambda reply, _: reply, writes=find_command(args).writes)
     elif args[0].upper() == b"XREAD" and b"$" in _stream_ids(args):
         _LastIdResolver(connection, args, timeout_s).resolve_next()
     else:
@@ -193,7 +193,7 @@ class _LastIdResolver:
 
 def _stream_ids(args: Command) -> Command:
     """Return the trailing ID arguments of an XREAD, one per key."""
-    return args[len(args) - len(awaited(args)) :]
+    return args[len(args) - len(blocking_keys(args)) :]
 
 
 def _last_id(reply: bytes) -> bytes:

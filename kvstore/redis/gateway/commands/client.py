@@ -12,8 +12,8 @@ from kvstore.protocol.errors import Refused
 from kvstore.redis.gateway.connections.connection import Connection, handler
 from kvstore.redis.gateway.connections.permissions import Permission
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.protocol.errors import CommandError, not_an_integer, syntax_error, wrong_count
-from kvstore.redis.protocol.numbers import integer, natural
+from kvstore.redis.protocol.errors import CommandError, not_an_integer, syntax_error, wrong_arity
+from kvstore.redis.protocol.numbers import parse_int, parse_unsigned
 
 VERSION = "7.0.15"
 """The Redis version that the gateway emulates. Some libraries use it for feature detection."""
@@ -55,7 +55,7 @@ def hello(connection: Connection, args: Command) -> bytes | None:
     protocol = connection.protocol
     if len(args) > 1:
         try:
-            protocol = integer(args[1])
+            protocol = parse_int(args[1])
         except CommandError:
             raise CommandError("ERR Protocol version is not an integer or out of range") from None
         if protocol not in (2, 3):
@@ -174,7 +174,7 @@ def client(connection: Connection, args: Command) -> bytes:
     subcommand, rest = args[1].upper().decode(), args[2:]
     min_args, max_args, function = _CLIENT_SUBCOMMANDS[subcommand]
     if not min_args <= len(rest) <= max_args:
-        raise wrong_count(f"client|{subcommand.lower()}")
+        raise wrong_arity(f"client|{subcommand.lower()}")
     return connection.encode(function(connection, rest))
 
 
@@ -187,7 +187,7 @@ def _parse_filter(option: bytes, value: bytes) -> Callable[[Connection], bool]:
     """Return a connection predicate for a filter such as `ID 7` or `TYPE pubsub`. Raises `CommandError`."""
     name, text = option.upper(), value.decode(errors="replace")
     if name == b"ID":
-        client_id = natural(value, "ERR client-id should be greater than 0", 1)
+        client_id = parse_unsigned(value, "ERR client-id should be greater than 0", 1)
         return lambda other: other.id == client_id
     if name == b"TYPE":
         if value.upper() not in _IS_SUBSCRIBED_BY_TYPE:
@@ -225,7 +225,7 @@ def _visible_connections(connection: Connection) -> list[Connection]:
 def _list(connection: Connection, args: Command) -> bytes:
     connections = _visible_connections(connection)
     if len(args) > 1 and args[0].upper() == b"ID":
-        client_ids = {natural(number, "ERR Invalid client ID") for number in args[1:]}
+        client_ids = {parse_unsigned(number, "ERR Invalid client ID") for number in args[1:]}
         connections = [other for other in connections if other.id in client_ids]
     elif len(args) == 2 and args[0].upper() == b"TYPE":
         connections = list(filter(_parse_filter(*args), connections))
@@ -260,7 +260,7 @@ def _kill(connection: Connection, args: Command) -> str | int:
 
 def _unblock(connection: Connection, args: Command) -> int:
     try:
-        client_id = integer(args[0])
+        client_id = parse_int(args[0])
     except CommandError:
         raise not_an_integer() from None
     reason = args[1].upper() if len(args) > 1 else b"TIMEOUT"

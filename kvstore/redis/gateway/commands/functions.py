@@ -14,7 +14,7 @@ from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.libraries import Library, pack_libraries, unpack_libraries
 from kvstore.redis.gateway.scripts.lua_values import to_str
 from kvstore.redis.gateway.scripts.runs import declared_keys
-from kvstore.redis.protocol.errors import CommandError, wrong_count
+from kvstore.redis.protocol.errors import CommandError, wrong_arity
 from kvstore.redis.protocol.reply import Members, Reply
 
 
@@ -77,7 +77,7 @@ async def _run(connection: Connection, args: Command) -> Reply:
                 f"ERR unknown subcommand or wrong number of arguments for '{subcommand}'. Try FUNCTION HELP."
             )
         case _:
-            raise wrong_count(f"function|{subcommand}")
+            raise wrong_arity(f"function|{subcommand}")
     return "OK"
 
 

@@ -14,7 +14,7 @@ from kvstore.redis.gateway.connections.permissions import Permission
 from kvstore.redis.gateway.connections.statistics import CommandStats
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.protocol import block_replies
-from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_count
+from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_arity
 from kvstore.redis.storage.database import STRING_BYTES_MAX
 from kvstore.shares import ADMINS
 from kvstore.system.descriptors import allocate_shares, current_limit
@@ -201,7 +201,7 @@ def config(connection: Connection, args: Command) -> bytes | None:
         _reset_statistics(connection)
         return _OK
     else:
-        raise wrong_count(f"config|{subcommand.decode().lower()}")
+        raise wrong_arity(f"config|{subcommand.decode().lower()}")
     return None
 
 
@@ -301,7 +301,7 @@ def command(connection: Connection, args: Command) -> bytes:
         if not keys:
             raise CommandError("ERR The command has no key arguments")
         return connection.encode(keys)
-    raise wrong_count(f"command|{subcommand.decode().lower()}")
+    raise wrong_arity(f"command|{subcommand.decode().lower()}")
 
 
 # --- replication and persistence (handled by the cluster) -------------------------------------------------------------
@@ -370,4 +370,4 @@ def sentinel(connection: Connection, args: Command) -> bytes:
         return connection.encode(master)
     if subcommand in (b"SLAVES", b"REPLICAS", b"SENTINELS") and len(args) == 3:
         return connection.encode([])
-    raise wrong_count(f"sentinel|{subcommand.decode().lower()}")
+    raise wrong_arity(f"sentinel|{subcommand.decode().lower()}")

@@ -10,7 +10,7 @@ from kvstore.redis.gateway.cluster.matching import matching_names
 from kvstore.redis.gateway.connections.connection import Connection, handler
 from kvstore.redis.gateway.connections.permissions import Permission
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.protocol.errors import CommandError, wrong_count
+from kvstore.redis.protocol.errors import CommandError, wrong_arity
 
 # How long permission to read messages is cached, so that pipelined subscriptions take effect together.
 _PERMISSION_CACHE_S = 1.0
@@ -124,4 +124,4 @@ def pubsub(connection: Connection, args: Command) -> bytes:
         return connection.encode(reply)
     if subcommand == b"NUMPAT" and len(args) == 2:
         return connection.encode(len(channels.patterns))
-    raise wrong_count(f"pubsub|{subcommand.decode().lower()}")
+    raise wrong_arity(f"pubsub|{subcommand.decode().lower()}")

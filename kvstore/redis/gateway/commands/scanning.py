@@ -10,7 +10,7 @@ from kvstore.redis.gateway.connections.permissions import Permission
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.lua_values import to_str
 from kvstore.redis.protocol.errors import CommandError, syntax_error
-from kvstore.redis.protocol.reply import error
+from kvstore.redis.protocol.reply import encode_error
 
 
 @handler("SCAN", -2, Permission.KEYS)
@@ -39,7 +39,7 @@ def flush(connection: Connection, args: Command) -> None:
         if reply == b":1\r\n":
             # A client that has timed out may already be writing new keys, which must not be deleted.
             if connection.is_closing or connection.has_timed_out:
-                return error("ERR partly done: some keys were deleted before the client closed its connection")
+                return encode_error("ERR partly done: some keys were deleted before the client closed its connection")
             connection.may_have_written = True
             connection.reset_deadline()
             connection.run(command, on_reply, writes=True)
@@ -47,6 +47,6 @@ def flush(connection: Connection, args: Command) -> None:
         if is_first:
             return reply
         reason = to_str(reply[1:].rstrip())
-        return error(f"ERR partly done: only some keys were deleted; retry the command. Cause: {reason}")
+        return encode_error(f"ERR partly done: only some keys were deleted; retry the command. Cause: {reason}")
 
     connection.run(command, partial(on_reply, is_first=True), writes=True)

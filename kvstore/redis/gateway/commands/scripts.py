@@ -11,8 +11,8 @@ from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.contention import ScriptRun
 from kvstore.redis.gateway.scripts.runs import NO_SCRIPT, Part, declared_keys
 from kvstore.redis.gateway.scripts.script_cache import LUA_COMMANDS, resolve_scripts
-from kvstore.redis.protocol.errors import CommandError, wrong_count
-from kvstore.redis.protocol.reply import error
+from kvstore.redis.protocol.errors import CommandError, wrong_arity
+from kvstore.redis.protocol.reply import encode_error
 
 
 @handler("EVAL", -3, Permission.REDIS)
@@ -106,9 +106,9 @@ def script(connection: Connection, args: Command) -> bytes | None:
     elif subcommand == b"FLUSH" and (len(args) == 2 or (len(args) == 3 and args[2].upper() in (b"ASYNC", b"SYNC"))):
         connection.run_async(flush())
     elif subcommand == b"KILL" and len(args) == 2:
-        return error("NOTBUSY No scripts in execution right now.")
+        return encode_error("NOTBUSY No scripts in execution right now.")
     elif subcommand == b"FLUSH":
         raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
     else:
-        raise wrong_count(f"script|{subcommand.decode().lower()}")
+        raise wrong_arity(f"script|{subcommand.decode().lower()}")
     return None

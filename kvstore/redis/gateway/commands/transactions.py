@@ -22,7 +22,7 @@ from kvstore.redis.gateway.scripts.runs import declared_keys
 from kvstore.redis.gateway.scripts.script_cache import LUA_COMMANDS, resolve_scripts
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import CommandError
-from kvstore.redis.protocol.reply import NO_LIST, error
+from kvstore.redis.protocol.reply import NULL_ARRAY, encode_error
 
 # Per-transaction limit on replies that the gateway generates itself, such as CLIENT LIST.
 _LOCAL_BYTES_MAX = 8 * 1024 * 1024
@@ -152,7 +152,7 @@ class _Execution:
     def _finish(self, block_reply: bytes, revision: int) -> None:
         connection = self._connection
         if block_reply == block_replies.CHANGED:
-            reply = connection.encode(NO_LIST)
+            reply = connection.encode(NULL_ARRAY)
         elif block_reply == block_replies.TOO_LARGE:
             self._run_in_sandbox()
             return
@@ -178,7 +178,7 @@ class _Execution:
             if not _is_local(args):
                 replies.append(next(rest))
             elif local_bytes > _LOCAL_BYTES_MAX:
-                replies.append(error("ERR not run: the preceding replies are too large"))
+                replies.append(encode_error("ERR not run: the preceding replies are too large"))
             else:
                 name = args[0].upper()
                 replies.append((render_info if name == b"INFO" else HANDLERS[name])(self._connection, args) or b"")

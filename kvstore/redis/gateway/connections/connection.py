@@ -62,9 +62,9 @@ from kvstore.redis.gateway.scripts.runs import declared_keys
 from kvstore.redis.gateway.scripts.script_cache import LUA_COMMANDS
 from kvstore.redis.internal.uploads import TOO_LARGE
 from kvstore.redis.protocol import block_replies
-from kvstore.redis.protocol.errors import CommandError, wrong_count
-from kvstore.redis.protocol.reply import encode, error
-from kvstore.redis.run import find_public
+from kvstore.redis.protocol.errors import CommandError, wrong_arity
+from kvstore.redis.protocol.reply import encode, encode_error
+from kvstore.redis.run import find_public_command
 from kvstore.shares import Caller, Usage
 from kvstore.system.descriptors import allocate_shares, current_limit
 from kvstore.system.rate_limited_log import LOG_EVERY_S
@@ -124,12 +124,12 @@ class Handler(Struct, frozen=True):
                 return connection.encode(help_reply(args[0].decode().upper(), names))
             return self.handle(connection, args)
         except CommandError as failure:
-            return error(failure.text)
+            return encode_error(failure.text)
 
     def check(self, args: Command) -> Permission:
         """Return the permission that a call requires. Raises `CommandError` for a bad subcommand or argument count."""
         if len(args) != self.count if self.count >= 0 else len(args) < -self.count:
-            raise wrong_count(args[0].decode(errors="replace"))
+            raise wrong_arity(args[0].decode(errors="replace"))
         if self.is_local and len(args) > _LOCAL_ARGUMENTS_MAX:
             raise CommandError(f"ERR this command is limited to {_LOCAL_ARGUMENTS_MAX} arguments; send fewer at a time")
         if isinstance(self.needs, Permission):
@@ -141,7 +141,7 @@ class Handler(Struct, frozen=True):
             advice = self.advice or f"Try {args[0].decode().upper()} HELP."
             raise CommandError(f"ERR unknown subcommand '{subcommand.decode(errors='replace')}'. {advice}")
         if len(args) > 2:
-            raise wrong_count(f"{args[0].decode()}|help")
+            raise wrong_arity(f"{args[0].decode()}|help")
         return Permission.LOGIN
 
 
@@ -188,10 +188,10 @@ class Transaction:
             elif name in HANDLERS and name not in COMMANDS:
                 raise CommandError("ERR Command not allowed inside a transaction")
             else:
-                find_public(args)
+                find_public_command(args)
         except CommandError as failure:
             self.has_errors = True
-            return error(failure.text)
+            return encode_error(failure.text)
         self.commands.append(args)
         self.size_bytes += size_of(args)
         return b"+QUEUED\r\n"
@@ -271,7 +271,7 @@ class Connection(asyncio.Protocol):
         self.host = self.peer.rpartition(":")[0]
         rejection = self.connections.register(self)
         if rejection:
-            self._write(error(rejection))
+            self._write(encode_error(rejection))
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -443,7 +443,7 @@ class Connection(asyncio.Protocol):
             try:
                 reply = await run_metered(self._time, self._account, coroutine)
             except CommandError as failure:
-                reply = self.client_error(error(failure.text))
+                reply = self.client_error(encode_error(failure.text))
             except KvError as failure:
                 reply = self.client_error(error_reply(failure))
             except Exception:
@@ -621,7 +621,7 @@ class Connection(asyncio.Protocol):
             if self._store is None and (parser.held_bytes > _ANONYMOUS_COMMAND_BYTES_MAX or parser.oversized):
                 parser.reject("unauthenticated bulk length")
             if self._parser.error:
-                self._out.append(error(self._parser.error))
+                self._out.append(encode_error(self._parser.error))
         is_drained = self.at_eof and not self._parser.has_more
         should_close = is_idle and (self._sent_loading or bool(self._parser.error) or is_drained)
         self._send_replies()
@@ -724,7 +724,7 @@ class Connection(asyncio.Protocol):
         try:
             reply = await PagedReader(self.store, self.database, self.protocol).read(args, on_page)
         except CommandError as failure:
-            reply = self.client_error(error(failure.text))
+            reply = self.client_error(encode_error(failure.text))
         except KvError as failure:
             reply = self.client_error(error_reply(failure))
         self.running_bytes = initial_bytes
@@ -743,7 +743,7 @@ class Connection(asyncio.Protocol):
         handler = HANDLERS.get(name)
         reply: bytes | None
         if self._store is None and (handler is None or handler.needs is not Permission.NONE):
-            reply = error("NOAUTH Authentication required.")
+            reply = encode_error("NOAUTH Authentication required.")
         elif self.is_subscribed and self.protocol == 2 and name not in _ALLOWED_WHILE_SUBSCRIBED:
             reply = self._run_while_subscribed(args)
         elif self.transaction is not None and name not in _NOT_QUEUED_BY_MULTI:
@@ -762,7 +762,7 @@ class Connection(asyncio.Protocol):
         try:
             permission = handler.check(args)
         except CommandError as failure:
-            return error(failure.text)
+            return encode_error(failure.text)
         if permission is Permission.NONE or is_granted(permission, self.store):
             return handler(self, args)
         return self.run_if_permitted([permission], lambda: handler(self, args))
@@ -771,20 +771,20 @@ class Connection(asyncio.Protocol):
         """Answer PING and reject any other command, since a RESP2 subscriber expects only messages."""
         name = args[0].decode(errors="replace").lower()
         if name != "ping":
-            return error(
+            return encode_error(
                 f"ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed "
                 "in this context"
             )
-        return error(wrong_count(name).text) if len(args) > 2 else self.encode([b"pong", b"".join(args[1:])])
+        return encode_error(wrong_arity(name).text) if len(args) > 2 else self.encode([b"pong", b"".join(args[1:])])
 
     def _run_fallback(self, args: Command) -> bytes | None:
         """Handle a command that missed the fast path because it is oversized, unknown or spelled in mixed case."""
         if isinstance(args, Oversized):
-            return error(args.text)
+            return encode_error(args.text)
         try:
-            command = find_public(args)
+            command = find_public_command(args)
         except CommandError as failure:
-            return error(failure.text)
+            return encode_error(failure.text)
         self.run(args, lambda reply, _: reply, writes=command.writes)
         return None
 

@@ -8,9 +8,9 @@ An oversized command is read to its end and discarded, so the client receives an
 from __future__ import annotations
 
 from kvstore.protocol.model import BLOCK_ARGUMENTS_MAX, BLOCK_BYTES_MAX, REQUEST_BYTES_MAX
-from kvstore.redis.internal.uploads import TOO_LARGE, too_long
+from kvstore.redis.internal.uploads import TOO_LARGE, argument_too_long
 from kvstore.redis.protocol.errors import CommandError
-from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.numbers import parse_int
 
 # Larger than any storable value, because a script may split up an argument.
 ARGUMENT_BYTES_MAX = 4 * REQUEST_BYTES_MAX
@@ -182,14 +182,14 @@ class RequestParser:
         """Parse an argument's length, and flag the command if it is oversized. Raises `ProtocolError`."""
         size_bytes = _parse_length(text, _BULK_BYTES_MAX, "bulk")
         if size_bytes > ARGUMENT_BYTES_MAX:
-            self.oversized = self.oversized or too_long(size_bytes)
+            self.oversized = self.oversized or argument_too_long(size_bytes)
         return size_bytes
 
 
 def _parse_length(text: bytes, limit: int, kind: str) -> int:
     """Parse the length of a bulk string or array. Raises `ProtocolError`."""
     try:
-        length = integer(text)
+        length = parse_int(text)
     except CommandError:
         length = limit + 1
     if length > limit or (length < 0 and kind == "bulk"):

@@ -29,10 +29,10 @@ from kvstore.redis.gateway.scripts.hints import LoopPredictor
 from kvstore.redis.protocol.errors import DAMAGED, RequestRefused
 from kvstore.redis.storage import elements
 from kvstore.redis.storage.counts import NODE
-from kvstore.redis.storage.cuts import name_in
-from kvstore.redis.storage.database import Kind, Stored, decode_record, key_too_long
-from kvstore.redis.storage.stream_records import is_entry_after, last_id_in
-from kvstore.redis.storage.table import Large, members_of
+from kvstore.redis.storage.cuts import strip_tag
+from kvstore.redis.storage.database import KeyRecord, Kind, decode_record, key_too_long
+from kvstore.redis.storage.stream_records import decode_last_id, is_entry_after
+from kvstore.redis.storage.table import LargeTable, members_prefix
 from kvstore.work import WORK_US_MAX, TooMuchWork, Work
 
 # The first pages of a table are small, because most commands stop early.
@@ -113,7 +113,7 @@ class RecordCache:
     def __init__(self, read_store: ReadStore, root: bytes) -> None:
         self._read_store = read_store
         self._root = root
-        self.members_prefix = members_of(root, b"")
+        self.members_prefix = members_prefix(root, b"")
         self.prefix_bytes = len(self.members_prefix) + _ID_BYTES  # length of a table's key prefix
         self.records: dict[bytes, bytes | None] = {}
         self.revisions: dict[bytes, int] = {}  # existing keys only
@@ -298,13 +298,13 @@ class RecordCache:
         # The key was renamed. Members fetched under the old name may be stale, and that name is not watched.
         raise StaleRead
 
-    def _add_owner(self, key: bytes, stored: Stored) -> None:
-        if isinstance(stored.body, Large):
+    def _add_owner(self, key: bytes, stored: KeyRecord) -> None:
+        if isinstance(stored.body, LargeTable):
             prefix = self.members_prefix + stored.body.id
             if prefix in self._owners:
                 self._reject_second_owner(self._owners[prefix].key)
             info = stored.info if stored.kind == Kind.LIST else b""
-            last_id = last_id_in(stored.info) if stored.kind == Kind.STREAM else b""
+            last_id = decode_last_id(stored.info) if stored.kind == Kind.STREAM else b""
             has_counts = stored.body.counts is not None
             self._owners[prefix] = _Owner(self.watched(key), info, last_id, has_counts, stored.body.count)
 
@@ -479,7 +479,7 @@ class Copy:
                     return
                 size = self._page_size(key)  # neighbouring elements are likely to be read next
                 self._fetch_and_verify([Page(key, prefix + end, False, size), Page(prefix + first, key, True, size)])
-            elif owner.last_id and is_entry_after(name_in(key[cache.prefix_bytes :]), owner.last_id):
+            elif owner.last_id and is_entry_after(strip_tag(key[cache.prefix_bytes :]), owner.last_id):
                 return
         elif key in self._expected:
             expected, self._expected = self._expected, {}

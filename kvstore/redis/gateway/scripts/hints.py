@@ -17,7 +17,7 @@ from itertools import chain, filterfalse, islice
 from typing import Any, NamedTuple
 
 from kvstore.protocol.model import WatchedKey
-from kvstore.redis.internal.copies import outermost
+from kvstore.redis.internal.copies import iter_from_end
 from kvstore.redis.storage.database import Database
 
 # A job queue script needs about three hints per queue.
@@ -171,4 +171,4 @@ class Hints:
 
 def _end_members(db: Database, name: bytes, reverse: bool, count: int) -> list[bytes]:
     key = db.find(name) if count else None
-    return [] if key is None else list(islice(outermost(key, reverse), count))
+    return [] if key is None else list(islice(iter_from_end(key, reverse), count))

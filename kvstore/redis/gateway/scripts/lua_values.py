@@ -7,12 +7,12 @@ A script that has called `redis.setresp(3)` gets the values in the last column.
 | `bytes`, `int` | a string, a number | the same |
 | `str` | `{ok = text}` | the same |
 | `CommandError` | `{err = text}` | the same |
-| `None`, `NO_LIST` | `false` | `nil` |
+| `None`, `NULL_ARRAY` | `false` | `nil` |
 | `float` | a string | `{double = number}` |
 | a list | an array | the same |
 | `Members` | an array | `{set = {member = true}}` |
 | a `dict` | an array of alternating names and values | `{map = {name = value}}` |
-| `Named` | an array of pairs | `{map = {name = value}}` |
+| `KeyedResults` | an array of pairs | `{map = {name = value}}` |
 | `Pairs` | an array of alternating names and values | an array of pairs |
 """
 
@@ -23,26 +23,30 @@ from typing import Any
 
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.redis.protocol.errors import CommandError
-from kvstore.redis.protocol.numbers import write_real
-from kvstore.redis.protocol.reply import NO_LIST, BigNumber, Members, Named, Pairs, Reply, Verbatim
+from kvstore.redis.protocol.numbers import format_float
+from kvstore.redis.protocol.reply import NULL_ARRAY, BigNumber, KeyedResults, Members, Pairs, Reply, Verbatim
 
 
 def to_lua(reply: Any, protocol: int, table: Callable[[Any], Any]) -> Any:
     """Convert a reply to a Lua value. `table` builds a Lua table from a list or dict."""
     if type(reply) is bytes or type(reply) is int:
         return reply
-    if reply is None or reply is NO_LIST:
+    if reply is None or reply is NULL_ARRAY:
         return None if protocol == 3 else False
     if isinstance(reply, str):
         return table({b"ok": reply.encode()})
     if isinstance(reply, float):
-        return table({b"double": reply}) if protocol == 3 else write_real(reply)
+        return table({b"double": reply}) if protocol == 3 else format_float(reply)
     if isinstance(reply, CommandError):
         return table({b"err": to_bytes(reply.text)})
     if isinstance(reply, dict):
         if protocol == 3:
             return table({b"map": table({name: to_lua(value, 3, table) for name, value in reply.items()})})
-        reply = list(reply.items()) if isinstance(reply, Named) else [part for pair in reply.items() for part in pair]
+        reply = (
+            list(reply.items())
+            if isinstance(reply, KeyedResults)
+            else [part for pair in reply.items() for part in pair]
+        )
     elif protocol == 3 and isinstance(reply, Members):
         return table({b"set": table(dict.fromkeys(reply, True))})
     elif protocol == 2 and isinstance(reply, Pairs):

@@ -29,7 +29,7 @@ from kvstore.redis.internal import effects
 from kvstore.redis.internal.copies import decode_changes, decode_raw
 from kvstore.redis.protocol.errors import DAMAGED, RequestRefused
 from kvstore.redis.storage.cuts import GARBAGE
-from kvstore.redis.storage.database import REDIS_ROOT, SETTINGS, deadline_of, decode_record
+from kvstore.redis.storage.database import REDIS_ROOT, SETTINGS, decode_record, effective_deadline
 
 # The mirror is reset after receiving this much data, which corresponds to a few thousand jobs.
 _RECEIVED_BYTES_MAX = 8 * 1024 * 1024
@@ -153,7 +153,7 @@ class Mirror(RecordCache):
         # The sweep deletes member records without changing their key, so only a node knows where new garbage starts.
         if any(key.startswith(garbage) for key in written):
             return None
-        return effects.packed_if_small(effects.Effects(read_revisions, written, self._from_ms, self._until_ms))
+        return effects.pack_if_small(effects.Effects(read_revisions, written, self._from_ms, self._until_ms))
 
     # --- RecordCache overrides ----------------------------------------------------------------------------------------
 
@@ -166,7 +166,7 @@ class Mirror(RecordCache):
         self._seen.add(key)
         if stored.deadline_ms:
             self._has_moving_deadline |= stored.leapt_ms is not None
-            deadline_ms = deadline_of(stored, self.leapt_ms)
+            deadline_ms = effective_deadline(stored, self.leapt_ms)
             if deadline_ms > self.now_ms:
                 self._until_ms = min(self._until_ms, deadline_ms)
             else:

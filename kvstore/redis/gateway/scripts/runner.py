@@ -60,7 +60,7 @@ from kvstore.redis.gateway.scripts.sandbox import BATCH_TIMEOUT_S, Sandboxes
 from kvstore.redis.internal import effects
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import CommandError
-from kvstore.redis.protocol.reply import error
+from kvstore.redis.protocol.reply import encode_error
 from kvstore.shares import TimeShares
 
 # After this long, a batch proceeds without an intent. It is enough for a hundred gateways to take turns.
@@ -144,7 +144,9 @@ class Runner:
         try:
             await snapshot.open()
         except (KvError, CommandError) as failure:
-            return Failed(error_reply(failure) if isinstance(failure, KvError) else error(failure.text)), NO_REVISION
+            return Failed(
+                error_reply(failure) if isinstance(failure, KvError) else encode_error(failure.text)
+            ), NO_REVISION
         outcome = await self._run_in_sandbox(task, until, limit_s, snapshot)
         assert isinstance(outcome, (Done, Failed)), "a snapshot cannot become stale"
         return outcome, snapshot.revision
@@ -415,7 +417,7 @@ class Runner:
         except KvError as failure:
             return error_reply(failure)
         except CommandError as failure:
-            return error(failure.text)
+            return encode_error(failure.text)
 
 
 def _split_batch(runs: list[ScriptRun]) -> None:

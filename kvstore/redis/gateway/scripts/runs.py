@@ -28,13 +28,13 @@ from kvstore.redis.gateway.scripts.lua import Call, ScriptEngine
 from kvstore.redis.gateway.scripts.lua_values import to_str
 from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.internal import effects
-from kvstore.redis.internal.listings import LISTING, Listings
+from kvstore.redis.internal.listings import LISTING_COMMANDS, Listings
 from kvstore.redis.protocol import block_replies
-from kvstore.redis.protocol.errors import DAMAGED, CommandError, RequestRefused, wrong_count
-from kvstore.redis.protocol.numbers import integer
-from kvstore.redis.protocol.reply import REPLY_BYTES_MAX, Reply, ReplyTooLarge, encode_all, error
+from kvstore.redis.protocol.errors import DAMAGED, CommandError, RequestRefused, wrong_arity
+from kvstore.redis.protocol.numbers import parse_int
+from kvstore.redis.protocol.reply import REPLY_BYTES_MAX, Reply, ReplyTooLarge, encode_all, encode_error
 from kvstore.redis.run import run_one
-from kvstore.redis.storage.database import Shared
+from kvstore.redis.storage.database import SharedState
 from kvstore.work import TooMuchWork
 
 EVAL_COMMANDS = {b"EVAL": False, b"EVAL_RO": True}
@@ -174,9 +174,9 @@ class _RestartNeeded(Exception):
 def declared_keys(args: Command) -> Sequence[bytes]:
     """Return the keys declared by a script or function call. Raises `CommandError`."""
     if len(args) < 3:
-        raise wrong_count(args[0].decode(errors="replace"))
+        raise wrong_arity(args[0].decode(errors="replace"))
     try:
-        count = integer(args[2])
+        count = parse_int(args[2])
     except CommandError:
         if args[0].upper() in FCALL_COMMANDS:
             raise CommandError("ERR Bad number of keys provided") from None
@@ -202,11 +202,11 @@ def execute_task(task: Task, scripts: ScriptEngine, hints: Hints, mirror: Mirror
         scripts.check(task.code)
         return Checked(None)
     except (RequestRefused, CommandError) as failure:
-        return Failed(error(failure.text))
+        return Failed(encode_error(failure.text))
     except TooMuchWork:
-        return Failed(error(f"ERR {TooMuchWork.message}"))
+        return Failed(encode_error(f"ERR {TooMuchWork.message}"))
     except DecodeError:  # nodes send mirror and member records without decoding them
-        return Failed(error(DAMAGED))
+        return Failed(encode_error(DAMAGED))
     except MemoryError:
         raise
     except Exception:
@@ -293,19 +293,19 @@ class _Runner:
     def _has_grown(self) -> bool:
         return len(self.parts) > len(self._task.parts)
 
-    def _apply_hints(self, shared: Shared, parts: list[Part]) -> None:
+    def _apply_hints(self, shared: SharedState, parts: list[Part]) -> None:
         """Register the undeclared keys that `parts` are predicted to read."""
         for calls in _group_calls(parts):
             self._copy.expect(calls.database, self._hints.predict(calls, shared.database(calls.database)))
 
-    def _reset(self, *, may_guess: bool) -> Shared:
+    def _reset(self, *, may_guess: bool) -> SharedState:
         """Discard the previous attempt and return a fresh view of the fetched records."""
         task, copy = self._task, self._copy
         copy.reset(may_guess=may_guess)
         self._commands, self._sent, self._selected, self._listings = [], set(), 0, Listings()
-        shared = Shared(copy, task.root, self._cache.now_ms, self._cache.now_ms, task.seed, writes=True)
+        shared = SharedState(copy, task.root, self._cache.now_ms, self._cache.now_ms, task.seed, writes=True)
         shared.leapt_ms = self._cache.leapt_ms
-        shared.lives_from_ms += self._after_ms
+        shared.ttl_base_ms += self._after_ms
         return shared
 
     def _attempt(self, libraries: list[Library]) -> list[bytes] | None:
@@ -326,7 +326,7 @@ class _Runner:
             return None
         return replies
 
-    def _pack_effects(self, shared: Shared) -> bytes | None:
+    def _pack_effects(self, shared: SharedState) -> bytes | None:
         """Return the packed effects of the commands, or None if the store has to run them."""
         copy, mirror = self._copy, self._mirror
         is_large = (
@@ -334,8 +334,8 @@ class _Runner:
         )
         if is_large or self._listings or not mirror.allows_effects(shared.relative_deadlines):
             return None
-        shared.is_time_sure = True
-        shared.prolong(mirror.late_ms or 0)
+        shared.is_time_certain = True
+        shared.extend_ttls(mirror.late_ms or 0)
         shared.save()
         return None if copy.has_new_table else mirror.effects(copy.read_set(), copy.changes)
 
@@ -347,12 +347,12 @@ class _Runner:
             self._copy.check_old_guesses()
         self._work_at_last_tick_us = work.done_us
 
-    def _all_parts(self, shared: Shared) -> Iterator[Part]:
+    def _all_parts(self, shared: SharedState) -> Iterator[Part]:
         """Yield the current parts, then any that arrive while they run."""
         yield from self.parts
         while self._may_grow and (more := self._request_more_parts()).parts:
             self.parts += more.parts
-            self._after_ms, shared.lives_from_ms = more.after_ms, shared.now_ms + more.after_ms
+            self._after_ms, shared.ttl_base_ms = more.after_ms, shared.now_ms + more.after_ms
             if _calls_functions(more.parts):
                 raise _RestartNeeded
             for part in more.parts:
@@ -361,7 +361,7 @@ class _Runner:
             yield from more.parts
         self._may_grow = False
 
-    def _run_parts(self, shared: Shared, libraries: list[Library]) -> list[bytes]:
+    def _run_parts(self, shared: SharedState, libraries: list[Library]) -> list[bytes]:
         all_replies, budget_bytes = [], REPLY_BYTES_MAX
         for part in self._all_parts(shared):
             shared.selected = shared.database(part.database)
@@ -374,11 +374,11 @@ class _Runner:
                 except ReplyTooLarge:
                     if len(self.parts) > 1:
                         raise RequestRefused(_TOO_LARGE) from None  # the reply may fit if the part runs alone
-                    replies.append(error(_TOO_LARGE))
+                    replies.append(encode_error(_TOO_LARGE))
             all_replies.append(b"".join(replies))
         return all_replies
 
-    def _run_command(self, shared: Shared, libraries: list[Library], command: Command) -> Reply:
+    def _run_command(self, shared: SharedState, libraries: list[Library], command: Command) -> Reply:
         name, selected = command[0].upper(), shared.selected
         call: Call = partial(self._call, shared)
         if name in (b"EVALSHA", b"EVALSHA_RO"):
@@ -400,7 +400,7 @@ class _Runner:
         finally:
             shared.selected = selected
 
-    def _call(self, shared: Shared, args: Command) -> Reply:
+    def _call(self, shared: SharedState, args: Command) -> Reply:
         """Run a command on the copy and, if it writes, record it for the commit."""
         self._copy.check_old_guesses()
         name, database = args[0].upper(), shared.selected.number
@@ -420,7 +420,7 @@ class _Runner:
             reply = run_one(shared, args)
         else:
             reply = CommandError(UNKNOWN_CURSOR)
-        if name in LISTING and not isinstance(reply, CommandError):
+        if name in LISTING_COMMANDS and not isinstance(reply, CommandError):
             self._listings.note(database, args, reply)
         if name in CURSOR_INDEXES and isinstance(reply, list):
             reply[0] = self._send_query(Query("number", [reply[0]]))
@@ -473,7 +473,7 @@ def _parse_replies(reply: bytes, count: int) -> list[Any]:
     return [reader.gets() for _ in range(count)]
 
 
-def _run_and_compare(shared: Shared, args: Command) -> tuple[Reply, bool]:
+def _run_and_compare(shared: SharedState, args: Command) -> tuple[Reply, bool]:
     """Run an `_OFTEN_NO_OP` command. Return its reply and whether it may have changed anything."""
     seed, key = shared.seed, shared.selected.find(args[1])
     if key is None:

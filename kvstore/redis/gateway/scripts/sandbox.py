@@ -32,7 +32,7 @@ from kvstore.redis.gateway.scripts.hints import Hints
 from kvstore.redis.gateway.scripts.lua import ScriptEngine
 from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.gateway.scripts.runs import EVAL_COMMANDS, Failed, MoreParts, Outcome, Query, Run, Task, execute_task
-from kvstore.redis.protocol.reply import REPLY_BYTES_MAX, error
+from kvstore.redis.protocol.reply import REPLY_BYTES_MAX, encode_error
 from kvstore.shares import Caller, Usage
 
 # One access key can use four. An idle sandbox takes about 40 MiB.
@@ -54,10 +54,10 @@ _SOURCES_BYTES_MAX = 8 * 1024 * 1024
 _SOURCE_OVERHEAD_BYTES = 128
 # Garbage collection thresholds, which shift most collections to the idle time between tasks.
 _GC_IDLE_THRESHOLD, _GC_BUSY_THRESHOLD = 700, 20_000
-_TIMED_OUT = error(
+_TIMED_OUT = encode_error(
     "ERR the script or command ran for too long and was stopped; nothing was changed. Split it into smaller steps"
 )
-_CRASHED = error(
+_CRASHED = encode_error(
     "ERR the script or command needed too much memory or crashed; nothing was changed. Split it into smaller steps"
 )
 

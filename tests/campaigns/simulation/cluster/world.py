@@ -165,7 +165,7 @@ def _small_limits(chance: Random, fixed: Mapping[str, int]) -> Iterator[None]:
         # Their indexes of counts soon have several levels.
         (redis_counts, "BUCKET_NAMES", 1),
         (redis_counts, "CHILDREN_MAX", 3),
-        (redis_elements, "SEARCHED_MAX", 4),
+        (redis_elements, "UNINDEXED_LENGTH_MAX", 4),
         # Gateways soon leave it to the commit to check what their scripts have guessed.
         (mirror, "_TRUSTED_AFTER", chance.choice([0, 1])),
         # Also short times to live travel as effects. Late effects are refused only if something else is wrong.

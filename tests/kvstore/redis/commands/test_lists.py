@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from kvstore.redis.protocol.errors import CommandError
-from kvstore.redis.run import find
+from kvstore.redis.run import find_command
 from kvstore.redis.storage.database import SETTINGS
 from tests.kvstore.redis.alike import both
 from tests.kvstore.redis.fakes import ROOT, Store
@@ -117,7 +117,7 @@ def test_how_long_a_command_may_wait() -> None:
             [b"BLPOP", b"a", b"b", text], [b"BRPOP", b"a", text], [b"BRPOPLPUSH", b"a", b"b", text],
             [b"BLMOVE", b"a", b"b", b"LEFT", b"LEFT", text], [b"BLMPOP", text, b"1", b"a", b"LEFT"],
         ):  # fmt: skip
-            waits = find(args).waits
+            waits = find_command(args).waits
             assert waits is not None
             assert waits(args) == seconds
             with pytest.raises(CommandError, match="ERR timeout is negative"):

@@ -111,7 +111,7 @@ async def test_a_reply_in_pages_is_the_same_and_of_one_moment(
 
 
 def _blocks_for(whole: Block) -> list[Block]:
-    return [Block(0, 2, (command,)) for command in uploads.commands_for(whole, b"a")]
+    return [Block(0, 2, (command,)) for command in uploads.build_commands(whole, b"a")]
 
 
 def _upload(node: Node, whole: Block) -> Block:
@@ -125,7 +125,7 @@ def _upload(node: Node, whole: Block) -> Block:
 def test_an_upload_runs_once_and_leaves_nothing_behind() -> None:
     node = Node()
     runs = _upload(node, Block(0, 2, ((b"APPEND", b"a", b"x" * 700_000),), (WatchedKey(0, b"a", 0),)))
-    assert node.run(runs, runs) == [b":700000\r\n", block_replies.REFUSED + uploads.GONE.encode()]
+    assert node.run(runs, runs) == [b":700000\r\n", block_replies.REFUSED + uploads.INCOMPLETE.encode()]
     _upload(node, block("SET b " + "x" * 5000))
     node.now_ms += 60_000
     for _ in range(4):
@@ -141,7 +141,7 @@ def test_an_upload_has_the_rights_of_its_client() -> None:
     assert node.run(_upload(node, block("SET mine:1 1"))) == [b"+OK\r\n"]
     assert b"NOPERM" in node.run(_upload(node, block("SET mine:1 2", "SET other 1")))[0]
     runs = _upload(node, block("SET mine:1 3"))  # not even an admin can run it
-    assert node.do(Call(RunCommands(ROOT, (runs,)), actor=NODE + 1)).answers[0].endswith(uploads.GONE.encode())
+    assert node.do(Call(RunCommands(ROOT, (runs,)), actor=NODE + 1)).answers[0].endswith(uploads.INCOMPLETE.encode())
     node.do(Call(SetAccess(model.ANYBODY, False, rights, ()), actor=NODE))
     assert b"NOPERM" in node.run(block("_UPLOAD a 0 x"))[0]
 
@@ -151,7 +151,7 @@ def test_an_upload_does_not_run_if_somebody_has_changed_its_records() -> None:
     runs = _upload(node, block("SET a " + "x" * 5000))
     (piece,) = filter(lambda key: b"*members/" in key, node.keys())
     node.do(model.Put(piece, _blocks_for(block("SET forged 1"))[0].commands[0][-1]))
-    assert node.run(runs, block("DBSIZE")) == [block_replies.REFUSED + uploads.GONE.encode(), b":0\r\n"]
+    assert node.run(runs, block("DBSIZE")) == [block_replies.REFUSED + uploads.INCOMPLETE.encode(), b":0\r\n"]
 
 
 def test_subscribers_hear_nothing_of_an_upload_that_expires() -> None:
@@ -190,7 +190,7 @@ def test_the_quota_judges_an_upload_by_its_commands(
 
 def test_an_upload_cannot_lie_to_the_quota() -> None:
     node = Node()
-    for command, _, *rest in uploads.commands_for(block("SET b 1"), b"a"):
+    for command, _, *rest in uploads.build_commands(block("SET b 1"), b"a"):
         (response,) = node.run(Block(0, 2, ((command, ADDS_NOTHING + b"a", *rest),)))
     assert b"the mark that fits" in response
     assert node.look(block("DBSIZE")) == [b":0\r\n"]

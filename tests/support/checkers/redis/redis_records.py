@@ -13,10 +13,10 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from kvstore.redis.storage.counts import NODE, Node, Top
+from kvstore.redis.storage.counts import NODE, IndexHeader, Node
 from kvstore.redis.storage.cuts import FIRST, GARBAGE, TAG_BYTES
 from kvstore.redis.storage.database import EXPIRY, decode_record
-from kvstore.redis.storage.table import Large, members_of
+from kvstore.redis.storage.table import LargeTable, members_prefix
 from tests.support.checkers.verdict import Inconsistent
 
 _ID_BYTES = 12
@@ -38,19 +38,19 @@ def check_records(records: Mapping[bytes, bytes], root: bytes) -> None:
         if not key.startswith(root) or key.startswith(root + b"*"):
             continue
         body = decode_record(value).body
-        if isinstance(body, Large):
+        if isinstance(body, LargeTable):
             if body.id in expected:
                 raise Inconsistent("redis_records", f"the members of {key!r} also belong to another key")
             expected[body.id] = body.count
             if body.counts is not None:
-                expected[body.id] += _check_counts(records, members_of(root, body.id), body.counts)
+                expected[body.id] += _check_counts(records, members_prefix(root, body.id), body.counts)
     if dict(members) != expected:
         wrong = {table.hex(): (members[table], expected.get(table)) for table in sorted({*members, *expected})}
         told = [f"  {table}: {has}, expected {wants}" for table, (has, wants) in wrong.items() if has != wants]
         raise Inconsistent("redis_records", "\n".join(["the numbers of members in these tables are wrong:", *told]))
 
 
-def _check_counts(records: Mapping[bytes, bytes], prefix: bytes, top: Top) -> int:
+def _check_counts(records: Mapping[bytes, bytes], prefix: bytes, top: IndexHeader) -> int:
     """Raise `Inconsistent` if a count of an index is wrong. Returns how many records the index has."""
     ends = (key[len(prefix) :] for key in records if key.startswith(prefix))
     untagged = (end[TAG_BYTES:] if end < FIRST else end for end in ends)

@@ -60,7 +60,7 @@ def keys_that_expire_sooner_are_forgotten(patches: Patches) -> None:
 @mutant("X18h", aim="scripts")
 def ids_of_members_are_used_twice(patches: Patches) -> None:
     """Two keys that become large in one transaction get the same id for the records of their members."""
-    patches.rewrite(commands._Records, "new_id", ("self._ids += 1", "self._ids = 1"))
+    patches.rewrite(commands._BlockView, "new_id", ("self._ids += 1", "self._ids = 1"))
 
 
 @mutant("X18i", aim="scripts")

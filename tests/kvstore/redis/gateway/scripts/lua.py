@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from kvstore.redis.gateway.scripts.lua import ScriptEngine
 from kvstore.redis.protocol.reply import encode
 from kvstore.redis.run import run_one
-from kvstore.redis.storage.database import Shared
+from kvstore.redis.storage.database import SharedState
 from tests.kvstore.redis.fakes import ROOT, Store
 from tests.kvstore.redis.real import Redis, now_ms
 
@@ -40,7 +40,7 @@ class Both:
     def run(self, script: bytes, keys: Sequence[bytes] = (), args: Sequence[bytes] = ()) -> bytes:
         """Return the reply. Raises `AssertionError` if the two differ."""
         theirs = self._theirs.call(b"EVAL", script, b"%d" % len(keys), *keys, *args)
-        shared = Shared(self._store.view, ROOT, now_ms(), now_ms(), 1, writes=True)
+        shared = SharedState(self._store.view, ROOT, now_ms(), now_ms(), 1, writes=True)
         ours = encode(self._scripts.run(script, keys, args, lambda command: run_one(shared, command)))
         shared.save()
         # The sign of what is not a number means nothing, and gets lost in Python.

@@ -111,7 +111,7 @@ async def test_a_semaphore_of_listed_keys_has_three_holders(clients: list[RedisC
 async def test_a_range_that_is_too_large_to_check_may_be_listed_only_by_a_script_that_reads(
     clients: list[RedisClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.redis.node.commands._is_listed", Mock(side_effect=TooMuchWork))
+    monkeypatch.setattr("kvstore.redis.node.commands._is_listing_unchanged", Mock(side_effect=TooMuchWork))
     monkeypatch.setattr("kvstore.state.budget.Budget.too_much_work", lambda _: Refused("too much"))
     reads, writes = b"return redis.call('DBSIZE')", b"redis.call('SET', 'b', redis.call('DBSIZE'))"
     _, count, refused, value = await clients[0].run(
@@ -126,7 +126,7 @@ async def test_a_script_whose_listing_always_changes_holds_up_no_other_script(
     clients: list[RedisClient], monkeypatch: pytest.MonkeyPatch, lister_writes: bool
 ) -> None:
     is_listed = Mock(return_value=False)
-    monkeypatch.setattr("kvstore.redis.node.commands._is_listed", is_listed)
+    monkeypatch.setattr("kvstore.redis.node.commands._is_listing_unchanged", is_listed)
     monkeypatch.setattr(
         "kvstore.redis.gateway.scripts.contention._QUEUES_MAX", 1
     )  # as if the scripts had a contested key in common

@@ -16,7 +16,7 @@ from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.gateway.scripts.runs import Done, Failed, Outcome, Part, Query, Run, Stale, execute_task
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import DAMAGED
-from kvstore.redis.protocol.reply import error
+from kvstore.redis.protocol.reply import encode_error
 from kvstore.redis.storage import counts
 from kvstore.redis.storage import table as tables
 from kvstore.state.access.keys import NODE
@@ -187,7 +187,7 @@ def test_a_damaged_record_gives_the_error_of_a_node(damaged: bytes) -> None:
     store.do(Put(ROOT + damaged, b"damaged"))
     assert store.run(block("INCR a")) == [block_replies.REFUSED + DAMAGED.encode()]
     outcome = store.batch(script("return call('INCR', 'a')"))
-    assert outcome == Failed(error(DAMAGED))
+    assert outcome == Failed(encode_error(DAMAGED))
 
 
 def test_names_that_the_store_never_gets_do_not_fill_the_mirror(monkeypatch: pytest.MonkeyPatch) -> None:
