@@ -119,8 +119,8 @@ def read_meta(files: Files, path: str) -> Meta:
         data_format = msgspec.json.decode(raw, type=dict[str, object]).get("format")
         if isinstance(data_format, int) and data_format > DATA_FORMAT:
             raise StartupError(
-                f"{path} was written by a newer version (format {data_format}; this version supports {DATA_FORMAT}): start "
-                "it with that version or a later one",
+                f"{path} was written by a newer version (format {data_format}; this version supports {DATA_FORMAT}): "
+                "start it with that version or a later one",
                 code="data_format_newer",
             )
         meta = msgspec.json.decode(raw, type=Meta)

@@ -838,7 +838,7 @@ class ServerNode:
         changed, self._access = access.changed_since(self._access), access
         self._apply_revocations()
         if not changed:
-            return  # the state was replaced, but its keys are unchanged
+            return  # no access key has changed
         self._log.info("access_changed", keys=changed, index=self.machine.applied_index)
         if self.listener is not None:
             self.listener.disconnect_revoked(lambda actor: access.rights(actor) is not None, key_revoked())

@@ -296,7 +296,7 @@ def recover(files: Files, rng: RandomSource, open_storage: OpenStorage, data_dir
             if survivor is None:
                 member_names = ", ".join(member.name for member in configuration.members) or "nobody"
                 raise StartupError(
-                    f"{name} is not a member according to its own log, which lists {member_names}: recover another node",
+                    f"{name} is not a member according to its own log ({member_names}): recover another node",
                     code="removed_from_cluster",
                 )
             # Change the id first. After a crash here, the node can neither talk to its old peers nor lead alone.

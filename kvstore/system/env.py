@@ -157,7 +157,7 @@ class Files(Protocol):
         """Make the creation, renaming and removal of files in a directory durable."""
 
     def lock(self, path: str) -> Callable[[], None] | None:
-        """Lock a file until it is released or the process exits. Return the release function, or None if locked."""
+        """Lock a file and return a function that unlocks it, or None if it is already locked. Exiting unlocks it."""
 
 
 class Log(Protocol):
@@ -298,7 +298,7 @@ class LoopScheduler:
         self._loop = loop
         self.call_soon = loop.call_soon
         self.call_later = loop.call_later
-        # At most one sync, flush and checkpoint run at a time, so none waits for another. Start all threads now, so
+        # There is a thread each for syncs, flushes and checkpoints, so none waits for another. Start them all now, so
         # that the node can still sync its log if the system runs out of threads later.
         self._threads = ThreadPoolExecutor(max_workers=_THREADS, thread_name_prefix="kvstore")
         all_started = threading.Barrier(_THREADS)
@@ -346,10 +346,7 @@ class TcpNetwork:
         self._connecting: set[asyncio.Task[None]] = set()
 
     async def listen(self, address: str, factory: Callable[[], asyncio.Protocol]) -> Listener:
-        """Listen on each of the host's addresses that is available locally.
-
-        For example, `localhost` often resolves to ::1 even when IPv6 is disabled.
-        """
+        """Listen on the host's addresses, skipping unavailable ones such as ::1 when IPv6 is disabled."""
         host, port = split_address(address, port_min=0)
         servers: list[asyncio.Server] = []
         bind_error: OSError | None = None

@@ -1,6 +1,6 @@
 """Measures event loop pauses and attributes them to a cause.
 
-A timer fires every `TICK_S`, and any lateness counts as a pause. The operating system reports how long the thread has
+A timer fires every `TICK_S`, and measures how late it is. The operating system reports how long the thread has
 run and how long it has waited for a CPU since the last tick. The remainder was spent blocked, on the disk or the GIL.
 
 Time before the timer is due is not counted, so pauses are underestimated by up to `TICK_S`.

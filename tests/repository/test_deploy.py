@@ -348,7 +348,7 @@ class Node:
 
     def listener_stats(self) -> NativeStats:
         counts: dict[str, Any] = dict.fromkeys(NativeStats.__struct_fields__, 1)
-        return NativeStats(**counts | {"junk": (("malformed_frame", 1),), "responses": (("get", "ok", 1),)})
+        return NativeStats(**counts | {"invalid_input": (("malformed_frame", 1),), "responses": (("get", "ok", 1),)})
 
 
 def known_metrics() -> dict[str, set[str]]:

@@ -150,7 +150,7 @@ class NativeListener:
         self.responses: Counter[tuple[str, str]] = Counter()
 
     async def start(self, address: str) -> None:
-        """Raises OSError if the address cannot be used."""
+        """Start listening. Raises OSError if the address cannot be bound."""
         self._socket = await listen(
             self._env,
             address,
@@ -545,7 +545,7 @@ class _Connection(asyncio.Protocol):
                 self._fail(error.code, error.message)
             return
         if not self._listener.acquire_slot(self):
-            self._fail("overloaded", fair_share_error("the connections of this node").message)
+            self._fail("overloaded", fair_share_error("this node's connections").message)
             return
         self._authenticated = True
         self._account = self._listener.account(self)

@@ -192,8 +192,7 @@ class Relay:
         """Serve a request that another node has forwarded."""
         revoked = self._access().revoked
         if revoked and is_revoked((request.certified_name,), request.made_s, revoked):
-            # Not `Refused`, because an earlier attempt may have taken effect. The client's own node will reject it
-            # soon.
+            # Not `Refused`: an earlier attempt may have taken effect. The relay will disconnect the client soon.
             message = f"the certificate of {request.certified_name!r} was revoked"
             reply(self.failure(request.frame.id, Unavailable(message)))
         elif not self._is_authentic(request, stream):

@@ -14,7 +14,7 @@ from kvstore.protocol import model
 from kvstore.state.machine import Machine
 from kvstore.system.env import Clock
 
-# Followers poll five times a second, so this also covers a follower restart or an election.
+# Followers poll five times a second, but this timeout also allows for a follower restart or an election.
 ALIVE_S = 10.0
 # A cluster typically has one or two followers, but each restart adds an entry for `ALIVE_S`.
 _FOLLOWERS_MAX = 1024

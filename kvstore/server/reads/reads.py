@@ -368,7 +368,10 @@ class Reads:
                 if self._raft.is_leader:
                     self.linearizable(entry.read)
                     continue
-                message = f"this replica is at revision {revision}, but the read requires {entry.min_revision}; use another node"
+                message = (
+                    f"this replica is at revision {revision}, but the read requires {entry.min_revision}; use another "
+                    "node"
+                )
                 entry.read.reply(self._failure(entry.read.id, Unavailable(message)))
         if self._revision_waiters:
             self._catch_up_timer.start(_CATCH_UP_POLL_S, self._expire_revision_waiters)

@@ -176,7 +176,7 @@ class _Watch:
         self.place = make_cursor(first)
         self.mid_revision = False  # whether the last revision was only partly sent
         self.serial = serial
-        self._last_revision = 0  # the revision of its last event
+        self._last_revision = 0
         self._pending: list[Raw] = []
         self._pending_bytes = 0
 
@@ -555,7 +555,7 @@ class WatchHub:
             self._close(watch, error)
 
     def _all_watches(self) -> Iterable[_Watch]:
-        """Return a paced copy of all watches, so that the caller may remove them while iterating."""
+        """Iterate over a copy of all watches, occasionally yielding to the event loop. The caller may remove them."""
         return paced([watch for watcher in self._watchers.values() for watch in watcher.watches.values()], 2)
 
     def access_changed(self) -> None:
@@ -633,8 +633,8 @@ class WatchHub:
     ) -> Cursor:
         """Send changes to the matching watches that are in `state` and have received everything before `first`.
 
-        `changes` must not be empty. Returns the position after the last change or, if it is later, `end`, up to which
-        no other change may match a watch.
+        `changes` must not be empty. Returns the cursor after the last change, or `end` if that is later. Pass `end`
+        only if `changes` includes every watched change before it.
         """
         machine = self._machine()
         encode = machine.event

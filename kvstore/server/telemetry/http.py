@@ -60,7 +60,7 @@ class HttpListener:
         self._connections: dict[_Connection, None] = {}  # least recently used first
 
     async def start(self, address: str) -> None:
-        """Raises OSError if the address cannot be used."""
+        """Start listening. Raises OSError if the address cannot be bound."""
         server = self._server = web.Server(self._handle)
         self._socket = await listen(
             self._env,

@@ -8,7 +8,7 @@ from typing import Any
 from kvstore.protocol.model import NodeEvent
 from kvstore.system.env import Clock, Log
 
-# At most 100 KB in total, which fits in one response.
+# A full buffer holds about 100 KB, which fits in one response.
 EVENTS_MAX, _DETAIL_LENGTH_MAX = 200, 500
 # Any client can trigger these at will, which would crowd out important events such as elections.
 _IGNORED_EVENTS = frozenset({"connection_refused", "slow_connection_closed"})

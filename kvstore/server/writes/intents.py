@@ -25,7 +25,7 @@ cost per write is one check of `WriteIntents.granted`.
 - The holder's own commit also waits, until `IntentEnd` identifies it. It then goes first, unless it also writes a key
   that another client's intent reads.
 - A `RunCommands` carries blocks from many clients. With `defers` it never waits: before logging it, the leader replaces
-  each blocked block with a marker. The response cached in the session then shows which blocks ran, even after a retry.
+  each conflicting block with a marker. The session's cached response then shows which blocks ran, even after a retry.
 
 **Limits**
 - An intent is released when its connection closes, and expires after `hold_ms`. Expiry suggests that the client is
@@ -336,7 +336,7 @@ class WriteIntents:
                 resume()
 
     def _is_active(self, intent: _Intent) -> bool:
-        """Return whether the intent still exists. Sending any response may close a connection and release it."""
+        """Return whether the intent still exists. Any response may close a connection, releasing its intents."""
         return self._intents.get(intent.id) is intent
 
     def _expire(self, intent: _Intent) -> None:

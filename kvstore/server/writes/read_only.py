@@ -28,7 +28,7 @@ class ReadOnlyWrites:
         self._machine = machine
         self._reads = reads
         self._batcher = batcher
-        self._awaiting_timestamp: list[PendingRead] = []  # waiting for the next timestamp to be logged
+        self._awaiting_timestamp: list[PendingRead] = []
         self._timestamp_in_flight = False
 
     def only_reads(self, request: model.Mutation | model.Read, actor: int) -> bool:
@@ -41,7 +41,7 @@ class ReadOnlyWrites:
         return bool(request.blocks) and machine.extension.only_reads(request, machine.access.rights(actor))
 
     def serve(self, write: codec.Write, actor: int, read: PendingRead) -> None:
-        """Serve a read-only write. `read` is the same request in the form of a read."""
+        """Serve a request that passed `only_reads`. `write` and `read` are two forms of the same request."""
 
         def respond(response: codec.ServerFrame) -> None:
             if (cached := self._machine().stored_response(write, actor)) is not None:

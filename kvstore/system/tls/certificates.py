@@ -188,8 +188,8 @@ def node_contexts(files: CertificateFiles, name: str) -> NodeContexts:
     certificate = _self_test(accepting, dialling, files)
     if name not in certificate.node_names:
         raise StartupError(
-            f"{files.certificate} is a certificate for {', '.join(sorted(certificate.node_names)) or 'a client'}, not for "
-            f"{name}: create one with `kvstore certs node {name}`",
+            f"{files.certificate} is a certificate for {', '.join(sorted(certificate.node_names)) or 'a client'}, not "
+            f"for {name}: create one with `kvstore certs node {name}`",
             code="certificate_mismatch",
         )
     authorities = read_authorities(files.ca)

@@ -500,7 +500,8 @@ _VERIFY_ERRORS = {
     9: ("certificate_not_valid_yet", f"or one of its CAs is not valid yet: {_CLOCK_ADVICE}"),
     _EXPIRED: (
         "certificate_expired",
-        f"or one of its CAs has expired: run `kvstore certs show` there to see which. If all are valid, {_CLOCK_ADVICE}",
+        "or one of its CAs has expired: run `kvstore certs show` on the peer to see which. If all are valid, "
+        f"{_CLOCK_ADVICE}",
     ),
     26: (
         "certificate_wrong_purpose",

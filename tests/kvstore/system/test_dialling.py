@@ -174,7 +174,7 @@ async def test_a_failed_look_up_is_reported_and_can_be_repeated() -> None:
 
     async with greeting("127.0.0.1") as port:
         dialler = Dialler(asyncio.get_running_loop(), look_up)
-        with pytest.raises(OSError, match="the name shop cannot be looked up: Temporary failure"):
+        with pytest.raises(OSError, match="the name shop cannot be resolved: Temporary failure"):
             await reached(dialler, port)
         with pytest.raises(OSError, match="label too long"):
             await reached(dialler, port)

@@ -349,7 +349,7 @@ def test_a_request_that_waited_too_long_is_refused_and_uses_no_turn() -> None:
     failures = [frame for frame in caller.frames if isinstance(frame, codec.Failure)]
     assert {frame.id for frame in failures} | set(setup.ids) == set(range(1, 202))
     assert {frame.code for frame in failures} == {"overloaded"}
-    assert "20 requests a second" in failures[0].message
+    assert "20 requests per second" in failures[0].message
     outcomes = {(kind, outcome): count for kind, outcome, count in setup.listener.stats().responses}
     assert outcomes["write", "overloaded"] == 200 - served
     assert outcomes["read", "overloaded"] == 1

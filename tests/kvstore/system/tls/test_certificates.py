@@ -68,7 +68,7 @@ def test_a_certificate_with_a_weak_key(own: CertificateFiles) -> None:
     builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + timedelta(days=1))
     Path(own.certificate).write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM))
     Path(own.key).write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
-    with pytest.raises(StartupError, match=r"n1\.pem is not safe .*too small"):
+    with pytest.raises(StartupError, match=r"n1\.pem is insecure .*too small"):
         node_contexts(own, "n1")
 
 
