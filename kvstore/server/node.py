@@ -53,7 +53,7 @@ from kvstore.raft.snapshot.repair import Repair
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.server.access.admin_keys import AdminKeys
-from kvstore.server.access.authentication import Authenticator, key_revoked
+from kvstore.server.access.authentication import Authenticator, key_revoked_error
 from kvstore.server.identity import DataDirectory, Meta, check_name
 from kvstore.server.listeners.certificate import NodeCertificate
 from kvstore.server.listeners.native import NativeListener, NativeStats
@@ -485,7 +485,7 @@ class ServerNode:
         permissions = self.machine.access.rights(actor)
         try:
             if permissions is None:
-                raise key_revoked()
+                raise key_revoked_error()
             if frame.digest:
                 permissions.check_read(b"", b"")
         except Refused as error:
@@ -677,7 +677,9 @@ class ServerNode:
             done(Unavailable(reason, code="membership_busy"))
         elif permissions is None or not permissions.is_admin:
             reply(
-                error_response(frame.id, key_revoked() if permissions is None else permissions.admin_required_error())
+                error_response(
+                    frame.id, key_revoked_error() if permissions is None else permissions.admin_required_error()
+                )
             )
         elif isinstance(frame, codec.MemberAdd):
             if frame.cluster_id != self.options.cluster_id:
@@ -841,7 +843,7 @@ class ServerNode:
             return  # no access key has changed
         self._log.info("access_changed", keys=changed, index=self.machine.applied_index)
         if self.listener is not None:
-            self.listener.disconnect_revoked(lambda actor: access.rights(actor) is not None, key_revoked())
+            self.listener.disconnect_revoked(lambda actor: access.rights(actor) is not None, key_revoked_error())
         self._watches.access_changed()
 
     def _apply_revocations(self) -> None:

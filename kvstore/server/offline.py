@@ -95,11 +95,11 @@ def restore(
             with closing(open_storage(StateDirectory(files, f"{data_dir}/state").current())) as storage:
                 # RocksDB syncs the files in its directory, but not the directory's own entry.
                 files.sync_dir(f"{data_dir}/state")
-                writer, configuration = StateBuilder(storage), Configuration.of(members).encode()
+                builder, configuration = StateBuilder(storage), Configuration.of(members).encode()
                 if isinstance(file, Replay):
-                    restored = _load_replay(writer, file, configuration, progress)
+                    restored = _load_replay(builder, file, configuration, progress)
                 else:
-                    restored = _load_backup(writer, backup.read_backup(file, trusted), configuration, progress)
+                    restored = _load_backup(builder, backup.read_backup(file, trusted), configuration, progress)
             founding_id = restored_bootstrap_hash(
                 bootstrap_hash([member.name for member in members], token), restored.backup_sha256
             )
@@ -163,26 +163,26 @@ def _command_time(leapt_ms: int | None) -> object:
     return None if leapt_ms is None else EXTENSION.restored_time(leapt_ms)
 
 
-def _load_replay(writer: StateBuilder, replay: Replay, members: bytes, progress: Callable[[int], object]) -> Restored:
+def _load_replay(builder: StateBuilder, replay: Replay, members: bytes, progress: Callable[[int], object]) -> Restored:
     processed = 0
     with closing(replay.read()) as parts:
         for part in parts:
             if isinstance(part, tuple):
-                writer.add_renewals(part)
+                builder.add_renewals(part)
                 continue
-            writer.apply_changes(part.records, part.deleted)
+            builder.apply_changes(part.records, part.deleted)
             processed += len(part.records) + len(part.deleted)
             if processed % 1000 < len(part.records) + len(part.deleted):
                 progress(processed)
-    hasher, renewals = writer.attach_leases()
+    hasher, renewals = builder.attach_leases()
     leases, access = replay.leases(renewals), replay.access(lambda steps: progress(processed + steps))
     keys = access.keys(replay.log_time_ms)
-    writer.add_leases(leases, replay.log_time_ms)
+    builder.add_leases(leases, replay.log_time_ms)
     if keys:
-        writer.add_access_keys(keys)
+        builder.add_access_keys(keys)
     if access.revoked:
-        writer.add_revocations(access.revoked)
-    writer.finish(replay.revision, replay.log_time_ms, members, _command_time(replay.leapt_ms))
+        builder.add_revocations(access.revoked)
+    builder.finish(replay.revision, replay.log_time_ms, members, _command_time(replay.leapt_ms))
     # Hash the whole state, so that only members with identical data can form a cluster.
     digest = hasher.digest()
     revoked = sorted(access.revoked.items())
@@ -207,7 +207,7 @@ def _load_replay(writer: StateBuilder, replay: Replay, members: bytes, progress:
 
 
 def _load_backup(
-    writer: StateBuilder, chunks: Iterator[backup.Chunk], members: bytes, progress: Callable[[int], object]
+    builder: StateBuilder, chunks: Iterator[backup.Chunk], members: bytes, progress: Callable[[int], object]
 ) -> Restored:
     header: backup.Header | None = None
     access_keys: tuple[AccessKey, ...] = ()
@@ -220,17 +220,17 @@ def _load_backup(
         if isinstance(chunk, backup.Access):
             access_keys += chunk.keys
         elif isinstance(chunk, backup.Revoked):
-            writer.add_revocations(chunk.before_s)
+            builder.add_revocations(chunk.before_s)
         elif isinstance(chunk, backup.Records):
-            writer.add_records(chunk.records)
+            builder.add_records(chunk.records)
             records += len(chunk.records)
             progress(records)
         elif isinstance(chunk, backup.Leases):
-            writer.add_leases(chunk.leases, header.made_ms)
+            builder.add_leases(chunk.leases, header.made_ms)
         else:
             if access_keys:
-                writer.add_access_keys(access_keys)
-            writer.finish(header.revision, header.made_ms, members, _command_time(header.leapt_ms))
+                builder.add_access_keys(access_keys)
+            builder.finish(header.revision, header.made_ms, members, _command_time(header.leapt_ms))
             return Restored(
                 (header.cluster_id, *header.ancestors),
                 chunk.sha256,

@@ -91,6 +91,6 @@ class Authenticator:
         return Refused(message, code="unauthenticated")
 
 
-def key_revoked() -> Refused:
+def key_revoked_error() -> Refused:
     """Return the error for a client whose access has been revoked."""
     return Refused("this connection's access key was revoked, or a key is now required", code="unauthenticated")

@@ -55,7 +55,7 @@ from kvstore.protocol import codec, limits, model
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.raft.node import RaftNode
-from kvstore.server.access.authentication import key_revoked
+from kvstore.server.access.authentication import key_revoked_error
 from kvstore.server.reads.in_order import InOrder, in_order
 from kvstore.server.requests.replies import (
     ClientConnection,
@@ -440,7 +440,7 @@ class WatchHub:
         """Raise `Refused` (`access_denied` or `unauthenticated`) if the client may not watch this range."""
         permissions = self._machine().access.rights(connection.actor)
         if permissions is None:
-            raise key_revoked()
+            raise key_revoked_error()
         permissions.check_read(start, end)
 
     def _start_barrier(self) -> None:

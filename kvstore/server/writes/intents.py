@@ -46,7 +46,7 @@ from msgspec import Raw
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.intents import IntentBegin, IntentEnd, decode_intent, written_keys
-from kvstore.server.access.authentication import key_revoked
+from kvstore.server.access.authentication import key_revoked_error
 from kvstore.server.requests.replies import ClientConnection, Reply, error_response, fair_share_error
 from kvstore.server.writes.batcher import Batcher
 from kvstore.shares import Usage
@@ -169,7 +169,7 @@ class WriteIntents:
         try:
             request = decode_intent(frame.request)
             if permissions is None:
-                raise key_revoked()
+                raise key_revoked_error()
         except Refused as error:
             reply(error_response(frame.id, error))
             return
