@@ -63,8 +63,7 @@ class ClockStamp(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
 
 
 class Batch(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
-    """The requests in one log entry. Applying it requires support for `version`, the cluster version when it was
-    proposed."""
+    """The requests in one log entry. `version` is the cluster version when the entry was proposed."""
 
     version: int
     log_time_ms: int

@@ -179,7 +179,7 @@ class Record(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
 # --- access keys -----------------------------------------------------------------------------------------------------
 
 ANYBODY = "anybody"
-"""The name of the access key that applies to anonymous clients. They have full access until the first key is created.
+"""The name of the access key for anonymous clients. They have full access until the first key is created.
 """
 
 
@@ -198,7 +198,7 @@ class AccessKey(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
     reused. Two `secrets` are valid during a rotation.
 
     Under the `append` prefixes, the client may only create records, regardless of `write`. It may attach them only to a
-    lease with at least `retention_ms` remaining, or to no lease at all if `retention_ms` is 0.
+    lease with at least `retention_ms` remaining. If `retention_ms` is 0, it may not use leases there.
     """
 
     name: str
@@ -449,7 +449,7 @@ class KeepSession(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class ExpireSessions(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=19):
-    """Remove every session that has expired in log time. Only the leader proposes this."""
+    """Remove sessions that have expired in log time. Only the leader proposes this."""
 
 
 class Compact(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=20):

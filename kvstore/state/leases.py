@@ -9,9 +9,9 @@ neither shortens nor renews leases. None expire while the whole cluster is down,
 - A lease id is (log index << 16) | a per-request number (`_low_id_bits` in `machine.py`). After a recovery, ids skip
   ahead like revisions, so generated ids are never reused.
 - A record is attached to at most one lease. `Put` sets the lease, and `Add` preserves it.
-- A lease belongs to the access key that granted it, and is invisible to other non-admin keys: they cannot describe,
-  renew or revoke it, or attach records to it. A record that is already attached may stay attached when they overwrite
-  it.
+- A lease belongs to the access key that granted it, and is invisible to other non-admin keys: they cannot renew or
+  revoke it, attach records to it, or (without full read access) describe it. A record that is already attached may stay
+  attached when they overwrite it.
 - An entry buffers its changes in `LeaseChanges`, which is merged into `Leases` after the storage write succeeds.
 
 Records with their own TTL (`put(key, value, ttl=60)`) use **shared leases**, which the store grants for records that

@@ -437,7 +437,7 @@ class Machine:
         return results
 
     def _start_scrub(self, log_time_ms: int) -> None:
-        """Start scanning the state before the current entry, which is the same on all replicas. May pause."""
+        """Start scanning the state as of the previous entry. All replicas choose the same entry. May pause."""
         if self._position.log_time_ms and self.scrub is None and self.scrub_ms:
             with suppress(StorageFailed):  # already recorded in `damage`, and the entry does not need this read
                 self.scrub = ScrubScan(self.applied_index, self.start_export(), self._access.digest())

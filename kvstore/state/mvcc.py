@@ -719,7 +719,7 @@ class Overlay:
     def scan_at(self, start: bytes, end: bytes, revision: int, reverse: bool = False) -> Pairs:
         if revision <= self._base_revision:
             if self.budget.is_entry:
-                # The scan skips over later changes. How many differs between replicas, so charge for all of them. Reads
+                # The scan skips over later changes. Their number varies by replica, so charge for all of them. Reads
                 # outside the log are simply cancelled if they take too long (`server/reads/reads.py`).
                 for size_bytes in self._base.batch_sizes_since(revision):
                     self.budget.work.spend(2 + size_bytes // _HISTORY_BYTES_PER_US)

@@ -7,7 +7,7 @@
 | `Append` | write or append, for the whole prefix |
 | `Add`, `Delete`, or returning the previous record | write and read, because the response reveals the old state |
 | transaction | everything that its conditions and both branches require, whichever branch runs |
-| grant a lease | write or append, for any prefix |
+| grant a lease | write or append, for at least one prefix |
 | list leases, access keys or revoked certificates; create or report a backup | read, for all keys |
 | run commands | per block: read for the keys of all commands, and write for the keys of write commands |
 | change members, access keys or versions; revoke certificates; compact; transfer leadership | admin |

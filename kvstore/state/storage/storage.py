@@ -170,7 +170,7 @@ _EDGES_MAX = 4096
 _TOMBSTONE_WORK, _JUMP_WORK, _SEARCH_WORK = 128, 512, 4096
 # Even fully compacted files are up to 20% larger than their contents, because of indexes and filters.
 _SPACE_AMPLIFICATION_MAX = 4 / 3
-# Less waste is not worth a compaction. Even an empty memtable accounts for a few MiB.
+# The minimum wasted space worth a compaction. Even an empty memtable accounts for a few MiB.
 _WASTE_BYTES_MIN = 16 * 1024 * 1024
 # Copying a batch of this size takes about 1 ms.
 _SMALL_BATCH_KEYS, _SMALL_BATCH_BYTES = 2048, 1024 * 1024
@@ -201,7 +201,7 @@ def _options(open_files_max: int) -> Options:
     options.set_write_buffer_size(_WRITE_BUFFER_BYTES)
     options.set_max_write_buffer_number(_WRITE_BUFFERS)
     options.set_allow_concurrent_memtable_write(False)  # there is only one writer, so avoid the locking overhead
-    # Keys read before a write are rarely in the memtable, and searching it costs as much as a file read. A filter cut
+    # Keys read before a write are rarely in the memtable, and searching it costs as much as a file read. A filter cuts
     # the time for a million reads by a third (measured at 10 MiB).
     options.set_memtable_prefix_bloom_ratio(_MEMTABLE_BLOOM_RATIO)
     options.set_memtable_whole_key_filtering(True)
