@@ -94,7 +94,7 @@ class Maintenance:
         create_key = self._admin_keys.pending_request(access)
         if create_key is not None:
             self._propose("creating an admin key", create_key)
-        expire_secret = access.next_secret_expiry(self._log_clock.now_ms())
+        expire_secret = access.secret_expiry_request(self._log_clock.now_ms())
         if expire_secret is not None:
             self._propose("expiring a secret", expire_secret)
 

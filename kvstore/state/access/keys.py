@@ -162,7 +162,7 @@ class Access:
         self._digest = self._digest or access_digest(self.by_name.values(), self.revoked)
         return self._digest
 
-    def next_secret_expiry(self, log_time_ms: int) -> EndSecret | None:
+    def secret_expiry_request(self, log_time_ms: int) -> EndSecret | None:
         """Return the request that removes an expired secret, or None if there is none."""
         for key in self.by_name.values():
             for secret in key.secrets:

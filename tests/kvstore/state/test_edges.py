@@ -181,7 +181,7 @@ def test_access_keys_are_listed_in_pages_and_know_their_secrets(monkeypatch: pyt
     )
     access, size = Access({key.name: key for key in keys}, 7), len(layout.encode(keys[0]))
     assert [access.secret_hash(actor) for actor in (2, 3, 5)] == [b"", b"a", b"b"]
-    assert [access.next_secret_expiry(now_ms) for now_ms in (0, 1)] == [None, EndSecret("a", 3)]
+    assert [access.secret_expiry_request(now_ms) for now_ms in (0, 1)] == [None, EndSecret("a", 3)]
 
     def listed(after: str) -> object:
         return codec.decode_result(codec.encode_result(access.list_keys(after)))  # as a client sees it

@@ -235,13 +235,13 @@ def test_two_secrets_are_valid_while_one_replaces_the_other() -> None:
     later = setup.actor("shop", OTHER_SECRET)
     put = Put(b"order/1", b"")
     assert [code_of(setup.sent(put, actor)) for actor in (setup.shop, later)] == ["", ""]
-    assert setup.machine.access.next_secret_expiry(5_999) is None
-    due = setup.machine.access.next_secret_expiry(6_000)
+    assert setup.machine.access.secret_expiry_request(5_999) is None
+    due = setup.machine.access.secret_expiry_request(6_000)
     assert due == EndSecret("shop", setup.shop)
     setup.restart()
     assert code_of(setup.sent(due, NODE)) == ""
     assert [code_of(setup.sent(put, actor)) for actor in (setup.shop, later)] == ["unauthenticated", ""]
-    assert setup.machine.access.next_secret_expiry(10**15) is None, "the last secret stays"
+    assert setup.machine.access.secret_expiry_request(10**15) is None, "the last secret stays"
     assert code_of(setup.sent(EndSecret("shop", later), setup.ops)) == "invalid_request"
 
 
@@ -250,7 +250,7 @@ def test_the_old_secret_stays_for_good_if_the_new_one_is_ended() -> None:
     setup.sent(AddSecret("shop", hash_secret(OTHER_SECRET), 5_000), setup.ops)
     assert code_of(setup.sent(EndSecret("shop", setup.actor("shop", OTHER_SECRET)), setup.ops)) == ""
     assert setup.machine.access.authenticate("shop", OTHER_SECRET) is None
-    assert setup.machine.access.next_secret_expiry(10**15) is None
+    assert setup.machine.access.secret_expiry_request(10**15) is None
     assert code_of(setup.sent(Put(b"order/1", b""), setup.shop)) == ""
 
 
