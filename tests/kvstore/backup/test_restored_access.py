@@ -81,7 +81,7 @@ async def test_the_command_lists_later_keys_and_takes_one_on_request(
     ignored = ("--ignore-later", "stolen", "--ignore-later", "laptop")
     assert run([*restore, "--take-key", "replaced", *ignored, "--output", "json"]) == 0
     out, err = capsys.readouterr()
-    assert "left out: narrowed, thief, widened" in err
+    assert "not restored: narrowed, thief, widened" in err
     assert list(json.loads(out)["changed_keys"]) == ["narrowed", "rotated"]
     site.restored = site.path / "new"
     keys, revoked = await restored_keys(site)
