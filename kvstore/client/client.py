@@ -186,7 +186,7 @@ class Client(Traceable):
     ) -> None:
         """Create a client without connecting.
 
-        `credentials` holds the access key, and `tls` enables encryption. `connector` and `rng` (the source of
+        `credentials` holds the access key, and `tls` enables encryption. `connector` and `chance` (the source of
         backoff jitter) are for embedded stores and tests.
         """
         self._endpoints = tuple(endpoints)
@@ -453,7 +453,7 @@ class Client(Traceable):
         return expect(await self._write(GrantLease(ttl_ms(ttl_s), lease), timeout), LeaseResult)
 
     async def keep_lease(self, lease: int, *, timeout: float | None = None) -> LeaseResult:
-        """Renew a lease for its full time to live. Returns that time, as `ttl_ms`.
+        """Renew a lease for its full time to live. The result contains `ttl_ms`.
 
         Raises `Refused` with the code `lease_not_found`.
         """
@@ -461,7 +461,7 @@ class Client(Traceable):
         return expect(await self._write(KeepLease(lease), timeout), LeaseResult)
 
     async def revoke_lease(self, lease: int, *, timeout: float | None = None) -> DoneResult:
-        """Revoke a lease, and delete its records atomically. Returns their number, as `count`.
+        """Revoke a lease, and delete its records atomically. The result's `count` is the number deleted.
 
         Raises `Refused` with the code `lease_not_found`.
         """
@@ -526,7 +526,7 @@ class Client(Traceable):
         """Return an election: a lock that also publishes who holds it.
 
             async with kv.election("billing").campaign(b"host-1"):
-                await run_the_billing()  # only one process at a time gets here
+                await run_billing()  # only one process at a time gets here
 
         `await kv.election("billing").leader()` returns the record of the current leader.
         """
@@ -589,7 +589,7 @@ class Client(Traceable):
         revision: int = 0,
         timeout: float | None = None,
     ) -> Record | None:
-        """Return the record of one key, or `None` if there is none.
+        """Return the record for `key`, or `None` if it does not exist.
 
             record = await kv.get(b"user/1")
             if record is not None:
@@ -674,7 +674,7 @@ class Client(Traceable):
           With 0, return all records, applying `timeout` to each MiB. More than 100,000 records or 64 MiB raise
           `Refused` with the code `range_too_large`; use `scan` for those.
         - `keys_only`: return records without their values.
-        - `count_only`: return only `count`, the number of records in the range. (Otherwise, if there are `more`,
+        - `count_only`: return only `count`, the number of records in the range. (Otherwise, when `more` is set,
           `count` is a lower bound: the store looks at most 1,000 records ahead.)
         - `reverse`: return records in descending order.
         - `sort`: order by a field other than the key. A range of more than 100,000 records or 64 MiB then raises
@@ -901,7 +901,7 @@ class Client(Traceable):
         start, end = resolve_range(start, end, prefix)
         check_int("from_revision", from_revision)
         if not puts and not deletes:
-            raise ValueError("a watch needs puts, deletes, or both")
+            raise ValueError("a watch must include puts, deletes, or both")
         limits.check_watch(start, end, from_revision, model.WATCH_WINDOW_BYTES_MAX)
         if fingerprint is not None:
             revision, checksum = fingerprint
@@ -955,7 +955,7 @@ class Client(Traceable):
 
         `body` may run several times, up to `attempts`, so it must have no side effects outside `txn`. If it raises an
         exception, nothing is written. In `body`, this client's `put`, `add`, `append`, `delete`, `delete_prefix` and
-        `run_transaction` raise `RuntimeError`, also through a collection or a queue.
+        `run_transaction` raise `RuntimeError`, even when called through a collection or queue.
 
         After a conflict, the transaction waits for a write intent, which clients get in FIFO order. While it holds the
         intent, other writes to the keys that it read block for up to 2 seconds. `timeout` applies to this wait, to
@@ -1073,8 +1073,8 @@ class Client(Traceable):
     ) -> tuple[Member, ...]:
         """Add a node as a learner (a non-voting member), as `kvstore join` does. Returns all members.
 
-        Raises `Refused` with the code `invalid_request` if a name, id or address is malformed, or if another member uses
-        the address.
+        Raises `Refused` with the code `invalid_request` if a name, id or address is malformed, or if another member
+        already uses the address.
         """
         return await self._admin(
             lambda id: codec.MemberAdd(id, cluster_id, name, peer_address, client_address, node_id), timeout
@@ -1138,8 +1138,8 @@ class Client(Traceable):
 
         The name `anybody` applies to clients that present no key, and has no secret.
 
-        Pass your own `secret` for the first key. It locks this client out, so a lost response raises `OutcomeUnknown`,
-        and only connecting with that secret shows whether the key exists.
+        Pass your own `secret` for the first key. Creating that key locks this client out, so if the response is lost
+        (`OutcomeUnknown`), connecting with the secret is the only way to find out whether the key exists.
 
         Raises `Refused` with the code `access_key_exists`, `admin_key_needed` or `too_many_access_keys`.
         """

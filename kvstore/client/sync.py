@@ -517,7 +517,7 @@ class SyncClient(Traceable):
                 try:
                     with txn, transaction_scope(thread.client, attempt):
                         result = body(txn)
-                        # If the body has used the transaction, it has run, and a generator is just its result.
+                        # A body that used the transaction has evidently run, so it may legitimately return a generator.
                         if not (inspect.isgenerator(result) and attempt._is_used()):
                             check_callback_result("body", result)
                         return result

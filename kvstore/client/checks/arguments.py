@@ -66,7 +66,7 @@ def check_callback(name: str, callback: object, *, awaited: bool = False) -> Non
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{name} is a generator function, so it would never run: remove `yield`")
         if inspect.iscoroutinefunction(function) and not awaited:
-            raise TypeError(f"{name} is never awaited: write `def`, not `async def`")
+            raise TypeError(f"{name} is never awaited: use `def`, not `async def`")
 
 
 def check_callback_result(name: str, result: object, *, awaited: bool = False) -> None:
@@ -74,12 +74,10 @@ def check_callback_result(name: str, result: object, *, awaited: bool = False) -
     if inspect.isasyncgen(result) or inspect.isgenerator(result):
         raise TypeError(f"{name} returned a generator, which would never run: remove `yield`")
     if awaited and not inspect.isawaitable(result):
-        raise TypeError(f"{name} must be awaitable with an asyncio client: write `async def`, not `def`")
+        raise TypeError(f"{name} must be awaitable with an asyncio client: use `async def`, not `def`")
     if not awaited and inspect.iscoroutine(result):
         result.close()
-        raise TypeError(
-            f"{name} returned a coroutine, which would never run: await it, or write `def`, not `async def`"
-        )
+        raise TypeError(f"{name} returned a coroutine, which would never run: await it, or use `def`, not `async def`")
 
 
 def validate_timeout(timeout: float) -> float:

@@ -136,8 +136,8 @@ class ValueCodec(Generic[T]):
             path := _find_dropped_field(_UNTYPED_DECODER.decode(record.value), _UNTYPED_DECODER.decode(reencoded))
         ):
             raise RecordMismatch(
-                f"the record {show_key(record.key)} has the field `${_truncate(path)}`, which the type {self.name} would "
-                "lose; add the field to the type, or delete the record before the put",
+                f"the record {show_key(record.key)} has the field `${_truncate(path)}`, which the type {self.name} "
+                "would lose; add the field to the type, or delete the record before overwriting it",
                 key=record.key,
             )
 

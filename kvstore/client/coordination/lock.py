@@ -116,7 +116,7 @@ class Lock(AsyncOnlyContext):
         self.key = b""
         """The key of this holder."""
         self.token = 0
-        """The fencing token: a number that is greater than that of every earlier holder. 0 if the lock is not held."""
+        """The fencing token, which increases with each holder. 0 if the lock is not held."""
 
     @property
     def valid_for_s(self) -> float:
@@ -133,9 +133,9 @@ class Lock(AsyncOnlyContext):
 
     @property
     def held(self) -> Compare:
-        """A condition for `txn(compare=[lock.held], ...)`. It holds exactly as long as this holder has the lock.
+        """A condition for `txn(compare=[lock.held], ...)` that is true only while this client owns the lock.
 
-        Raises `Refused` with the code `lock_not_held` if you use it outside the block.
+        Raises `Refused` with the code `lock_not_held` if used outside the block.
         """
         if not self.token:
             raise Refused("this lock is not held", code="lock_not_held")
@@ -279,7 +279,10 @@ class _Waiter:
         """Return the timeout for the next call."""
         remaining_s = self._deadline - self._loop.time()
         if remaining_s <= 0.0:
-            message = f"another client holds this lock or is next in line; gave up after {self._wait_s:g} s{self._error_detail}"
+            message = (
+                f"another client holds this lock or is next in line; gave up after {self._wait_s:g} "
+                f"s{self._error_detail}"
+            )
             raise Unavailable(message, code="lock_held")
         if self._lease is not None:
             remaining_s = min(remaining_s, self._lease.valid_for_s)
@@ -311,7 +314,7 @@ class Election:
         """Wait for earlier candidates to leave, and lead while a block runs. See `Client.lock` for the arguments.
 
             async with kv.election("billing").campaign(b"host-1") as lead:
-                await run_the_billing()
+                await run_billing()
 
         `value` is what other clients see as the leader.
         """

@@ -12,7 +12,7 @@ Applications use `Client.queue` (`typed.py`). It is built on a low-level queue, 
     await Worker(kv, emails, {"welcome": welcome}).run()
 
 - A job is enqueued in the same transaction as the change that triggers it, so either both commit or neither does.
-- A job is deleted in the same transaction as its results, so those are written exactly once despite crashes.
+- A job is deleted by the transaction that writes its results, so they apply exactly once despite crashes.
 - Delivery is at least once, so external calls must be idempotent. After a crash, a handler may run again with the same
   `attempt`, and a worker that has lost its lease may still be running.
 - Jobs with the same kind and subject never run concurrently on workers with valid leases. Order is not guaranteed.

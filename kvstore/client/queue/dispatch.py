@@ -102,9 +102,7 @@ class Dispatcher:
         self._page_size = min(_PAGE_JOBS_MAX, max(1, concurrency // 4))
         self._read_threshold = concurrency - self._page_size
         self._used_slots = dict.fromkeys((_OTHER_KINDS, *(kind.encode() for kind in kinds)), 0)  # running or waiting
-        self._ended_during_read: set[tuple[bytes, int]] | None = (
-            None  # (key, revision) of jobs ended during the current read
-        )
+        self._ended_during_read: set[tuple[bytes, int]] | None = None  # (key, revision)
         self._wakeup = asyncio.Event()
         self.partitions: dict[int, Partition] = {}
         self.gate = Gate()
@@ -174,7 +172,7 @@ class Dispatcher:
             await asyncio.wait(tasks)
 
     def stop(self) -> None:
-        """Stop starting attempts. Call this before `group` cancels its tasks, as handlers may swallow cancellation."""
+        """Prevent new attempts. Call this before `group` cancels its tasks, as handlers may swallow cancellation."""
         for partition in self.partitions.values():
             self._mark_cancelled(partition)
 
@@ -294,7 +292,7 @@ class Dispatcher:
         lane.task = self._group.create_task(self._run_lane(partition, kind, position[2], lane))
 
     def _is_due(self, record: Record, due_in_ms: int) -> bool:
-        """Return whether a job is due. A job enqueued without a delay is, even if the producer's clock is ahead."""
+        """Return whether a job is due, treating undelayed jobs as due even if the producer's clock is ahead."""
         if due_in_ms <= 0:
             return True
         job = self._queue.read(record) if due_in_ms < _LOOKAHEAD_MAX_MS else None

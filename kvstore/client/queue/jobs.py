@@ -122,7 +122,7 @@ class Queue:
     - `parked`: a custom prefix for the dead letters. Queues with different kinds of jobs can share one.
     - `clock_ms`: returns the time in milliseconds since 1970.
 
-    Raises `ValueError` unless there are 1 to 100 partitions and at least one attempt, or if a delay is negative.
+    Raises `ValueError` if `partitions` is not between 1 and 100, `attempts_max` is below 1, or a delay is negative.
     """
 
     def __init__(

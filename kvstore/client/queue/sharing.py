@@ -50,7 +50,7 @@ class Member:
         self._wakeup = asyncio.Event()
         self._unreleased: list[Marks] = []  # closed partitions that we may still own in the store
         self._is_stopping = False
-        self._failures = 0  # relapses since the worker was last stable
+        self._failures = 0  # recent unhealthy periods, for backoff
         self._retry_at_s = 0.0  # on the loop's clock
         self._lease = self._share = 0
         self._all_unavailable = False
@@ -77,7 +77,7 @@ class Member:
         self._published_state = value
 
     def stop(self) -> None:
-        """Stop starting jobs. `shed_loop` returns once none are running."""
+        """Start draining. `shed_loop` returns once no jobs are running."""
         self._is_stopping = True
         self._dispatcher.shed(0, is_leaving=True)
         self._wakeup.set()
@@ -107,7 +107,6 @@ class Member:
     # --- claiming partitions ------------------------------------------------------------------------------------------
 
     def set_dispatcher(self, dispatcher: Dispatcher) -> None:
-        """Set the dispatcher of the current lease."""
         self._dispatcher = dispatcher
 
     async def balance_loop(self) -> None:

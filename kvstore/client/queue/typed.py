@@ -179,9 +179,9 @@ class TypedQueue(Generic[T]):
     async def put(self, value: T, *, delay_s: float = 0.0) -> str:
         """Add a job that is due after `delay_s` seconds, and return its id.
 
-        Raises `TypeError` if the value does not match the type of the queue. Raises `ValueError` if it is not valid JSON,
-        if it takes more than 1,008 KiB, or if the delay is negative. After `OutcomeUnknown` the job may exist, so a
-        retry may add a duplicate.
+        Raises `TypeError` if the value does not match the queue's type. Raises `ValueError` if it cannot be represented
+        as JSON or exceeds 1,008 KiB, or if the delay is negative. After `OutcomeUnknown` the job may exist, so a retry
+        may add a duplicate.
         """
         id, put = self._layout.new_job(value, delay_s)
         try:
@@ -204,7 +204,7 @@ class TypedQueue(Generic[T]):
         """Add a job with an id of your choice. Return False, and change nothing, if the id is in use.
 
         An id has 1 to 200 characters. It is in use while its job is waiting, running or a dead letter, and can be
-        reused afterwards. Raises like `put` and `Client.run_transaction`.
+        reused afterwards. Raises the same errors as `put` and `Client.run_transaction`.
         """
         return await self._store.run_transaction(lambda txn: self.within(txn).put_if_absent(id, value, delay_s=delay_s))
 

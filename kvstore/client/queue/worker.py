@@ -99,8 +99,8 @@ class Worker:
     UNKNOWN_KIND: Final = "unknown_kind"
     UNREADABLE: Final = jobs.UNREADABLE
 
-    # If True, always mark the backlog of a newly claimed partition. This costs a write per job, but identifies the
-    # culprit one crash sooner.
+    # If True, always mark the backlog of a newly claimed partition (see `suspects.py`). This costs a write per job, but
+    # a job that crashes workers is identified one crash sooner.
     _assumes_crash = False
 
     def __init__(

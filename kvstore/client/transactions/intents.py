@@ -204,8 +204,8 @@ class RetryState:
     async def _conflict_error(self, reason: str) -> Conflict:
         assert self._failed_commit is not None
         return Conflict(
-            f"this transaction wrote nothing, because {reason}: try again later, allow more time or attempts, or change "
-            "the key with `add`, which never conflicts",
+            f"this transaction wrote nothing, because {reason}: try again later, allow more time or attempts, or "
+            "change the key with `add`, which never conflicts",
             key=await find_changed_key(self._client, self._failed_commit.compare, self._timeout),
         )
 

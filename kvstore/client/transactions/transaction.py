@@ -1,5 +1,4 @@
-"""Optimistic transactions: read from an MVCC snapshot, buffer the writes, and commit one `Txn` that validates the
-reads.
+"""Optimistic transactions: read from an MVCC snapshot, buffer the writes, and validate the reads on commit.
 
 - The first read is linearizable, and fixes the snapshot revision R for all later reads.
 - Reads see the transaction's own writes, except appends, whose keys are assigned on commit.

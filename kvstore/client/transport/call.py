@@ -5,13 +5,13 @@ Each transmission of the request is an *attempt*, whose result determines the ne
 | result of the attempt | applied? | next step |
 |---|---|---|
 | a result or a rejection | as reported | complete the call |
-| `not_leader`, `overloaded`, `record_storage_failure`, `shutting_down` … | no | retry |
+| `not_leader`, `overloaded`, `storage_failed`, `shutting_down` … | no | retry |
 | `outcome_unknown`, or a lost connection | unknown | retry. The session makes this idempotent for writes |
 | `session_expired` | no | retry in a new session, unless an earlier attempt's outcome is unknown |
 
 A write keeps its session and sequence number across attempts, so the store applies it at most once. At the deadline, a
 write raises `OutcomeUnknown` if any attempt may have taken effect. All other calls raise `Unavailable`, with the last
-error code (`record_storage_failure`, `no_leader` …) reported to the call, to the call opening its session, or to the pool. The
+error code (`storage_failed`, `no_leader` …) reported to the call, to the call opening its session, or to the pool. The
 code is `timeout` if there is none, or if a newer attempt is in flight.
 
 A call uses a single future and no task. Attempts, backoff and the deadline are driven by callbacks.
@@ -270,7 +270,7 @@ class ReadCall(Call):
         self._request = request
         self._level = level
         self._min_revision = min_revision
-        self._failed_links: tuple[Link, ...] = ()  # nodes that returned `record_storage_failure` for this read
+        self._failed_links: tuple[Link, ...] = ()  # nodes that returned `storage_failed` for this read
 
     def choose(self, pool: Pool) -> Link | None:
         if self.address:

@@ -150,8 +150,7 @@ class Link:
         self.rejection: KvError | None = None
         self.last_error = ""
         self.no_leader_reason: Reason | None = None
-        """Why this node's latest status shows no usable leader, which includes disk failures. None if it shows one, or
-        if there is no status yet."""
+        """Set if this node's latest status reports a disk failure or no leader."""
         self.probing = False
         self.relays = False
         """True if this node is connected and can forward requests to the leader."""
@@ -386,7 +385,7 @@ class Pool:
         return self._any_relay() if link.seen_in_cluster and not link.opens_soon(now) else None
 
     def choose_avoiding(self, failed: tuple[Link, ...]) -> Link | None:
-        """Start opening all links, and return a ready one, preferring those not in `report_failure`."""
+        """Start opening all links, and return a ready one, preferring those not in `failed`."""
         for link in tuple(self._links.values()):
             link.open(self.loop.time())
         others = [link for link in self._links.values() if link.state is LinkState.READY and link not in failed]
@@ -570,7 +569,7 @@ class Pool:
     def _redial_if_leaderless(self, link: Link) -> None:
         may_be_load_balancer = len(self._advertised) > 1 and link.address not in self._advertised
         if may_be_load_balancer and self.loop.time() - link.leaderless_since > REDIAL_AFTER_S:
-            link.close("reconnecting in case this address balances to a node that knows the leader")
+            link.close("the node has no leader; reconnecting in case this address is a load balancer")
 
     def _apply_leader_hint(self, address: str) -> None:
         """Follow a second-hand report that the leader is at `address`, unless the current leader's link works."""

@@ -75,9 +75,7 @@ class Session:
 
     def acknowledge(self, seq: int) -> None:
         """Mark a sequence number as ended, and advance `acked_below`. Amortised O(1)."""
-        assert self.acked_below <= seq < self.next_seq, (
-            "a sequence number must be allocated, and acknowledged only once"
-        )
+        assert self.acked_below <= seq < self.next_seq, "unknown or already acknowledged sequence number"
         if seq != self.acked_below:
             self._acked_out_of_order.add(seq)
             return

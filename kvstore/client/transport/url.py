@@ -40,7 +40,7 @@ _PARAMETERS = frozenset({"ca", "certificate", "key", "server_name", "cluster_fil
 class Credentials(Struct, frozen=True):
     """An access key's name and secret.
 
-    `loopback_only` keeps the secret on this machine when connections are unencrypted. If the secret comes from a file,
+    `stays_here` keeps the secret on this machine when connections are unencrypted. If the secret comes from a file,
     `file` tracks its current contents.
     """
 
@@ -150,8 +150,8 @@ def _parse_credentials(userinfo: str, secret_file: str, allow_remote: bool) -> C
     if colon and any(secret and secret in argument for argument in sys.argv):
         raise ValueError(
             "the access key's secret is on the command line, where every user of this machine can read it: put the "
-            f"URL in the environment variable {URL_VARIABLES[0]}, or the secret in a file (?secret_file=PATH). If it may "
-            "have been exposed, replace it with `kvstore access rotate`"
+            f"URL in the environment variable {URL_VARIABLES[0]}, or the secret in a file (?secret_file=PATH). If it "
+            "may have been exposed, replace it with `kvstore access rotate`"
         )
     check_secret(secret)
 
