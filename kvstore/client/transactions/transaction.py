@@ -146,11 +146,11 @@ class Transaction(AsyncOnlyContext):
         if isinstance(write, Delete):
             return fallback
         if isinstance(write, Put):
-            return _apply_put(write, self._cached_record(key))
+            return _record_after_put(write, self._cached_record(key))
         base = await self._read_key(key)
         write = self._writes.get(key)
         if isinstance(write, Add):
-            return _apply_add(write, base)
+            return _record_after_add(write, base)
         return fallback if base is None else base
 
     async def get_many(self, keys: Iterable[Key]) -> list[Record | None]:
@@ -247,7 +247,7 @@ class Transaction(AsyncOnlyContext):
             if isinstance(previous, Add):
                 operation = combine(previous, operation)
             if self._is_cached(key):
-                _apply_add(operation, self._cached_record(key))
+                _record_after_add(operation, self._cached_record(key))
             self._write(operation)
 
     def append(self, prefix: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
@@ -404,11 +404,11 @@ class Transaction(AsyncOnlyContext):
             if isinstance(write, Delete):
                 by_key.pop(key, None)
             elif isinstance(write, Put):
-                by_key[key] = _apply_put(write, by_key.get(key))
+                by_key[key] = _record_after_put(write, by_key.get(key))
             else:
                 old = by_key.get(key)
                 # With `keys_only`, the value was not read and the sum is not needed.
-                by_key[key] = old if old is not None and keys_only else _apply_add(write, old)
+                by_key[key] = old if old is not None and keys_only else _record_after_add(write, old)
         return [by_key[key] for key in sorted(by_key, reverse=reverse)]
 
 
@@ -438,11 +438,11 @@ def check_not_in_transaction(client: object) -> None:
         )
 
 
-def _apply_put(write: Put, old: Record | None) -> Record:
+def _record_after_put(write: Put, old: Record | None) -> Record:
     return replace(old or Record(write.key, b"", 0, 0, 0), value=write.value, lease=write.lease)
 
 
-def _apply_add(write: Add, old: Record | None) -> Record:
+def _record_after_add(write: Add, old: Record | None) -> Record:
     return replace(old or Record(write.key, b"", 0, 0, 0), value=_encode_sum(write, old.value if old else None))
 
 
