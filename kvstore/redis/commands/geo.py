@@ -30,7 +30,7 @@ _EXCLUSIVE_OPTIONS = ({b"FROMMEMBER", b"FROMLONLAT"}, {b"BYRADIUS", b"BYBOX"})
 _STEPS_PER_RANGE = 5
 
 
-# --- coordinates, in degrees ---
+# --- coordinates, in degrees ------------------------------------------------------------------------------------------
 # A geohash interleaves the bits of longitude and latitude, so each map cell is a contiguous range of geohashes.
 #
 # The trigonometric functions in `math` may round differently across machines, which would make replicas diverge. This

@@ -194,7 +194,7 @@ def zscan(db: Database, args: Args) -> Reply:
     return [cursor, [part for member in matches for part in (member, format_float(unpack(scores[member])))]]
 
 
-# --- ranges: by rank, by score or lexicographic ---
+# --- ranges: by rank, by score or lexicographic -----------------------------------------------------------------------
 # Redis leaves lexicographic ranges unspecified unless all scores are equal. Here they work for any scores.
 
 _Bounds = tuple[bytes, bytes]
@@ -441,7 +441,7 @@ def zremrangebylex(db: Database, args: Args) -> Reply:
     return len(members)
 
 
-# --- popping ---
+# --- popping ----------------------------------------------------------------------------------------------------------
 # Blocking commands return null instead of blocking, and the gateway retries them when one of their keys changes.
 
 
@@ -520,7 +520,7 @@ def bzmpop(db: Database, args: Args) -> Reply:
     return _multi_pop(db, args[1:], args[0])
 
 
-# --- union, intersection and difference ---
+# --- union, intersection and difference -------------------------------------------------------------------------------
 # Members of plain sets have a score of 1. Floating-point sums depend on the order of addition, so smaller sets are
 # added first, as in Redis.
 

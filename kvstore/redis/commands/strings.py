@@ -270,7 +270,7 @@ def incrbyfloat(db: Database, args: Args) -> Reply:
     return total
 
 
-# --- LCS: the longest common subsequence of two strings ---
+# --- LCS: the longest common subsequence of two strings ---------------------------------------------------------------
 # Each row of the usual dynamic programming table is stored as one integer, with a 0 bit wherever the length increases.
 # See Heikki Hyyrö, "Bit-parallel LCS-length computation revisited" (2004).
 

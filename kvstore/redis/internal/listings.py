@@ -35,7 +35,7 @@ class Listings:
     def __bool__(self) -> bool:
         return bool(self._starts)
 
-    def note(self, database: int, args: Args, reply: Any) -> None:
+    def record(self, database: int, args: Args, reply: Any) -> None:
         """Record the range that a successful listing command covered. SCAN cursors must be in their internal form."""
         name, start, end, pattern = args[0].upper(), b"", b"", b"*"
         if name == b"KEYS":

@@ -349,13 +349,13 @@ class _BlockView:
     __slots__ = (
         "_before",
         "_ids",
-        "_order",
         "_revision",
-        "_shared",
+        "_sorted_keys",
+        "_states",
         "_view",
         "_writes",
-        "has_wide_limits",
-        "is_past",
+        "has_relaxed_limits",
+        "is_historical",
         "work",
     )
 

@@ -134,7 +134,17 @@ def new_index_header(end: bytes, count: int) -> IndexHeader:
 class CountIndex:
     """A table's index, loaded for one request. `prefix` is the prefix of the table's record keys."""
 
-    __slots__ = ("_changed", "_changes", "_large", "_last_number", "_nodes", "_noted", "_prefix", "_view", "end")
+    __slots__ = (
+        "_change_count",
+        "_dirty_nodes",
+        "_last_number",
+        "_nodes",
+        "_oversized",
+        "_pending",
+        "_prefix",
+        "_view",
+        "end",
+    )
 
     def __init__(self, view: View, prefix: bytes, header: IndexHeader) -> None:
         self._view = view

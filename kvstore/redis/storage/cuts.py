@@ -90,7 +90,7 @@ class Cuts:
     `prefix` and `garbage_prefix` are the key prefixes of the table's member records and `Garbage` records.
     """
 
-    __slots__ = ("_garbage_prefix", "_is_tidy", "_prefix", "_view", "parts")
+    __slots__ = ("_garbage_prefix", "_is_compacted", "_prefix", "_view", "parts")
 
     def __init__(self, view: View, prefix: bytes, garbage_prefix: bytes, parts: Parts | None) -> None:
         self._view = view

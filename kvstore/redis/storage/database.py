@@ -110,11 +110,11 @@ class Key:
     """A key of any type. Strings use `value`, and all other types use `table`."""
 
     __slots__ = (
-        "counted_bytes",
+        "charged_bytes",
         "deadline_ms",
         "info",
         "is_changed",
-        "is_deadline_sure",
+        "is_deadline_fixed",
         "is_new",
         "is_stored",
         "kind",
@@ -182,16 +182,14 @@ class SharedState:
     """
 
     __slots__ = (
-        "_chance",
         "_databases",
         "_events",
-        "allowance",
+        "_rng",
         "committed_ms",
         "count_keys",
+        "is_time_certain",
         "is_time_logged",
-        "is_time_sure",
         "leapt_ms",
-        "lives_from_ms",
         "messages",
         "now_ms",
         "read_changes",
@@ -199,6 +197,8 @@ class SharedState:
         "root",
         "seed",
         "selected",
+        "split_budget",
+        "ttl_base_ms",
         "view",
         "writes",
     )
@@ -567,17 +567,6 @@ class Database:
             self.notify("n", "new", name)
 
 
-class _Timed(Struct, array_like=True, gc=False):
-    """The beginning of `KeyRecord`, with a body that is skipped."""
-
-    kind: int
-    body: msgspec.Raw
-    deadline_ms: int = 0
-
-
-_decode_timed = msgspec.msgpack.Decoder(_Timed).decode
-
-
 def effective_deadline(stored: KeyRecord, leapt_ms: int) -> int:
     """Return a record's deadline in ms, shifted by the leaps since it was written. `leapt_ms` is the current total."""
     if not stored.deadline_ms or stored.leapt_ms is None or leapt_ms <= stored.leapt_ms:
@@ -587,7 +576,7 @@ def effective_deadline(stored: KeyRecord, leapt_ms: int) -> int:
 
 def earliest_deadline(record: bytes) -> int:
     """Return the deadline of an encoded record in ms, ignoring leaps, or 0 if it never expires."""
-    return _decode_timed(record).deadline_ms
+    return _decode_head(record).deadline_ms
 
 
 def key_too_long() -> CommandError:

@@ -60,7 +60,7 @@ class IdMapState(Struct, array_like=True, gc=False):
 class IdMap:
     """An ordered map of ids to values, stored under a prefix in a table. The caller must persist `state`."""
 
-    __slots__ = ("_prefix", "_table", "front")
+    __slots__ = ("_prefix", "_table", "state")
 
     def __init__(self, table: Table, prefix: bytes, state: IdMapState) -> None:
         self._table = table

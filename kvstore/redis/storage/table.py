@@ -78,10 +78,10 @@ class Table:
     """An ordered map of `count` members. Any put or deletion sets `is_changed`."""
 
     __slots__ = (
-        "_counts",
         "_cuts",
         "_deleted",
         "_id",
+        "_index",
         "_low",
         "_members",
         "_prefix",

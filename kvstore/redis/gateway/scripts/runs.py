@@ -421,7 +421,7 @@ class _Runner:
         else:
             reply = CommandError(UNKNOWN_CURSOR)
         if name in LISTING_COMMANDS and not isinstance(reply, CommandError):
-            self._listings.note(database, args, reply)
+            self._listings.record(database, args, reply)
         if name in CURSOR_INDEXES and isinstance(reply, list):
             reply[0] = self._send_query(Query("number", [reply[0]]))
         if isinstance(reply, (list, tuple, dict)):

@@ -71,7 +71,7 @@ def test_keys_are_only_read_if_the_state_was_written_without_counts() -> None:
     with mock.patch.object(layout, "decode_position", lambda packed: replace(decode(packed), command_counts=None)):
         node.restart()
     node.run(block("SET c 1"))
-    with mock.patch("kvstore.redis.node.counts.after", side_effect=AssertionError):
+    with mock.patch("kvstore.redis.node.counts.apply_changes", side_effect=AssertionError):
         node.restart()
     with mock.patch.object(Records, "scan", side_effect=AssertionError):
         assert counts_of(node)[1] == [[0, 3, 1]]
@@ -126,7 +126,7 @@ async def test_an_access_key_with_few_rights_sees_only_its_own_statistics(tmp_pa
         await other.set("a", 1)
         opened.connections.by_id[await redis.client_id()].admit(Store(store, ROOT, Random(1), "shop"), "shop")
         await redis.get("a")
-        with mock.patch("kvstore.redis.node.counts.shown", return_value=b"*2\r\n$-1\r\n*0\r\n"):
+        with mock.patch("kvstore.redis.node.counts.statistics_reply", return_value=b"*2\r\n$-1\r\n*0\r\n"):
             info = await redis.info("all")
         assert [name for name in info if name.startswith(("cmdstat", "db", "used", "pubsub"))] == ["cmdstat_get"]
         assert info["connected_clients"] == info["total_commands_processed"] == info["total_connections_received"] == 1

@@ -18,13 +18,15 @@ mutant = catalogue.mutant
 @mutant("X18a", aim="scripts")
 def watched_keys_may_change(patches: Patches) -> None:
     """A transaction or a script takes effect although a key that it has read was changed meanwhile."""
-    patches.rewrite(commands, "_are_unchanged", ("if database.revision(one.key) != max(0, one.revision):", "if False:"))
+    patches.rewrite(
+        commands, "_are_unchanged", ("if database.revision(watch.key) != max(0, watch.revision):", "if False:")
+    )
 
 
 @mutant("X18b", aim="scripts")
 def watched_keys_may_come_and_go(patches: Patches) -> None:
     """A transaction takes effect although a key that was missing at its WATCH has been there meanwhile."""
-    patches.rewrite(commands, "_are_unchanged", ("if one.revision < 0 and", "if False and"))
+    patches.rewrite(commands, "_are_unchanged", ("if watch.revision < 0 and", "if False and"))
 
 
 @mutant("X18c", aim="scripts")
@@ -84,13 +86,13 @@ def one_clock_makes_redis_time_sure(patches: Patches) -> None:
 @mutant("X18l", aim="scripts")
 def effects_ignore_what_was_read(patches: Patches) -> None:
     """The effects of scripts are written although a record that they have read was changed meanwhile."""
-    patches.rewrite(commands, "_write_effects", ("write_if(found.read,", "write_if({},"))
+    patches.rewrite(commands, "_write_effects", ("write_if(script_effects.read,", "write_if({},"))
 
 
 @mutant("X18m", aim="calm locks")
 def effects_may_come_late(patches: Patches) -> None:
     """The effects of scripts are written although a key that they have read has expired meanwhile."""
-    patches.rewrite(commands, "_write_effects", (" < found.until_ms", ""))
+    patches.rewrite(commands, "_write_effects", (" < script_effects.until_ms", ""))
 
 
 @mutant("X18n", aim="scripts")
