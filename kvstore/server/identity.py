@@ -92,9 +92,9 @@ class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def expected_checksum(self) -> str:
         optional_fields = (self.ancestors, self.founders, self.first_members)
-        covered = f"{self.format} {self.name} {self.cluster_id}".encode() + msgspec.json.encode(optional_fields) * any(
-            optional_fields
-        )
+        covered = f"{self.format} {self.name} {self.cluster_id}".encode()
+        if any(optional_fields):
+            covered += msgspec.json.encode(optional_fields)
         return f"{google_crc32c.value(covered):08x}"
 
     @property
@@ -132,9 +132,7 @@ def read_meta(files: Files, path: str) -> Meta:
             raise StartupError(
                 f"{meta_path} cannot be read ({error}): free some {resource}, then start again"
             ) from error
-        retry = "Start the node again, and continue with the following only if the error persists. " * is_io_error(
-            str(error)
-        )
+        retry = "Start the node again. If the error persists: " if is_io_error(str(error)) else ""
         raise StartupError(
             f"{meta_path} cannot be read ({error}). {retry}Replace this node (`kvstore leave`, then `kvstore join` "
             "with a new directory). If the intact nodes do not form a majority, move the file away and run `kvstore "

@@ -301,9 +301,7 @@ class ServerNode:
         except StartupError as error:
             if not is_io_error(damage):
                 raise
-            advice = (
-                f"Start the node again, and continue with the following only if the error persists: {error.message}"
-            )
+            advice = f"Start the node again. If the error persists: {error.message}"
             raise StartupError(f"the disk cannot be read ({damage}). {advice}") from error
         try:
             if env.tls is not None and not self._started:
@@ -464,7 +462,7 @@ class ServerNode:
             storage_error=status.storage_error,
             version=self.options.version,
             digest=machine.digest() if digest else "",
-            alarms=(QUOTA,) * self._quota.exceeded + status.alarms + machine.backups.alarms(now_ms),
+            alarms=((QUOTA,) if self._quota.exceeded else ()) + status.alarms + machine.backups.alarms(now_ms),
             size_bytes=machine.size_bytes,
             cluster_version=machine.version,
             node_id=raft.node_id,
@@ -478,7 +476,7 @@ class ServerNode:
 
     def damage_alarms(self) -> tuple[str, ...]:
         """Return the alarms to report while the node is awaiting repair and `status` is unavailable."""
-        return (f"{STATE_DAMAGED}:{self.options.name}",) * (self.repair is not None)
+        return (f"{STATE_DAMAGED}:{self.options.name}",) if self.repair is not None else ()
 
     def _send_status(self, frame: codec.StatusRequest, reply: Reply, actor: int) -> None:
         """Respond with the status, which clients need to find the leader. Only admins see peer addresses and ids."""

@@ -63,7 +63,10 @@ class Recovery:
     def start(self, *, immediately: bool = False) -> None:
         """Start probing. With `immediately`, make the first attempt without waiting or probing."""
         self._wait_s = min(2 * self._wait_s, PROBE_MAX_S) if self.recovered_recently else PROBE_S
-        self._on_probe_done(None, None) if immediately else self._schedule_probe()
+        if immediately:
+            self._on_probe_done(None, None)
+        else:
+            self._schedule_probe()
 
     async def stop(self) -> None:
         """Stop probing, and wait for any reopen in progress."""

@@ -41,9 +41,8 @@ class LongReads:
         self._trial, self._running = Slices(), Slices()
         self._queues: dict[object, deque[Job]] = {}  # by connection; the first queue's first job may be running
         self._job_started = self._is_scheduled = False
-        self._slice_count = self._compacted_error = (
-            0  # the running job's slice count, and the compacted revision at its start
-        )
+        self._slice_count = 0  # slices used by the running job
+        self._compacted_revision = 0  # as of the start of the running job
         self.waiting = 0
 
     def run(self, connection: object, job: Job) -> None:
@@ -74,7 +73,7 @@ class LongReads:
 
     def _mark_started(self) -> None:
         machine = self._machine()
-        self._job_started, self._slice_count, self._compacted_error = True, 0, machine.compacted_revision
+        self._job_started, self._slice_count, self._compacted_revision = True, 0, machine.compacted_revision
         machine.paused_read = self._running
 
     def _schedule(self) -> None:
@@ -85,9 +84,8 @@ class LongReads:
     def _select_queue(self) -> bool:
         """Return whether a slice can run now. Between reads, first move an eligible queue to the front."""
         queues, time = self._queues, self._time
-        if (
-            self._job_started
-        ):  # pausing a running read whenever its key is over its share would make the client time out
+        if self._job_started:
+            # Pausing a running read whenever its key is over its share would make the client time out.
             if not all(time.is_at_limit(queue[0].caller) for queue in queues.values()):
                 return True
             self._is_scheduled = True
@@ -127,7 +125,9 @@ class LongReads:
         if not self._job_started:
             self._mark_started()
             running.start(job.run)
-        elif not running.is_paused or (not job.is_scan and self._machine().compacted_revision != self._compacted_error):
+        elif not running.is_paused or (
+            not job.is_scan and self._machine().compacted_revision != self._compacted_revision
+        ):
             running.cancel()
             job.fail(Unavailable("this read was cancelled by a snapshot or a compaction; try again", code="overloaded"))
         elif not job.is_scan and self._slice_count * work.SLICE_US > 2 * work.WORK_US_MAX:

@@ -143,17 +143,17 @@ class _Watcher:
 
 
 class _Watch:
-    """A watch. All events before `place` have been sent. While the watch is live, `place` may lag."""
+    """A watch. All events before `cursor` have been sent. While the watch is live, `cursor` may lag."""
 
     __slots__ = (
         "_last_revision",
         "_pending",
         "_pending_bytes",
         "credit",
+        "cursor",
         "end",
         "id",
         "mid_revision",
-        "place",
         "prev",
         "serial",
         "start",
@@ -173,7 +173,7 @@ class _Watch:
         self.wants_deletes = frame.deletes
         self.credit = frame.window_bytes
         self.state = _State.BEHIND
-        self.place = make_cursor(first)
+        self.cursor = make_cursor(first)
         self.mid_revision = False  # whether the last revision was only partly sent
         self.serial = serial
         self._last_revision = 0
@@ -191,14 +191,14 @@ class _Watch:
         self._pending_bytes += len(event)
         self.watcher.unsent_bytes += len(event)
         self._last_revision = change.revision
-        self.place = change.after
+        self.cursor = change.after
 
-    def flush(self, place: Cursor) -> None:
-        """Send the pending events, which brings the client up to `place`.
+    def flush(self, cursor: Cursor) -> None:
+        """Send the pending events, which brings the client up to `cursor`.
 
         If a partly sent revision has no more matching events, an empty frame marks it as complete.
         """
-        revision = cursor_revision(place)
+        revision = cursor_revision(cursor)
         more = revision == self._last_revision
         if not self._pending and (more or not self.mid_revision):
             return
@@ -378,7 +378,7 @@ class WatchHub:
             message = f"{WATCHES_MAX} watches are open on this node; use another node"
             reply(self._failure(frame.id, Unavailable(message, code="overloaded")))
         elif not self._usage.allows(WATCHES_MAX, caller):
-            reply(self._failure(frame.id, fair_share_error("the watches of this node")))
+            reply(self._failure(frame.id, fair_share_error("this node's watches")))
         elif can_skip_barrier and (frame.fingerprint or (0,))[0] <= self._revision:
             self._open_now(frame, reply, connection)
         else:
@@ -509,7 +509,7 @@ class WatchHub:
 
     def _send_missed(self, watch: _Watch) -> None:
         """Catch a watch up, directly from its single record if possible, and otherwise from history."""
-        first, missed = cursor_revision(watch.place), None
+        first, missed = cursor_revision(watch.cursor), None
         can_use_record = watch.end is None and not watch.mid_revision and first <= self._revision
         if can_use_record and watch.has_room and watch.watcher.account not in self._time.waiting:
             pace(_WATCH_US)
@@ -617,13 +617,13 @@ class WatchHub:
     def _mark_all_behind(self, first: int, newest: int) -> None:
         """Make the live watches read revisions `first` to `newest` from history."""
         for watch in self._all_watches():
-            if watch.state is _State.LIVE and cursor_revision(watch.place) <= newest:
+            if watch.state is _State.LIVE and cursor_revision(watch.cursor) <= newest:
                 self._mark_behind(watch, first)
 
     def _mark_behind(self, watch: _Watch, first: int) -> None:
         """Make a watch read from history, starting at revision `first` or its own position, whichever is later."""
-        watch.place = max(watch.place, make_cursor(first))
-        watch.flush(watch.place)
+        watch.cursor = max(watch.cursor, make_cursor(first))
+        watch.flush(watch.cursor)
         watch.state = _State.BEHIND
         self._behind[watch] = None
         self._schedule()
@@ -640,26 +640,26 @@ class WatchHub:
         encode = machine.event
         matching = self._index.matching
         touched: dict[_Watch, None] = {}
-        place, time = first, self._time
+        cursor, time = first, self._time
         started_at, throttled, matched_accounts = time.now(), time.waiting, list[int]()
         for change in changes:
             if isinstance(change, LargeRevision):
                 self._defer_large_revision(change)
-                place = make_cursor(change.revision + 1)
+                cursor = make_cursor(change.revision + 1)
                 continue
-            change_place, place = change.place, change.after
+            change_cursor, cursor = change.place, change.after
             encoded: dict[bool, bytes] = {}
             for watch in matching(change.key):
                 pace(2)
                 matched_accounts.append(account := watch.watcher.account)
-                if account in throttled and watch.state is state and watch.place >= first:
-                    self._pause_watch(watch, max(watch.place, change_place))
-                if watch.state is not state or not first <= watch.place <= change_place:
+                if account in throttled and watch.state is state and watch.cursor >= first:
+                    self._pause_watch(watch, max(watch.cursor, change_cursor))
+                if watch.state is not state or not first <= watch.cursor <= change_cursor:
                     continue
                 if not (watch.wants_deletes if change.deleted else watch.wants_puts):
                     continue
                 if not watch.has_room or (state is _State.BEHIND and change.revision <= machine.compacted_revision):
-                    self._pause_watch(watch, change_place)
+                    self._pause_watch(watch, change_cursor)
                     continue
                 event = encoded.get(watch.prev)
                 if event is None:
@@ -667,33 +667,33 @@ class WatchHub:
                 watch.add(change, event)
                 pace(len(event) // _SENT_BYTES_PER_US)
                 touched[watch] = None
-        assert place > first, f"no history from position {first}"
-        place = max(place, end)
+        assert cursor > first, f"no history from position {first}"
+        cursor = max(cursor, end)
         for watch in paced(touched, 5):
             if watch.state is state:
-                watch.flush(place)
+                watch.flush(cursor)
         if matched_accounts and state is _State.LIVE:
             now = time.now()
             for account, count in Counter(matched_accounts).items():
                 time.charge(account, min(now - started_at, STEP_S_MAX) * count / len(matched_accounts), now)
-        return place
+        return cursor
 
     def _defer_large_revision(self, large: LargeRevision) -> None:
         """Make the live watches that match a large revision read it from history. The others skip it."""
         for watch in self._index.matching_any(large.keys):
             pace(2)
-            if watch.state is _State.LIVE and cursor_revision(watch.place) <= large.revision:
+            if watch.state is _State.LIVE and cursor_revision(watch.cursor) <= large.revision:
                 self._mark_behind(watch, large.revision)
 
     # --- flow control -------------------------------------------------------------------------------------------------
 
-    def _pause_watch(self, watch: _Watch, place: Cursor) -> None:
-        """Pause a watch before the event at `place`, and flush its earlier events."""
+    def _pause_watch(self, watch: _Watch, cursor: Cursor) -> None:
+        """Pause a watch before the event at `cursor`, and flush its earlier events."""
         watch.state = _State.PAUSED
-        watch.place = place
+        watch.cursor = cursor
         self._index.remove(watch)
         self._behind.pop(watch, None)
-        watch.flush(place)
+        watch.flush(cursor)
         if watch.credit > 0:
             watch.watcher.queue[watch] = None
             self._wait_for_room(watch.watcher)
@@ -755,23 +755,23 @@ class WatchHub:
         time = self._time
         if time.waiting:
             for watch in paced([other for other in self._behind if other.watcher.account in time.waiting], 2):
-                self._pause_watch(watch, watch.place)
+                self._pause_watch(watch, watch.cursor)
         if not self._behind:
             return
         machine, started_at = self._machine(), time.now()
         watch = next(iter(self._behind))
-        first = watch.place
+        first = watch.cursor
         if cursor_revision(first) <= machine.compacted_revision:
             self._close_compacted()
         elif cursor_revision(first) <= self._revision:
             try:
-                place = self._deliver(self._slice(watch, machine.read_changes(first)), _State.BEHIND, first)
+                cursor = self._deliver(self._slice(watch, machine.read_changes(first)), _State.BEHIND, first)
             except OSError as error:  # the disk failed
                 for other in self._all_watches():
                     if other.state is not _State.LIVE:
                         self._close(other, read_error(error))
                 return
-            self._advance(first, place)
+            self._advance(first, cursor)
         else:
             self._advance(first, first)
         time.charge_step(watch.watcher.account, started_at)
@@ -790,21 +790,21 @@ class WatchHub:
             if change.revision <= self._machine().compacted_revision:  # compacted while we were suspended
                 return
 
-    def _advance(self, first: Cursor, place: Cursor) -> None:
-        """Advance the watches positioned within the slice from `first` to `place`.
+    def _advance(self, first: Cursor, cursor: Cursor) -> None:
+        """Advance the watches positioned within the slice from `first` to `cursor`.
 
         Those that have caught up become live, and the rest move to the back of the queue.
         """
         for watch in paced(tuple(self._behind), 2):
-            if watch.place < first:
+            if watch.cursor < first:
                 continue
-            if watch.place <= place:
-                watch.place = place
+            if watch.cursor <= cursor:
+                watch.cursor = cursor
                 if watch.mid_revision:
-                    watch.flush(place)
+                    watch.flush(cursor)
                 del self._behind[watch]
                 self._behind[watch] = None
-            if cursor_revision(watch.place) > self._revision:
+            if cursor_revision(watch.cursor) > self._revision:
                 watch.state = _State.LIVE
                 del self._behind[watch]
 
@@ -839,7 +839,7 @@ class WatchHub:
     def _close_compacted(self) -> None:
         compacted = self._machine().compacted_revision
         for watch in self._all_watches():
-            next_revision = cursor_revision(watch.place)
+            next_revision = cursor_revision(watch.cursor)
             if watch.state is not _State.LIVE and next_revision <= compacted:
                 self._close(watch, _compacted_error(next_revision, compacted))
 

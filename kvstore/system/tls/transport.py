@@ -231,10 +231,8 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             certificate = verified_certificate(self._tls)
             error = None if certificate is None else check.trust.validation_error(certificate, check.purpose)
         except ValueError as parse_error:
-            certificate, error = (
-                None,
-                Refused(f"the certificate is damaged: {parse_error}", code="certificate_untrusted"),
-            )
+            certificate = None
+            error = Refused(f"the certificate is damaged: {parse_error}", code="certificate_untrusted")
         if error is not None:
             if check.encode_error is not None:
                 self.write(check.encode_error(error))

@@ -96,7 +96,7 @@ def _build_certificate(chain: list[Any], sent: list[Any]) -> Certificate:
         # Our CA adds extra DNS names such as localhost, which must not count as node names.
         frozenset() if purpose != "node" else hosts & {name} if issued_by_own_ca else hosts,
         leaf.from_s,
-        leaf.from_s + BACKDATED_S * issued_by_own_ca,
+        leaf.from_s + (BACKDATED_S if issued_by_own_ca else 0),
         min(cert.until_s for cert, included in zip(fields, [True, *is_sent[1:]], strict=True) if included),
         tuple(cert.key for cert, was_sent in zip(fields, is_sent, strict=True) if not was_sent),
         issued_by_own_ca,
@@ -117,10 +117,8 @@ def parse_authorities(pem: bytes) -> Authorities:
     expiries = {ca: ca.until_s for ca in cas}
     for _ in cas:  # each pass propagates expiries one level down
         by_subject = dict(sorted((ca.subject, expiry) for ca, expiry in expiries.items()))
-        previous, expiries = (
-            expiries,
-            {ca: min(expiry, by_subject.get(ca.issuer, expiry)) for ca, expiry in expiries.items()},
-        )
+        previous = expiries
+        expiries = {ca: min(expiry, by_subject.get(ca.issuer, expiry)) for ca, expiry in expiries.items()}
         if expiries == previous:
             break
     return dict(sorted((ca.key, expiry) for ca, expiry in expiries.items()))

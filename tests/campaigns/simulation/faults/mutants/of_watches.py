@@ -53,7 +53,7 @@ def previous_record_is_from_before_the_batch(patches: Patches) -> None:
 @mutant("X15f")
 def watches_further_behind_get_the_slice(patches: Patches) -> None:
     """A slice of history is delivered to every watch that is behind, also to those that miss earlier changes."""
-    patches.rewrite(WatchHub, "_deliver", ("first <= watch.place <= change_place", "watch.place <= change_place"))
+    patches.rewrite(WatchHub, "_deliver", ("first <= watch.cursor <= change_cursor", "watch.cursor <= change_cursor"))
 
 
 @mutant("X15g")
