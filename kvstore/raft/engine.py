@@ -400,7 +400,7 @@ class Engine:
         """Deliver an acknowledgement, or a rejection with the index to resend from.
 
         An acknowledgement never lowers the next index. pysyncobj allows that, and so keeps resending entries that are
-        in flight (fault 2). Pass `is_news=False` for a replayed acknowledgement, which does not prove liveness.
+        in flight (fault 2). Pass `is_fresh=False` for a replayed acknowledgement, which does not prove liveness.
         """
         core, node = self._core, self._node(peer)
         next_indexes, response_times = core._SyncObj__raftNextIndex, core._SyncObj__lastResponseTime

@@ -1,6 +1,6 @@
 """Validates every Raft message before the engine sees it, and decides how to reply.
 
-pysyncobj trusts every message, which causes the numbered faults in `docs/develop/raft.md`. The guard takes a message
+pysyncobj trusts every message; `docs/develop/raft.md` lists its faults by number. The guard takes a message
 and the current time, and returns actions for the node to run in order. It never modifies the engine or the log.
 
 - **Terms**: acknowledgements from another term are dropped (fault 3).
@@ -206,7 +206,7 @@ class Guard:
         prev_index, entries = request.prev_index, request.entries
         end = prev_index + len(entries)
         if prev_index < commit:
-            # Committed entries match the log of every later leader, including those that we have compacted.
+            # Our committed entries, even compacted ones, match the log of every later leader.
             if end < commit:
                 return self._heartbeat(peer, request, end, end + 1, True)
             if end > prev_index and entries[commit - prev_index - 1][0] != log.term_at(commit):

@@ -571,7 +571,7 @@ class RaftNode:
                 self._check_disks(now)  # the periodic check is too coarse to time the acknowledgements
 
     def _check_disks(self, now: float) -> bool:
-        """Check for stalls, at least twice per heartbeat. Return False if this node has failed."""
+        """Handle stalled disks and followers, and schedule the next check. Return False if this node has failed."""
         self._check_at = now + self.config.heartbeat_ms / 2000
         wal, sync, flush_delay = self._wal, self._sync, self._flush_delay(now)
         self._elections.sync_s = sync.recent_min_s
@@ -591,7 +591,7 @@ class RaftNode:
                 now, wal.last_index, wal.durable_index, match_indexes, sync.median_s
             )
             if (faster_peer or max(log_delay, flush_delay) > self._patience) and live_voters and self.accepting:
-                self._log.error("transferring leadership because the disk is stalled", alarm=DISK_STALLED)
+                self._log.error("giving up leadership because the disk is stalled", alarm=DISK_STALLED)
                 self.transfer(faster_peer, self._on_stall_transfer_done)
         return self._failure is None
 

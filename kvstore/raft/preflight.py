@@ -21,7 +21,7 @@ M = TypeVar("M", bound=StateMachine)
 
 @contextmanager
 def open_checked(files: Files, data_dir: str, open_read_only: Callable[[str], M]) -> Iterator[tuple[Wal, M | None]]:
-    """Yield the log and the state, both read-only, if a node can start with them. Raises `StartupError` and OSError.
+    """Yield the log and the state, both read-only, if a node can start with them. Raises `StartupError` or OSError.
 
     The state is None if it has not been created yet, which is valid while the log starts at the first entry.
     """

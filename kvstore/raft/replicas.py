@@ -145,8 +145,8 @@ class Replicas:
                 self._raise_alarm(
                     peer,
                     TOO_SLOW,
-                    f"it is {log_bytes} bytes of log behind after a snapshot of {catch_up.snapshot_bytes} bytes: its "
-                    "network or disk cannot keep up; upgrade them, or reduce the write rate",
+                    f"it lags by {log_bytes} bytes after a snapshot of {catch_up.snapshot_bytes} bytes: its network "
+                    "or disk cannot keep up; upgrade them, or reduce the write rate",
                 )
             else:
                 lowest = min(lowest, peer_index)

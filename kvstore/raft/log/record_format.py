@@ -140,7 +140,7 @@ class _RecordHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 def _read_header(seed: int, data: bytes, offset: int, position: int) -> _RecordHeader | None:
-    """Return the record header at `offset`, or None unless it is intact and was written at `position`."""
+    """Return the record header at `offset` if it is intact and was written at `position`, or None."""
     end = offset + RECORD_HEADER_BYTES
     if end > len(data) or not data.startswith(_MAGIC, offset):
         return None
@@ -261,7 +261,7 @@ def encode_segment_header(header: SegmentHeader, version: int = FORMAT_VERSION) 
 
 
 def decode_segment_header(data: bytes) -> tuple[SegmentHeader, int]:
-    """Return the header, and the offset of the first record. Raises `Damaged` and `NewerFormat`."""
+    """Return the header, and the offset of the first record. Raises `Damaged` or `NewerFormat`."""
     if len(data) < SEGMENT_PREAMBLE_BYTES:
         raise Damaged(0, "the file is too short for a segment header")
     magic, version, body_bytes = _PREAMBLE.unpack_from(data)

@@ -330,7 +330,7 @@ class Wal:
     def start_sync(self, in_new_segment: bool = False) -> Callable[[], None] | None:
         """Return a function that makes all buffered changes durable, or None if there are none.
 
-        Call the function once, from any thread. Unless it raises OSError, then call `finish_sync` on the loop. The log
+        Call the function once, from any thread. If it does not raise OSError, call `finish_sync` on the loop. The log
         may be modified in the meantime, but no other sync may start.
         """
         if self.failed is not None:

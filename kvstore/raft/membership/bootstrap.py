@@ -126,14 +126,15 @@ class Bootstrap:
             return
         if identity.cluster_id.startswith(NOT_BOOTSTRAPPED):
             conflict = (
-                f"{own_name} and {name} cannot form a cluster: give both the same names in --peers and the same cluster "
-                "token. If one of them was restored, restore the same backup on both"
+                f"{own_name} and {name} cannot form a cluster: give both the same names in --peers and the same "
+                "cluster token. If one of them was restored, restore the same backup on both"
             )
         else:
             conflict = (
-                f"{name} belongs to cluster {identity.cluster_id}, but the data directory of {own_name} does not, so {own_name} "
-                f"cannot join. If it has lost its disk, stop it, run `kvstore leave {own_name}`, and then `kvstore join`. "
-                f"If most nodes have lost their disks, keep the directory of {name}, and see `kvstore recover --help`"
+                f"{name} belongs to cluster {identity.cluster_id}, but the data directory of {own_name} does not, so "
+                f"it cannot join. If it has lost its disk, stop it, run `kvstore leave {own_name}`, and then `kvstore "
+                f"join`. If most nodes have lost their disks, keep the directory of {name}, and see `kvstore recover "
+                "--help`"
             )
         if self._conflicts.get(name) != conflict:
             self._conflicts[name] = conflict

@@ -135,8 +135,8 @@ class Changes:
         reported_version = self._leader.version_of(name, member.node_id)
         if 0 < reported_version < version:
             raise StartupError(
-                f"{name} only supports versions up to {reported_version}, but the cluster is at {version}: upgrade kvstore on "
-                "that node",
+                f"{name} only supports versions up to {reported_version}, but the cluster is at {version}: upgrade "
+                "kvstore on that node",
                 code="data_format_newer",
             )
         return reported_version >= version

@@ -10,7 +10,7 @@ progress, members of either are accepted, because the change may still be rolled
   it can only have the proof if it has every earlier committed entry, including its predecessor's removal.
 - **All other nodes** are rejected in the handshake, which is how a removed node learns of its removal.
 
-A new cluster has no recorded keys yet, so no proofs are possible. Until it does, unknown names are accepted, as is a
+No proofs are possible until a new cluster has recorded its keys. Until then, unknown names are accepted, as is a
 known name with a different id whose `member_at` is newer than our configuration. An unknown node may act as leader only
 while this node is not in contact with another leader.
 
@@ -116,9 +116,7 @@ class Roster:
             credential = self._members.credential(name, node_id) or self._committed.credential(name, node_id)
             if credential is None or (identity.key == credential.key and proofs.is_signed(identity, self.own.name)):
                 return None
-            return "node_identity_changed", (
-                f"{name} did not sign with the recorded key of member {name}: its KEY file was lost"
-            )
+            return "node_identity_changed", (f"{name} did not sign with its recorded key: its KEY file was lost")
         if self._is_admitted(identity):
             return None
         if not self._committed.number and (member is None or identity.member_at > self._members_at):
@@ -141,7 +139,7 @@ class Roster:
             return "not_a_member", f"{name} is not a member yet; add it with `kvstore join`"
         return (
             "member_unknown",
-            f"{own_name} does not recognise {name} as a member yet, and has no proof of its admission",
+            f"{own_name} does not recognise {name} yet, and has no proof of its admission",
         )
 
     def may_lead(self, peer: str, leader: str) -> bool:

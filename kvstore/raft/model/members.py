@@ -33,7 +33,7 @@ class NewerConfiguration(Exception):
 
 
 class Admission(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A leader's signed statement that a node became a voter in configuration `number`. `signer` is its public key."""
+    """A signed statement that a node became a voter in configuration `number`. `signer` is the leader's public key."""
 
     number: int
     signer: bytes
@@ -177,8 +177,8 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
             taken = {learner.peer_address, learner.client_address} & {member.peer_address, member.client_address} - {""}
             if taken:
                 raise Refused(
-                    f"{min(taken)} is the address of member {member.name}: give {learner.name} another address, or remove "
-                    f"{member.name} first with `kvstore leave {member.name}`",
+                    f"{min(taken)} is the address of member {member.name}: give {learner.name} another address, or "
+                    f"remove {member.name} first with `kvstore leave {member.name}`",
                     code="invalid_request",
                 )
 
@@ -240,8 +240,8 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
         if not config.has_quorum(alive):
             live_voters = sorted(config.voters & set(alive))
             raise Refused(
-                f"this would leave {len(live_voters)} of {len(config.voters)} voters alive ({', '.join(live_voters)}), but a "
-                f"quorum is {config.quorum}: bring a node back online first",
+                f"this would leave {len(live_voters)} of {len(config.voters)} voters alive "
+                f"({', '.join(live_voters)}), but a quorum is {config.quorum}: bring a node back online first",
                 code="would_lose_quorum",
             )
         return config

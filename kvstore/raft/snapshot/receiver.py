@@ -338,7 +338,7 @@ class SnapshotReceiver:
             self._fail(transfer, error)
             return
         transfer.waiting_bytes = sum(len(chunk.data) for chunk in transfer.chunks)
-        self._write(transfer)  # even if the stream has closed, so that they need not be resent
+        self._write(transfer)  # even if the stream has closed, so that these chunks need not be resent
         if inbound is None:
             return
         if not inbound.has_sent_want:

@@ -111,8 +111,8 @@ class Repair:
             )
         elif not config.listen_address or (members_at != (0, 0) and len(members.members) == 1):
             self._advice = (
-                "This node has the only copy, so you need to restore a backup. Nothing was deleted; first preserve "
-                f'the damaged directory with `mv {data_dir} {data_dir}.damaged`. See "Damaged data" in '
+                "Nothing was deleted, but this node has the only copy: restore a backup. First preserve the "
+                f'damaged directory with `mv {data_dir} {data_dir}.damaged`. See "Damaged data" in '
                 "docs/operate/operations.md"
             )
         if failed_entry and self._first_index > 1:

@@ -124,7 +124,7 @@ class StateDirectory:
         self._in_use.discard(path)
 
     def leftovers(self) -> list[str]:
-        """Return the paths that are neither current nor in use."""
+        """Return the paths that are not current, reserved or quarantined."""
         protected = {self.current(), f"{self._directory}/{_POINTER}", *self.quarantined()} | self._in_use
         paths = [f"{self._directory}/{name}" for name in self._files.list_dir(self._directory)]
         return [path for path in paths if path not in protected]

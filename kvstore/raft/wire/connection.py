@@ -11,7 +11,7 @@ The layout of the magic, the version and REFUSE never changes, so incompatible v
 
 - Until the handshake completes, which must happen within 5 ticks, frames are limited to 4 KiB.
 - An oversized, unknown or undecodable frame closes the connection without raising.
-- Timeouts are counted in one-second calls to `tick` rather than read from a clock. A process that was suspended sees
+- Timeouts are counted in ticks, one per second, rather than read from a clock. A process that was suspended sees
   one late tick, and so does not mistake its own pause for the peer's silence.
 - The send queue is limited to `queue_bytes_max`, and each `flush` sends it in one write.
 - The owner is called only from the event loop, and never re-entrantly.

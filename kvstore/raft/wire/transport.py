@@ -7,7 +7,7 @@ breaks; retransmission is left to Raft.
 - `send` never blocks. It returns False if the peer's queue is full, and `peer_drained` is called once the queue falls
   below a quarter of `queue_bytes_max`.
 - If a peer reconnects for the same purpose, the old connection is closed before the new one delivers anything.
-- The handler is called on the event loop and, except for `accept`, never re-entrantly.
+- The handler is called on the event loop and, except for `accept` and `check_peer`, never re-entrantly.
 - The handler authorises every handshake, in both directions. Rejections are counted, and logged with a rate limit.
 - New connections are always accepted. If too many handshakes are pending, an old one is evicted.
 
@@ -217,7 +217,7 @@ class Transport:
         A peer whose address has changed is redialled, unless the new address is already in use. `fallbacks` lists
         additional addresses to try for each peer.
         """
-        assert self.identity.name not in peers, "a node is not a peer of itself"
+        assert self.identity.name not in peers, "a node cannot be its own peer"
         addresses = {name: (address, *(fallbacks or {}).get(name, ())) for name, address in peers.items()}
         for name, link in list(self._links.items()):
             if name in peers and peers[name] in (link.addresses[0], link.at):
@@ -520,8 +520,8 @@ def _cluster_mismatch(local: Identity, remote: Identity) -> tuple[str, str]:
                 f"{new.name} has lost its disk, remove it with `kvstore leave {new.name}`, then join it again"
             )
     return "wrong_cluster", (
-        f"{remote.name} belongs to cluster {remote.cluster_id}, but {local.name} belongs to {local.cluster_id}: they were "
-        "bootstrapped with different members, cluster tokens or data directories"
+        f"{remote.name} belongs to cluster {remote.cluster_id}, but {local.name} belongs to {local.cluster_id}: they "
+        "were bootstrapped with different members, cluster tokens or data directories"
     )
 
 
