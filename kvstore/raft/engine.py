@@ -396,7 +396,7 @@ class Engine:
         """Deliver a message that has passed the guard."""
         self._core._SyncObj__onMessageReceived(self._node(peer), message)
 
-    def deliver_ack(self, peer: str, next_index: int, success: bool, is_news: bool = True) -> None:
+    def deliver_ack(self, peer: str, next_index: int, success: bool, is_fresh: bool = True) -> None:
         """Deliver an acknowledgement, or a rejection with the index to resend from.
 
         An acknowledgement never lowers the next index. pysyncobj allows that, and so keeps resending entries that are
@@ -407,7 +407,7 @@ class Engine:
         old_next_index, last_response_at = next_indexes.get(node, 0), response_times.get(node)
         message = {"type": "next_node_idx", "next_node_idx": next_index, "reset": not success, "success": success}
         core._SyncObj__onMessageReceived(node, message)
-        if not is_news and last_response_at is not None:
+        if not is_fresh and last_response_at is not None:
             response_times[node] = last_response_at
         if success and old_next_index > next_indexes.get(node, 0):
             next_indexes[node] = old_next_index

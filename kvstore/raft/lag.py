@@ -7,8 +7,8 @@ from __future__ import annotations
 
 # Beyond either limit, local reads are noticeably stale and linearizable reads block. A healthy node stays well below
 # both, even under load.
-BEHIND_MAX = 10_000
-BEHIND_MAX_S = 5.0
+LAG_ENTRIES_MAX = 10_000
+LAG_MAX_S = 5.0
 
 
 class Lag:
@@ -32,9 +32,9 @@ class Lag:
         if self.awaits_snapshot:
             return "it is far behind and waiting for a snapshot"
         entries_behind = max(commit, self._commit) - applied
-        is_late = applied < self._goal and now - self._goal_since > BEHIND_MAX_S
+        is_late = applied < self._goal and now - self._goal_since > LAG_MAX_S
         return (
             f"it is {entries_behind} entries behind"
-            if entries_behind > BEHIND_MAX or (entries_behind > 0 and is_late)
+            if entries_behind > LAG_ENTRIES_MAX or (entries_behind > 0 and is_late)
             else ""
         )

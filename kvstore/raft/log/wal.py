@@ -601,8 +601,8 @@ class Wal:
         self._segments = [segment for segment in segments if segment.start_position >= kept_position]
         if not self._segments or self._segments[0].start_position != kept_position:
             raise _open_error(self._segment_at(kept_position).path, "is missing")
-        for segment, following in zip(self._segments, self._segments[1:], strict=False):
-            self._replay(segment, _read_segment(self._files, segment, following.start_position, applied_index))
+        for segment, next_segment in zip(self._segments, self._segments[1:], strict=False):
+            self._replay(segment, _read_segment(self._files, segment, next_segment.start_position, applied_index))
             self.durable_index = self.last_index
             self.unload_before(applied_index)
         self._replay(self._segments[-1], newest)
@@ -645,8 +645,8 @@ class Wal:
         header = loaded.header
         if segment is self._segments[0]:
             self.term, self.voted_for = header.term, header.voted_for
-        before = (self.node_id, self.term, self.voted_for)
-        if before != (header.node_id, header.term, header.voted_for) or (
+        expected = (self.node_id, self.term, self.voted_for)
+        if expected != (header.node_id, header.term, header.voted_for) or (
             self.entries and (self.last_index, self.last_term) != (header.last_index, header.last_term)
         ):
             raise _damage_error(segment.path, 0, "the segment does not continue the previous one")

@@ -140,7 +140,7 @@ class Owner(Protocol):
         """Handle the end of the connection. Called exactly once, even if it never opened."""
 
 
-def _unset_receiver(peer: str, body: bytes) -> None:
+def _missing_receiver(peer: str, body: bytes) -> None:
     raise AssertionError(f"received {len(body)} bytes from {peer}, but no receiver is set")
 
 
@@ -211,7 +211,7 @@ class Connection(asyncio.Protocol):
         self.peer_identity: Identity | None = None
         self.certified_names: frozenset[str] | None = None
         self.is_open = self.was_open = self.was_refused = False
-        self.receive: Callable[[str, bytes], None] = _unset_receiver
+        self.receive: Callable[[str, bytes], None] = _missing_receiver
         self._stream: asyncio.Transport | None = None
         self._error: KvError | None = None
         self._is_closed = False

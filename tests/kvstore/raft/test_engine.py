@@ -121,7 +121,7 @@ def test_a_repeated_acknowledgement_is_not_a_sign_of_life() -> None:
     engine.tick()
     heard = engine._core._SyncObj__lastResponseTime
     before = dict(heard)
-    engine.deliver_ack("b", 4, True, is_news=False)
+    engine.deliver_ack("b", 4, True, is_fresh=False)
     assert engine.match_index("b") == 3
     assert heard == before
     engine.deliver_ack("b", 4, True)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvstore.cli import cluster as commands
 from kvstore.protocol.model import Member, NodeStatus
-from kvstore.raft.lag import BEHIND_MAX, BEHIND_MAX_S, Lag
+from kvstore.raft.lag import LAG_ENTRIES_MAX, LAG_MAX_S, Lag
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, ReadAck, ReadProbe
 from kvstore.server.telemetry.http import HttpListener
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
@@ -38,9 +38,9 @@ def test_a_node_is_behind_by_many_entries_or_for_a_long_time() -> None:
     lag.on_append(20, applied=10, last_contact_at=100.0)
     assert not lag.describe(10, 10, 101.0)
     lag.on_append(30, applied=15, last_contact_at=104.0)
-    assert lag.describe(15, 15, 101.0 + BEHIND_MAX_S) == "it is 15 entries behind"
-    assert not lag.describe(20, 20, 101.0 + BEHIND_MAX_S)
-    assert lag.describe(21 + BEHIND_MAX, 20, 101.0)
+    assert lag.describe(15, 15, 101.0 + LAG_MAX_S) == "it is 15 entries behind"
+    assert not lag.describe(20, 20, 101.0 + LAG_MAX_S)
+    assert lag.describe(21 + LAG_ENTRIES_MAX, 20, 101.0)
 
 
 def test_a_node_that_is_behind_is_not_ready() -> None:
