@@ -639,11 +639,8 @@ class Client(Traceable):
             records += [part.records[0] if part.records else None for part in result.ranges]
             if not result.revision:  # the store is empty, and a read at revision 0 would see later writes
                 return [None] * len(raw_keys)
-            revision, read_level, route = (
-                revision or result.revision,
-                codec.ReadLevel.LOCAL,
-                Route.ANY,
-            )  # as in `_read_at`
+            revision = revision or result.revision
+            read_level, route = codec.ReadLevel.LOCAL, Route.ANY  # as in `_read_at`
         return records
 
     async def range(

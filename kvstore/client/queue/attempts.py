@@ -60,7 +60,7 @@ class Again(Exception):
     def __init__(self, code: str, after_s: float | None = None) -> None:
         super().__init__(code)
         if after_s is not None and not -DELAY_MAX_S <= after_s <= DELAY_MAX_S:
-            raise ValueError(f"after_s must be in seconds and must not exceed 100 years, not {after_s}")
+            raise ValueError(f"after_s must be in seconds and at most 100 years, not {after_s}")
         self.code = _sanitize("code", code)[:_CODE_CHARS_MAX]
         self.after_s = after_s and max(after_s, 0.0)
 

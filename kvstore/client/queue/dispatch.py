@@ -231,12 +231,9 @@ class Dispatcher:
             if kinds and partition.is_open and partition.cursors:
                 start = min(partition.cursors[kind] for kind in kinds)
                 due_ms = int(start[:16]) if start[:16].isdigit() else 0
-                is_backlog = due_ms <= partition.last_read_ms
-                yield (
-                    due_ms if is_backlog else max(due_ms, partition.last_read_ms + _READ_INTERVAL_MS),
-                    start,
-                    partition,
-                )
+                if due_ms > partition.last_read_ms:  # a backlog is read without delay
+                    due_ms = max(due_ms, partition.last_read_ms + _READ_INTERVAL_MS)
+                yield due_ms, start, partition
 
     async def _read(self, partition: Partition, start: bytes) -> None:
         """Read one page from `start`, and advance the cursors past it."""

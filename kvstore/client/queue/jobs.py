@@ -272,11 +272,8 @@ class Queue:
         Pass the cursor as `after` to get the next page. It is empty on the last page. Earlier pages may be short if
         `limit` exceeds 128 or the jobs are large.
         """
-        start, end, partition_limit = (
-            key_after(after) if after else b"",
-            position_after(until_ms),
-            min(limit, _PARTITION_PAGE_MAX),
-        )
+        start, end = key_after(after) if after else b"", position_after(until_ms)
+        partition_limit = min(limit, _PARTITION_PAGE_MAX)
         if start >= end:
             return [], b""
         pages = await asyncio.gather(

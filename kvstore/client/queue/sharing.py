@@ -123,7 +123,7 @@ class Member:
 
     async def _balance(self) -> bool:
         """Claim partitions, or wait for a change if there are none to claim. Returns False if the lease is gone."""
-        store, queue, dispatcher, lease = self._store, self._queue, self._dispatcher, self._lease
+        store, queue, lease = self._store, self._queue, self._lease
         if self._unbalanced_since_ms is None:
             self._unbalanced_since_ms = queue.clock_ms()
         prefix = queue.workers_prefix
@@ -135,26 +135,16 @@ class Member:
             return False
         available = [member for member, value in members.items() if value != _AWAY]
         self._all_unavailable = not available
-        self._share = (
-            len(keys) // len(available) + (available.index(lease) < len(keys) % len(available))
-            if lease in available
-            else 0
-        )
+        self._share = 0
+        if lease in available:  # the oldest members take the remainder
+            share, remainder = divmod(len(keys), len(available))
+            self._share = share + 1 if available.index(lease) < remainder else share
         fences = {
             number: unchanged(key, records[key].mod_revision)
             for number, key in enumerate(keys)
             if key in records and records[key].lease == lease
         }
-        for number, partition in tuple(dispatcher.partitions.items()):
-            if fences.get(number) != partition.marks.fence:  # the store was restored, or the record was deleted by hand
-                await dispatcher.close(number)
-        acquired = {n: Marks(queue, n, fence) for n, fence in fences.items() if self._last_fences.get(n) != fence}
-        loads = (marks.load(store, self._assumes_crash) for marks in acquired.values())
-        for error in filter(None, await asyncio.gather(*loads, return_exceptions=True)):
-            raise error
-        for number, marks in acquired.items():
-            self._last_fences[number] = marks.fence
-            dispatcher.open(number, marks)
+        await self._reconcile_partitions(fences)
         if self._is_stopping:
             self.stop()
         self._wakeup.set()
@@ -171,6 +161,21 @@ class Member:
             await anext(changes)
         return True
 
+    async def _reconcile_partitions(self, fences: dict[int, Compare]) -> None:
+        """Close the partitions that we no longer own, and open the newly acquired ones."""
+        store, queue, dispatcher = self._store, self._queue, self._dispatcher
+        for number, partition in tuple(dispatcher.partitions.items()):
+            if fences.get(number) != partition.marks.fence:  # the store was restored, or the record was deleted by hand
+                await dispatcher.close(number)
+        acquired = {n: Marks(queue, n, fence) for n, fence in fences.items() if self._last_fences.get(n) != fence}
+        loads = (marks.load(store, self._assumes_crash) for marks in acquired.values())
+        for error in await asyncio.gather(*loads, return_exceptions=True):
+            if error:
+                raise error
+        for number, marks in acquired.items():
+            self._last_fences[number] = marks.fence
+            dispatcher.open(number, marks)
+
     # --- releasing partitions -----------------------------------------------------------------------------------------
 
     async def shed_loop(self) -> None:
@@ -185,28 +190,25 @@ class Member:
                 self._is_stopping or self.unhealthy_since_ms is not None or gate.isolated_for_s > self._lease_s
             )
             share = 0 if is_unavailable else self._share
-            for number in dispatcher.shed(share, is_leaving=is_unavailable):
-                self._unreleased.append(dispatcher.partitions[number].marks)
-                await dispatcher.close(number)
-                break  # `close` yields to other tasks, so the selection may be stale
-            else:
-                if self._is_stopping and not dispatcher.partitions:
-                    return
-                is_published = await self._publish(_AWAY if is_unavailable else b"")
-                is_stuck = not is_published or self._exceeds_lease_ttl(self._unbalanced_since_ms)
-                if is_stuck and self.unhealthy_since_ms is not None and not dispatcher.partitions:
-                    return
-                oldest = next(iter(gate.running), None)
-                if oldest is not None and oldest is not reported_run and gate.age_s(oldest) > _LONG_JOB_WARNING_S:
-                    reported_run, job = oldest, oldest.job
-                    self._log(
-                        logging.WARNING, "job has been running for ten minutes", kind=job.kind, subject=job.subject
-                    )
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(
-                        POLL_S if is_published and len(dispatcher.partitions) > share else RETRY_DELAY_S
-                    ):
-                        await self._wakeup.wait()
+            if idle := dispatcher.shed(share, is_leaving=is_unavailable):
+                self._unreleased.append(dispatcher.partitions[idle[0]].marks)
+                await dispatcher.close(idle[0])
+                continue  # `close` yields to other tasks, so the rest of `idle` may be stale
+            if self._is_stopping and not dispatcher.partitions:
+                return
+            is_published = await self._publish(_AWAY if is_unavailable else b"")
+            is_stuck = not is_published or self._exceeds_lease_ttl(self._unbalanced_since_ms)
+            if is_stuck and self.unhealthy_since_ms is not None and not dispatcher.partitions:
+                return
+            oldest = next(iter(gate.running), None)
+            if oldest is not None and oldest is not reported_run and gate.age_s(oldest) > _LONG_JOB_WARNING_S:
+                reported_run, job = oldest, oldest.job
+                self._log(logging.WARNING, "job has been running for ten minutes", kind=job.kind, subject=job.subject)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(
+                    POLL_S if is_published and len(dispatcher.partitions) > share else RETRY_DELAY_S
+                ):
+                    await self._wakeup.wait()
 
     async def _publish(self, value: bytes) -> bool:
         """Update the membership record and release closed partitions. Returns False on a store error."""

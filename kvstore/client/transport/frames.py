@@ -115,9 +115,8 @@ class ClientProtocol(asyncio.Protocol):
         try:
             self._on_connected(self)
         except Exception as error:
-            self.close(
-                f"the client could not use the connection: {error}"
-            )  # otherwise the pool would never connect again
+            # Close the connection, or the pool would never reconnect.
+            self.close(f"the client could not use the connection: {error}")
             raise
 
     def data_received(self, data: bytes) -> None:

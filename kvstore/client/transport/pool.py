@@ -651,14 +651,8 @@ class Pool:
         rejections = [link.rejection for link in self._links.values() if link.state is LinkState.IDLE]
         # One authentication failure is conclusive, because nodes consult the leader before rejecting an access key, and
         # revocations are replicated.
-        error = next(
-            (
-                rejection
-                for rejection in rejections
-                if rejection and rejection.code in ("unauthenticated", "certificate_revoked")
-            ),
-            None,
-        )
+        conclusive = ("unauthenticated", "certificate_revoked")
+        error = next((rejection for rejection in rejections if rejection and rejection.code in conclusive), None)
         if error is not None and self._any_ready() is not None:
             error = None
         if error is None and len(rejections) == len(self._links) and all(rejections):

@@ -55,10 +55,8 @@ class ClientTls:
 
         def create_stream() -> TlsStream:
             nonlocal stream
-            context, check = (
-                self._context_and_cas.get()[0],
-                PeerCheck(Trust(lambda: self._context_and_cas.get()[1]), "node"),
-            )
+            context = self._context_and_cas.get()[0]
+            check = PeerCheck(Trust(lambda: self._context_and_cas.get()[1]), "node")
             stream = TlsStream(
                 context, self._files, factory, on_handshake_done, loop.call_later, host=name, check=check
             )

@@ -161,9 +161,8 @@ def _parse_credentials(userinfo: str, secret_file: str, allow_remote: bool) -> C
         except ValueError as error:
             raise StartupError(f"{path} contains no valid secret: {error}") from None
 
-    file = (
-        Reloader((path,), reload_secret, _log_reload_failure) if os.path.isfile(path) else None
-    )  # a pipe can be read only once
+    # Only regular files are reloaded, because a pipe can be read just once.
+    file = Reloader((path,), reload_secret, _log_reload_failure) if os.path.isfile(path) else None
     return Credentials(name, secret, not allow_remote, file)
 
 

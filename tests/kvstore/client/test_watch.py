@@ -61,7 +61,7 @@ class Setup:
             add_waiter=self.parked.append,
             remove_waiter=self.parked.remove,
             next_id=lambda: next(ids),
-            failed=lambda _link, code, _hint: self.failed.append(code),
+            report_failure=lambda _link, code, _hint: self.failed.append(code),
             wait_reason=lambda _route: SimpleNamespace(text="nobody is there"),
         )
         loop: Any = VirtualLoop(self.time.call_later, self.time.monotonic, self._wrong)
