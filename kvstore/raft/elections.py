@@ -36,7 +36,7 @@ class Elections:
         "pre_vote_term",
         "sync_s",
         "transfer_term",
-    )  # fmt: skip
+    )
 
     def __init__(self, rng: RandomSource, min_s: float, max_s: float, now: float) -> None:
         self._rng = rng

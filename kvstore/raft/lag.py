@@ -33,8 +33,6 @@ class Lag:
             return "it is far behind and waiting for a snapshot"
         entries_behind = max(commit, self._commit) - applied
         is_late = applied < self._goal and now - self._goal_since > LAG_MAX_S
-        return (
-            f"it is {entries_behind} entries behind"
-            if entries_behind > LAG_ENTRIES_MAX or (entries_behind > 0 and is_late)
-            else ""
-        )
+        if entries_behind > LAG_ENTRIES_MAX or (entries_behind > 0 and is_late):
+            return f"it is {entries_behind} entries behind"
+        return ""

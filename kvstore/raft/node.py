@@ -952,9 +952,9 @@ class RaftNode:
 
     def is_snapshot_redundant(self, checkpoint: Checkpoint) -> bool:
         """Return whether this node already has everything in the snapshot, so that the transfer can be skipped."""
-        return not (self._unavailable_error() or self._engine.is_leader or self._repair_min_index) and self._log_covers(
-            checkpoint
-        )
+        if self._unavailable_error() or self._engine.is_leader or self._repair_min_index:
+            return False
+        return self._log_covers(checkpoint)
 
     def snapshot_received(self, peer: str, checkpoint: Checkpoint, path: str, finish: Done) -> None:
         """Install the verified checkpoint in `path`, unless the log has caught up in the meantime.

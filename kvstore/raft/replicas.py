@@ -175,10 +175,8 @@ class Replicas:
 
     def set_stalled(self, peers: list[str]) -> None:
         """Set the stalled peers, ignoring those that are receiving a snapshot or already have an alarm."""
-        previous, self._stalled = (
-            self._stalled,
-            [peer for peer in peers if peer not in (*self._receiving, *self._alarms)],
-        )
+        previous = self._stalled
+        self._stalled = [peer for peer in peers if peer not in (*self._receiving, *self._alarms)]
         for peer in self._stalled:
             if peer not in previous:
                 self._log.warning("peer is not making progress", peer=peer, alarm=FOLLOWER_STALLED)

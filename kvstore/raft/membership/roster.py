@@ -137,10 +137,7 @@ class Roster:
             )
         if identity.member_at == _NO_POSITION:
             return "not_a_member", f"{name} is not a member yet; add it with `kvstore join`"
-        return (
-            "member_unknown",
-            f"{own_name} does not recognise {name} yet, and has no proof of its admission",
-        )
+        return "member_unknown", f"{own_name} does not recognise {name} yet, and has no proof of its admission"
 
     def may_lead(self, peer: str, leader: str) -> bool:
         """Return whether the peer may lead or request votes. `leader` is the current leader, or "" if unknown."""
