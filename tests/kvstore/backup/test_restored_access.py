@@ -77,7 +77,7 @@ async def test_the_command_lists_later_keys_and_takes_one_on_request(
     revision = await break_in(site, is_followed=False)
     restore = ["restore", str(site.backups), "--revision", str(revision), "--data-dir", str(site.path / "new")]
     assert run([*restore, "--take-key", "stolen"]) == 1
-    assert "no access key 'stolen'" in capsys.readouterr().err
+    assert "access key 'stolen' does not exist" in capsys.readouterr().err
     ignored = ("--ignore-later", "stolen", "--ignore-later", "laptop")
     assert run([*restore, "--take-key", "replaced", *ignored, "--output", "json"]) == 0
     out, err = capsys.readouterr()
