@@ -8,6 +8,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.namespaces import isolated_shell, run
