@@ -1,5 +1,4 @@
-"""The CAs with which a service verifies the TLS certificates of other servers: those of the system, and those in
-`SSL_CERT_FILE`."""
+"""Certificate authorities for outgoing TLS connections: the system's, and those in `SSL_CERT_FILE`."""
 
 from __future__ import annotations
 
@@ -8,12 +7,12 @@ import ssl
 
 
 def trusting_context() -> ssl.SSLContext:
-    """Return a TLS context for a client. Each CA is a trust anchor, also without its root, as in Python 3.13."""
+    """Return a client TLS context that accepts intermediate CAs as trust anchors, as Python 3.13 does."""
     context = ssl.create_default_context()
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     return context
 
 
 def for_aiohttp() -> ssl.SSLContext | bool:
-    """Return `ssl=` for a connector. aiohttp has read the system's CAs already, which takes a tenth of a second."""
+    """Return a connector's `ssl` argument, reusing aiohttp's context if possible, because loading CAs takes 0.1 s."""
     return trusting_context() if os.environ.get("SSL_CERT_FILE") else True

@@ -1,4 +1,4 @@
-"""Derives readable colours from the shop's own, by the contrast ratio of WCAG 2. A colour is written `#rrggbb`."""
+"""Derives readable `#rrggbb` colours from the shop's brand colour, using WCAG 2 contrast ratios."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The common parts of the shop's commands: options, errors, and the start of a service.
+"""Shared options, error handling and service startup for the shop's commands.
 
-Exit codes: 0 success; 1 failure, and standard error says why; 2 wrong usage. `audit` has exit codes of its own.
+Exit codes are 0 for success, 1 for failure and 2 for a usage error. `audit` defines its own.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from services.shared.problems import Problem
 from services.shared.serving.serve import WORKERS_MAX, BuildApp, CannotServe, Serving, run_service
 from services.shared.store.owners import Service
 
-INSECURE_HELP: Final = "Allow http on an address that other machines can reach."
-_IS_LOCAL: Final = "services.is_local"  # in the context: the command uses the stores of `make run`
+INSECURE_HELP: Final = "Allow plain HTTP on an address that other machines can reach."
+_IS_LOCAL: Final = "services.is_local"  # context key, set if the command uses the `make run` stores
 F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Command(click.Command):
-    """A command that checks its options, and prints an expected error as one line, without a traceback."""
+    """A command that validates its options and reports expected errors without a traceback."""
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
@@ -47,13 +47,13 @@ class Command(click.Command):
 
 
 class Commands(Command, click.Group):
-    """The command of a service. Alone, it runs the service. With the name of another command, it runs only that."""
+    """A command group that runs the service unless a subcommand is given."""
 
     command_class = Command
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if args and not args[0].startswith("-"):
-            ctx.args = args  # the options of the service are not read at all
+            ctx.args = args  # skip the service's own options
             return []
         ctx.allow_extra_args = False
         return click.Command.parse_args(self, ctx, args)
@@ -62,23 +62,23 @@ class Commands(Command, click.Group):
         if not ctx.args:
             return super().invoke(ctx)
         name, command, arguments = self.resolve_command(ctx, ctx.args)
-        assert command is not None, "otherwise click has raised a usage error"
+        assert command is not None, "click rejects unknown commands"
         with command.make_context(name, arguments, parent=ctx) as inner:
             return command.invoke(inner)
 
 
 overlay_option = click.option(
     "--overlay", envvar="SHOP_OVERLAY", default="", metavar="FOLDER",
-    help="A folder with your own templates, styles and translations. See docs/shop/overlay.md.",
+    help="Directory of custom templates, styles and translations. See docs/shop/overlay.md.",
 )  # fmt: skip
 
 
 def endpoints_option(key: str, service: Service = Service.ORDERS) -> Callable[[F], F]:
-    """Return the option that says where the store is. Its default is the store that `make run` has for this service,
-    with the access key of this name."""
+    """Return the `--endpoints` option, which defaults to the service's `make run` store with the access key `key`."""
 
     def with_own_key(ctx: click.Context, option: click.Parameter, endpoints: str | None) -> str:
-        # `make run` prints a URL for programs of your own. The shop's commands still work in that terminal.
+        # Ignore the URL that `make run` suggests for example programs, so that the shop's commands still work in a
+        # shell that has exported it.
         if endpoints is not None and endpoints != FIRST.url_with_file(EXAMPLES):
             return endpoints
         ctx.meta[_IS_LOCAL] = True
@@ -87,17 +87,19 @@ def endpoints_option(key: str, service: Service = Service.ORDERS) -> Callable[[F
     return click.option(
         "--endpoints",
         envvar=["KVSTORE_URL", "KVSTORE_ENDPOINTS"],
-        show_default="that of `make run`",
+        show_default="the `make run` store",
         callback=with_own_key,
         is_eager=True,
-        help="The store: its nodes, as host:port,host:port, or a URL, as kvstore://host:port,host:port. Without this "
-        "option, the environment variable KVSTORE_URL is used if it is set.",
+        help="Store nodes (host:port,host:port) or URL (kvstore://host:port,host:port). Can also be set with "
+        "KVSTORE_URL.",
     )
 
 
 def users_endpoints_option(key: str) -> Callable[[F], F]:
-    """Return the option of a command that works with the stores of both services. Its value is empty if one URL
-    is good for both. The command also needs `endpoints_option`."""
+    """Return the `--users-endpoints` option, for commands that access both services' stores.
+
+    Its value is empty if both use the same URL. The command must also have `endpoints_option`.
+    """
 
     def with_own_key(ctx: click.Context, option: click.Parameter, endpoints: str | None) -> str:
         if endpoints is None and _IS_LOCAL in ctx.meta:
@@ -108,15 +110,15 @@ def users_endpoints_option(key: str) -> Callable[[F], F]:
         "--users-endpoints",
         envvar="KVSTORE_USERS_URL",
         callback=with_own_key,
-        help="The store of the user service, if it is separate; --endpoints is then the order service's store. "
-        "Without this option, KVSTORE_USERS_URL is used if it is set.",
+        help="The user service's store, if separate from the order service's (--endpoints). Can also be set with "
+        "KVSTORE_USERS_URL.",
     )
 
 
 def metrics_options(command: F) -> F:
     command = click.option(
         "--metrics-port", type=click.IntRange(1, 65535), show_default="none",
-        help="Port for operators: /metrics, /livez, and /readyz with its reason.",
+        help="Monitoring port, which serves /metrics, /livez and a detailed /readyz.",
     )(command)  # fmt: skip
     return click.option("--metrics-host", default="127.0.0.1", show_default=True, help="Address for --metrics-port.")(
         command
@@ -129,8 +131,8 @@ def allowance_option(default_kib: int) -> Callable[[F], F]:
         type=click.IntRange(0, 1_000_000_000),
         default=default_kib,
         show_default=True,
-        help="The daily storage quota per customer and worker process, in KiB. 0: no limit. An order of ten products "
-        "takes about 5 KiB, and other changes take 1 or 2.",
+        help="Daily storage quota per customer and worker process, in KiB (0 for no limit). An order of ten "
+        "products uses about 5 KiB, and other writes 1 or 2 KiB.",
     )
 
 
@@ -138,7 +140,7 @@ def parsed_networks(ctx: click.Context, option: click.Parameter, texts: tuple[st
     try:
         return tuple(map(ip_network, texts))
     except ValueError as error:
-        raise click.BadParameter(f"{error}. Give an address, or a network such as 10.1.0.0/16") from None
+        raise click.BadParameter(f"{error}. Expected an address or a network such as 10.1.0.0/16") from None
 
 
 def webhook_network_option(command: F) -> F:
@@ -147,8 +149,8 @@ def webhook_network_option(command: F) -> F:
         "webhook_networks",
         multiple=True,
         callback=parsed_networks,
-        help="An internal address or network to which subscriptions may send webhooks, such as 10.1.0.0/16. May be"
-        " repeated. Without it, webhooks go only to public addresses.",
+        help="Internal address or network that may receive webhooks, such as 10.1.0.0/16. May be repeated. By "
+        "default, only public addresses are allowed.",
     )(command)
 
 
@@ -157,7 +159,9 @@ def subscription_options(command: F) -> F:
         click.argument("name"),
         click.option("--rotate", is_flag=True, help="Issue a new token, and revoke the old one immediately."),
         click.option("--type", "types", multiple=True, help="An event type. May be repeated. Default: all."),
-        click.option("--token-file", required=True, type=click.Path(path_type=Path), help="Where the token is kept."),
+        click.option(
+            "--token-file", required=True, type=click.Path(path_type=Path), help="File that stores the token."
+        ),
     ):
         command = option(command)
     return command
@@ -166,8 +170,7 @@ def subscription_options(command: F) -> F:
 def cors_option(command: F) -> F:
     return click.option(
         "--cors-origin", "cors_origins", envvar="CORS_ORIGINS", multiple=True, type=parse_origin, metavar="ORIGIN",
-        help="A site such as https://app.example, whose pages may call this service from a browser. May be repeated."
-        " Without this option, CORS_ORIGINS is used, with spaces between the origins.",
+        help="Origin that may call this service from a browser, such as https://app.example. May be repeated. Can " "also be set with CORS_ORIGINS, separated by spaces.",
     )(command)  # fmt: skip
 
 
@@ -178,12 +181,12 @@ def serving_options(default_port: int) -> Callable[[F], F]:
         command = click.option(
             "--requests-per-minute",
             type=click.IntRange(0, 1_000_000_000),
-            default=1200,  # an office with a hundred shoppers stays below it, and it costs a tenth of a core
+            default=1200,  # enough for an office of 100 shoppers, and costs a tenth of a core
             envvar="SHOP_RATE_LIMIT",
             show_default=True,
             show_envvar=True,
-            help="The rate limit per signed-in user, or per IP address for anonymous requests. 0: no limit. Each "
-            "worker process counts separately.",
+            help="Rate limit per signed-in user, or per IP address for anonymous requests (0 for no limit). "
+            "Applies to each worker process separately.",
         )(command)
         command = click.option(
             "--workers",
@@ -202,7 +205,7 @@ def serving_options(default_port: int) -> Callable[[F], F]:
         )(command)
         command = click.option("--insecure", is_flag=True, help=INSECURE_HELP)(command)
         command = click.option(
-            "--key", default="", metavar="FILE", help="The private key of --certificate, if it is not beside it."
+            "--key", default="", metavar="FILE", help="Private key for --certificate, if not stored alongside it."
         )(command)
         command = click.option(
             "--certificate",
@@ -226,7 +229,7 @@ def allowance(service: str, customer_kib: int) -> Allowance | None:
 def serve(
     service: str, build: BuildApp, *, access_log: bool, requests_per_minute: int, workers: int, **more: Any
 ) -> None:
-    """Run a service until a signal. `more` are fields of `Serving`."""
+    """Run a service until a signal stops it. `options` are passed to `Serving`."""
     from services.shared.http.limits import Limit
     from services.shared.serving.processes import run_workers
     from services.shared.telemetry.logs import AccessLog, configure_logs

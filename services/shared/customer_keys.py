@@ -1,4 +1,4 @@
-"""Checks, unlocks and rotates a service's encryption keys, for its processes and commands."""
+"""Checks, unlocks and rotates a service's encryption keys."""
 
 from __future__ import annotations
 
@@ -23,8 +23,10 @@ log = structlog.get_logger("services")
 
 
 async def keys_checked(store: kvstore.Client, service: Service, _: web.Application) -> AsyncIterator[None]:
-    """Check the master key before the service takes requests. If the store cannot be reached now, check it as soon as
-    it can, and stop the process if the key is missing or wrong. Raises `kvstore.StartupError`."""
+    """Check the master key before serving requests. Raises `kvstore.StartupError`.
+
+    If the store is unreachable, keep trying in the background, and stop the process if the key is missing or wrong.
+    """
     try:
         await personal_data(store, service).poll()
     except kvstore.StartupError:
@@ -43,7 +45,7 @@ async def _check(store: kvstore.Client, service: Service) -> None:
         try:
             await personal_data(store, service).poll()
         except kvstore.StartupError as error:
-            log.error("the service stops", error=str(error))
+            log.error("master key check failed; stopping the service", error=str(error))
             signal.raise_signal(signal.SIGTERM)
             return
         except kvstore.KvError:
@@ -55,9 +57,11 @@ async def _check(store: kvstore.Client, service: Service) -> None:
 async def keep_unlocked(
     store: kvstore.Client, service: Service, notice: Callable[[kvstore.Client], Awaitable[object]]
 ) -> None:
-    """Unlock the keys after each restore, until the task is cancelled. That puts them under the current master key.
-    This is for a service without keys of customers: it has nothing to erase first. `notice` is called before,
-    because the keys may be the only sign of the restore."""
+    """Unlock the keys after every restore, rewrapping them with the current master key. Runs until cancelled.
+
+    Only for services without per-customer keys, which have no erasures to reapply first. `on_restore` is called before
+    unlocking, because the locked keys may be the only evidence of the restore.
+    """
     personal = personal_data(store, service)
     while True:
         try:
@@ -66,20 +70,22 @@ async def keep_unlocked(
                 await notice(store)
                 await personal.unlock()
         except kvstore.KvError as error:
-            log.warning("cannot read the service's keys now", code=error.code)
+            log.warning("cannot read the service's keys", code=error.code)
         await asyncio.sleep(POLL_EVERY_S)
 
 
 async def rotate_master_key(endpoints: str, migrations: Migrations) -> str:
-    """Protect a service's keys with a new master key. Returns what to tell the operator."""
+    """Rewrap a service's keys with a new master key, and return instructions for the operator."""
     service = migrations.service
     async with connect_command(endpoints, migrations) as store:
         personal = personal_data(store, service)
         await personal.check_unlocked()
         path = add_master_key(service)
         await personal.wrap_again()
-    copy = f"{path} has a new key in its first line. Copy the file to all machines with this service.\n" if path else ""
+    copy = (
+        f"Added a new key at the top of {path}. Copy the file to every host that runs this service.\n" if path else ""
+    )
     return (
-        f"{copy}Keep the old key as long as you may need a backup from before today. When you delete it, nobody can "
-        "read the personal data in these backups any more."
+        f"{copy}Keep the old key for as long as you may need earlier backups. Once it is deleted, the personal data "
+        "in those backups becomes unreadable."
     )

@@ -1,1 +1,1 @@
-"""Declared endpoints, their OpenAPI document, pagination and ETags. Begin with `endpoints.py`."""
+"""Endpoint declarations, OpenAPI generation, pagination and ETags. Start with `endpoints.py`."""

@@ -1,13 +1,12 @@
-"""Serves the audit log of a service to admins. `services/shared/store/audit_log.py` writes it, and has the rules.
+"""The admin API for reading a service's audit log, which `services/shared/store/audit_log.py` writes.
 
-One index gives the candidates for a page: the one of a thing, the one of an account, or the log itself. If the query
-has a period, only this part is read. Then the other conditions are checked against each entry. A page ends after
-`SCANNED_MAX` candidates. It may therefore have fewer entries than were asked for, and its cursor continues after them.
+A query scans one index (by resource, by account, or the log itself) over the requested period, and applies its
+remaining filters to each entry. A page may be short, because at most `SCANNED_MAX` candidates are examined.
 
-A cursor is a point in time, and means the same at each service. So a client can merge their logs.
+Cursors are time-based and valid across services, so a client can merge their logs.
 
-Somebody who has stolen a service's access key cannot remove an entry, but can write any bytes beside it. Such records
-must not make a page fail, because that would hide the real entries.
+An attacker with a service's access key cannot delete entries, but can add arbitrary records. These must not cause a
+request to fail, because that would hide the real entries.
 """
 
 from __future__ import annotations
@@ -44,10 +43,10 @@ from services.shared.store.personal_data import personal_data
 from services.shared.store.records import body_of, encode
 from services.shared.store.sealing import Unreadable
 
-# Candidates that are read for one page, if the index alone cannot decide.
+# Candidates examined per page when the index does not cover all filters.
 SCANNED_MAX: Final = 500
 UNREADABLE: Final = "unreadable"
-_READ_AT_ONCE: Final = 100  # an entry has some kilobytes at most, so they fit into one result of the store
+_READ_AT_ONCE: Final = 100  # entries are at most a few kilobytes, so a batch fits in one store response
 _RECORD_BYTES_MAX: Final = 64 * 1024  # far more than any record that a service writes here
 _NAME: Final = re.compile(rb"[0-9]{16}/[0-9a-f]{16}")
 _NAME_BYTES: Final = 33
@@ -55,7 +54,7 @@ _NOWHERE: Final = EntryOrigin("", "")
 
 
 class AuditQuery(PageQuery, frozen=True):
-    """The conditions for entries. An entry must meet all that are given."""
+    """Audit log filters. An entry must match all of them."""
 
     user: (
         Annotated[
@@ -63,8 +62,8 @@ class AuditQuery(PageQuery, frozen=True):
             Meta(
                 ge=0,
                 le=ID_MAX,
-                description="Entries about the account of this user, or about accounts that this user has changed. "
-                "0: unknown accounts. For all work of staff, use `about`.",
+                description="Entries about this user's account, or about accounts that this user changed. Use 0 for "
+                "unknown accounts. For other staff activity, use `about`.",
             ),
         ]
         | None
@@ -75,8 +74,8 @@ class AuditQuery(PageQuery, frozen=True):
             Meta(
                 max_length=200,
                 pattern=r"\A[a-z-]+(/[0-9A-Za-z._-]+)+\Z",
-                description="The work of staff about one thing: `products/5`, `orders/12`, the customer `users/17`. "
-                "`staff/7` finds the work of one member of staff.",
+                description="Staff activity on one resource, such as `products/5`, `orders/12` or `users/17`. "
+                "`staff/7` selects everything done by that staff member.",
                 examples=["products/5"],
             ),
         ]
@@ -84,27 +83,30 @@ class AuditQuery(PageQuery, frozen=True):
     ) = None
     action: Annotated[str, Meta(max_length=64, pattern=r"\A[a-z_]+\Z", examples=["put_product"])] | None = None
     since: (
-        Annotated[Moment, Meta(description="Entries from this moment on. Send the + of an offset as %2B.")] | None
+        Annotated[Moment, Meta(description="Entries at or after this time. Encode + in an offset as %2B.")] | None
     ) = None
-    until: Annotated[Moment, Meta(description="Entries before this moment.")] | None = None
+    until: Annotated[Moment, Meta(description="Entries before this time.")] | None = None
 
     @property
     def customers(self) -> set[int]:
-        """The users whom the query names."""
+        """The ids of the users that the query refers to."""
         kind, _, name = (self.about or "").partition("/")
         named = int(name) if kind == "users" and name.isdecimal() else 0
         return {user_id for user_id in (self.user, named) if user_id}
 
     def matches(self, entry: AuditEntry) -> bool:
-        """Return whether an entry of the index meets the conditions that the index does not decide."""
+        """Return whether an entry matches the `action` and `user` filters."""
         return self.action in (None, entry.action) and self.user in (None, entry.actor, entry.subject)
 
 
 class AuditEntryBody(Struct, frozen=True):
-    """One entry. `actor` is null if nobody was signed in, `subject` is null if there was no such account. For the work
-    of staff, `target` is the thing in question, and `before` and `after` have the fields that changed. After an
-    erasure, `address` and `user_agent` are empty. If an entry cannot be read, its action is `unreadable`. With `cursor`
-    as `starting_after`, the list continues after this entry, at any service."""
+    """An audit log entry.
+
+    `actor` is null for anonymous requests, and `subject` is null if the account did not exist. For staff actions,
+    `target` is the affected resource, and `before` and `after` contain the changed fields. `address` and `user_agent`
+    are empty after an erasure. A damaged entry has the action `unreadable`. Pass `cursor` as `starting_after` to any
+    service to continue after this entry.
+    """
 
     id: str
     at: Timestamp
@@ -122,7 +124,7 @@ class AuditEntryBody(Struct, frozen=True):
 
 
 class AuditPages:
-    """Reads the audit log of a service, and erases the personal data beside it."""
+    """Reads a service's audit log and erases the associated personal data."""
 
     def __init__(self, store: kvstore.Client, service: Service) -> None:
         self._store = store
@@ -130,7 +132,7 @@ class AuditPages:
         self._personal = personal_data(store, service)
 
     async def page(self, query: AuditQuery) -> Page[AuditEntryBody]:
-        """Return a page of the entries that meet the query, the newest first. Raises `Problem` `invalid_parameter`."""
+        """Return a page of matching entries, newest first. Raises `Problem` `invalid_parameter`."""
         index, decides_all = self._index_of(query)
         start, end = _bounds(index, query)
         if start >= end:
@@ -156,15 +158,17 @@ class AuditPages:
         return Page(bodies, more, cursor)
 
     async def entries(self, names: Sequence[bytes]) -> list[AuditEntry | None]:
-        """Return the entry of each name (`name_of`), or None if there is none. Takes at most a hundred names."""
+        """Fetch up to 100 entries by name, with None for each missing entry."""
         prefix = entries_of(self._service)
         found = await self._store.get_many(prefix + name for name in names if _NAME.fullmatch(name))
         values = {record.key[len(prefix) :]: record.value for record in found if record is not None}
         return [_entry_of(name, values[name]) if name in values else None for name in names]
 
     async def forget_origins(self, user_id: int) -> None:
-        """Delete the IP addresses and user agents of a user, also from their work as staff. Entries about what
-        others did to the account keep theirs. May run twice. Raises `KvError`."""
+        """Delete a user's IP addresses and user agents, including those of their staff actions.
+
+        Origins of other people's actions on the account are kept. Idempotent. Raises `KvError`.
+        """
         origins = origins_of(self._service)
         for index in (activity_of(self._service, user_id), about(self._service, f"staff/{user_id}")):
             start, end = index, kvstore.prefix_end(index)
@@ -175,7 +179,7 @@ class AuditPages:
                 start = kvstore.key_after(records[-1].key)
 
     async def _origins(self, entries: Sequence[AuditEntry]) -> list[EntryOrigin]:
-        """Return where each entry came from. That is blank if the record was deleted or replaced."""
+        """Return each entry's origin, which is blank if its record was deleted or replaced."""
         found = await self._store.get_many(origins_of(self._service) + name_of(entry) for entry in entries)
         values = {
             name_of(entry): record.value
@@ -194,7 +198,7 @@ class AuditPages:
             return [origin for value in values for origin in await self._decoded([value])]
 
     def _index_of(self, query: AuditQuery) -> tuple[bytes, bool]:
-        """Return the index for a query, and whether all its entries meet the query."""
+        """Return the index prefix for a query, and whether every entry in that index matches."""
         if query.about is not None:
             return about(self._service, query.about), query.user is None and query.action is None
         index = entries_of(self._service) if query.user is None else activity_of(self._service, query.user)
@@ -210,8 +214,8 @@ class AuditEndpoints:
     async def read_audit(self, call: Call, query: AuditQuery) -> web.Response:
         """Read the audit log
 
-        It has what was done at this service, newest first. Entries are kept for 180 days. A page may have fewer entries
-        than `limit`, or none, though more follow. Continue while there is a `next_cursor`.
+        Lists actions in this service, newest first. Entries are kept for 180 days. A page may be short or even empty,
+        so continue until `next_cursor` is null.
         """
         page = await self._log.page(query)
         shown = {entry.subject for entry in page.data if entry.subject is not None}
@@ -220,8 +224,7 @@ class AuditEndpoints:
 
 
 def _entry_of(name: bytes, value: bytes) -> AuditEntry | None:
-    """Return the entry in a record. If it cannot be read, return one that says so. Return None if the name has a time
-    that no clock shows."""
+    """Decode an entry. If it is damaged, return a placeholder, or None if its timestamp is out of range."""
     try:
         if len(value) <= _RECORD_BYTES_MAX and name_of(entry := decode_entry(value)) == name:
             return entry
@@ -233,11 +236,11 @@ def _entry_of(name: bytes, value: bytes) -> AuditEntry | None:
 
 
 def _bounds(index: bytes, query: AuditQuery) -> tuple[bytes, bytes]:
-    """Return the part of the index that the page may read."""
+    """Return the key range to scan for a page."""
     since_ms, until_ms = moment_of("since", query.since), moment_of("until", query.until)
     start = index + (b"0" if until_ms is None else after_moment(until_ms))
     end = kvstore.prefix_end(index) if since_ms is None else index + after_moment(since_ms)
     after = after_cursor(query.starting_after)
-    # No entry has a longer name. So all longer keys with this beginning are skipped, and a cursor stays short.
+    # Valid names are never longer, so skip all oversized keys with this prefix. This keeps cursors short.
     following = kvstore.prefix_end(index + after[:_NAME_BYTES]) if len(after) > _NAME_BYTES else index + after
     return max(start, following), end

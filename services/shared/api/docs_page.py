@@ -1,6 +1,6 @@
-"""The page at `/docs`: Swagger UI, which shows this service's `/openapi.json`. `/` redirects to it.
+"""Swagger UI for the service's `/openapi.json`, served at `/docs`.
 
-Its links are relative, because a proxy may serve the service below a prefix, such as `/api/orders`.
+Links are relative, because a proxy may mount the service under a prefix such as `/api/orders`.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ _TYPES: Final = {
     "swagger-ui.css": "text/css",
     "favicon-32x32.png": "image/png",
 }
-# The page may load from this service only. Swagger UI also needs inline styles, and its icons are `data:` addresses.
+# Allow same-origin resources only, plus the inline styles and `data:` icons that Swagger UI needs.
 _POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; connect-src 'self'"
-    # These do not follow `default-src`.
+    # These directives do not fall back to `default-src`.
     "; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
 )
 _START: Final = """
@@ -56,9 +56,9 @@ _PAGE: Final = """<!doctype html>
 
 
 def routes(title: str) -> Iterable[web.RouteDef]:
-    """Return the routes of the page and its files. `title` is the page's title."""
+    """Return the routes for the page and its static files."""
     page = _PAGE.format(title=html.escape(title)).encode()
-    files: dict[str, bytes] = {"start.js": _START.encode()}  # the others are read at their first request
+    files: dict[str, bytes] = {"start.js": _START.encode()}  # the other files are loaded on first request
 
     async def read_page(request: web.Request) -> web.Response:
         headers = {"Content-Security-Policy": _POLICY}
@@ -68,7 +68,7 @@ def routes(title: str) -> Iterable[web.RouteDef]:
         name = request.match_info["name"]
         if name not in files:
             if name not in _TYPES:
-                raise Problem("not_found", "There is no such file")
+                raise Problem("not_found", "File not found")
             files[name] = resources.files("swagger_ui").joinpath("static", name).read_bytes()
         headers = {"Cache-Control": "public, max-age=86400"}
         return web.Response(body=files[name], content_type=_TYPES.get(name, "text/javascript"), headers=headers)

@@ -1,5 +1,4 @@
-"""Declares endpoints. One declaration gives the route, the validation of the request, and the endpoint's part of the
-OpenAPI document (`openapi.py`):
+"""Declarative endpoints. One decorator defines the route, the request validation and the OpenAPI operation:
 
     class Orders:
         @post("/v1/orders", {201: OrderBody}, access=Access.SIGNED_IN, idempotent=True, problems=("unknown_product",))
@@ -10,13 +9,13 @@ OpenAPI document (`openapi.py`):
     api.add(Orders(…), tag="Orders")
     app.add_routes(api.routes())
 
-The arguments of a handler say what it needs. `body` is a `RequestBody`, `query` is a `Query`, and any other argument is
-the path parameter of that name. A handler returns a response, or the `Response` of a command: a write with an
-idempotency key (`shared/store/idempotency.py`). For bodies that are not JSON, see `uploads.py`.
+Handler arguments are injected by name: `body` is a `RequestBody`, `query` is a `Query`, and the rest are path
+parameters. A handler returns an aiohttp response, or a `Response` if it runs an idempotent command
+(`shared/store/idempotency.py`). See `uploads.py` for non-JSON bodies.
 
-Before the handler runs, the request passes authentication, the rate limit, admission and validation. An invalid or
-unexpected body or query gets an error response that names the field. A malformed path parameter gives 404, as in
-`GET /v1/orders/abc`. It gives 400 if the request would create a resource with that name.
+Authentication, rate limiting, admission control and validation all run before the handler. Validation errors identify
+the offending field. A malformed path parameter, as in `GET /v1/orders/abc`, results in 404, or in 400 if the request
+would create the resource.
 """
 
 from __future__ import annotations
@@ -55,15 +54,14 @@ log = structlog.get_logger("services")
 
 Handler = Callable[..., Awaitable[web.StreamResponse | Response]]
 H = TypeVar("H", bound=Handler)
-# The type of the response body for each status code: a struct, a tuple of structs if it may be any of them, a `Media`,
-# or None for no body.
+# Maps each status code to its body type: a struct, a tuple of alternative structs, a `Media`, or None for no body.
 Responses = dict[int, Any]
-# Returns the guest that a token names, and the id of the one order that it is for. Raises `Problem`.
+# Verifies a guest token, and returns the guest and the id of their order. Raises `Problem`.
 VerifyGuest = Callable[[str], Awaitable[tuple[Caller, int]]]
 
 
 class Access(StrEnum):
-    """The callers that an endpoint accepts. Handlers still check whether the record belongs to the caller."""
+    """Who may call an endpoint. Handlers must still check that the caller owns the record."""
 
     ANYONE = "anyone"
     SIGNED_IN = "signed in"
@@ -72,7 +70,7 @@ class Access(StrEnum):
 
 
 class Condition(StrEnum):
-    """Whether a write checks `If-Match`: never (400 with it), if the client sends it, or always (428 without it)."""
+    """How a write treats `If-Match`: unsupported (400 if present), optional, or required (428 if absent)."""
 
     NONE = "none"
     OFFERED = "offered"
@@ -80,27 +78,27 @@ class Condition(StrEnum):
 
 
 class EventStream:
-    """Marks a response as a stream of server-sent events. It takes the place of the body's type in a declaration."""
+    """Use as a body type to declare a stream of server-sent events."""
 
 
 class Query(Struct, frozen=True, forbid_unknown_fields=True):
-    """Base class of query strings. Each field is a parameter."""
+    """Base class for query strings, with one field per parameter."""
 
 
 class Endpoint(Struct, frozen=True, kw_only=True):
-    """The declaration of one endpoint.
+    """An endpoint declaration.
 
-    - `scope`: API keys with this scope may use the endpoint, as staff. Without it, no key has any right here.
-    - `grants_access`: the request gives access that outlives the session, such as an API key. The session may be a
-      stolen one, so the admin must have signed in recently. That also holds for a retry, whose stored response may have
-      a secret. The refusal is not stored, so the same idempotency key works after a new sign-in.
-    - `problems`: the codes that the handler itself may raise.
-    - `reads_token`: if it is false, an Authorization header is ignored. That is for requests such as a sign-in, where
-      clients may still send an expired token.
-    - `checks_token`: the endpoint needs a bearer token that may be of another kind. The handler checks it.
-    - `signed`: the request has a signature over its body instead of a token. The handler reads the body and checks the
-      signature. Only the requests that the handler rejects count against the rate limit of their IP address.
-    - `upload`: the body is a file, and not JSON. The handler's argument `body` gets its bytes.
+    - `scope`: API keys with this scope may call the endpoint as staff. If None, API keys confer no permissions.
+    - `grants_access`: the request creates access that outlives the session, such as an API key. In case the session was
+      stolen, the admin must have signed in recently. This applies to retries too, because the stored response may
+      contain a secret. The rejection is not stored, so the same idempotency key works after signing in again.
+    - `problems`: the error codes that the handler itself may raise.
+    - `reads_token`: if false, access tokens are ignored. Used for requests such as sign-in, where clients may still be
+      sending an expired token.
+    - `checks_token`: a bearer token is required, but the handler verifies it, because it may not be an access token.
+    - `signed`: the request is authenticated by a signature over its body, which the handler reads and verifies. Only
+      rejected requests count against the IP address's rate limit.
+    - `upload`: the body is a file instead of JSON, and is passed to the handler as bytes.
     """
 
     method: str
@@ -117,7 +115,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     condition: Condition = Condition.NONE
     problems: tuple[str, ...] = ()
     upload: Upload | None = None
-    # Filled from the handler's signature.
+    # Derived from the handler's signature.
     parameters: dict[str, Any] = {}
     query: type[Query] | None = None
     body: type[RequestBody] | None = None
@@ -125,14 +123,14 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         path, is_open = self.path, self.access is Access.ANYONE
         unknown = [code for code in self.problems if code not in PROBLEMS]
-        assert not unknown, f"{self.method} {path} declares problems that do not exist: {unknown}"
-        assert self.reads_token or is_open, f"{path} needs a token to know its caller"
-        assert not self.signed or (is_open and not self.reads_token), f"{path} cannot have a signature and a token"
-        assert not (self.idempotent and is_open and self.reads_token), "keys count for one user, or for all strangers"
-        assert not self.grants_access or self.access is Access.ADMIN, f"{path}: only admins grant access"
-        assert not self.creates or self.condition is not Condition.NONE, f"{path} has to check `If-Match: *`"
-        assert self.upload is None or self.access in _ROLES, f"{path} would let strangers fill the memory"
-        assert self.upload is None or not self.idempotent, f"{path}: the fingerprint of a command is made from JSON"
+        assert not unknown, f"{self.method} {path} declares unknown problem codes: {unknown}"
+        assert self.reads_token or is_open, f"{path} needs a token to identify the caller"
+        assert not self.signed or (is_open and not self.reads_token), f"{path} cannot use both a signature and a token"
+        assert not (self.idempotent and is_open and self.reads_token), "a public idempotent endpoint cannot read tokens"
+        assert not self.grants_access or self.access is Access.ADMIN, f"{path}: only admins may grant access"
+        assert not self.creates or self.condition is not Condition.NONE, f"{path} must support `If-Match: *`"
+        assert self.upload is None or self.access in _ROLES, f"{path}: uploads must be restricted to staff"
+        assert self.upload is None or not self.idempotent, f"{path}: uploads cannot be idempotent commands"
 
     @property
     def creates(self) -> bool:
@@ -146,7 +144,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
 
     @property
     def all_problems(self) -> frozenset[str]:
-        """All error codes of the endpoint: those of the handler, and those of the checks before it."""
+        """All error codes that the handler or the preceding checks may raise."""
         codes = {*self.problems, *_EVERYWHERE}
         if self.reads_token:
             codes |= _WITH_TOKEN
@@ -177,25 +175,25 @@ _EVERYWHERE: Final = frozenset(
     {"internal", "malformed_request", "overloaded", "rate_limited", "shutting_down", "store_unavailable",
      "store_full", "outcome_unknown", "contended"}
 )  # fmt: skip
-_WITH_TOKEN: Final = frozenset({"invalid_token", "token_expired", "keys_unavailable"})  # also if it needs no token
+_WITH_TOKEN: Final = frozenset({"invalid_token", "token_expired", "keys_unavailable"})  # even if it is optional
 _WITH_UPLOAD: Final = frozenset({"unsupported_media_type", "body_too_large", "body_timeout"})
 _WITH_BODY: Final = _WITH_UPLOAD | {"malformed_json", "invalid_body"}
 _IDEMPOTENT: Final = frozenset({"idempotency_key_required", "invalid_idempotency_key", "idempotency_key_reused"})
 
 
 class Call:
-    """One authenticated and validated request to an endpoint."""
+    """An authenticated and validated request."""
 
-    __slots__ = ("_allowance", "_caller", "_command", "_counted", "request", "staff_if_any")
+    __slots__ = ("_allowance", "_caller", "_command", "_charged_user_id", "request", "staff_if_any")
 
     def __init__(self, request: web.Request, allowance: Allowance | None = None) -> None:
         self.request = request
         self._allowance = allowance
-        self._counted = 0  # the customer whose allowance this request uses
+        self._counted = 0
         self._caller: Caller | None = None
         self._command: IdempotentRequest | None = None
         self.staff_if_any: StaffRequest | None = None
-        """The request for the audit log if staff sent it. None for customers and anonymous callers."""
+        """The audit context of a staff request. None for customers and anonymous callers."""
 
     @property
     def caller(self) -> Caller:
@@ -210,7 +208,7 @@ class Call:
 
     @property
     def staff(self) -> StaffRequest:
-        """The request for the audit log. Only for endpoints with `Access.STAFF` or `Access.ADMIN`."""
+        """The audit context. Only for endpoints with `Access.STAFF` or `Access.ADMIN`."""
         assert self.staff_if_any is not None
         return self.staff_if_any
 
@@ -221,28 +219,28 @@ class Call:
         return self._command
 
     def count_change(self, user_id: int, role: Role) -> None:
-        """Count a write against the customer's daily storage allowance. Raises `Problem` `rate_limited` if that is used
-        up.
+        """Charge a write to the customer's daily storage quota. Raises `Problem` `rate_limited` if it is exhausted.
 
-        This is done before each request of a signed-in user, except for GET and DELETE. Other requests that store data
-        permanently have to call it."""
+        Called automatically for authenticated requests other than GET and DELETE. Any other handler that stores data
+        permanently must call it explicitly.
+        """
         if self._allowance is not None and role is Role.CUSTOMER:
             self._allowance.take(user_id, client_address(self.request))
             self._counted = user_id
 
     def count_bytes(self, size_bytes: int) -> None:
-        """Count the size of a change that may be large. This is done for the response to each command."""
+        """Charge the size of a potentially large write. Command responses are charged automatically."""
         if self._allowance is not None and self._counted:
             self._allowance.add(self._counted, client_address(self.request), size_bytes)
 
 
-# --- declaring --------------------------------------------------------------------------------------------------------
+# --- decorators -------------------------------------------------------------------------------------------------------
 
 _DECLARED: Final = "__endpoint__"
 
 
 def endpoint(method: str, path: str, responses: Responses, **more: Any) -> Callable[[H], H]:
-    """Declare the decorated method as an endpoint. `more` are fields of `Endpoint`."""
+    """Declare the decorated method as an endpoint. `options` are passed to `Endpoint`."""
 
     def declare(handler: H) -> H:
         setattr(handler, _DECLARED, Endpoint(method=method, path=path, responses=responses, handler=handler, **more))
@@ -262,17 +260,17 @@ delete = partial(endpoint, "DELETE")
 
 
 class Admission(Protocol):
-    """How a service orders its customers' requests under overload (`shared/http/admission.py`)."""
+    """A service's policy for prioritising requests under overload (`shared/http/admission.py`)."""
 
     def stage_of(self, declared: Endpoint) -> Stage:
-        """Return how far a customer who calls an endpoint has come."""
+        """Return the stage of the customer journey that an endpoint belongs to."""
 
     async def enter(self, request: web.Request, stage: Stage) -> None:
         """Wait for a slot. Raises `Overloaded`."""
 
 
 class Bound(Struct, frozen=True):
-    """An endpoint and the object whose method handles it."""
+    """An endpoint with its bound handler method."""
 
     endpoint: Endpoint
     handler: Handler
@@ -280,7 +278,7 @@ class Bound(Struct, frozen=True):
 
 
 class Api:
-    """All endpoints of a service, as its application serves them."""
+    """A service's endpoints and the request pipeline that they share."""
 
     def __init__(
         self,
@@ -295,15 +293,18 @@ class Api:
         verify_key: Callable[[str], Awaitable[Caller]] | None = None,
         admission: Admission | None = None,
     ) -> None:
-        """`limit` is the rate limit of each signed-in user, and of each IP address for anonymous requests. `allowance`
-        is a customer's daily storage quota. `open_texts` decrypts the encrypted texts in a JSON response.
-        With `admission`, customers' requests wait for their turn under overload."""
+        """Create an API with no endpoints.
+
+        `limit` is the rate limit per user, or per IP address for anonymous requests. `allowance` is the daily storage
+        quota per customer. `decrypt_strings` decrypts the encrypted strings in a JSON response. `admission` queues
+        customer requests under overload.
+        """
         self._admission = admission
         self._open_texts = open_texts
         self.title = title
         self.description = description
         self.endpoints: list[Bound] = []
-        self.event_data: dict[str, Any] = {}  # the type of `data` for each type of event
+        self.event_data: dict[str, Any] = {}  # event type -> type of its `data`
         self.audience = tokens.audience
         self.takes_keys = verify_key is not None
         self._tokens = tokens
@@ -314,7 +315,7 @@ class Api:
         self._allowance = allowance
 
     def add(self, owner: object, *, tag: str) -> None:
-        """Add all endpoints that the methods of `owner` declare, in the order of the source."""
+        """Register the endpoints declared on `owner`, in definition order."""
         for name, function in vars(type(owner)).items():
             declared: Endpoint | None = getattr(function, _DECLARED, None)
             if declared is not None:
@@ -326,14 +327,14 @@ class Api:
         routes: list[web.RouteDef] = []
         for bound in self.endpoints:
             method, path = bound.endpoint.method, _route(bound.endpoint.path, paths)
-            # A stream has no HEAD: aiohttp would run the handler, and a stream never ends.
+            # Disable HEAD for streams, because aiohttp would run the handler, which never returns.
             streams = EventStream in bound.endpoint.responses.values()
             more = {"allow_head": not streams} if method == "GET" else {}
             routes.append(web.route(method, path, self._serving(bound), **more))
         return routes
 
     async def admit(self, request: web.Request) -> None:
-        """Admit a request that is for no endpoint, with the lowest priority. Raises `Problem`."""
+        """Admit a request that matches no endpoint, at the lowest priority. Raises `Problem`."""
         await self._enter(request, Stage.SEARCH, self._count(request))
 
     def _count(self, request: web.Request) -> int | str | None:
@@ -353,7 +354,7 @@ class Api:
             raise
 
     def _serving(self, bound: Bound) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
-        """Return the handler that aiohttp calls. Everything that does not depend on the request is prepared here."""
+        """Build the aiohttp handler, precomputing everything that does not depend on the request."""
         declared, handler = bound.endpoint, bound.handler
         path_readers = [
             (name, _path_reader(name, kind, creates=declared.creates)) for name, kind in declared.parameters.items()
@@ -381,7 +382,7 @@ class Api:
             elif uploads is not None:
                 arguments["body"] = await uploads.read(request)
             elif request.can_read_body and not declared.signed:
-                raise Problem("malformed_request", "This request takes no body; send it without one")
+                raise Problem("malformed_request", "This endpoint does not accept a request body")
             return body
 
         async def check_and_handle(request: web.Request) -> web.StreamResponse:
@@ -396,7 +397,8 @@ class Api:
             arguments = {name: read(request.match_info[name]) for name, read in path_readers} if path_readers else {}
             if call._caller is not None and call._caller.is_staff:
                 call.staff_if_any = self._staff_request(request, call._caller, declared, _filled(target, arguments))
-            raw = await body_reader.read(request) if body_reader is not None else b""  # a slow sender holds no slot
+            # Read before admission, so that a slow sender holds no slot.
+            raw = await body_reader.read(request) if body_reader is not None else b""
             if declared.signed:
                 await self._throttle_forgeries(request)
             elif call.staff_if_any is None:
@@ -423,7 +425,7 @@ class Api:
                     await self._decrypt(response, body, declared)
                 return response
             except Problem as problem:
-                if problem.code not in all_problems:  # then the OpenAPI document is wrong
+                if problem.code not in all_problems:  # the OpenAPI document is incomplete
                     log.error("undeclared problem", code=problem.code, method=declared.method, path=declared.path)
                 if declared.signed:
                     self._count_guess(request)
@@ -443,12 +445,12 @@ class Api:
         """Check the caller's scopes and role, and that the sign-in is recent if required. Raises `Problem`."""
         if call._caller is not None and call._caller.api_key and declared.scope not in call._caller.scopes:
             if declared.access is not Access.ANYONE or declared.checks_token:
-                needed = f"an API key with the scope {declared.scope}" if declared.scope else "a user, not a key"
-                raise Problem("forbidden", f"This needs {needed}")
-            call._caller = None  # it sees what everybody sees
+                needed = f"an API key with the scope {declared.scope}" if declared.scope else "a signed-in user"
+                raise Problem("forbidden", f"This endpoint requires {needed}")
+            call._caller = None  # treat the request as anonymous
         roles = _ROLES.get(declared.access)
         if roles is not None and call.caller.role not in roles:
-            raise Problem("forbidden", f"This is for {declared.access}")
+            raise Problem("forbidden", f"This endpoint requires the {declared.access} role")
         if declared.grants_access:
             self._tokens.check_recent_sign_in(call.caller)
 
@@ -486,15 +488,15 @@ class Api:
         return command
 
     async def _decrypt(self, response: web.StreamResponse, body: bytes, declared: Endpoint) -> None:
-        """Decrypt the texts in a response. Raises `KvError`, or `Problem` `outcome_unknown` after a command."""
+        """Decrypt the strings in a response. Raises `KvError`, or `Problem` `outcome_unknown` after a command."""
         if self._open_texts is not None and isinstance(response, web.Response) and "json" in response.content_type:
             try:
                 response.body = await self._open_texts(body)
             except kvstore.KvError:
                 if not declared.idempotent:
                     raise
-                # The usual response to a failed read would say that nothing has changed.
-                raise Problem("outcome_unknown", "Send the request again, with the same Idempotency-Key") from None
+                # The usual error for a failed read would wrongly claim that nothing has changed.
+                raise Problem("outcome_unknown", "Retry the request with the same Idempotency-Key") from None
 
     async def _caller(self, request: web.Request, declared: Endpoint) -> Caller:
         header, token = request.headers.get(AUTHORIZATION), bearer_token(request)
@@ -512,13 +514,13 @@ class Api:
             raise
 
     def _count_guess(self, request: web.Request) -> None:
-        """Count a wrong token or signature against the rate limit of its address. Raises `Problem`."""
+        """Count an invalid token or signature against the IP address's rate limit. Raises `Problem`."""
         if self._limit is not None:
             self._limit.take(counted_client(request))
 
 
 def bearer_token(request: web.Request) -> str:
-    """Return the token in the Authorization header, or an empty text."""
+    """Return the bearer token from the Authorization header, or an empty string."""
     scheme, _, token = request.headers.get(AUTHORIZATION, "").partition(" ")
     return token if scheme.lower() == "bearer" else ""
 
@@ -526,47 +528,48 @@ def bearer_token(request: web.Request) -> str:
 def _key_of(request: web.Request, *, is_shared: bool) -> str:
     """Return the request's idempotency key. Raises `Problem`.
 
-    Neither a key nor a path contains a space, so joining them with one is unambiguous. `is_shared` means that all
-    anonymous callers share one namespace of keys.
+    Keys and paths never contain spaces, so a space is a safe separator. `is_shared` means that the key is in the
+    namespace shared by all anonymous callers.
     """
     key = request.headers.get("Idempotency-Key")
     if key is None:
-        detail = "Send an Idempotency-Key header: a new random value for each new request"
+        detail = "Send an Idempotency-Key header with a unique random value for each new request"
         raise Problem("idempotency_key_required", detail)
     if not _KEY.match(key):
-        raise Problem("invalid_idempotency_key", "An Idempotency-Key is 1 to 255 visible ASCII characters")
+        raise Problem("invalid_idempotency_key", "Idempotency-Key must be 1 to 255 visible ASCII characters")
     if is_shared and len(key) < SHARED_KEY_CHARS_MIN:
-        detail = f"Without an account, an Idempotency-Key needs at least {SHARED_KEY_CHARS_MIN} random characters"
+        detail = f"Anonymous requests need an Idempotency-Key of at least {SHARED_KEY_CHARS_MIN} random characters"
         raise Problem("invalid_idempotency_key", detail)
     return key
 
 
-_KEY: Final = re.compile(r"\A[!-~]{1,255}\Z")  # other APIs also allow 255 characters
-SHARED_KEY_CHARS_MIN: Final = 16  # whoever guesses the key and the body gets the response
+_KEY: Final = re.compile(r"\A[!-~]{1,255}\Z")  # 255 is the customary limit
+SHARED_KEY_CHARS_MIN: Final = 16  # anyone who guesses the key and the body can read the response
 _ROLES: Final = {Access.STAFF: (Role.STAFF, Role.ADMIN), Access.ADMIN: (Role.ADMIN,)}
 _IN_PATH: Final = re.compile(r"\{([a-z_]+)\}")
 _TARGET: Final = re.compile(r"/(?:v1/)?([a-z-]+(?:/\{[a-z_]+\})+)")
 
 
 def _target_of(path: str) -> str:
-    """Return the part of a declared path that identifies the resource: `orders/{id}` for `/v1/orders/{id}/refunds`. It
-    is empty if the path names none."""
+    """Return the resource part of a path template, if any: `orders/{id}` for `/v1/orders/{id}/refunds`."""
     found = _TARGET.match(path)
     return found[1] if found is not None else ""
 
 
 def _filled(path: str, arguments: dict[str, Any]) -> str:
-    """Return a declared path with its parameters. A space or a slash in a parameter is percent-encoded."""
+    """Substitute percent-encoded arguments into a path template."""
     return path.format(**{name: quote(one, safe="") if type(one) is str else one for name, one in arguments.items()})
 
 
 def _with_signature(declared: Endpoint) -> Endpoint:
-    """Fill in what the handler's arguments say: path parameters, query and body."""
+    """Fill in the path parameter, query and body types from the handler's signature."""
     hints, names = _signature(declared.handler)
     in_path = _IN_PATH.findall(declared.path)
-    assert set(names) - {"body", "query"} == set(in_path), f"{declared.path} does not fit {names}"
+    assert set(names) - {"body", "query"} == set(in_path), f"{declared.path} does not match the arguments {names}"
     assert inspect.getdoc(declared.handler), f"{declared.method} {declared.path} has no description"
-    assert (hints.get("body") is bytes) == (declared.upload is not None), f"{declared.path}: an upload is `body: bytes`"
+    assert (hints.get("body") is bytes) == (declared.upload is not None), (
+        f"{declared.path}: `upload` and `body: bytes` must be used together"
+    )
     return msgspec.structs.replace(
         declared,
         parameters={name: hints[name] for name in in_path},
@@ -577,14 +580,13 @@ def _with_signature(declared: Endpoint) -> Endpoint:
 
 @cache
 def _signature(handler: Handler) -> tuple[dict[str, Any], list[str]]:
-    """Return the types of a handler's arguments, and their names without `self` and `call`."""
+    """Return a handler's type hints and its argument names, excluding `self` and `call`."""
     return get_type_hints(handler, include_extras=True), list(inspect.signature(handler).parameters)[2:]
 
 
 @cache
 def _route(path: str, paths: frozenset[str]) -> str:
-    """Return the path in the router's form. A parameter does not match a word that another path has in its place:
-    `/things/{id}` must not match `/things/recent`."""
+    """Convert a path template to a router pattern in which `/things/{id}` does not shadow `/things/recent`."""
     parts = path.split("/")
     spelt: dict[int, set[str]] = {}
     for other in paths:
@@ -594,19 +596,21 @@ def _route(path: str, paths: frozenset[str]) -> str:
             spelt.setdefault(differ[0], set()).add(re.escape(others[differ[0]]))
     for at, words in spelt.items():
         parts[at] = f"{{{parts[at][1:-1]}:(?!(?:{'|'.join(sorted(words))})(?:/|$))[^/]+}}"
-    # Without a pattern of its own, a parameter would match no braces. Names that a shop chooses may have some.
+    # The default pattern excludes braces, which SKUs and handles may contain.
     return "/".join(f"{part[:-1]}:[^/]+}}" if part in ("{sku}", "{handle}") else part for part in parts)
 
 
 def _rule_of(kind: Any) -> str:
-    """Return the description of a parameter's type, or an empty text."""
+    """Return the description of an annotated type, or an empty string."""
     described = (one.description for one in getattr(kind, "__metadata__", ()) if isinstance(one, Meta))
     return next(filter(None, described), "")
 
 
 def _path_reader(name: str, kind: Any, *, creates: bool) -> Callable[[str], Any]:
-    """Return a function that parses a path parameter. A malformed value gives 404, because no resource has that name.
-    If the request would create the resource (`creates`), it gives 400 with the naming rule."""
+    """Return a parser for a path parameter.
+
+    A malformed value results in 404, or in 400 if the request `creates` the resource.
+    """
     rule = _rule_of(kind)
     if kind == Id:
 
@@ -624,13 +628,13 @@ def _path_reader(name: str, kind: Any, *, creates: bool) -> Callable[[str], Any]
         except msgspec.ValidationError:
             if not creates:
                 raise _nothing_there(rule) from None
-            raise parameter_problem(name, "invalid_value", rule or "This cannot be a name", "path") from None
+            raise parameter_problem(name, "invalid_value", rule or "Invalid name", "path") from None
 
     return read
 
 
 def _nothing_there(rule: str = "") -> Problem:
-    return Problem("not_found", f"There is nothing with this name, or you may not read it. {rule}".rstrip())
+    return Problem("not_found", f"The resource does not exist, or you do not have access to it. {rule}".rstrip())
 
 
 @cache
@@ -642,7 +646,7 @@ def _query_reader(kind: type[Query]) -> Callable[[web.Request], Query]:
             return kind()
         given = request.query
         if len(given) != len(set(given)):
-            raise Problem("invalid_parameter", "Each parameter may be sent once")
+            raise Problem("invalid_parameter", "Query parameters must not be repeated")
         try:
             return msgspec.convert(dict(given), kind, strict=False)
         except msgspec.ValidationError as error:
@@ -654,4 +658,4 @@ def _query_reader(kind: type[Query]) -> Callable[[web.Request], Query]:
 
 def _unknown_parameters(request: web.Request) -> Problem:
     name = next(iter(request.query), "")
-    return Problem("malformed_request", f"There is no parameter {name[:100]} here")
+    return Problem("malformed_request", f"Unknown query parameter: {name[:100]}")

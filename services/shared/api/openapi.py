@@ -1,8 +1,7 @@
-"""Generates the OpenAPI 3.1 document of a service from the declarations of its endpoints.
+"""Generates a service's OpenAPI 3.1 document from its endpoint declarations.
 
-The document also says what follows from a declaration: the headers of requests and responses, the problem codes of each
-status, and links from a response to other endpoints (`openapi_links.py`). Tests and the fuzzer check that the services
-conform to the document.
+The document includes request and response headers, the problem codes for each status, and links between operations
+(`openapi_links.py`). Tests and the fuzzer check that the services conform to it.
 """
 
 from __future__ import annotations
@@ -24,33 +23,33 @@ from services.shared.store.records import encode
 _REF: Final = "#/components/schemas/{name}"
 _JSON: Final = "application/json"
 _PROBLEM: Final = "application/problem+json"
-_API_KEY: Final = {"type": "http", "scheme": "bearer", "description": "The `secret` of `POST /v1/api-keys`."}
+_API_KEY: Final = {"type": "http", "scheme": "bearer", "description": "The `secret` from `POST /v1/api-keys`."}
 
-# The introduction of the page at /docs, for people who have read nothing else.
+# Shown at the top of /docs. Assumes no prior knowledge.
 _ABOUT: Final = """
 
-**Sign in.** `POST /v1/sessions` of the user service gives you two tokens for ten minutes, and a refresh token. The
+**Sign in.** `POST /v1/sessions` on the user service returns two ten-minute tokens and a refresh token. The
 `account_token` is for the user service, and the `access_token` is for all others. Send the token as
 `Authorization: Bearer …`. To use it on this page, press *Authorize* and paste it.
 
-**Errors** are `application/problem+json` (RFC 9457). `code` is for programs, and never changes. `detail` is for people.
-`errors` names the wrong fields of the body or the query. If `retryable` is true, the same request may succeed later.
-When you ask for help, quote `request_id`: the log has it as well.
+**Errors** are `application/problem+json` (RFC 9457). `code` is a stable identifier and `detail` is human-readable.
+`errors` lists invalid body or query fields. If `retryable` is true, the same request may succeed later.
+Quote `request_id` when asking for help, because it identifies the request in the logs.
 
 **Retries.** Some requests need an `Idempotency-Key`. Send a new random value with each new request. If you get no
 response, retry the request with the same key. The service executes it only once, and replays its response with
 `Idempotent-Replayed: true`.
 
-**Changes.** When you read a record, the response has an `ETag`. Send it as `If-Match` when you change the record. If
-somebody else has changed it meanwhile, your request is refused with 412. A write that does not list the header
+**Updates.** Reading a record returns an `ETag`. Send it as `If-Match` when you update the record. If
+the record has changed in the meantime, the request fails with 412. A write that does not list the header
 rejects it with 400, unless it is `*`.
 
-**Lists** come in pages. To get the next page, send `next_cursor` as `starting_after`.
+**Lists** are paginated. To get the next page, send `next_cursor` as `starting_after`.
 
 **Money** is an integer in the smallest unit of its currency. 1250 means 12.50 EUR, 1.250 KWD or 1250 JPY.
 
-**Tracing.** You can send a `traceparent` header (W3C Trace Context). It appears in the log, and payment providers get
-it as well.
+**Tracing.** You can send a `traceparent` header (W3C Trace Context). It appears in the logs and is forwarded to
+payment providers.
 """
 
 
@@ -58,7 +57,7 @@ _encoded: Final[dict[Any, bytes]] = {}
 
 
 def encoded_document(api: Api) -> bytes:
-    """Return the document of `api` as JSON. It takes about 0.1 s to make, so equal APIs of a process share it."""
+    """Return the document as JSON. The result is cached, because it takes about 0.1 s to build."""
     declared = tuple((bound.endpoint.handler, bound.tag) for bound in api.endpoints)
     key = (api.title, api.description, declared)
     if key not in _encoded:
@@ -67,7 +66,7 @@ def encoded_document(api: Api) -> bytes:
 
 
 def document(api: Api) -> dict[str, Any]:
-    """Return the document of `api`, as a value for `msgspec.json.encode`."""
+    """Build the OpenAPI document as a JSON-serialisable dict."""
     schemas = _Schemas(api)
     token = "account_token" if api.audience is Audience.USERS else "access_token"
     paths: dict[str, dict[str, Any]] = {}
@@ -78,7 +77,7 @@ def document(api: Api) -> dict[str, Any]:
     return {
         "openapi": "3.1.0",
         "info": {"title": api.title, "description": api.description + _ABOUT, "version": kvstore.__version__},
-        "servers": [{"url": "."}],  # relative to this document, so it is also right below the prefix of a proxy
+        "servers": [{"url": "."}],  # relative, so that it works under a proxy's path prefix
         "tags": [{"name": tag} for tag in tags],
         "paths": paths,
         "components": {
@@ -90,7 +89,7 @@ def document(api: Api) -> dict[str, Any]:
                     "type": "http",
                     "scheme": "bearer",
                     "bearerFormat": "JWT",
-                    "description": f"The `{token}` of `POST /v1/sessions` of the user service.",
+                    "description": f"The `{token}` from `POST /v1/sessions` on the user service.",
                 },
                 **({"apiKey": _API_KEY} if api.takes_keys else {}),
             },
@@ -102,7 +101,7 @@ def document(api: Api) -> dict[str, Any]:
 
 
 class _Schemas:
-    """The schemas of all types in the endpoints. They are made together, so that each type has one name."""
+    """JSON schemas for all types in an API, generated together so that each type has a single name."""
 
     def __init__(self, api: Api) -> None:
         types: list[Any] = [ProblemBody, *api.event_data.values()]
@@ -127,9 +126,9 @@ class _Schemas:
             self._type_events(api.event_data)
 
     def _type_events(self, data: dict[str, Any]) -> None:
-        """Make `Event` a union, in which `type` decides the schema of `data`."""
+        """Turn `Event` into a discriminated union in which `type` selects the schema of `data`."""
         event = self.components["Event"]
-        del event["properties"]["data"]  # with "any object" beside it, a client could read fields that do not exist
+        del event["properties"]["data"]  # a generic object here would let clients read nonexistent fields
         for kind in dict.fromkeys(data.values()):
             fields = {"type": {"enum": [name for name in data if data[name] is kind]}, "data": self.of(kind)}
             event.setdefault("oneOf", []).append({"type": "object", "properties": fields, "required": list(fields)})
@@ -144,32 +143,34 @@ class _Schemas:
 
 
 def _describe_default(field: dict[str, Any]) -> None:
-    """Move the default of a field into its description. openapi-typescript takes a field with a `default` as required,
-    but requests and many responses leave it out."""
+    """Move a field's default into its description.
+
+    openapi-typescript treats a field with a `default` as required, but requests and many responses omit it.
+    """
     if (default := field.pop("default", None)) is not None:
         field["description"] = f"{field.get('description', '')} Default: `{encode(default).decode()}`.".lstrip()
-        field.setdefault("examples", [default])  # Swagger UI fills its requests with them
+        field.setdefault("examples", [default])  # Swagger UI prefills requests from examples
 
 
 def _kinds(response: Any) -> tuple[Any, ...]:
-    """Return the types that the response's body may have, if it is JSON."""
+    """Return the possible JSON body types of a response."""
     if response in (None, EventStream) or isinstance(response, Media):
         return ()
     return response if isinstance(response, tuple) else (response,)
 
 
 def _portable(schema: Any) -> Any:
-    """Make a schema portable: patterns without Python's `\\A` and `\\Z`, and docstrings without their indentation."""
+    """Convert a schema's patterns to ECMAScript syntax and dedent its descriptions."""
     if isinstance(schema, list):
         return [_portable(value) for value in schema]
     if not isinstance(schema, dict):
         return schema
     portable = {key: _portable(value) for key, value in schema.items()}
     for key, of_text in (("pattern", _ecma), ("description", inspect.cleandoc)):
-        if isinstance(portable.get(key), str):  # otherwise it is a field of this name
+        if isinstance(portable.get(key), str):  # otherwise it is a property with this name
             portable[key] = of_text(portable[key])
     if portable.get("type") == "object" and "properties" not in portable:
-        portable.setdefault("additionalProperties", True)  # otherwise openapi-typescript allows no field at all
+        portable.setdefault("additionalProperties", True)  # otherwise openapi-typescript allows no properties
     return portable
 
 
@@ -191,7 +192,7 @@ def _operation(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
         "responses": _responses(bound, api, schemas),
         "security": _security(declared),
     }
-    who = "" if declared.access in (Access.ANYONE, Access.SIGNED_IN) else f"For {declared.access}."
+    who = "" if declared.access in (Access.ANYONE, Access.SIGNED_IN) else f"Requires the {declared.access} role."
     if declared.grants_access:
         who += f" The sign-in must be at most {RECENT_SIGN_IN_S} seconds old."
     if declared.scope is not None and api.takes_keys:
@@ -205,7 +206,7 @@ def _operation(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
     elif declared.upload is not None:
         operation["requestBody"] = {
             "required": True,
-            "description": f"The file itself, with at most {declared.upload.bytes_max} bytes.",
+            "description": f"The raw file, up to {declared.upload.bytes_max} bytes.",
             "content": {name: {"schema": _FILE} for name in (*declared.upload.media_types, ANY_BYTES)},
         }
     return operation
@@ -235,8 +236,7 @@ def _parameters(declared: Endpoint, schemas: _Schemas) -> list[dict[str, Any]]:
                 "name": "Idempotency-Key",
                 "in": "header",
                 "required": True,
-                "description": "A random value of your choice. Use a new one for each new request. If you repeat a "
-                "request, use the same one.",
+                "description": "A random value that is unique to this request. Reuse it when you retry the request.",
                 "schema": {
                     "type": "string",
                     "minLength": least,
@@ -251,8 +251,9 @@ def _parameters(declared: Endpoint, schemas: _Schemas) -> list[dict[str, Any]]:
                 "name": "If-Match",
                 "in": "header",
                 "required": declared.condition is Condition.REQUIRED,
-                "description": "The ETag that you got when you read the record. Several ETags allow any of them, `*` "
-                "allows any version. To write only if there is no record yet, send `If-None-Match: *` instead.",
+                "description": "The ETag returned when you read the record. A list matches any of its ETags, and `*` "
+                "matches any version. To write only if the record does not exist, send "
+                "`If-None-Match: *` instead.",
                 "schema": {"type": "string", "pattern": IF_MATCH_PATTERN},
             }
         )
@@ -262,8 +263,8 @@ def _parameters(declared: Endpoint, schemas: _Schemas) -> list[dict[str, Any]]:
                 "name": "If-None-Match",
                 "in": "header",
                 "required": False,
-                "description": "The ETag of the version that you have. If it is the newest, the response is 304.",
-                "schema": _TEXT,  # any text is allowed: it just matches no version
+                "description": "The ETag of your cached copy. If it is still current, the response is 304.",
+                "schema": _TEXT,  # a malformed value simply does not match
             }
         )
     return parameters
@@ -344,23 +345,23 @@ def _header(description: str, schema: dict[str, Any], *, required: bool = False)
 
 
 _TEXT: Final[dict[str, Any]] = {"type": "string"}
-_FILE: Final = {"type": "string", "format": "binary"}  # with this, Swagger UI offers to choose a file
-# Tools disagree whether this schema is for the whole stream or for one event. So it only has a description.
-_EVENTS: Final = {"description": "Server-sent events, until the client leaves. The endpoint's description has details."}
+_FILE: Final = {"type": "string", "format": "binary"}  # makes Swagger UI show a file picker
+# Description only, because tools disagree on whether this schema applies to the stream or to each event.
+_EVENTS: Final = {"description": "An open-ended stream of server-sent events. See the endpoint for details."}
 _SECONDS: Final[dict[str, Any]] = {"type": "integer", "minimum": 0}
-# One revision or, if the response is made from several records, up to four. 0 stands for a missing record.
+# One revision per record in the response, with 0 for a missing record.
 _ETAG: Final[dict[str, Any]] = {"type": "string", "pattern": '^"(0|[1-9][0-9]{0,17})(-(0|[1-9][0-9]{0,17})){0,4}"$'}
-# Tests check that responses have the headers that are required here.
+# Tests verify that required headers are present.
 _HEADERS: Final = {
-    "X-Request-Id": _header("The id of this request in the log.", _TEXT, required=True),
-    "RateLimit-Policy": _header("The limit, if there is one: `q` requests in `w` seconds.", _TEXT),
-    "RateLimit": _header("`r` requests are left. All are available again in `t` seconds.", _TEXT),
+    "X-Request-Id": _header("Identifies this request in the logs.", _TEXT, required=True),
+    "RateLimit-Policy": _header("The rate limit, if any: `q` requests per `w` seconds.", _TEXT),
+    "RateLimit": _header("`r` requests remain, and the quota is fully restored in `t` seconds.", _TEXT),
     "ETag": _header("The version of the record.", _ETAG, required=True),
     "ETagOfChange": _header("The new version of the record.", _ETAG),
     "Location": _header("The path of the new record.", _TEXT),
-    "Idempotent-Replayed": _header("`true` if this response repeats an earlier one.", {"const": "true"}),
+    "Idempotent-Replayed": _header("`true` if this is a replay of a stored response.", {"const": "true"}),
     "Retry-After": _header("Seconds to wait before the next attempt.", _SECONDS, required=True),
-    "WWW-Authenticate": _header("The reason why the token was refused.", _TEXT, required=True),
+    "WWW-Authenticate": _header("Why the token was rejected.", _TEXT, required=True),
     "Allow": _header("The methods that this path allows.", _TEXT, required=True),
 }
 _NAMES: Final = {"ETagOfChange": "ETag"}
@@ -387,4 +388,4 @@ def _example(code: str) -> dict[str, Any]:
     return {"summary": kind.title, "value": msgspec.to_builtins(body)}
 
 
-_STATUS: Final = {200: "Success", 201: "Created", 202: "Accepted", 204: "Success, without a body", 304: "Not modified"}
+_STATUS: Final = {200: "Success", 201: "Created", 202: "Accepted", 204: "No content", 304: "Not modified"}

@@ -1,11 +1,11 @@
-"""OpenAPI links: which endpoints a client can call with the data of a response.
+"""OpenAPI links, which show how one response supplies the parameters of other operations.
 
-The links follow from paths and the names of fields:
-- `POST /v1/things` responds with an `id`, so it links to every path that begins with `/v1/things/{id}`
-- `GET /v1/things` responds with a list, so it links to the reads of its first thing, and to the next page
-- `PUT /v1/things/{id}` links to the other endpoints of the same thing
+Links are inferred from paths and field names:
+- `POST /v1/things` returns an `id`, so it links to every path under `/v1/things/{id}`.
+- `GET /v1/things` returns a list, so it links to the next page and to the GET endpoints of its first item.
+- `PUT /v1/things/{id}` links to the other endpoints of the same resource.
 
-Tools that explore an API by its document, such as `make verify NAME=fuzz`, find existing records through these links.
+Schema-driven tools such as `make verify NAME=fuzz` follow these links to find existing records.
 """
 
 from __future__ import annotations
@@ -18,8 +18,7 @@ from services.shared.api.endpoints import Api, Bound, Endpoint
 
 
 def links_of(bound: Bound, response: Any, api: Api) -> dict[str, Any]:
-    """Return the links of a response by name. `response` is the type of its body. If the body may have several types,
-    there are no links."""
+    """Return the links, by name, for the body type `response`. Union types have no links."""
     source = bound.endpoint
     if isinstance(response, tuple):
         return {}
@@ -42,8 +41,7 @@ def links_of(bound: Bound, response: Any, api: Api) -> dict[str, Any]:
 
 
 def _parameters(source: Endpoint, target: Endpoint, kind: Any, *, is_list: bool) -> dict[str, str]:
-    """Return the parameters for `target`, taken from the request to `source` and its response. Empty if there is no
-    link."""
+    """Derive the parameters of `target` from the request and response of `source`. Empty if they are not linked."""
     path = _versioned(target.path)
     rest = path.removeprefix(source.path)
     if rest == path:
@@ -59,7 +57,7 @@ def _parameters(source: Endpoint, target: Endpoint, kind: Any, *, is_list: bool)
 
 
 def _versioned(path: str) -> str:
-    """Return the path in the usual form: `/user/{id}`, which other systems call, becomes `/v1/users/{id}`."""
+    """Map an unversioned path such as `/user/{id}` to its equivalent, `/v1/users/{id}`."""
     noun, _, rest = path.removeprefix("/").partition("/")
     return path if noun == "v1" else f"/v1/{noun}s/{rest}"
 
@@ -73,8 +71,7 @@ def _fields(kind: Any) -> tuple[str, ...]:
 
 
 def _item_of(kind: Any) -> Any:
-    """Return the type of a list's items: `Thing` for `Page[Thing]`, or for a struct whose field `data` is a list of
-    things. None if the response is not a list."""
+    """Return `Thing` for `Page[Thing]` or a struct with `data: list[Thing]`, or None if the type is not a list."""
     origin = get_origin(kind) or kind
     if "data" not in _fields(origin):
         return None

@@ -1,8 +1,6 @@
-"""Cursor pagination. A request has `limit` and `starting_after`, the response is `{data, has_more, next_cursor}`. A
-request for a period also has timestamps (`moment_of`).
+"""Cursor pagination. Requests take `limit` and `starting_after`, and responses are `{data, has_more, next_cursor}`.
 
-A cursor is the last key of a page, without the prefix that all keys of the list share. So a forged cursor only leads to
-another place in the same list.
+A cursor is the last key of a page without the list's key prefix, so a forged cursor cannot escape the list.
 """
 
 from __future__ import annotations
@@ -25,8 +23,8 @@ T = TypeVar("T")
 _LIMIT_DEFAULT: Final = 20
 _LIMIT_MAX: Final = 100
 _CURSOR_CHARS_MAX: Final = 700  # enough for a key of 512 bytes
-_CURSOR_PATTERN: Final = r"\A([A-Za-z0-9_-]{4})*([A-Za-z0-9_-]{2,3})?\Z"  # base64url without its padding
-Limit = Annotated[int, Meta(ge=1, le=_LIMIT_MAX, description="The most items in a page.")]
+_CURSOR_PATTERN: Final = r"\A([A-Za-z0-9_-]{4})*([A-Za-z0-9_-]{2,3})?\Z"  # unpadded base64url
+Limit = Annotated[int, Meta(ge=1, le=_LIMIT_MAX, description="The maximum number of items per page.")]
 Cursor = Annotated[
     str,
     Meta(
@@ -44,14 +42,14 @@ class PageQuery(Query, frozen=True):
 
 
 class Page(Struct, Generic[T], frozen=True):
-    """One page of a list. If `has_more` is true, `next_cursor` leads to the next page."""
+    """One page of a list. If `has_more` is true, use `next_cursor` to fetch the next page."""
 
     data: list[T]
     has_more: bool
     next_cursor: str | None
 
     def showing(self, data: Iterable[S]) -> Page[S]:
-        """Return the page with other items: what clients see of its records."""
+        """Return a copy of the page with its items replaced."""
         return Page(list(data), self.has_more, self.next_cursor)
 
 
@@ -64,11 +62,10 @@ async def page_of(
     lowest: Sequence[kvstore.Record] = (),
     level: kvstore.Level = "linearizable",
 ) -> Page[kvstore.Record]:
-    """Return a page of the records under `prefix`, in the order of their keys or in the reverse order. Raises `Problem`
-    `invalid_parameter`.
+    """Return a page of the records under `prefix`, ordered by key. Raises `Problem` `invalid_parameter`.
 
-    If the store lacks the records `lowest` (in the order of their keys), a list in the reverse order still ends with
-    them."""
+    `lowest` are records, sorted by key, that end a reversed list even if they are missing from the store.
+    """
     start, end = prefix, kvstore.prefix_end(prefix)
     if not reverse:
         start += after_cursor(query.starting_after)
@@ -85,28 +82,29 @@ async def page_of(
 
 
 def moment_of(name: str, text: str | None) -> int | None:
-    """Return the moment in the parameter `name`, in milliseconds since 1970. It is at least 0, because keys cannot hold
-    earlier times. Raises `Problem` `invalid_parameter`."""
+    """Parse the query parameter `name` into Unix milliseconds. Raises `Problem` `invalid_parameter`.
+
+    The result is clamped to 0, because keys cannot represent earlier times.
+    """
     if text is None:
         return None
     moment_ms = parse_moment(text)
     if moment_ms is None:
-        raise parameter_problem(name, "invalid_value", "There is no such day")
+        raise parameter_problem(name, "invalid_value", "Invalid date")
     return max(moment_ms, 0)
 
 
 def cursor_of(key: bytes) -> str:
-    """Return the cursor for a key without the prefix of its list."""
+    """Encode a key, relative to its list's prefix, as a cursor."""
     return base64.urlsafe_b64encode(key).decode().rstrip("=")
 
 
 def after_cursor(cursor: str | None) -> bytes:
-    """Return the first possible key after a cursor, without the prefix of its list. Raises `Problem`
-    `invalid_parameter`."""
+    """Return the first relative key after a cursor. Raises `Problem` `invalid_parameter`."""
     if cursor is None:
         return b""
     try:
         return base64.b64decode(cursor + "=" * (-len(cursor) % 4), altchars=b"-_", validate=True) + b"\0"
     except (binascii.Error, ValueError):
-        message = "This is not the next_cursor of a page"
+        message = "Invalid cursor. Use the next_cursor of the previous page"
         raise parameter_problem("starting_after", "invalid_value", message) from None

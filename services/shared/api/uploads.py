@@ -1,10 +1,10 @@
-"""Bodies that are not JSON, such as images: in requests (`Upload`) and in responses (`Media`).
+"""Non-JSON request bodies (`Upload`) and response bodies (`Media`), such as images.
 
     @put("/v1/things/{id}/photo", {204: None}, access=Access.STAFF, upload=Upload(("image/png",), 2**20))
     async def put_photo(self, call: Call, id: Id, body: bytes) -> web.Response:
 
-An upload may be much larger than a JSON body. So only staff may send one, and it is read only after their token was
-checked. It counts as a request in flight from its first byte on.
+Uploads can be much larger than JSON bodies, so they are restricted to staff and read only after authentication. An
+upload counts as an in-flight request from its first byte.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from msgspec import Struct
 from services.shared.http.bodies import media_type, refuse_compressed
 from services.shared.problems import Problem
 
-# For each endpoint of a process. Each body is in memory until its handler ends. If they may be large, there are fewer.
+# Limits on concurrent uploads per endpoint and process. Each body stays in memory until its handler returns.
 UPLOADS_MAX: Final = 8
 _ALL_BYTES_MAX: Final = 64 * 2**20
 UPLOAD_TIMEOUT_S: Final = 60.0  # enough for 8 MiB at a little more than 1 Mbit/s
@@ -29,31 +29,32 @@ Serve = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Media(Struct, frozen=True):
-    """Marks a response as a file of this media type. It takes the place of the body's type in a declaration."""
+    """Use as a body type to declare a file response with this media type."""
 
     media_type: str
 
 
 class Upload(Struct, frozen=True):
-    """A request body that the handler gets as bytes. `media_types` are for the API document.
+    """A request body that is passed to the handler as bytes. `media_types` appear in the OpenAPI document.
 
-    Clients often guess the type from the name of a file. So each type of the same family (`image/…`) is accepted, and
-    so is `application/octet-stream`. The handler has to find the real format from the bytes."""
+    Clients often guess the type from the file name, so any type in the same family (`image/…`) is accepted, as is
+    `application/octet-stream`. The handler must detect the real format from the content.
+    """
 
     media_types: tuple[str, ...]
     bytes_max: int
 
 
 class UploadReader:
-    """Reads the uploads of one endpoint, and limits how many there are at a time."""
+    """Reads an endpoint's uploads and limits their concurrency."""
 
     def __init__(self, upload: Upload) -> None:
         self._upload = upload
         self._families = tuple(f"{one.partition('/')[0]}/" for one in upload.media_types)
-        self._reading: set[int] = set()  # the identities of the requests whose body is in memory
+        self._reading: set[int] = set()  # `id()` of each request whose body is in memory
 
     def around(self, serve: Serve) -> Serve:
-        """Return `serve`, changed so that an upload stops counting when its request ends."""
+        """Wrap a handler so that the upload's slot is released when the request ends."""
 
         async def served(request: web.Request) -> web.StreamResponse:
             try:
@@ -64,12 +65,14 @@ class UploadReader:
         return served
 
     async def read(self, request: web.Request) -> bytes:
-        """Return the whole body. Call it within `around`. Raises `Problem`: `unsupported_media_type`, `body_too_large`,
-        `overloaded`, `body_timeout`, `malformed_request`."""
+        """Read the whole body. The calling handler must be wrapped with `wrap`.
+
+        Raises `Problem`: `unsupported_media_type`, `body_too_large`, `overloaded`, `body_timeout`, `malformed_request`.
+        """
         given = media_type(request)
         if given != ANY_BYTES and not given.startswith(self._families):
             allowed = ", ".join((*self._upload.media_types, ANY_BYTES))
-            raise Problem("unsupported_media_type", f"Send the file itself, with one of these types: {allowed}")
+            raise Problem("unsupported_media_type", f"Send the raw file with one of these content types: {allowed}")
         refuse_compressed(request)
         self._check_size(request.content_length or 0)
         if len(self._reading) >= min(UPLOADS_MAX, max(1, _ALL_BYTES_MAX // self._upload.bytes_max)):
@@ -79,12 +82,12 @@ class UploadReader:
         try:
             async with asyncio.timeout(UPLOAD_TIMEOUT_S):
                 async for part in request.content.iter_any():
-                    self._check_size(len(body) + len(part))  # a body in chunks does not tell its size before
+                    self._check_size(len(body) + len(part))  # chunked bodies have no Content-Length
                     body += part
         except TimeoutError:
             raise Problem("body_timeout", f"Send the whole file within {UPLOAD_TIMEOUT_S:g} s") from None
         except (ConnectionError, web.RequestPayloadError):
-            raise Problem("malformed_request", "The body ended too early, or is not valid HTTP") from None
+            raise Problem("malformed_request", "The request body is truncated or malformed") from None
         return bytes(body)
 
     def _check_size(self, size_bytes: int) -> None:

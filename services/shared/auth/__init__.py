@@ -1,1 +1,1 @@
-"""Verification of access tokens: JWTs, their public keys, and revoked sessions. Begin with `tokens.py`."""
+"""Verification of access tokens: JWTs, their public keys, and revoked sessions. Start with `tokens.py`."""

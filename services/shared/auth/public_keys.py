@@ -1,15 +1,16 @@
-"""The public keys that verify access tokens. The user service publishes them as a JSON Web Key Set (RFC 7517, with the
-Ed25519 keys of RFC 8037). No other program has a key that makes tokens.
+"""Public keys for verifying access tokens.
 
-Rules for the order service (`FetchedKeys`)
-1. It fetches the keys in the background, every `FETCH_EVERY_S`. The user service publishes a key a day before it signs
-   with it. So no request has to wait for the user service.
-2. It keeps a copy in its own store. So it can start while the user service is down. A copy from a backup is not used,
-   because it may have a key that was stolen and revoked since.
-3. A token with an unknown key waits for the next fetch: after a theft, a new key signs at once. Fetches are at least
-   `FETCH_PAUSE_S` apart, and at most `WAITING_MAX` requests wait. So forged tokens cannot overload either service.
-4. A token with an unknown key is refused only if the key set was fetched after the token arrived. If that fetch fails,
-   the response is 503.
+Only the user service can sign tokens. It publishes its Ed25519 public keys as a JSON Web Key Set (RFC 7517, RFC 8037),
+which the order service consumes through `FetchedKeys`:
+
+1. Keys are fetched in the background every `FETCH_EVERY_S`. A key is published a day before its first use, so requests
+   normally never wait for the user service.
+2. A copy is kept in the store, so the service can start while the user service is down. A copy restored from a backup
+   is ignored, because it may contain a key that has since been revoked.
+3. A token with an unknown key waits for the next fetch, because a compromised key is replaced without notice. Fetches
+   are at least `FETCH_INTERVAL_MIN_S` apart and at most `WAITING_MAX` requests wait, so forged tokens cannot overload
+   either service.
+4. Such a token is rejected only if the key set was fetched after it arrived. If that fetch fails, the response is 503.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ from services.shared.store.records import encode, record_of, revision_of
 ALGORITHM: Final = "EdDSA"
 JWKS_PATH: Final = "/.well-known/jwks.json"
 COPY_KEY: Final = b"orders/public-keys"
-FETCH_EVERY_S: Final = 30.0  # for this long, tokens of a dropped key may still be accepted
+FETCH_EVERY_S: Final = 30.0  # a removed key may still be accepted for this long
 FETCH_PAUSE_S: Final = 1.0
-WAITING_MAX: Final = 256  # a small part of the requests that a process may have in flight
+WAITING_MAX: Final = 256  # a small fraction of the in-flight request limit
 _FETCH_TIMEOUT: Final = aiohttp.ClientTimeout(total=3.0)
-_RESPONSE_BYTES_MAX: Final = 64 * 1024  # some 500 keys. There are usually two or three
+_RESPONSE_BYTES_MAX: Final = 64 * 1024  # about 500 keys; two or three is typical
 
 log = structlog.get_logger("services")
 
@@ -61,38 +62,40 @@ class KeySet(Struct, frozen=True):
 
 
 class PublicKeys(ABC):
-    """The keys that a process knows. Make one per process."""
+    """A cache of public keys. Create one per process."""
 
     def __init__(self, store: kvstore.Client, clock_s: Callable[[], float] = time.monotonic) -> None:
         self.store = store
-        self.generation = 0  # counts how often keys were removed
+        self.generation = 0  # incremented whenever a key is removed
         self._clock_s = clock_s
         self._keys: dict[str, Ed25519PublicKey] = {}
         self._loading = asyncio.Lock()
-        self._loads = self._ended = 0  # the numbers of the last load that has begun, and of the last that has ended
+        self._loads = self._ended = 0  # sequence numbers of loads
         self._outcome: bool | kvstore.KvError = False
         self._due_s = float("inf")
 
     @property
     def is_due(self) -> bool:
-        """Whether a request has to call `renew` before it uses the keys."""
+        """Whether `renew` must be called before the keys are used."""
         return self._clock_s() > self._due_s
 
     async def renew(self) -> None:
-        """Load the keys again if that is due. While one request loads them, others use the current ones."""
+        """Reload the keys if due, unless another request is already doing so."""
         if self.is_due and not self._loading.locked():
             await self.reload()
 
     async def find(self, kid: str) -> Ed25519PublicKey | None:
         """Return the key with this id, or None if it is not in use. Raises `Problem` `keys_unavailable`."""
         if kid not in self._keys and not await self._look_for(kid) and kid not in self._keys:
-            raise Problem("keys_unavailable", "The user service cannot be asked for this token's key now; try again")
+            raise Problem("keys_unavailable", "Cannot fetch this token's key from the user service; try again")
         return self._keys.get(kid)
 
     async def reload(self, wanted: str | None = None) -> bool:
-        """Load the keys, and return whether their source has responded. Callers at the same moment share one load,
-        which begins after all of them have called. If an earlier load brings the key `wanted`, that is enough. Raises
-        `kvstore.KvError`."""
+        """Load the keys and return whether the source responded. Raises `kvstore.KvError`.
+
+        Concurrent callers share a single load that starts after all of their calls. No load is needed if an earlier one
+        has supplied the key `kid`.
+        """
         begun = self._loads
         async with self._loading:
             if wanted in self._keys:
@@ -102,7 +105,8 @@ class PublicKeys(ABC):
                 self._loads += 1
                 try:
                     self._outcome = await self._load()
-                except kvstore.KvError as error:  # otherwise each caller would wait for the store, one after the other
+                # Share the error, so that callers do not each wait for the store in turn.
+                except kvstore.KvError as error:
                     self._outcome = error
                 self._ended = self._loads
             if isinstance(self._outcome, kvstore.KvError):
@@ -110,15 +114,15 @@ class PublicKeys(ABC):
             return self._outcome
 
     async def _look_for(self, kid: str) -> bool:
-        """Try to get an unknown key. Return whether the current keys are newer than this call."""
+        """Try to load an unknown key. Return whether the result is conclusive."""
         return await self.reload(kid)
 
     async def _pause(self) -> None:  # noqa: B027
-        """Wait until the source may be asked again."""
+        """Wait until the source may be queried again."""
 
     @abstractmethod
     async def _load(self) -> bool:
-        """Pass the current keys to `_take`. Return whether their source has responded."""
+        """Pass the current keys to `_set_keys`, and return whether the source responded."""
 
     def _take(self, found: KeySet) -> None:
         keys = {
@@ -130,8 +134,10 @@ class PublicKeys(ABC):
 
 
 class FetchedKeys(PublicKeys):
-    """The keys that the user service at `users_url` publishes. If that is empty, only the store's copy is used, which
-    somebody has to write to `COPY_KEY`. That is for tests and benchmarks."""
+    """Keys fetched from the user service at `users_url`.
+
+    Tests and benchmarks may pass an empty URL and write the keys to `COPY_KEY` themselves.
+    """
 
     def __init__(self, store: kvstore.Client, users_url: str, clock_s: Callable[[], float] = time.monotonic) -> None:
         super().__init__(store, clock_s)
@@ -142,12 +148,12 @@ class FetchedKeys(PublicKeys):
         self._is_failing = False
 
     async def run(self) -> None:
-        """Keep the keys up to date, until the task is cancelled."""
+        """Keep the keys up to date until cancelled."""
         while True:
             try:
                 await self.reload()
             except kvstore.KvError as error:
-                log.warning("cannot use the store's copy of the public keys", code=error.code)
+                log.warning("cannot access the stored copy of the public keys", code=error.code)
             await asyncio.sleep(FETCH_EVERY_S if self._keys or not self._url else FETCH_PAUSE_S)
 
     async def _look_for(self, kid: str) -> bool:
@@ -176,14 +182,16 @@ class FetchedKeys(PublicKeys):
             return False
         self._take(fetched)
         self._copy_revision = max(self._copy_revision, revision)
-        if fetched != copy:  # if another process has written meanwhile, its keys may be newer
+        if fetched != copy:  # write conditionally, because another process may have stored newer keys
             await self.store.txn([kvstore.unchanged(COPY_KEY, revision)], [kvstore.Put(COPY_KEY, encode(fetched))])
         return True
 
     async def _read_copy(self, *, takes: bool = False) -> tuple[KeySet | None, int]:
-        """Return the store's copy and its revision. If the copy is new to this process, use its keys, but only with
-        `takes`, or if there are no others. So an old copy brings no dropped key back while the user service
-        responds."""
+        """Return the stored copy and its revision.
+
+        A copy that is new to this process is installed only if `adopt` is set or no keys are loaded. This prevents a
+        stale copy from reviving a removed key while the user service is reachable.
+        """
         found = await self.store.range(COPY_KEY)
         record = record_of(found)
         if record is None or found.is_from_backup(record):
@@ -191,7 +199,7 @@ class FetchedKeys(PublicKeys):
         try:
             copy = msgspec.json.decode(record.value, type=KeySet)
         except (msgspec.DecodeError, UnicodeDecodeError):
-            log.error("the store's copy of the public keys is damaged, and is not used")
+            log.error("ignoring the damaged copy of the public keys in the store")
             return None, record.mod_revision
         if (takes or not self._keys) and record.mod_revision > self._copy_revision:
             self._copy_revision = record.mod_revision
@@ -199,7 +207,7 @@ class FetchedKeys(PublicKeys):
         return copy, record.mod_revision
 
     async def _fetch(self) -> KeySet | None:
-        """Return the keys of the user service, or None if it does not give them. Logs the first failure of a row."""
+        """Fetch the key set, or return None on failure. Consecutive failures are logged only once."""
         try:
             async with aiohttp.request("GET", self._url, timeout=_FETCH_TIMEOUT, allow_redirects=False) as response:
                 response.raise_for_status()
@@ -209,7 +217,7 @@ class FetchedKeys(PublicKeys):
             fetched = msgspec.json.decode(body, type=KeySet)
         except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
             if not self._is_failing:
-                log.warning("cannot fetch the public keys; the known ones stay", url=self._url, error=repr(error))
+                log.warning("cannot fetch the public keys; using cached keys", url=self._url, error=repr(error))
             fetched = None
         self._is_failing = fetched is None
         return fetched

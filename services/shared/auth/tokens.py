@@ -1,18 +1,16 @@
-"""Access tokens: JWTs that are valid for ten minutes. `public_keys.py` has the keys that verify them.
+"""Verification of access tokens, which are JWTs valid for ten minutes.
 
-A session has two tokens, which differ only in their audience. The account token is for the user service. The access
-token is for all other services. An attacker who compromises another service therefore sees no token that could change
-an account.
+A session has two tokens that differ only in audience: the account token for the user service, and the access token for
+all others. An attacker who compromises another service therefore never sees a token that can modify an account.
 
-Rules
-1. A token must have the expected type, algorithm, audience and issuer. The `kid` in its header only selects one of the
-   known keys.
-2. A token that lives longer than ours is refused, and so is one from the future. Only a stolen key can produce these.
-3. Tokens of a revoked session are refused. `ended_sessions.py` says how soon.
-4. A token is verified once, and then cached until it expires. The cache has a limit, its key is the whole token with
-   the signature, and it is cleared when a key is removed.
-5. The claim `auth_time` is the time of the session's sign-in, and a refresh does not renew it. So a recent one proves
-   the password, also to a service that never sees passwords (step-up authentication, RFC 9470).
+1. A token must have the expected type, algorithm, audience and issuer. Its `kid` header only selects among known keys
+   (`public_keys.py`).
+2. Tokens with an excessive lifetime or a future issue time are rejected, because they indicate a stolen key.
+3. Tokens of revoked sessions are rejected (`ended_sessions.py`).
+4. Verified tokens are cached until they expire. The cache is bounded, keyed by the whole signed token, and cleared when
+   a key is removed.
+5. The `auth_time` claim is the sign-in time, and is not updated by a refresh. A recent value proves knowledge of the
+   password, even to a service that never sees passwords (step-up authentication, RFC 9470).
 """
 
 from __future__ import annotations
@@ -36,21 +34,21 @@ from services.shared.store.ids import parse_id
 from services.shared.store.owners import Service
 
 TOKEN_TTL_S: Final = 600
-RECENT_SIGN_IN_S: Final = 300  # time enough to fill in a form, and a small part of a session's twelve hours
+RECENT_SIGN_IN_S: Final = 300  # long enough to fill in a form, but a small fraction of a twelve-hour session
 ISSUER: Final = "users"
-GUEST_TOKEN_START: Final = "guest-"  # noqa: S105  # of the token for one order, which the order service itself signs
+GUEST_TOKEN_START: Final = "guest-"  # noqa: S105  # single-order tokens, signed by the order service
 API_KEY_START: Final = "kvapi_"
 _TYPE: Final = "JWT"
 _WRONG_AUDIENCE: Final = "Send the account_token to the user service, and the access_token to other services"
-_CLOCK_SKEW_S: Final = 5  # how much the clocks of two machines may differ
-# A token may come from this far in the future. If the clock of the process that signs is wrong by more than the above,
-# the shop still works.
+_CLOCK_SKEW_S: Final = 5
+# How far in the future `iat` may be. More lenient than `_CLOCK_SKEW_S`, so that the shop keeps working if the signer's
+# clock runs fast.
 _AHEAD_MAX_S: Final = 60
-# After this time, no process accepts a token any more, whatever its clock says.
+# The age at which every process rejects a token, allowing for clock skew.
 TOKEN_GONE_AFTER_S: Final = TOKEN_TTL_S + 2 * _CLOCK_SKEW_S
-# Some 25 MiB. With more users in ten minutes, tokens are verified again, which costs as much as a small request.
+# Cache size, about 25 MiB. A cache miss costs about as much as a small request.
 VERIFIED_MAX: Final = 32_768
-_TOKEN_CHARS_MAX: Final = 4096  # our tokens have some 400
+_TOKEN_CHARS_MAX: Final = 4096  # ours are about 400
 
 
 class Audience(StrEnum):
@@ -67,7 +65,7 @@ class Role(StrEnum):
 
 
 class Scope(StrEnum):
-    """A right of an API key. No endpoint with a scope may move money, or open the way to a refund."""
+    """An API key permission. Endpoints with a scope must not move money or enable a refund."""
 
     READ_EVENTS = "events:read"
     READ_ORDERS = "orders:read"
@@ -77,7 +75,7 @@ class Scope(StrEnum):
 
 
 class Caller(NamedTuple):
-    """The signed-in user who sent a request, or the program with an API key."""
+    """The authenticated user or API key that sent a request."""
 
     user_id: int
     role: Role
@@ -86,28 +84,27 @@ class Caller(NamedTuple):
     issued_s: float = math.inf
     mailbox: str = ""  # the `mailbox_hash` of the account's email
     is_email_verified: bool = False
-    api_key: str = ""  # the name of the key. `user_id` is then its id
+    api_key: str = ""  # the key's name, in which case `user_id` is the key's id
     scopes: tuple[Scope, ...] = ()
     signed_in_s: int = 0
-    link_number: float = math.inf  # of a guest's token
+    link_number: float = math.inf  # guest tokens only
 
     @property
     def is_staff(self) -> bool:
         return self.role is not Role.CUSTOMER
 
     def has_mailbox(self, inbox: str) -> bool:
-        """Return whether the account's email reaches this mailbox, which is a result of `emails.inbox_of`."""
+        """Return whether the account's email address delivers to `inbox`, a normalised address."""
         return self.mailbox == mailbox_hash(inbox)
 
 
 def mailbox_hash(inbox: str) -> str:
-    """Return the claim by which a service recognises a user's mailbox. The token does not show the address."""
+    """Return the claim that identifies a user's mailbox without exposing the address in the token."""
     return hashlib.blake2b(inbox.encode(), digest_size=12).hexdigest()
 
 
 class _Claims(Struct, frozen=True):
-    """The claims of our tokens. `iss` and `aud` have been checked. If a claim is missing or has another type, the token
-    is refused."""
+    """Token claims. Tokens with missing or wrongly typed claims are rejected."""
 
     iss: str
     aud: str
@@ -122,7 +119,7 @@ class _Claims(Struct, frozen=True):
 
 
 class Tokens:
-    """Verifies the tokens of one audience. Make one per process."""
+    """Verifies tokens for one audience. Create one per process."""
 
     def __init__(
         self, keys: PublicKeys, audience: Audience = Audience.SERVICES, clock_s: Callable[[], float] = time.time
@@ -136,8 +133,7 @@ class Tokens:
         self._generation = 0
 
     def known(self, header: str | None) -> Caller | None:
-        """Return the user that an Authorization header names, if memory alone proves that its token is still valid.
-        Otherwise return None, and `verify` decides."""
+        """Return the caller if cached data proves the token valid. If this returns None, call `verify`."""
         caller = self._verified.get(header or "")
         if caller is None or self._generation != self._keys.generation or self._keys.is_due:
             return None
@@ -145,12 +141,12 @@ class Tokens:
         return caller if is_valid and self.ended.surely_lacks(caller.session_id) else None
 
     async def verify(self, header: str | None) -> Caller:
-        """Return the user that an Authorization header names. Raises `Problem`: status 401, or `keys_unavailable`."""
+        """Verify an Authorization header and return the caller. Raises `Problem`: a 401, or `keys_unavailable`."""
         if header is None:
             raise token_problem("authentication_required", "Send an access token: Authorization: Bearer …")
         scheme, _, token = header.partition(" ")
         if scheme.lower() != "bearer" or not token or not token.isascii() or len(token) > _TOKEN_CHARS_MAX:
-            raise token_problem("invalid_token", "The Authorization header holds no bearer token")
+            raise token_problem("invalid_token", "The Authorization header does not contain a bearer token")
         await self._keys.renew()
         if self._generation != self._keys.generation:
             self._verified.clear()
@@ -159,23 +155,23 @@ class Tokens:
         if caller is None:
             caller = await self._verify(token)
             if len(self._verified) >= VERIFIED_MAX:
-                self._verified.clear()  # simpler than removing the oldest, and rarely needed
+                self._verified.clear()  # simpler than LRU eviction, and rarely needed
             self._verified[header] = caller
         elif self._clock_s() >= caller.good_until_s:
             del self._verified[header]
             raise token_problem("token_expired", "Refresh your session, or sign in again")
         if await self._has_ended(caller):
-            raise token_problem("invalid_token", "The session of this token has ended; sign in again")
+            raise token_problem("invalid_token", "This token's session has ended; sign in again")
         return caller
 
     async def is_still_good(self, caller: Caller) -> bool:
-        """Return whether the caller's token is still valid. A stream asks this from time to time."""
+        """Return whether the caller's token is still valid. Streams check this periodically."""
         return self._clock_s() < caller.good_until_s and not await self._has_ended(caller)
 
     def check_recent_sign_in(self, caller: Caller) -> None:
         """Raise `Problem` `sign_in_too_old` if the caller signed in more than `RECENT_SIGN_IN_S` ago."""
         if self._clock_s() > caller.signed_in_s + RECENT_SIGN_IN_S:
-            detail = f"Sign in again, and repeat the request within {RECENT_SIGN_IN_S} s. A refresh is not enough"
+            detail = f"Sign in again and retry within {RECENT_SIGN_IN_S} s. Refreshing the session is not enough"
             challenge = f'Bearer error="insufficient_user_authentication", max_age="{RECENT_SIGN_IN_S}"'
             raise Problem("sign_in_too_old", detail, headers={"WWW-Authenticate": challenge})
 
@@ -188,7 +184,7 @@ class Tokens:
         header = _header_of(token.partition(".")[0])
         kid = header.get("kid")
         if not isinstance(kid, str):
-            raise token_problem("invalid_token", "This is not a token of the user service. Sign in to get one")
+            raise token_problem("invalid_token", "This token was not issued by the user service. Sign in to get one")
         key = await self._keys.find(kid)
         if key is None:
             raise token_problem("invalid_token", "The key that signed this token is not in use")
@@ -199,20 +195,20 @@ class Tokens:
                 algorithms=[ALGORITHM],
                 audience=self.audience.value,
                 issuer=ISSUER,
-                # The code below checks the times, with this object's clock.
+                # Times are checked below, against the injected clock.
                 options={"verify_exp": False, "verify_iat": False},
             )
             claims = msgspec.convert(decoded, _Claims)
         except jwt.InvalidAudienceError:
             raise token_problem("invalid_token", _WRONG_AUDIENCE) from None
         except (jwt.InvalidTokenError, msgspec.ValidationError):
-            raise token_problem("invalid_token", "The token's signature or claims are not right") from None
+            raise token_problem("invalid_token", "The token's signature or claims are invalid") from None
         user_id = parse_id(claims.sub)
         if user_id is None or header.get("typ") != _TYPE:
-            raise token_problem("invalid_token", "This is not an access token of a user")
+            raise token_problem("invalid_token", "This is not a user access token")
         now_s = self._clock_s()
         if not 0 < claims.exp - claims.iat <= TOKEN_TTL_S or claims.iat > now_s + _AHEAD_MAX_S:
-            raise token_problem("invalid_token", "The token lives too long, or comes from the future")
+            raise token_problem("invalid_token", "The token's lifetime is invalid, or its issue time is in the future")
         good_until_s = claims.exp + _CLOCK_SKEW_S
         if now_s >= good_until_s:
             raise token_problem("token_expired", "Refresh your session, or sign in again")
@@ -224,7 +220,7 @@ class Tokens:
 
 @lru_cache(maxsize=16)  # all tokens of one signing key have the same header
 def _header_of(first_part: str) -> dict[str, Any]:
-    """Return the header of a token, which nobody has verified. It is empty if it cannot be read."""
+    """Decode a token's header segment, or return an empty dict if it is malformed."""
     try:
         return jwt.get_unverified_header(f"{first_part}..")
     except jwt.InvalidTokenError:
@@ -232,7 +228,7 @@ def _header_of(first_part: str) -> dict[str, Any]:
 
 
 def token_problem(code: str, detail: str) -> Problem:
-    """Return a problem of status 401, with its challenge."""
+    """Return a 401 problem with a WWW-Authenticate challenge."""
     challenge = (
         "Bearer" if code == "authentication_required" else f'Bearer error="invalid_token", error_description="{detail}"'
     )

@@ -1,1 +1,1 @@
-"""Emails: `writing.py` renders the `templates/`, and `mailers.py` sends them. docs/shop/emails.md is the guide."""
+"""Outgoing email: `writing.py` renders the `templates/`, and `mailers.py` sends the result. See docs/shop/emails.md."""

@@ -1,7 +1,6 @@
-"""Mailers: they take a finished email, and send it (`smtp.py`) or write it to a file.
+"""Email backends, which send a rendered message over SMTP (`smtp.py`) or write it to a file.
 
-A job calls `send` outside of any transaction. If its process dies, the same email may be sent twice, with the same
-Message-ID.
+Jobs call `send` outside any transaction, so a crash may cause an email to be sent twice with the same Message-ID.
 """
 
 from __future__ import annotations
@@ -21,25 +20,26 @@ from services.shared.private_files import make_private_directory, new_file
 
 EMAIL_DIRECTORY: Final = "data/mail"
 
-# Reason codes of jobs that are retried or dead-lettered.
+# Reason codes for retried and dead-lettered jobs.
 MAILER_FAILED: Final = "mailer_failed"
 EMAIL_REFUSED: Final = "mail_refused"
 TEMPLATE_FAILED: Final = "mail_template"
 
 
 class Attachment(Struct, frozen=True):
-    """A text file in an email. It is HTML if `name` ends with `.html`."""
+    """A text attachment, sent as HTML if `name` ends with `.html`."""
 
     name: str
     text: str
 
 
 class EmailMessage(Struct, frozen=True):
-    """An email. `kind` is the name of its template, and `to` is a bare address. `token` is the secret in
-    the link of an email about an account, or empty.
+    """A rendered email. `kind` is the template name, `to` is a bare address, and `token` is the secret in an account
+    link, if any.
 
-    Until an order is paid or its address is verified, an email has nothing that a customer has written. Somebody may
-    give another person's email, and choose a name such as "You won, call 0900 123456". The shop must not send that."""
+    Emails must not include customer-supplied text until the order is paid or the address is verified. Otherwise a
+    spammer could enter a victim's address with a name such as "You won, call 0900 123456".
+    """
 
     id: str
     kind: str
@@ -52,7 +52,7 @@ class EmailMessage(Struct, frozen=True):
 
 
 class NotSent(Exception):
-    """An email was not sent. `code` is one of the reason codes above. The message has no personal data."""
+    """An email was not sent. `code` is one of the reason codes above. The message contains no personal data."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
@@ -60,20 +60,18 @@ class NotSent(Exception):
 
 
 def job_failure(error: NotSent | OSError) -> Again | Park:
-    """Return what the job of an email raises. An email that is rejected permanently is dead-lettered, and any other is
-    retried."""
+    """Return the exception for a failed email job: dead-letter permanent rejections, and retry anything else."""
     code = error.code if isinstance(error, NotSent) else MAILER_FAILED
     return Park(code, str(error)) if code == EMAIL_REFUSED else Again(code)
 
 
 class Mailer(Protocol):
     async def send(self, message: EmailMessage) -> None:
-        """Send the email, within a time limit. Raises `NotSent` or OSError."""
+        """Send the email, with a timeout. Raises `NotSent` or OSError."""
 
 
 class FileMailer:
-    """Writes each email to a JSON file, with its token: this is for development. A second email with the same id
-    replaces the file."""
+    """A development backend that writes each email, including its token, to a JSON file named after its id."""
 
     def __init__(self, directory: str | Path) -> None:
         self._directory = Path(os.path.expanduser(directory)).absolute()  # the working directory may change
@@ -90,6 +88,6 @@ class FileMailer:
         written.rename(self._directory / f"{name}.json")
 
     def newest(self, count: int) -> list[EmailMessage]:
-        """Return at most `count` emails, the newest first. Raises OSError."""
+        """Return up to `count` emails, newest first. Raises OSError."""
         paths = heapq.nlargest(count, self._directory.glob("[!.]*.json"), key=lambda path: path.stat().st_mtime_ns)
         return [msgspec.json.decode(path.read_bytes(), type=EmailMessage) for path in paths]

@@ -1,4 +1,4 @@
-"""The options with which a service sends emails."""
+"""Command-line options for sending email."""
 
 from __future__ import annotations
 
@@ -20,25 +20,27 @@ if TYPE_CHECKING:
 
 
 def email_options(directory: str) -> Callable[[F], F]:
-    """Return the options. `directory` is the default for emails that are files, or empty for no emails."""
+    """Return a decorator that adds the email options. `directory` is the default `--email-directory`, if any."""
 
     def decorate(command: F) -> F:
         command = overlay_option(command)
         command = click.option(
             "--email-directory", default=directory, show_default=bool(directory),
-            help="Without MAIL_URL, write emails as files into this directory. This is for development.",
+            help="Write emails to this directory if MAIL_URL is not set. For development.",
         )(command)  # fmt: skip
         return click.option(
             "--shop-url", envvar="SHOP_URL", default="",
-            help="The address of the shop's pages, for the links in emails, and for the return from a payment page.",
+            help="Storefront URL, used in email links and for returning from payment pages.",
         )(command)  # fmt: skip
 
     return decorate
 
 
 def open_email(options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]]) -> tuple[Mailer | None, Templates]:
-    """Take the values of `email_options` out of `options`. Return the mailer, or None if emails are off, and the
-    templates, which are tried with `examples`. Raises `CannotServe`."""
+    """Pop the `email_options` values from `options`, and return the mailer and templates. Raises `CannotServe`.
+
+    The mailer is None if email is disabled. The templates are checked by rendering `examples`.
+    """
     from services.shared.emails.writing import SHOP_NAME, SHOP_URL, Templates
     from services.shared.overlay import NO_OVERLAY, Overlay
 
@@ -51,14 +53,14 @@ def open_email(options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]
         mailer = SmtpMailer(url)
         name = mailer.name
         if not shop_url:
-            raise CannotServe("startup_failed", "emails have links to the shop: set SHOP_URL, or give --shop-url")
+            raise CannotServe("startup_failed", "email links need the shop's URL: set SHOP_URL or pass --shop-url")
     elif directory and not _is_writable(Path(os.path.expanduser(directory)).absolute()):
         raise CannotServe(
             "startup_failed",
-            f"emails cannot be written to {directory}: set MAIL_URL, or give another --email-directory",
+            f"emails cannot be written to {directory}: set MAIL_URL or choose another --email-directory",
         )
     if shop_url and not re.fullmatch(r"https?://[^\s/?#][^\s?#]*", shop_url):
-        raise CannotServe("startup_failed", f"SHOP_URL must be like https://shop.example, not {shop_url!r}")
+        raise CannotServe("startup_failed", f"SHOP_URL must look like https://shop.example, not {shop_url!r}")
     if variable("MAIL_TEMPLATES"):
         raise CannotServe("startup_failed", "SHOP_OVERLAY has replaced MAIL_TEMPLATES: see docs/shop/overlay.md")
     overlay = Overlay(Path(own)) if own else NO_OVERLAY

@@ -1,11 +1,12 @@
-"""Sends emails to the SMTP server that `MAIL_URL` names.
+"""The SMTP backend, configured by `MAIL_URL`:
 
     smtp://USER:PASSWORD@mail.example?from=Lamps <shop@lamps.example>
 
-`smtp` is port 587 and demands STARTTLS. `smtps` is port 465, with TLS from the start. Both check the certificate. A
-password is never sent without TLS. Without one, `smtp` uses no TLS for a server on this machine, or with `tls=off`.
+`smtp` defaults to port 587 and requires STARTTLS. `smtps` defaults to port 465 and uses implicit TLS. Both verify the
+certificate. Passwords are never sent in plaintext. Without credentials, `smtp` skips TLS for a loopback server or if
+`tls=off` is set.
 
-A connection is reused for many emails, and is closed when it has been idle for some seconds.
+Connections are pooled, and closed after a few idle seconds.
 """
 
 from __future__ import annotations
@@ -32,17 +33,17 @@ from services.shared.authorities import trusting_context
 from services.shared.emails.mailers import EMAIL_REFUSED, MAILER_FAILED, Attachment, EmailMessage, NotSent
 from services.shared.serving.serve import CannotServe, is_loopback
 
-_SEND_TIMEOUT_S: Final = 30.0  # a mail server that takes longer is down
-CONNECTIONS_MAX: Final = 16  # of each process. A mail server accepts only some dozen from one sender
-_IDLE_S: Final = 2.0  # an idle connection takes a slot at the server, so it is closed after one or two such times
+_SEND_TIMEOUT_S: Final = 30.0  # a slower server is considered down
+CONNECTIONS_MAX: Final = 16  # per process; mail servers accept only a few dozen per sender
+_IDLE_S: Final = 2.0  # idle connections occupy server slots, so they are closed after one or two intervals
 _PORTS: Final = {"smtp": 587, "smtps": 465}
-# One mailbox, and nothing that could begin another one or a header. Email libraries would decode `=?…?=`.
+# A single mailbox, with nothing that could inject another recipient or header. Email libraries would decode `=?…?=`.
 _BARE: Final = re.compile(r'(?!.*=\?)([^\s@<>(),;:"\\\[\]]+)@([^\s@<>(),;:"\\\[\]]+)')
-# These codes of RFC 3463 refuse all emails of the shop until somebody acts: it may not relay, or its quota is used up.
+# RFC 3463 codes that concern the sender rather than one message, such as relaying denied or quota exceeded.
 _OF_THE_SENDER: Final = re.compile(r"5\.7\.[0-9]{1,3}\b|5\.4\.5\b")
 _LINE_CHARS: Final = 78
-# The `email` package needs 2 ms to make such a message: more than all the rest of a sale. Quoted-printable has seven
-# bits, which every server takes, and it never has the `=_` of the boundary.
+# MIME is assembled by hand, because the `email` package takes 2 ms per message, more than the rest of a sale.
+# Quoted-printable is 7-bit safe and never contains the `=_` used in the boundaries.
 _PART: Final = b"Content-Type: text/%b; charset=utf-8\r\nContent-Transfer-Encoding: quoted-printable\r\n\r\n%b"
 _BOTH: Final = (
     b'Content-Type: multipart/alternative; boundary="=_part"\r\n\r\n--=_part\r\n%b\r\n--=_part\r\n%b\r\n--=_part--\r\n'
@@ -52,28 +53,28 @@ _FILE: Final = b"--=_file\r\nContent-Disposition: attachment; filename*=utf-8''%
 
 
 class SmtpMailer:
-    """Sends emails on at most `CONNECTIONS_MAX` connections. Further emails wait for a free one.
+    """Sends emails over a pool of up to `CONNECTIONS_MAX` connections. Raises `CannotServe` `bad_mail_url`.
 
-    `name` is the sender's name. `route` names the server and the sender, and has no secret. Raises
-    `CannotServe` `bad_mail_url`."""
+    `name` is the sender's display name. `route` describes the sender and server without credentials.
+    """
 
     def __init__(self, url: str) -> None:
         try:
             parts = urlsplit(url)
             self._port = parts.port or _PORTS[parts.scheme]
         except (ValueError, KeyError):
-            raise _bad_url("it must begin with smtp:// or smtps://, and a port must be a number") from None
+            raise _bad_url("the scheme must be smtp:// or smtps://, and the port must be a number") from None
         # `parse_qsl` would turn the + of an address into a space, and would split a name such as "Tea & Linen".
         pairs = (one.partition("=") for one in re.split(r"&(?=\w+=)", parts.query))
         options = {name: unquote(value) for name, _, value in pairs}
         self.name, address = parseaddr(options.pop("from", ""))
         sender, is_tls_off = _ascii_domain(address), options.pop("tls", None)
         if sender is None or not self.name or not self.name.isprintable():
-            raise _bad_url("`from` needs the name and the address of the shop. In the name, write # as %23")
+            raise _bad_url("`from` must contain the shop's name and address. Encode # in the name as %23")
         if parts.scheme not in _PORTS or not parts.hostname or parts.path.strip("/") or parts.fragment:
-            raise _bad_url("it needs smtp:// or smtps:// and a host. In a password, write / ? # as %2F %3F %23")
+            raise _bad_url("expected smtp:// or smtps:// and a host. Encode / ? # in a password as %2F %3F %23")
         if options or is_tls_off not in (None, "off") or (is_tls_off and parts.scheme == "smtps"):
-            raise _bad_url("its only options are `from`, and with smtp:// `tls=off`")
+            raise _bad_url("the only options are `from` and, for smtp://, `tls=off`")
         if is_tls_off and parts.username:
             raise _bad_url("with `tls=off`, the password would be sent in plaintext")
         self._sender, self._host = sender, parts.hostname
@@ -88,20 +89,20 @@ class SmtpMailer:
         policy = email.policy.SMTP.clone(utf8=not sender.isascii())
         self._from = policy.header_factory("From", Address(self.name, local, self._domain)).fold(policy=policy)
         self._places = asyncio.Semaphore(CONNECTIONS_MAX)
-        self._idle: deque[tuple[float, aiosmtplib.SMTP]] = deque()  # each with the time of its last email
+        self._idle: deque[tuple[float, aiosmtplib.SMTP]] = deque()  # (time of last use, connection)
         self._closing: asyncio.Task[None] | None = None
 
     async def send(self, message: EmailMessage) -> None:
-        """Raises `NotSent`: `mail_refused` if the server refuses this email for good, otherwise `mailer_failed`."""
+        """Send an email. Raises `NotSent`: `mail_refused` for a permanent rejection, otherwise `mailer_failed`."""
         to = _ascii_domain(message.to)
         if to is None:
-            raise NotSent(EMAIL_REFUSED, "the receiver is not one bare address")
+            raise NotSent(EMAIL_REFUSED, "the recipient is not a single bare address")
         try:
             async with self._places, asyncio.timeout(_SEND_TIMEOUT_S):
                 await self._deliver(to, self._message(message, to))
-        # The server's own words about an email may quote its receiver, so only their number is passed on.
+        # Report only status codes, because the server's message may contain the recipient's address.
         except aiosmtplib.SMTPRecipientRefused as refused:
-            raise _refusal("the receiver", refused) from None
+            raise _refusal("the recipient", refused) from None
         except aiosmtplib.SMTPDataError as refused:
             raise _refusal("the email", refused) from None
         except aiosmtplib.SMTPNotSupported as error:
@@ -110,14 +111,15 @@ class SmtpMailer:
             raise NotSent(MAILER_FAILED, f"{type(error).__name__}: {error}") from None
 
     async def _deliver(self, to: str, message: bytes) -> None:
-        """Send a message on an idle connection, or on a new one. After any failure, the connection is closed."""
+        """Send a message on an idle or new connection, which is closed on any failure."""
         encoding = "ascii" if (to + self._sender).isascii() else "utf-8"
         connection = self._idle.pop()[1] if self._idle else self._new_connection()
         try:
             if connection.is_connected:
                 try:
                     await self._begin(connection, encoding)
-                except aiosmtplib.SMTPException:  # the server has closed it, or takes only some emails on each
+                # Closed by the server, or its per-connection message limit was reached.
+                except aiosmtplib.SMTPException:
                     connection.close()
             if not connection.is_connected:
                 connection = self._new_connection()
@@ -142,7 +144,7 @@ class SmtpMailer:
             use_tls=self._begins_with_tls,
             start_tls=self._starts_tls,
             tls_context=self._tls,
-            timeout=None,  # `send` has one limit for all commands
+            timeout=None,  # `send` applies an overall timeout
         )
 
     async def _begin(self, connection: aiosmtplib.SMTP, encoding: str) -> None:
@@ -150,16 +152,16 @@ class SmtpMailer:
             if connection.is_ehlo_or_helo_needed:
                 await connection.ehlo()
             if not connection.supports_extension("smtputf8"):
-                raise aiosmtplib.SMTPNotSupported("the server takes only addresses in ASCII")
+                raise aiosmtplib.SMTPNotSupported("the server accepts only ASCII addresses")
         await connection.mail(self._sender, options=[] if encoding == "ascii" else ["SMTPUTF8"], encoding=encoding)
 
     async def _close_idle(self) -> None:
-        """Close the connections that stay idle, and all idle ones when the loop ends."""
+        """Close connections that stay idle, and all idle connections on cancellation."""
         try:
             while self._idle:
                 await asyncio.sleep(_IDLE_S)
                 while self._idle and self._idle[0][0] < time.monotonic() - _IDLE_S:
-                    # Its emails have arrived, so it does not matter how it ends.
+                    # Its messages have been accepted, so errors are harmless.
                     with closing(self._idle.popleft()[1]) as one, suppress(aiosmtplib.SMTPException):
                         await one.quit(timeout=_IDLE_S)
         finally:
@@ -167,14 +169,14 @@ class SmtpMailer:
                 self._idle.pop()[1].close()
 
     def _message(self, message: EmailMessage, to: str) -> bytes:
-        # A line break, also an encoded one, would begin another header.
+        # Prevent header injection through literal or encoded line breaks.
         subject = " ".join(message.subject.replace("=?", "= ?").split())
         if not (subject.isascii() and subject.isprintable() and len(f"Subject: {subject}") <= _LINE_CHARS):
             subject = Header(subject, "utf-8", header_name="Subject").encode(linesep="\r\n")
         head = (
             f"{self._from}To: {to}\r\nSubject: {subject}\r\nDate: {formatdate(usegmt=True)}\r\n"
             f"Message-ID: <{hashlib.sha256(message.id.encode()).hexdigest()[:32]}@{self._domain}>\r\n"
-            "Auto-Submitted: auto-generated\r\n"  # no "out of office" comes back
+            "Auto-Submitted: auto-generated\r\n"  # suppresses out-of-office replies
             "MIME-Version: 1.0\r\n"
         )
         text = _part(b"plain", message.text)
@@ -182,7 +184,7 @@ class SmtpMailer:
         return head.encode() + (_MIXED % (body, _files(message.attachments)) if message.attachments else body)
 
 
-@lru_cache(8)  # all confirmations in one language have the same files
+@lru_cache(8)  # all confirmations in a language have the same attachments
 def _files(attachments: tuple[Attachment, ...]) -> bytes:
     parts = ((one.name, _part(b"html" if one.name.endswith(".html") else b"plain", one.text)) for one in attachments)
     return b"".join(_FILE % (quote(name, safe="").encode(), part) for name, part in parts)
@@ -193,7 +195,7 @@ def _part(subtype: bytes, content: str) -> bytes:
 
 
 def _ascii_domain(address: str) -> str | None:
-    """Return the address with its domain as name servers know it, or None if it is not one bare address."""
+    """Return the address with an IDNA-encoded domain, or None if it is not a single bare address."""
     found = _BARE.fullmatch(address) if address.isprintable() else None
     try:
         return f"{found[1]}@{_encoded(found[2])}" if found else None
@@ -201,7 +203,7 @@ def _ascii_domain(address: str) -> str | None:
         return None
 
 
-@lru_cache(1024)  # most customers are at a few providers
+@lru_cache(1024)  # a few providers cover most customers
 def _encoded(domain: str) -> str:
     return idna.encode(domain, uts46=True).decode()
 
@@ -209,10 +211,10 @@ def _encoded(domain: str) -> str:
 def _refusal(what: str, response: aiosmtplib.SMTPResponseException) -> NotSent:
     found = _OF_THE_SENDER.match(response.message)
     is_final = response.code >= 500 and response.code != aiosmtplib.SMTPStatus.access_denied and not found
-    why = f"the server refuses {what} with {response.code} {found[0] if found else ''}".strip()
+    why = f"the server rejected {what} with {response.code} {found[0] if found else ''}".strip()
     return NotSent(EMAIL_REFUSED if is_final else MAILER_FAILED, why)
 
 
 def _bad_url(why: str) -> CannotServe:
     example = "smtp://USER:PASSWORD@mail.example?from=Lamps <shop@lamps.example>"
-    return CannotServe("bad_mail_url", f"MAIL_URL cannot be used: {why}. An example: {example}")
+    return CannotServe("bad_mail_url", f"invalid MAIL_URL: {why}. Example: {example}")

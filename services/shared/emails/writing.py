@@ -1,7 +1,7 @@
-"""Writes emails from Jinja templates, as text and as HTML.
+"""Renders text and HTML emails from Jinja templates.
 
-`KIND.txt` is an email in all languages: its subject, an empty line, and its paragraphs. `layout.html` makes the HTML
-from these paragraphs, unless the overlay has a `KIND.html`.
+`KIND.txt` is used for all languages, and consists of a subject, a blank line and the body. `layout.html` turns the body
+into HTML, unless the overlay provides `KIND.html`.
 """
 
 from __future__ import annotations
@@ -20,28 +20,28 @@ from services.shared.language import shop_language
 from services.shared.overlay import NO_OVERLAY, OverlaidTemplates, Overlay
 
 SHOP_NAME: Final = "kvstore shop"
-SHOP_COLOUR: Final = "#0b6654"  # as `--accent` in the stylesheet of the pages
+SHOP_COLOUR: Final = "#0b6654"  # matches `--accent` in the storefront's stylesheet
 SHOP_URL: Final = "http://127.0.0.1:8000"
 
 _OURS: Final = Path(__file__).parent / "templates"
-_STAFF_KINDS: Final = ("owner-summary", "test", "second-factor-changed", "wrong-codes")  # in the staff's catalogue
+_STAFF_KINDS: Final = ("owner-summary", "test", "second-factor-changed", "wrong-codes")  # use the staff catalogue
 _LINK: Final = re.compile(r"(.+?)[:：]?\n(https?://\S+)")
 
 
 class Paragraph(NamedTuple):
-    """A paragraph of an email. If it was one line with an address below it, `url` is that address."""
+    """A paragraph of an email. A single line followed by a URL becomes a link, with `url` set."""
 
     lines: list[str]
     url: str = ""
 
     @property
     def html(self) -> Markup:
-        """The escaped lines, with breaks between them. One call escapes all, because an order may have a hundred."""
+        """The lines joined with `<br>`. They are escaped in one call, because an order may have a hundred."""
         return escape("\n".join(self.lines)).replace("\n", Markup("<br>"))
 
 
 def paragraphs_of(text: str) -> list[Paragraph]:
-    """Split the text of an email at its empty lines."""
+    """Split an email body at blank lines."""
     return [
         Paragraph([link[1]], link[2]) if (link := _LINK.fullmatch(part)) else Paragraph(part.splitlines())
         for part in re.split(r"\n{2,}", text.strip())
@@ -49,7 +49,7 @@ def paragraphs_of(text: str) -> list[Paragraph]:
 
 
 class Templates:
-    """The templates of all emails. `shop_url` is the address of the pages."""
+    """The email templates. `shop_url` is the storefront's URL."""
 
     def __init__(self, shop_name: str = SHOP_NAME, shop_url: str = SHOP_URL, overlay: Overlay = NO_OVERLAY) -> None:
         self.shop_url = shop_url.rstrip("/")
@@ -60,12 +60,12 @@ class Templates:
         )
 
     def check(self, examples: Mapping[str, Mapping[str, Any]]) -> None:
-        """Add the mistakes in the templates to those of the overlay. `examples` has values for some kinds of email."""
-        if not self._templates.sources:  # a test tries ours
+        """Record template errors on the overlay. `examples` maps email kinds to sample contexts."""
+        if not self._templates.sources:  # the built-in templates are covered by tests
             return
         ours = self._templates.ours.list_templates()
         self._templates.check(lambda name: ours if name in ours else [*ours, name.replace(".html", ".txt")])
-        kinds = {}  # by mistake, because all emails repeat one in the layout
+        kinds = {}  # keyed by error, so that an error in the layout is reported once
         for kind, values in examples.items():
             try:
                 self._render(self._templates.overlaid, kind, "en", values)
@@ -74,7 +74,7 @@ class Templates:
         self.overlay.mistakes += [f"emails/{kind}.txt, or a file that it uses: {why}" for why, kind in kinds.items()]
 
     def language_of(self, wanted: str, kind: str = "") -> str:
-        """Return the language of an email whose recipient wants one such as `zh` or `zh-CN`."""
+        """Return the language to use for a recipient's preference, such as `zh` or `zh-CN`."""
         language = wanted.partition("-")[0]
         offered = self.overlay.staff_languages if kind in _STAFF_KINDS else self.overlay.languages
         return language if language in offered else shop_language(offered)
@@ -82,12 +82,12 @@ class Templates:
     def write(
         self, id_: str, kind: str, to: str, language: str, values: Mapping[str, Any], token: str = ""
     ) -> EmailMessage:
-        """Return an email. Raises `NotSent` `mail_template` if our own template fails."""
+        """Render an email. Raises `NotSent` `mail_template` if the built-in template fails."""
         language = self.language_of(language, kind)
         try:
             content = self._templates.render(f"{kind}.txt", lambda jinja: self._render(jinja, kind, language, values))
         except Exception as error:
-            raise NotSent(TEMPLATE_FAILED, f"the template {kind}.txt has an error: {error!r}") from error
+            raise NotSent(TEMPLATE_FAILED, f"cannot render the template {kind}.txt: {error!r}") from error
         return EmailMessage(id_, kind, to, token, *content)
 
     def _render(
@@ -101,7 +101,7 @@ class Templates:
         values = {**values, "language": language, "_": translate}
         subject, _, text = jinja.get_template(f"{kind}.txt").render(values).strip().partition("\n\n")
         if not (subject and text) or "\n" in subject:
-            raise ValueError("an email needs a line with the subject, an empty line, and a text")
+            raise ValueError("an email needs a subject line, a blank line and a body")
         has_html = jinja is self._templates.overlaid and f"{kind}.html" in self._templates.sources
         layout = jinja.get_template(f"{kind}.html" if has_html else "layout.html")
         html = layout.render(values, subject=subject, paragraphs=paragraphs_of(text)).strip()

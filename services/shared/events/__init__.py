@@ -1,3 +1,4 @@
-"""Events for other services. Begin with `log.py`, the transactional outbox. `delivery.py` sends its events to
-subscribers as webhooks. docs/shop/events.md is the guide.
+"""Events for other services: a transactional outbox (`log.py`) and webhooks (`delivery.py`).
+
+See docs/shop/events.md.
 """

@@ -1,4 +1,4 @@
-"""The endpoints for events and subscriptions. Each service serves them for its own log."""
+"""Event and subscription endpoints, which each service exposes for its own log."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ from services.shared.store.ids import Id
 from services.shared.store.records import encode
 
 _PAGE: Final = 100
-_GATHER_S: Final = 0.02  # between two reads of a stream, so that a busy shop has large reads and not many
-_CHECK_EVERY_S: Final = 5.0  # how long a stream goes on after its subscription was changed or deleted
+_GATHER_S: Final = 0.02  # between stream reads, so that events are batched under load
+_CHECK_EVERY_S: Final = 5.0  # how long a stream may outlive a change to its subscription
 
 _READING: Final = (
     "authentication_required", "invalid_token", "token_expired", "forbidden", "cursor_expired", "cursor_unknown",
@@ -53,7 +53,7 @@ _GRANT: Final = {**_COMMAND, "grants_access": True}
 def add_event_endpoints(
     api: Api, store: kvstore.Client, delivery: Delivery, types: Mapping[str, type], tokens: Tokens, streams: Streams
 ) -> None:
-    """Add the endpoints to the API of a service whose events have these `types`, each with the type of its data."""
+    """Add the endpoints to a service's API. `types` maps each event type to the type of its data."""
     api.event_data = {**types, UNREADABLE_TYPE: dict}
     subscriptions = Subscriptions(store, delivery, types)
     api.add(EventEndpoints(store, delivery, subscriptions, tokens, streams), tag="Events")
@@ -64,7 +64,7 @@ class StreamQuery(Query, frozen=True):
     starting_after: Annotated[EventId, Meta(description="The id of your last event, or a `next_cursor`.")] | None = None
     type: Annotated[
         str,
-        Meta(max_length=700, description="Only these types, with commas between them. `order.*` is all of a kind."),
+        Meta(max_length=700, description="Comma-separated event types. Supports wildcards such as `order.*`."),
     ] = ""
 
 
@@ -73,8 +73,8 @@ class EventsQuery(StreamQuery, frozen=True):
 
 
 class EventPage(Struct, frozen=True):
-    """Events, the oldest first. Send `next_cursor` with your next request, also if `has_more` is false. It is null only
-    as long as there is no event at all."""
+    """A page of events, oldest first. Send `next_cursor` with your next request, even if `has_more` is false. It is
+    null only while the log is empty."""
 
     data: list[Event]
     has_more: bool
@@ -82,7 +82,7 @@ class EventPage(Struct, frozen=True):
 
 
 class _Reader(NamedTuple):
-    """Somebody who may read the events of these `types`, or all if there are none."""
+    """An authorised consumer, restricted to `types` unless that is empty."""
 
     name: str
     types: tuple[str, ...]
@@ -102,10 +102,10 @@ class EventEndpoints:
 
     @_reader_get("/v1/events", {200: EventPage}, problems=_READING)
     async def list_all_events(self, call: Call, query: EventsQuery) -> web.Response:
-        """List the events of this service
+        """List this service's events
 
-        Send the token of a subscription, or that of an admin. The oldest event comes first. With a filter, a page may
-        have fewer events than `limit`, or none, though more follow. `has_more` tells.
+        Requires a subscription token or an admin's token. Events are listed oldest first. A filtered page may be short
+        or even empty, so check `has_more`.
         """
         reader, after = await self._reader(call), query.starting_after or ""
         batch = await self._log.resume(self._store, after, query.limit, self._wanted(query))
@@ -114,10 +114,10 @@ class EventEndpoints:
 
     @_reader_get("/v1/events/stream", {200: EventStream}, problems=(*_READING, "too_many_streams"))
     async def stream_all_events(self, call: Call, query: StreamQuery) -> web.StreamResponse:
-        """Follow the events of this service
+        """Stream this service's events
 
-        Send the token of a subscription, or that of an admin. The response is a stream of server-sent events, each with
-        an `Event` as its data. To continue an earlier stream, send its last id as `Last-Event-ID`.
+        Requires a subscription token or an admin's token. The response is a stream of server-sent events, each with an
+        `Event` as its data. To resume a stream, send its last id as `Last-Event-ID`.
         """
         reader, wanted = await self._reader(call), self._wanted(query)
         after = call.request.headers.get("Last-Event-ID", "").strip() or query.starting_after or ""
@@ -125,7 +125,7 @@ class EventEndpoints:
             if after:
                 msgspec.convert(after, EventId)
         except ValueError:
-            raise Problem("malformed_request", "Last-Event-ID must be the id of an event of this service") from None
+            raise Problem("malformed_request", "Last-Event-ID must be an event id from this service") from None
         frames = self._frames(after, wanted, reader.types)
         return await self._streams.serve(call.request, reader.name, frames, reader.may_go_on)
 
@@ -151,11 +151,11 @@ class EventEndpoints:
         if not token.startswith(TOKEN_PREFIX):
             caller = call.caller_if_any or await self._tokens.verify(call.request.headers.get(AUTHORIZATION))
             if caller.role is not Role.ADMIN and Scope.READ_EVENTS not in caller.scopes:
-                raise Problem("forbidden", "This is for subscriptions and admins")
+                raise Problem("forbidden", "This endpoint requires a subscription token or the admin role")
             return _Reader(f"users/{caller.user_id}", (), partial(self._tokens.is_still_good, caller))
         found = await self._subscriptions.of_token(token)
         if found is None:
-            detail = "This token is unknown here, or its subscription is suspended. Ask an admin for a new one"
+            detail = "The token is unknown or its subscription is suspended. Ask an admin for a new one"
             raise Problem("invalid_token", detail, headers={"WWW-Authenticate": 'Bearer error="invalid_token"'})
         checked_s = time.monotonic()
 
@@ -173,7 +173,7 @@ def _frames_of(batch: Batch, allowed: tuple[str, ...]) -> bytes:
     events = [event for event in batch.events if event.is_one_of(allowed)]
     frames = [event_frame(event.id, event.type, encode(event)) for event in events]
     if batch.last is not None and events[-1:] != [batch.last]:
-        # An id alone moves the client past the events that its filter leaves out. Otherwise its cursor could expire.
+        # An id-only frame advances the client past filtered events, so that its cursor does not expire.
         frames.append(b"id: %b\n\n" % batch.last.id.encode())
     return b"".join(frames)
 
@@ -186,7 +186,7 @@ class SubscriptionEndpoints:
     async def create_subscription(self, call: Call, body: SubscriptionInput) -> Response:
         """Subscribe a third-party service to events
 
-        Only this response shows the token and the secret. Webhooks begin with the next event.
+        The token and secret are shown only in this response. Webhooks start with the next event.
         """
         return await self._subscriptions.create(call.command, body)
 
@@ -202,9 +202,9 @@ class SubscriptionEndpoints:
 
     @patch("/v1/subscriptions/{id}", {200: SubscriptionBody}, **_GRANT)
     async def change_subscription(self, call: Call, id: Id, body: SubscriptionChange) -> Response:
-        """Change a subscription
+        """Update a subscription
 
-        Events that wait for a retry go to the new URL.
+        Pending retries are sent to the new URL.
         """
         return await self._subscriptions.change(call.command, id, body)
 
@@ -212,13 +212,13 @@ class SubscriptionEndpoints:
     async def delete_subscription(self, call: Call, id: Id) -> Response:
         """Delete a subscription
 
-        Its token is refused at once. Its streams and webhooks end within some seconds.
+        Its token is revoked immediately. Its streams and webhooks stop within a few seconds.
         """
         return await self._subscriptions.delete(call.command, id)
 
     @post("/v1/subscriptions/{id}/rotate", {200: SubscriptionSecretsBody}, **_GRANT)
     async def rotate_subscription(self, call: Call, id: Id, body: RotationInput) -> Response:
-        """Replace the token and the secret of a subscription"""
+        """Rotate a subscription's token and secret"""
         return await self._subscriptions.rotate(call.command, id, body.overlap_s)
 
     @post(
@@ -228,24 +228,24 @@ class SubscriptionEndpoints:
         **_COMMAND,
     )
     async def replay_events(self, call: Call, id: Id, body: ReplayInput) -> Response:
-        """Send events again
+        """Replay events
 
-        They have the same ids as before. Events from before the subscription was made can be sent as well.
+        Replayed events keep their ids. Events that predate the subscription can be replayed too.
         """
         return await self._subscriptions.replay(call.command, id, body.after or "")
 
     @get("/v1/subscriptions/{id}/given-up", {200: Page[GivenUpBody]}, access=Access.ADMIN)
     async def list_given_up_events(self, call: Call, id: Id, query: PageQuery) -> web.Response:
-        """List the events that were given up
+        """List dead-lettered events
 
-        The oldest comes first. An event leaves the list when it is replayed, or when it leaves the log.
+        Events are listed oldest first, until they are replayed or expire from the log.
         """
         return json_response(encode(await self._subscriptions.given_up(id, query)))
 
     @post("/v1/subscriptions/{id}/given-up/{event}/replay", {202: SubscriptionBody}, **_COMMAND)
     async def replay_given_up_event(self, call: Call, id: Id, event: EventId) -> Response:
-        """Send an event again that was given up
+        """Replay a dead-lettered event
 
-        It gets another three days of retries.
+        Delivery is retried for another three days.
         """
         return await self._subscriptions.replay_given_up(call.command, id, event)

@@ -1,12 +1,11 @@
-"""Delivers a service's events as webhooks. Each process of the service runs one `Delivery`.
+"""Delivers a service's events as webhooks. Each process runs one `Delivery`.
 
-Each subscriber has a cursor into the outbox (`records.py`). If there are events after it, a process enqueues the job
-`deliver`. The job sends one batch (a *round*: `rounds.py`), and its last transaction advances the cursor. Delivery is
-at least once, and only one process at a time sends to a subscriber.
+Each subscriber has a cursor into the outbox (`records.py`). When the cursor is behind, a `deliver` job is enqueued,
+which sends one batch (a *round*, see `rounds.py`) and advances the cursor in its final transaction. Delivery is at
+least once, and only one process at a time sends to a given subscriber.
 
-The jobs have a queue of their own, with more slots than there are subscribers. So payments and emails never wait for a
-receiver, and no receiver waits for another. Without a subscriber, nothing reads the log but the hourly cleanup of old
-events (the sweep).
+These jobs use a dedicated queue with more slots than subscribers, so a slow receiver never delays payments, emails or
+other receivers. Without subscribers, only the hourly sweep of expired events scans the log.
 """
 
 from __future__ import annotations
@@ -44,31 +43,30 @@ from services.shared.work import jobs
 from services.shared.work.jobs import DELIVER_JOB, FORGET_SUBSCRIBER_JOB
 from services.shared.work.worker import PAUSE_S, Handler, Worker
 
-POLL_EVERY_S: Final = 2.0  # the longest pause between two polls. It finds a round whose job was dropped
-_GATHER_S: Final = 0.02  # between two polls, so that a busy shop has large rounds and not many
-MEASURE_EVERY_S: Final = 15.0  # as often as Prometheus asks
-PING_EVERY_S: Final = 5.0  # a subscriber that was restored lacks its events for this long
+POLL_EVERY_S: Final = 2.0  # maximum poll interval; polling recovers from dropped jobs
+_GATHER_S: Final = 0.02  # between polls, so that events are batched under load
+MEASURE_EVERY_S: Final = 15.0  # matches the Prometheus scrape interval
+PING_EVERY_S: Final = 5.0  # how long a restored subscriber may go unnoticed
 _SWEEP_EVERY_S: Final = 3600.0
-_FIRST_SWEEP_S: Final = 300.0  # not while the process starts, but also if it never lives for an hour
-_DELETES_MAX: Final = 1000  # in one transaction: other requests wait for it
+_FIRST_SWEEP_S: Final = 300.0  # after startup, but early enough for short-lived processes
+_DELETES_MAX: Final = 1000  # per transaction, because it blocks other requests
 _OUTCOMES: Final = ("delivered", "failed", "given_up", "missed", "rewound")
 
 log = structlog.get_logger("services.events")
 
 
 def delivery_metrics(registry: CollectorRegistry) -> tuple[Counter, Gauge]:
-    """Register and return the metrics of deliveries: the attempts, and the lag in seconds."""
+    """Register and return the attempt counter and the lag gauge."""
     sent = Counter(
         "webhooks",
-        "Attempts by outcome: delivered, failed, or rewound if the receiver asks for earlier events. An event that "
-        "fails for the last time is also given_up. "
-        "missed counts the times that events left the log before they were sent.",
+        "Delivery attempts by outcome: delivered, failed, or rewound if the receiver requests earlier events. A "
+        "final failure also counts as given_up. missed counts how often events expired before they were sent.",
         ("subscriber", "outcome"),
         registry=registry,
     )
     lag = Gauge(
         "webhook_lag_seconds",
-        "The age of the oldest event that a subscriber still has to get; 0 if there is none.",
+        "Age of the subscriber's oldest undelivered event, or 0 if there is none.",
         ("subscriber",),
         registry=registry,
         multiprocess_mode="livemax",
@@ -81,9 +79,11 @@ async def _unchanged(body: bytes) -> bytes:
 
 
 class Delivery:
-    """Sends webhooks while `run` runs. Subscriptions may have public addresses, and those in the networks `allowed`.
-    `before_sweep` lets another reader of the log catch up. If it raises, no event is deleted. `open_texts` decrypts
-    what is encrypted in events, for subscriptions and streams."""
+    """Sends webhooks to public addresses and to the `allowed` networks.
+
+    `before_sweep` lets another consumer of the log catch up; if it raises, no events are deleted. `decrypt_strings`
+    decrypts event data for subscriptions and streams.
+    """
 
     def __init__(
         self,
@@ -104,16 +104,16 @@ class Delivery:
         self._service = events.service
         self._queue = jobs.queue_of(events.service, DELIVER_JOB)
         self._configured = {one.name: one for one in subscribers}
-        self._names: list[str] = []  # of all that get webhooks, as the last poll has found them
+        self._names: list[str] = []  # webhook subscribers, as of the last poll
         self._is_needed = asyncio.Event()
 
-    # --- the position of a subscriber ---------------------------------------------------------------------------------
+    # --- subscriber progress ------------------------------------------------------------------------------------------
 
     def is_configured(self, name: str) -> bool:
         return name in self._configured
 
     async def cursor(self, name: str) -> str:
-        """Return the sequence up to which a subscriber needs no event any more."""
+        """Return the sequence up to which the log has been processed for a subscriber."""
         return (await self._progress(name))[0].cursor
 
     async def acknowledged(self, name: str) -> int:
@@ -125,8 +125,10 @@ class Delivery:
         return batch.last.revision - 1 if batch.has_more and batch.last else batch.revision
 
     async def wait_acknowledged(self, name: str, revision: int | None, timeout_s: float) -> bool:
-        """Wait until a configured subscriber has acknowledged its events up to `revision`, or up to now if that is
-        None. Return False if it has not after `timeout_s`, or if the store cannot tell."""
+        """Wait until a configured subscriber has acknowledged its events up to `revision` (the current one if None).
+
+        Return False on a timeout or a store error.
+        """
         key = SubscriberKeys(self._service, name).progress
         with contextlib.suppress(TimeoutError, kvstore.KvError):
             async with asyncio.timeout(timeout_s):
@@ -138,12 +140,12 @@ class Delivery:
         return False
 
     async def lag_s(self, name: str) -> float:
-        """Return the age in seconds of the oldest event that is not yet delivered to a subscriber, or 0."""
+        """Return the age in seconds of a subscriber's oldest undelivered event, or 0."""
         progress, _ = await self._progress(name)
         held = await self._store.range(prefix=SubscriberKeys(self._service, name).held_since, limit=1)
         new = await self.events.read(self._store, progress.cursor, 1)
         times = [*(int(record.value) for record in held.records), *map(moment_ms, new.events)]
-        oldest_ms = min(filter(None, times), default=0)  # an unreadable event has no time
+        oldest_ms = min(filter(None, times), default=0)  # unreadable events have no timestamp
         return max(0.0, (self.clock_ms() - oldest_ms) / 1000) if oldest_ms else 0.0
 
     async def _progress(self, name: str) -> tuple[Progress, int]:
@@ -153,7 +155,7 @@ class Delivery:
     # --- running ------------------------------------------------------------------------------------------------------
 
     async def run(self, registry: CollectorRegistry) -> None:
-        """Deliver and sweep until cancelled. If the store is unavailable, wait for it. `registry` gets the metrics."""
+        """Deliver and sweep until cancelled, retrying while the store is unavailable."""
         sent, lag = delivery_metrics(registry)
         async with asyncio.TaskGroup() as group:
             group.create_task(_repeat(self._start_rounds, _GATHER_S))
@@ -169,20 +171,21 @@ class Delivery:
                         sending.create_task(_repeat(partial(self._ping, trusting, sent, one), PING_EVERY_S))
 
     async def _start_rounds(self) -> None:
-        """Enqueue a job for each subscriber with undelivered events. Then wait until that may have changed."""
+        """Enqueue a job for each subscriber with undelivered events, then wait for a change."""
         subscriptions, progresses = subscriptions_of(self._service), progresses_of(self._service)
         queue = self._queue.jobs_prefix
         found = await self._store.txn(success=[*map(below, (subscriptions, progresses, queue)), self.events.newest])
-        if await self.events.move_stray(self._store, found.ranges[3].records):  # it hides the newest event
+        if await self.events.move_stray(self._store, found.ranges[3].records):  # a stray record hides the newest event
             return
         subscribed = subscriptions_in(found.ranges[0])
-        suspended = {str(one.id) for one in subscribed if one.is_suspended}  # their lag is measured, for its alert
+        # Still measured, so that the lag alert fires.
+        suspended = {str(one.id) for one in subscribed if one.is_suspended}
         self._names = [*self._configured, *(str(one.id) for one in subscribed if one.url)]
         known = {record.key: record for one in found.ranges[1:3] for record in one.records}
         if self._names or found.ranges[2].records:
             self._is_needed.set()
         last, now = self.events.last_of(found.ranges[3]), self.clock_ms()
-        # No event tells of a job that was dropped. So poll, if there are subscribers.
+        # Dropped jobs do not trigger the watch, so poll as well while there are subscribers.
         wait_s, follows_log = POLL_EVERY_S if self._names else None, False
         for name in self._names:
             key = SubscriberKeys(self._service, name).progress
@@ -228,12 +231,12 @@ class Delivery:
         elif (configured := self._configured.get(name)) is not None:
             post = partial(send, trusting, configured.url, configured.secrets())
             outcome = await round_in_order(self._store, self.events, progress, configured, post, self.clock_ms)
-        else:  # it was deleted a moment ago, or the job is from a backup
+        else:  # just deleted or suspended, or the job was restored from a backup
             await run.finish()
             return
         unchanged = kvstore.unchanged(keys.progress, revision_of(stored))
         if not await run.finish([unchanged], [kvstore.Put(keys.progress, encode(outcome.progress)), *outcome.writes]):
-            await run.finish()  # an admin has asked for a replay, or has deleted the subscription
+            await run.finish()  # an admin requested a replay or deleted the subscription
             return
         for kind, count in outcome.counts.items():
             sent.labels(name, kind).inc(count)
@@ -241,7 +244,7 @@ class Delivery:
             log.warning("webhooks failed", subscriber=name, code=outcome.progress.failure, **outcome.counts)
 
     async def _ping(self, session: aiohttp.ClientSession, sent: Counter, subscriber: Subscriber) -> None:
-        """Find out whether a subscriber has lost events, if no round will do that."""
+        """Check whether an idle subscriber has lost events, and rewind it if so."""
         progress, revision = await self._progress(subscriber.name)
         if progress.retry_ms or not progress.acknowledged:
             return
@@ -251,21 +254,21 @@ class Delivery:
             key = SubscriberKeys(self._service, subscriber.name).progress
             await self._store.txn([kvstore.unchanged(key, revision)], [kvstore.Put(key, encode(earlier))])
             sent.labels(subscriber.name, "rewound").inc()
-            log.warning("a subscriber has lost events, and gets them again", subscriber=subscriber.name)
+            log.warning("subscriber has lost events; redelivering", subscriber=subscriber.name)
 
     async def _measure(self, lag: Gauge, sent: Counter, measured: set[str]) -> None:
         for name in measured.difference(self._names):
-            lag.labels(name).set(0)  # the files of several processes cannot forget a label
+            lag.labels(name).set(0)  # labels cannot be removed in multiprocess mode
         measured.update(self._names)
         for name in self._names:
             lag.labels(name).set(await self.lag_s(name))
-            for outcome in _OUTCOMES:  # an alert would not see the change from no value to 1
+            for outcome in _OUTCOMES:  # initialise to 0, or alerts would miss the first increment
                 sent.labels(name, outcome)
 
-    # --- deleting -----------------------------------------------------------------------------------------------------
+    # --- cleanup ------------------------------------------------------------------------------------------------------
 
     async def sweep(self) -> None:
-        """Delete old events, also from the dead-letter lists."""
+        """Delete expired events from the log and the dead-letter lists."""
         if self._before_sweep is not None:
             await self._before_sweep()
         prefix = progresses_of(self._service)
@@ -276,7 +279,7 @@ class Delivery:
             await self._delete(given_up, kvstore.key_after(given_up + swept.encode()))
 
     async def _forget(self, run: JobRun) -> None:
-        """Delete what is left of a subscription that was deleted."""
+        """Delete the remaining records of a deleted subscription."""
         keys = SubscriberKeys(self._service, run.job.subject)
         for prefix in (keys.held, keys.held_since, keys.retries, keys.given_up):
             await self._delete(prefix, kvstore.prefix_end(prefix))
@@ -292,15 +295,15 @@ def _progress_in(record: kvstore.Record | None) -> Progress:
 
 
 async def _repeat(work: Callable[[], Awaitable[None]], pause_s: float, first_pause_s: float = 0.0) -> None:
-    """Call `work` again and again, also after an error: otherwise it could stop unnoticed."""
+    """Call `work` repeatedly, logging errors so that delivery never stops silently."""
     await asyncio.sleep(first_pause_s)
     while True:
         try:
             await work()
         except kvstore.KvError as error:
-            log.warning("webhooks wait for the store", code=error.code)
+            log.warning("webhook delivery is waiting for the store", code=error.code)
             await asyncio.sleep(PAUSE_S)
         except Exception as error:
-            log.error("the delivery of webhooks has failed, and begins again", exc_info=error)
+            log.error("webhook delivery failed; restarting", exc_info=error)
             await asyncio.sleep(PAUSE_S)
         await asyncio.sleep(pause_s)

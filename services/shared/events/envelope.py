@@ -1,4 +1,4 @@
-"""An event as other services see it: CloudEvents 1.0 in JSON."""
+"""The wire format of events: CloudEvents 1.0 in JSON."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from msgspec import Meta, Struct
 from services.shared.store.ids import Timestamp
 
 CONTENT_TYPE: Final = "application/cloudevents+json"
-UNREADABLE_TYPE: Final = "event.unreadable"  # it stands for a damaged record of the log
+UNREADABLE_TYPE: Final = "event.unreadable"  # placeholder for a damaged log record
 _ID: Final = re.compile(r"\A[0-9]{19}-[0-9]{4}-[0-9]{3}-[0-9a-f]{1,12}\Z")
 
 EventId = Annotated[
@@ -26,10 +26,12 @@ EventId = Annotated[
 
 
 class Event(Struct, frozen=True, omit_defaults=True):
-    """Something that happened, as a CloudEvent. `source` is the service, and `subject` the thing: `orders/12`. `data`
-    has ids, numbers and metadata. No two events of a source have the same `id`. If you compare `sequence`
-    as text, you get the order in which the events of a source happened. If the cause of the event was traced,
-    `traceparent` has its trace (W3C)."""
+    """An event in CloudEvents format.
+
+    `source` is the service, and `subject` is the resource, such as `orders/12`. `data` contains ids, numbers and
+    metadata. Within a source, `id` is unique, and `sequence` sorts lexicographically in event order. `traceparent` is
+    the W3C trace context, if the originating operation was traced.
+    """
 
     specversion: str
     id: str
@@ -47,8 +49,10 @@ class Event(Struct, frozen=True, omit_defaults=True):
         return int(self.sequence.partition("-")[0])
 
     def is_one_of(self, types: Collection[str]) -> bool:
-        """Return whether a filter takes the event. `order.*` takes all of a kind, and an empty filter takes all.
-        Each filter takes an unreadable event, because it may have had any type."""
+        """Return whether the event matches a type filter, which may contain wildcards such as `order.*`.
+
+        An empty filter matches everything. Unreadable events always match, because their real type is unknown.
+        """
         kind = f"{self.type.partition('.')[0]}.*"
         return not types or self.type in types or kind in types or self.type == UNREADABLE_TYPE
 
@@ -61,8 +65,10 @@ def is_event_id(text: str) -> bool:
 
 
 def is_not_before(event_id: str, other_id: str) -> bool:
-    """Return whether an event surely is the other one, or comes after it. The times count as well: if one backup is
-    restored twice, the sequences repeat."""
+    """Return whether an event is definitely the same as or later than another.
+
+    Timestamps are compared too, because sequences repeat if a backup is restored twice.
+    """
     (sequence, _, time), (other_sequence, _, other_time) = event_id.rpartition("-"), other_id.rpartition("-")
     return sequence >= other_sequence and int(time, 16) >= int(other_time, 16)
 

@@ -1,23 +1,22 @@
-"""The event log of a service: a transactional outbox. The transaction that makes a change also appends its events.
+"""A service's event log, implemented as a transactional outbox: events commit together with the change they describe.
 
     success = [kvstore.Put(...), LOG.append(("account.blocked", "users/17", {"user_id": 17}))]
 
-| key, below the service's prefix | holds |
+| key, under the service's prefix | value |
 |---|---|
-| `events/{revision}-{number}` | the time, and the type, subject and data of each event of one `append`; its trace |
-| `event-lasting/{revision}-{number}` | a record that is older than `KEPT_S`, and has an event that is kept for ever |
-| `event-swept` | the id of the newest event that was deleted |
-| `event-stray/…` | a quarantined record: somebody wrote it into the log with a key that the store did not assign |
+| `events/{revision}-{number}` | the timestamp, events and trace context of one `append` |
+| `event-lasting/{revision}-{number}` | an archived record: older than `RETENTION_S`, but with a permanent event |
+| `event-swept` | the id of the newest deleted event |
+| `event-stray/…` | a quarantined record, whose key was not assigned by the store |
 
-The store chooses the keys, in the order of the commits. So a reader only has to remember its last event, and the cost
-of a write does not depend on the number of readers.
+The store assigns keys in commit order, so a reader only needs to remember its last event, and writes cost the same
+however many readers there are.
 
-An event's `sequence` is its key and its place in the record. Its id also has its time: if one backup is restored twice,
-both stores use the same revisions, but not in the same millisecond.
+An event's `sequence` is its key plus its index in the record. Its id adds the timestamp, which keeps ids unique when a
+backup is restored twice and revisions repeat.
 
-A bad record must not stop the readers, and must not vanish unnoticed. If its value is damaged, they get one event
-`event.unreadable` in its place. A record whose key the store did not assign is quarantined: with a key far in the
-future, it would move a cursor past all later events.
+A bad record must neither block readers nor vanish silently. A damaged value is replaced by an `event.unreadable` event.
+Stray records are quarantined, because a key far in the future would move cursors past all later events.
 """
 
 from __future__ import annotations
@@ -38,22 +37,22 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.telemetry.tracing import recorded
 
-# Longer than backups are kept (30 days). So a subscriber that was restored can get all that it has lost.
+# Longer than backups are kept (30 days), so that a restored subscriber can catch up.
 KEPT_S: Final = 35 * 24 * 3600
-_SCANNED_MAX: Final = 500  # records for one read: a few milliseconds of CPU time
-_EVENTS_SCANNED_MAX: Final = 2000  # the same, if the records are those of large orders
-# Records that one step of the sweep deletes. A step is three round trips, which take a second in a saturated shop. It
-# must delete far more than the shop writes in that time.
+_SCANNED_MAX: Final = 500  # records per read, which take a few milliseconds of CPU time
+_EVENTS_SCANNED_MAX: Final = 2000  # events per read, because large orders have many per record
+# Records deleted per sweep step. A step takes three round trips, about a second under full load, and must delete far
+# more than the shop writes in that time.
 _SWEPT_MAX: Final = 5000
-_ARCHIVED_MAX: Final = 500  # of them. A transaction has at most 1,024 operations
+_ARCHIVED_MAX: Final = 500  # per step; a transaction is limited to 1,024 operations
 _PLACE: Final = re.compile(rb"([0-9]{19})-[0-9]{4}")
-_DAMAGED: Final = (ValueError, LookupError, TypeError, AttributeError, RecursionError)  # not JSON, or of another shape
+_DAMAGED: Final = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 
 Happened = tuple[str, str, dict[str, Any]]  # type, subject, data
 
 
 class _Stored(msgspec.Struct, array_like=True):
-    at_ms: Annotated[int, msgspec.Meta(ge=0, lt=2**47)]  # an id has room for this, and so has a date
+    at_ms: Annotated[int, msgspec.Meta(ge=0, lt=2**47)]  # must fit in an event id and a datetime
     events: Annotated[list[Happened], msgspec.Meta(min_length=1)]
     traceparent: str = ""
 
@@ -64,8 +63,11 @@ log = structlog.get_logger("services.events")
 
 
 class Batch(NamedTuple):
-    """Some events, the oldest first. `last` is the newest event that was looked at, also if the filter did not take it.
-    Without `has_more`, the log had nothing after it at `revision`."""
+    """A batch of events, oldest first.
+
+    `last` is the newest event scanned, even if it was filtered out. If `has_more` is false, it was the end of the log
+    as of `revision`.
+    """
 
     events: list[Event]
     last: Event | None
@@ -74,9 +76,14 @@ class Batch(NamedTuple):
 
 
 class EventLog:
-    """The log of one service. `expand` returns the events that a stored one stands for. So a hot path can write a short
-    form. The number and the order of its results must never change, because they decide the ids. Events of the types in
-    `lasting` are kept for ever for the shop's own services (`read_lasting_too`). They must not have a short form."""
+    """A service's event log.
+
+    `expand` turns a stored event into the published ones, which lets hot paths write a compact form. The number and
+    order of its results must never change, because they determine event ids.
+
+    Events of the `permanent` types are archived indefinitely for the shop's own services (`read_with_archive`). They
+    must not use a compact form.
+    """
 
     def __init__(
         self,
@@ -95,7 +102,7 @@ class EventLog:
         self._strays = service.prefix + b"event-stray/"
 
     def append(self, *events: Happened) -> kvstore.Append:
-        """Return the write of at most 1,000 events, for the transaction of their cause."""
+        """Return an operation that appends up to 1,000 events. Include it in the transaction that causes them."""
         trace = recorded()
         return kvstore.Append(self.prefix, encode((now_ms(), events, trace) if trace else (now_ms(), events)))
 
@@ -104,14 +111,14 @@ class EventLog:
         txn.append(self.prefix, self.append((type_, subject, data)).value)
 
     def events_of(self, record: kvstore.Record) -> list[Event]:
-        """Return the events in a record of the log. Only a stray record has none."""
+        """Return the events in a log record. The list is empty only for a stray record."""
         if _is_stray(record):
             return []
         try:
             at_ms, stored, trace = msgspec.structs.astuple(_decode(record.value))
             happened = [one for short in stored for one in self._expand(short)]
         except _DAMAGED:
-            log.error("a record of the log of events cannot be read", key=record.key.decode())
+            log.error("unreadable record in the event log", key=record.key.decode())
             at_ms, happened, trace = 0, [(UNREADABLE_TYPE, "events", {})], ""
         place, source, time = _place(record).decode(), f"/{self.service}", timestamp(at_ms)
         return [
@@ -120,47 +127,46 @@ class EventLog:
         ]
 
     def happened_in(self, record: kvstore.Record) -> list[Happened] | None:
-        """Return what has happened in a record of the log, in its short forms. That is faster than `events_of`. Return
-        None if the record is damaged."""
+        """Return a record's unexpanded events, or None if it is damaged. Faster than `events_of`."""
         stored = _stored_in(record)
         return None if stored is None else stored.events
 
     def last_of(self, newest: kvstore.RangeResult) -> Event | None:
-        """Return the last event in the result of the read `newest`, or None if there is none."""
+        """Return the last event in the result of the `newest` read, or None."""
         events = self.events_of(newest.records[0]) if newest.records else []
         return events[-1] if events else None
 
     async def last_before_restore(self, store: kvstore.Client, restored: kvstore.Record) -> int:
-        """Return the time of the newest event that a backup has, in milliseconds, or 0 if it has none. `restored` is
-        any record of that backup."""
+        """Return the time of a backup's newest event in milliseconds, or 0. `restored` is any record from the backup."""
         end = unstable.append_key(self.prefix, restored.mod_revision + unstable.RESTORED_AHEAD)
         last = self.last_of(await store.range(self.prefix, end, limit=1, reverse=True))
         return 0 if last is None else moment_ms(last)
 
     async def move_stray(self, store: kvstore.Client, records: Iterable[kvstore.Record]) -> bool:
-        """Quarantine the first of these records whose key the store did not assign. Return whether there was one."""
+        """Quarantine the first stray among `records`, and return whether there was one."""
         stray = next(filter(_is_stray, records), None)
         if stray is not None:
-            log.error("a stray record is moved out of the log of events", key=stray.key.decode(errors="replace"))
+            log.error("quarantining a stray record from the event log", key=stray.key.decode(errors="replace"))
             aside = kvstore.Put(self._strays + b"%d" % stray.mod_revision + stray.key[-100:], stray.value)
             await store.txn([kvstore.unchanged(stray.key, stray.mod_revision)], [kvstore.Delete(stray.key), aside])
         return stray is not None
 
     async def swept(self, store: kvstore.Client) -> str:
-        """Return the id of the newest event that was deleted, or an empty text."""
+        """Return the id of the newest deleted event, or an empty string."""
         record = await store.get(self.swept_key)
         return record.value.decode() if record is not None else ""
 
     async def read(self, store: kvstore.Client, after: str, limit: int, types: Collection[str] = ()) -> Batch:
-        """Return at most `limit` events whose sequence is greater than `after`. The work is bounded, so with a filter
-        there may be none, though more follow."""
+        """Return up to `limit` events whose sequence is greater than `after`.
+
+        The scan is bounded, so a filtered batch may be empty even though more events follow.
+        """
         return self._batch(await self._range(store, after, limit, types), after, limit, types)
 
     async def read_lasting_too(self, store: kvstore.Client, after: str, limit: int, types: Collection[str]) -> Batch:
-        """Return events as `read` does, but begin with the permanent ones that the sweep has archived. Leave out
-        unreadable ones."""
+        """Read like `read`, but include archived events and omit unreadable ones."""
         place = after.rpartition("-")[0].encode()
-        # Not one transaction: that is refused if the records are large, and a read of its own returns fewer.
+        # Read separately, because an oversized result fails a transaction but only truncates a plain read.
         new = await store.range(self.prefix + place, self.end, limit=_SCANNED_MAX)
         end = kvstore.prefix_end(self._lasting)
         old = await store.range(self._lasting + place, end, limit=_SCANNED_MAX, revision=new.revision)
@@ -169,25 +175,27 @@ class EventLog:
         return batch._replace(events=[event for event in batch.events if event.type != UNREADABLE_TYPE])
 
     async def has(self, store: kvstore.Client, event_id: str) -> bool:
-        """Return whether the log has an event, or has archived it."""
+        """Return whether an event is in the log or the archive."""
         place = sequence_of(event_id).rpartition("-")[0].encode()
         found = await store.get_many((self._lasting + place, self.prefix + place))
         return any(event.id == event_id for record in filter(None, found) for event in self.events_of(record))
 
     async def resume(self, store: kvstore.Client, event_id: str, limit: int, types: Collection[str] = ()) -> Batch:
-        """Return the events after a client's last one, as `read` does. If `event_id` is empty, begin with the oldest.
-        Raises `Problem`: `cursor_expired` if the client has missed events, and `cursor_unknown` if it has seen events
-        that the log does not have."""
+        """Return the events after `event_id`, or from the start if it is empty.
+
+        Raises `Problem`: `cursor_expired` if the client has missed events, or `cursor_unknown` if it has seen events
+        that are not in the log.
+        """
         after = sequence_of(event_id)
         found = await self._range(store, after, limit, types)
         first = self.events_of(found.records[0]) if found.records else []
         if event_id and all(event.id != event_id for event in first):
             swept = await self.swept(store)
-            again = "Read the present state of what you follow, and begin again without a cursor"
+            again = "Fetch the current state, then start again without a cursor"
             if after < sequence_of(swept):
                 raise Problem("cursor_expired", f"Events are kept for {KEPT_S // 86400} days. {again}")
             if event_id != swept:
-                why = "The service was restored from a backup that is older than this event, or never had the event"
+                why = "The event never existed, or the service was restored from an older backup"
                 raise Problem("cursor_unknown", f"{why}. {again}")
         return self._batch(found, after, limit, types)
 
@@ -196,7 +204,7 @@ class EventLog:
     ) -> kvstore.RangeResult:
         start = self.prefix + after.rpartition("-")[0].encode()
         found = await store.range(start, self.end, limit=_SCANNED_MAX if types else limit + 1)
-        await self.move_stray(store, found.records)  # or a page that has only such records would never end
+        await self.move_stray(store, found.records)  # otherwise a page full of strays would block readers forever
         return found
 
     def _batch(self, found: kvstore.RangeResult, after: str, limit: int, types: Collection[str]) -> Batch:
@@ -212,8 +220,10 @@ class EventLog:
         return Batch(events, last, found.more, found.revision)
 
     async def sweep(self, store: kvstore.Client, now: int) -> str:
-        """Delete the events that are older than `KEPT_S` at the time `now`, in milliseconds. Archive the permanent
-        ones. Return the sequence of the newest event that was ever deleted."""
+        """Delete events older than `RETENTION_S` as of `now` (in milliseconds), archiving the permanent ones.
+
+        Return the sequence of the newest event ever deleted.
+        """
         while True:
             record = await store.get(self.swept_key)
             swept = record.value.decode() if record is not None else ""
@@ -221,7 +231,7 @@ class EventLog:
             aside: list[kvstore.Put] = []
             for one in (await store.range(self.prefix, self.end, limit=_SWEPT_MAX)).records:
                 if (stored := None if _is_stray(one) else _stored_in(one)) is None:
-                    continue  # it has no time, so it goes with the next one
+                    continue  # no timestamp, so it is deleted with the next valid record
                 if stored.at_ms > now - KEPT_S * 1000 or len(aside) == _ARCHIVED_MAX:
                     break
                 old.append(one)
@@ -240,7 +250,7 @@ class EventLog:
 
 
 def _stored_in(record: kvstore.Record) -> _Stored | None:
-    """Return the content of a record of the log, or None if it is damaged."""
+    """Decode a log record, or return None if it is damaged."""
     try:
         return _decode(record.value)
     except _DAMAGED:
@@ -252,13 +262,13 @@ def _place(record: kvstore.Record) -> bytes:
 
 
 def _is_stray(record: kvstore.Record) -> bool:
-    """Return whether a key has another form than those of `Append`, or names a revision that had not come yet."""
+    """Return whether a key cannot have come from `Append`, because it is malformed or names a future revision."""
     match = _PLACE.fullmatch(record.key.split(b"/", 2)[2])
     return match is None or int(match[1]) > record.mod_revision
 
 
 def moment_ms(event: Event) -> int:
-    """Return the time of an event of our own log, in milliseconds since 1970."""
+    """Return the Unix time in milliseconds of an event from this service's log."""
     return int(event.id.rpartition("-")[2], 16)
 
 

@@ -1,18 +1,18 @@
-"""The records of subscribers, and their keys below the service's prefix.
+"""Subscriber records and their keys, under the service's prefix.
 
-A *subscriber* has a name: the id of a subscription, or a word such as `orders` if it comes from the configuration.
+A subscriber's name is its subscription id, or a word such as `orders` for a configured subscriber.
 
-| key | holds |
+| key | value |
 |---|---|
 | `events-subscription/{id}` | `Subscription` |
 | `events-progress/{name}` | `Progress` |
-| `event-held/{name}/{subject} {sequence}` | `Undelivered`: it has failed, or waits behind one that has |
-| `event-held-since/{name}/{sequence}` | the time of a held event: the index that finds the oldest |
-| `event-retry/{name}/{due}/{subject}` | nothing: the held events of this subject are tried at that time |
-| `event-given-up/{name}/{sequence}` | `Undelivered` |
+| `event-held/{name}/{subject} {sequence}` | `Undelivered`: a failed event, or one queued behind it |
+| `event-held-since/{name}/{sequence}` | a held event's timestamp, for finding the oldest |
+| `event-retry/{name}/{due}/{subject}` | empty; schedules a retry of the subject's held events |
+| `event-given-up/{name}/{sequence}` | `Undelivered`: a dead letter |
 
-The first two sort directly before the log, `events/`. So one watch can cover all three. A transaction that writes one
-of the last four also writes the subscriber's `Progress`, and compares its revision.
+The first two sort immediately before the log (`events/`), so one watch can cover all three. A transaction that writes
+any of the last four also writes the subscriber's `Progress` and checks its revision.
 """
 
 from __future__ import annotations
@@ -36,23 +36,25 @@ log = structlog.get_logger("services.events")
 
 
 class Grant(Struct, frozen=True):
-    """An act by which an admin got access that outlives their session: they saw a secret, or chose an address."""
+    """Records that an admin obtained access that outlives their session, by seeing a secret or choosing a URL."""
 
     admin: int
     at_ms: int
 
     def may_be_of(self, admin: int) -> bool:
-        """Return whether this admin has made the grant, or nobody knows who has."""
+        """Return whether the grant belongs to this admin or to an unknown one."""
         return self.admin in (admin, UNKNOWN_GRANT.admin)
 
 
-UNKNOWN_GRANT: Final = Grant(0, 0)  # the default for older records, such as the subscriptions of 1.0.0
+UNKNOWN_GRANT: Final = Grant(0, 0)  # the default for older records, such as those written by 1.0.0
 
 
 class Subscription(Struct, frozen=True, tag_field="v", tag=1):
-    """A third-party service that may read events. If it has a `url`, it also gets them as webhooks. `secret` signs
-    these, and so does `old_secret` until `old_until_ms`. Both are encrypted. `token_hash` is the SHA-256 of its
-    token. The grants say who chose the URL and who saw the secrets."""
+    """A third-party consumer of events, which also receives webhooks if it has a `url`.
+
+    Webhooks are signed with `secret`, and with `old_secret` as well until `old_until_ms`. Both are stored encrypted.
+    `token_hash` is the token's SHA-256. The grants record who chose the URL and who saw the secrets.
+    """
 
     id: int
     name: str
@@ -70,12 +72,12 @@ class Subscription(Struct, frozen=True, tag_field="v", tag=1):
 
     @property
     def is_suspended(self) -> bool:
-        """Whether it gets no events until an admin rotates its secrets."""
+        """Whether events are withheld until an admin rotates the secrets."""
         return not self.token_hash
 
     @property
     def grants(self) -> list[Grant]:
-        """The grants of the URL and of the secrets that it has now."""
+        """The grants for the current URL and secrets."""
         grants = (
             self.url_grant if self.url else None,
             self.secret_grant if self.token_hash else None,
@@ -84,21 +86,21 @@ class Subscription(Struct, frozen=True, tag_field="v", tag=1):
         return [grant for grant in grants if grant]
 
     def suspended_if(self, is_from_backup: bool) -> Subscription:
-        """Return it without tokens if its record is from a backup: it may have been deleted or rotated since."""
+        """Clear the tokens of a restored subscription, which may have been deleted or rotated since the backup."""
         return msgspec.structs.replace(self, token_hash="", old_token_hash="") if is_from_backup else self
 
 
 class Progress(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
-    """How far the webhooks of a subscriber are.
+    """A subscriber's delivery state.
 
-    - `cursor`: each event up to this sequence is delivered, held, given up, or not wanted.
-    - `retry_ms`: when the next held event is due, or 0 if none is held.
+    - `cursor`: every event up to this sequence has been delivered, held, dead-lettered or filtered out.
+    - `retry_ms`: when the next retry is due, or 0 if there is none.
     - `paused_until_ms`: nothing is sent before this time.
-    - `failure`: why the last round has failed, or empty. `failures` counts such rounds in a row.
-    - `given_up_to`: no event after this sequence was given up.
-    - `missed_to`: the id of the newest event that left the log before it was sent, or empty.
-    - `acknowledged`: the id of the last event that a configured subscriber has acknowledged, or empty.
-    - `rewound_ms`: when it last asked for earlier events. `rewinds` counts such requests in a row.
+    - `failure`: why the last round failed, if it did. `failures` counts consecutive failed rounds.
+    - `given_up_to`: the highest sequence that was dead-lettered.
+    - `missed_to`: the id of the newest event that expired before it was sent, if any.
+    - `acknowledged`: the id of the last event that a configured subscriber acknowledged, if any.
+    - `rewound_ms`: when the subscriber last requested a rewind. `rewinds` counts consecutive requests.
     """
 
     cursor: str = ""
@@ -127,12 +129,12 @@ decode_undelivered: Final = msgspec.json.Decoder(Undelivered).decode
 
 
 def subscriptions_in(found: kvstore.RangeResult) -> list[Subscription]:
-    """Return the subscriptions of a read, without their secrets."""
+    """Decode the subscriptions in a range result, without their secrets."""
     return [_outline(one).suspended_if(found.is_from_backup(one)) for one in found.records]
 
 
 def damaged_subscription(key: bytes) -> Subscription:
-    """Return a suspended subscription in place of a damaged record. It stops no other, and an admin can delete it."""
+    """Return a suspended placeholder for a damaged record, so that it blocks nothing and can be deleted."""
     return Subscription(int(key.rpartition(b"/")[2]), "damaged record", "", (), 0, "", "")
 
 
@@ -140,16 +142,17 @@ def _outline(record: kvstore.Record) -> Subscription:
     try:
         return outline(Subscription, record.value)
     except DAMAGED:
-        log.error("a damaged subscription is suspended", record=record.key.decode(errors="replace"))
+        log.error("suspending a damaged subscription", record=record.key.decode(errors="replace"))
         return damaged_subscription(record.key)
 
 
 async def suspend_subscriptions(txn: kvstore.Transaction, service: Service, is_void: Callable[[Grant], bool]) -> None:
-    """Suspend the subscriptions that have a void grant, and drop their secrets, within `txn`."""
+    """Suspend every subscription that has a void grant, and discard its secrets."""
     for record in (await txn.range(prefix=subscriptions_of(service))).records:
         one = _outline(record)
         if any(map(is_void, one.grants)):
-            # The same cause must not suspend it again after a rotation. But the URL of a remaining admin stays theirs.
+            # Clear the timestamp, so that the same cause cannot suspend it again after a rotation. The URL stays
+            # attributed to its admin unless they have lost the role.
             timeless = one.url_grant and Grant(one.url_grant.admin, 0)
             url_grant = None if timeless and timeless != UNKNOWN_GRANT and is_void(timeless) else timeless
             blank = Subscription(one.id, one.name, one.url, one.types, one.created_ms, "", "", url_grant=url_grant)
@@ -165,12 +168,12 @@ def progresses_of(service: Service) -> bytes:
 
 
 def below(prefix: bytes, limit: int = 0) -> kvstore.Range:
-    """Return the read of the first records with this prefix."""
+    """Return a range read for a key prefix."""
     return kvstore.Range(prefix, kvstore.prefix_end(prefix), limit=limit)
 
 
 class SubscriberKeys:
-    """The keys and the prefixes of one subscriber."""
+    """A subscriber's keys and key prefixes."""
 
     def __init__(self, service: Service, name: int | str) -> None:
         own = str(name).encode()
@@ -188,12 +191,12 @@ class SubscriberKeys:
         return b"%b%016d/%b" % (self.retries, due_ms, subject.encode())
 
     def read_retry(self, key: bytes) -> tuple[int, str]:
-        """Return the time and the subject in a key that `retry` has made."""
+        """Return the due time and subject of a `retry` key."""
         due, _, subject = key[len(self.retries) :].partition(b"/")
         return int(due), subject.decode()
 
     def hold(self, one: Undelivered) -> list[kvstore.Put]:
-        """Return the writes that hold an event. If it is the first of its subject, the caller adds a `retry`."""
+        """Return the writes that hold an event. For a subject's first held event, the caller must add a `retry` key."""
         sequence = one.event.sequence.encode()
         return [
             kvstore.Put(self.held_of(one.event.subject) + sequence, encode(one)),
@@ -201,6 +204,6 @@ class SubscriberKeys:
         ]
 
     def release(self, event: Event) -> list[kvstore.Delete]:
-        """Return the writes after which an event is no longer held."""
+        """Return the writes that release a held event."""
         sequence = event.sequence.encode()
         return [kvstore.Delete(self.held_of(event.subject) + sequence), kvstore.Delete(self.held_since + sequence)]

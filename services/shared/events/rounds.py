@@ -1,26 +1,23 @@
-"""One round of webhook delivery to one subscriber: read a batch of events, send them, and return the writes that record
-the progress.
+"""One round of webhook delivery: read a batch of events, send them, and return the writes that record the progress.
 
-**A subscription** (`SubscriptionRound`) gets the events of one subject in order, and several subjects at once.
-1. If a delivery fails, the event is *held* for retry, together with all later events of its subject. Example: if
-   `order.placed` of order 12 fails, `order.confirmed` of order 12 waits, but the events of order 13 are delivered.
-2. The first held event of a subject is retried with exponential backoff, up to an hour.
-3. If it still fails after `RETRIES_S`, it becomes a dead letter (*given up*), and the next event of its subject is
-   sent.
-4. If a round has a backlog and delivers nothing, the next one waits `_PAUSE_S`. That bounds what a dead receiver costs.
-5. Old events are deleted even if they were not delivered. In that case the subscription shows that it has missed
-   events.
+**Subscriptions** (`SubscriptionRound`) receive each subject's events in order, and different subjects concurrently.
+1. A failed event is *held* for retry, along with all later events for its subject. For example, if `order.placed` fails
+   for order 12, its `order.confirmed` waits, but events for order 13 are still delivered.
+2. A subject's first held event is retried with exponential backoff, capped at an hour.
+3. If it still fails after `RETRY_PERIOD_S`, it is dead-lettered (*given up*) and the subject's next event is sent.
+4. If a round with a backlog delivers nothing, the next waits `_BACKOFF_S`, which bounds the cost of a dead receiver.
+5. Events expire even if undelivered. The subscription then reports that it has missed events.
 
-**A configured subscriber** (`round_in_order`) is another service of the shop. It gets all events in the order of the
-log, and none is ever given up.
-1. Each request has the header `Webhook-After`: the id of the last event that the receiver has acknowledged.
-2. If the receiver lacks that event, its store was restored. It returns 409 with `Webhook-Rewind`: the id of its last
-   event. Then it gets the later ones again. If the log does not have that id, it gets all again.
-   If that id is not before the event that was sent, nothing is lost, and the response acknowledges the event. A
-   receiver cannot always know that: the times in the ids come from different clocks.
-3. While there is nothing to send, `ping` asks the same question.
-4. A compromised receiver cannot harm the sender. It cannot delay the deletion of old events, and repeated rewinds get
-   exponential backoff.
+**Configured subscribers** (`run_ordered_round`) are the shop's other services. They receive events in log order, and
+nothing is dead-lettered.
+1. Each request carries `Webhook-After`, the id of the last event that the receiver acknowledged.
+2. A receiver that lacks that event has been restored from a backup. It responds with 409 and its last event id in
+   `Webhook-Rewind`. Delivery resumes after that id, or from the start if it is not in the log. If the id is at or after
+   the event just sent, nothing was lost, and the response counts as an acknowledgement. The receiver cannot always
+   detect this case, because the timestamps in ids come from different clocks.
+3. When there is nothing to send, `ping` performs the same check.
+4. A compromised receiver cannot harm the sender: it cannot delay event expiry, and repeated rewinds back off
+   exponentially.
 """
 
 from __future__ import annotations
@@ -48,35 +45,37 @@ from services.shared.store.sealing import SEALED_TEXT
 
 RETRIES_S: Final = 3 * 24 * 3600  # a long weekend
 _RETRY_PAUSE_MAX_S: Final = 3600
-AT_ONCE: Final = 8  # requests to one receiver
-# A round takes this many new events, and about as many held ones. An event needs at most four writes, so all fit into
-# the 1,024 operations of a transaction.
+AT_ONCE: Final = 8  # requests per receiver
+# New events per round, plus about as many held ones. At four writes per event, a round stays within the transaction
+# limit of 1,024 operations.
 _EVENTS_MAX: Final = 100
 _SUBJECTS_MAX: Final = 50
-# The same in bytes, because the event of a large order has 24 KB. A round writes each event at most once, and a
-# transaction may have 1.5 MiB.
+# A byte limit is needed too, because a large order's event is 24 KB. A round writes each event at most once, and
+# transactions are limited to 1.5 MiB.
 _BYTES_MAX: Final = 512 * 1024
-_SCANNED_MAX: Final = 1000  # for a configured subscriber: it needs no writes, and many events may be outdated
-ROUND_S: Final = 5.0  # no request begins after this time. If the process dies, the events of a round are sent again
-_FIRST_PAUSE_S: Final = 0.5  # the usual cause is a restart. The backoff doubles up to `_PAUSE_S`
+_SCANNED_MAX: Final = 1000  # for configured subscribers, whose events need no writes and are often outdated
+ROUND_S: Final = 5.0  # no request starts later than this, which limits redelivery after a crash
+_FIRST_PAUSE_S: Final = 0.5  # short, because the usual cause is a restart; doubles up to `_BACKOFF_S`
 _PAUSE_S: Final = 5.0
 
 AFTER_HEADER: Final = "Webhook-After"
 REWIND_HEADER: Final = "Webhook-Rewind"
-NO_EVENT: Final = "0"  # in these headers
+NO_EVENT: Final = "0"  # placeholder id in these headers
 PING_TYPE: Final = "ping"
-_REWINDS_FREE: Final = 3  # a restore needs one, and an operator may need several attempts
-_REWIND_PAUSE_MAX_S: Final = 600  # as long as a token lives
-_REWINDS_COUNT_MS: Final = 3_600_000  # after this time without one, a rewind is the first again
+_REWINDS_FREE: Final = 3  # an operator may need several attempts at a restore
+_REWIND_PAUSE_MAX_S: Final = 600  # the lifetime of a token
+_REWINDS_COUNT_MS: Final = 3_600_000  # the rewind count resets after this long without one
 
 Send = Callable[[Event, Mapping[str, str]], Awaitable[Sent]]
-OpenTexts = Callable[[bytes], Awaitable[bytes]]  # returns JSON with its encrypted texts decrypted. Raises `KvError`
+OpenTexts = Callable[[bytes], Awaitable[bytes]]  # decrypts the encrypted strings in JSON; raises `KvError`
 
 
 class Subscriber(Struct, frozen=True, kw_only=True):
-    """A subscriber from the configuration: another service of the shop. `name` is a word. `url` may be an internal
-    address. `secrets` returns the secrets that sign now. If `types` is empty, it gets all events. It does not get those
-    that are outdated when they are due. `prepare` adds to an event what no other subscriber may see."""
+    """A configured subscriber, which is another of the shop's services and may have an internal `url`.
+
+    `secrets` returns the current signing secrets. An empty `types` selects all events. Events are skipped if
+    `is_outdated` is true at delivery time. `prepare` adds data that only this subscriber may see.
+    """
 
     name: str
     url: str
@@ -87,8 +86,7 @@ class Subscriber(Struct, frozen=True, kw_only=True):
 
 
 class Outcome(NamedTuple):
-    """The end of a round: the new progress, the other writes, and how many events were `delivered`, `failed` and
-    `given_up`. `rewound` counts the requests for earlier events."""
+    """The result of a round: the new progress, any other writes, and counts by delivery outcome."""
 
     progress: Progress
     writes: list[kvstore.Operation]
@@ -103,7 +101,7 @@ async def round_in_order(
     send: Send,
     clock_ms: Callable[[], int],
 ) -> Outcome:
-    """Send events one after the other, until one fails. The receiver may ask for earlier ones again."""
+    """Send events sequentially until one fails or the receiver requests a rewind."""
     batch = await log.read_lasting_too(store, progress.cursor, _SCANNED_MAX, subscriber.types)
     counts: Counter[str] = Counter()
     ends_s = time.monotonic() + ROUND_S
@@ -130,8 +128,10 @@ async def round_in_order(
 
 
 async def ping(store: kvstore.Client, log: EventLog, progress: Progress, send: Send, now: int) -> Progress | None:
-    """Ask a configured subscriber whether it still has the last event that it has acknowledged. If it has not, return
-    its new progress. The request has the id of that event, so a receiver that knows no pings takes it for a repeat."""
+    """Check that a configured subscriber still has its last acknowledged event. If not, return rewound progress.
+
+    The ping reuses that event's id, so a receiver without ping support treats it as a duplicate.
+    """
     known = progress.acknowledged
     event = Event("1.0", known, f"/{log.service}", PING_TYPE, log.service, timestamp(now), sequence_of(known), {})
     last = await _last_of_receiver(store, log, await send(event, {AFTER_HEADER: known}))
@@ -139,8 +139,7 @@ async def ping(store: kvstore.Client, log: EventLog, progress: Progress, send: S
 
 
 async def _last_of_receiver(store: kvstore.Client, log: EventLog, sent: Sent) -> str | None:
-    """Return the id of the event after which a response asks to go on, or None if it does not ask. Return an empty text
-    if the log does not have that event."""
+    """Return the event id that a response asks to rewind to: None if there is none, or "" if it is not in the log."""
     asked = sent.headers.get(REWIND_HEADER)
     if sent.failure != "http_409" or asked is None:
         return None
@@ -148,7 +147,7 @@ async def _last_of_receiver(store: kvstore.Client, log: EventLog, sent: Sent) ->
 
 
 def _rewound(progress: Progress, last: str, now: int) -> Progress:
-    """Return the new progress of a receiver that needs the events after the one with the id `last` again."""
+    """Return progress that resumes delivery after the event id `last`."""
     rewinds = progress.rewinds + 1 if now - progress.rewound_ms < _REWINDS_COUNT_MS else 1
     pause_s = min(_REWIND_PAUSE_MAX_S, 2 ** min(rewinds - _REWINDS_FREE, 10)) if rewinds > _REWINDS_FREE else 0
     cursor = min(progress.cursor, sequence_of(last))
@@ -157,8 +156,10 @@ def _rewound(progress: Progress, last: str, now: int) -> Progress:
 
 @dataclass
 class _Line:
-    """The queue of one subject's events that a round may send. `are_held`: they are stored as held. `has_more`: more
-    held events follow them."""
+    """One subject's events in a round.
+
+    `are_held` means that they were loaded from held records, and `has_more` that further held events follow.
+    """
 
     events: list[Undelivered] = field(default_factory=list)
     are_held: bool = False
@@ -167,7 +168,7 @@ class _Line:
 
 
 def _fitting(sizes_bytes: Iterable[int]) -> int:
-    """Return how many of the first events a round takes. If there are any, it takes at least one."""
+    """Return how many leading events fit in `_BYTES_MAX`, but at least 1."""
     return max(1, sum(total <= _BYTES_MAX for total in accumulate(sizes_bytes)))
 
 
@@ -184,8 +185,8 @@ class SubscriptionRound:
         self._clock_ms = clock_ms
         self._counts: Counter[str] = Counter()
         self._failure = ""
-        self._tried_to = progress.cursor  # the newest of the new events that was sent
-        self._opened: dict[str, Event] = {}  # by id, as they are sent. Held events and dead letters stay encrypted
+        self._tried_to = progress.cursor  # sequence of the latest new event sent
+        self._opened: dict[str, Event] = {}  # by id; held events and dead letters stay encrypted
         self._retry_times: list[int] = []
         self._writes: dict[bytes, kvstore.Operation] = {}  # by key, so a later write replaces an earlier one
 
@@ -196,7 +197,7 @@ class SubscriptionRound:
         if fitting < len(batch.events):
             batch = batch._replace(events=batch.events[:fitting], last=batch.events[fitting - 1], has_more=True)
         swept = await log.swept(self._store)
-        if "" < self._progress.cursor < sequence_of(swept):  # an empty cursor asks for all that is left
+        if "" < self._progress.cursor < sequence_of(swept):  # an empty cursor means "from the oldest retained event"
             self._counts["missed"] += 1
             self._progress = replace(self._progress, missed_to=swept)
         due = await self._due_lines()
@@ -208,7 +209,7 @@ class SubscriptionRound:
         stored = encode([one.event for line in (*free, *due.values()) for one in line.events])
         if SEALED_TEXT in stored:
             self._opened = {one.id: one for one in msgspec.json.decode(await open_texts(stored), type=list[Event])}
-        # New and held events are sent round robin, so neither waits for all of the others if the receiver is slow.
+        # Interleave new and held subjects, so that a slow receiver starves neither.
         lines = filter(None, chain.from_iterable(zip_longest(free, due.values())))
         ends_s = time.monotonic() + ROUND_S
         async with asyncio.TaskGroup() as group:
@@ -218,7 +219,7 @@ class SubscriptionRound:
         is_down = bool(self._failure) and not self._counts["delivered"]
         cursor = batch.last.sequence if batch.last else self._progress.cursor
         if not is_down and any(line.events and not line.has_failed for line in free):
-            cursor = self._tried_to  # the receiver is only slow: the rest can wait in the log
+            cursor = self._tried_to  # the receiver is merely slow, so leave the rest in the log
         for subject, line in new.items():
             line.events = [one for one in line.events if one.event.sequence <= cursor]
             self._write(*(put for one in line.events for put in self._keys.hold(one)))
@@ -227,7 +228,7 @@ class SubscriptionRound:
             elif subject not in blocked:
                 self._plan_retry(subject, line)
         for subject, line in due.items():
-            # A receiver that never responds gets only a few requests in a round. The others must not pile up for ever.
+            # An unresponsive receiver gets only a few attempts per round, so expire the unattempted events too.
             while is_down and line.events and not line.has_failed and self._is_overdue(line.events[0]):
                 self._give_up(line, replace(line.events[0], failure=self._failure))
             if line.has_failed:
@@ -246,7 +247,7 @@ class SubscriptionRound:
         return Outcome(progress, list(self._writes.values()), self._counts)
 
     async def _due_lines(self) -> dict[str, _Line]:
-        """Read the first held events of the subjects whose time has come."""
+        """Load the first held events of each subject that is due for a retry."""
         if not self._progress.retry_ms:
             return {}
         subjects: dict[str, None] = {}
@@ -259,7 +260,7 @@ class SubscriptionRound:
             subjects[subject] = None
             self._write(kvstore.Delete(record.key))
         each = _EVENTS_MAX // max(1, len(subjects))
-        # Not one transaction: that is refused if the events are large, and a read of its own returns fewer.
+        # Read separately, because an oversized result fails a transaction but only truncates a plain read.
         held = await asyncio.gather(
             *(self._store.range(prefix=self._keys.held_of(one), limit=each) for one in subjects)
         )
@@ -278,7 +279,7 @@ class SubscriptionRound:
         return {subject for subject, records in zip(subjects, held, strict=True) if records}
 
     async def _send_lines(self, lines: Iterator[_Line], ends_s: float) -> None:
-        """Take lines, and send their events. An event that is delivered or given up leaves its line."""
+        """Send events from each queue in turn, removing those that are delivered or dead-lettered."""
         for line in lines:
             while line.events and not line.has_failed and time.monotonic() < ends_s:
                 first = line.events[0]

@@ -1,12 +1,11 @@
-"""Sends one webhook to an untrusted receiver.
+"""Sends a webhook to an untrusted receiver.
 
-- **Internal addresses (SSRF).** An admin must not reach the store or the cloud's metadata through a subscription. So
-  the address is checked when the socket is made. That is after DNS resolution, so no alternative notation bypasses the
-  check.
-- **Slow receivers** get `TIMEOUT_S` for everything. DNS lookups run in a dedicated thread pool.
-- **Endless responses.** The body of a response is never read, and a connection ends after `_RESPONSE_BYTES_MAX`.
-- **Redirects** are failures. No cookie is kept, and no proxy is used.
-- **A trial restore** (`SHOP_IS_TRIAL`) has the real shop's subscriptions, so it reaches only its own machine.
+- **SSRF.** A subscription must not give an admin access to the store or to cloud metadata. Addresses are checked at
+  socket creation, after DNS resolution, so alternative notations cannot bypass the check.
+- **Slow receivers.** `TIMEOUT_S` covers the whole request, and DNS lookups use a dedicated thread pool.
+- **Endless responses.** The body is never read, and the connection is aborted after `_RESPONSE_BYTES_MAX`.
+- **Redirects** count as failures. Cookies and proxies are disabled.
+- **Trial restores** (`SHOP_IS_TRIAL`) contain the live shop's subscriptions, so they may only connect to loopback.
 """
 
 from __future__ import annotations
@@ -33,9 +32,9 @@ from services.shared.private_files import variable
 from services.shared.store.records import encode
 from services.shared.telemetry import tracing
 
-TIMEOUT_S: Final = 10.0  # a receiver should store the event and respond, and do its work afterwards
-_RESPONSE_BYTES_MAX: Final = 32 * 1024  # proxies allow less than this for the headers of a response
-_LOOKUPS_MAX: Final = 32  # aiohttp looks up each name once at a time, and there are fewer subscriptions than this
+TIMEOUT_S: Final = 10.0  # receivers should store the event, respond, and process it later
+_RESPONSE_BYTES_MAX: Final = 32 * 1024  # more than proxies allow for response headers
+_LOOKUPS_MAX: Final = 32  # exceeds the subscription limit, and aiohttp runs one lookup per host at a time
 
 Networks = Sequence[IPv4Network | IPv6Network]
 EVERYWHERE: Final[Networks] = (IPv4Network("0.0.0.0/0"), IPv6Network("::/0"))
@@ -44,20 +43,21 @@ _NAT64: Final = IPv6Network("64:ff9b::/96")
 
 
 class Sent(NamedTuple):
-    """The outcome of an attempt. `failure` is empty if the receiver has acknowledged the event. Otherwise it is
-    `http_` and the status, `timeout`, `tls`, `unreachable` or `internal_address`. `headers` are those of the
-    response."""
+    """The result of a delivery attempt, with the response headers.
+
+    `failure` is empty on success, and otherwise `http_<status>`, `timeout`, `tls`, `unreachable` or `internal_address`.
+    """
 
     failure: str
     headers: Mapping[str, str] = {}
 
 
 class _InternalAddress(OSError):
-    """The receiver has an address to which no webhook may go."""
+    """The receiver's address is not allowed for webhooks."""
 
 
 def is_allowed(address: IPv4Address | IPv6Address, allowed: Networks) -> bool:
-    """Return whether an address is public, or in one of the networks `allowed`."""
+    """Return whether an address is public or in an `allowed` network."""
     if isinstance(address, IPv6Address):
         inner = IPv4Address(address.packed[-4:]) if address in _NAT64 else address.ipv4_mapped
         if inner is not None:
@@ -69,21 +69,21 @@ def is_allowed(address: IPv4Address | IPv6Address, allowed: Networks) -> bool:
 
 
 def why_refused(url: str, allowed: Networks) -> str:
-    """Return why no webhook can go to `url`, or an empty text. This only helps the admin: it asks no name server."""
+    """Return why `url` cannot receive webhooks, or an empty string. Advisory only, because it does no DNS lookup."""
     try:
         parsed = URL(url)
         host = (parsed.raw_host or "").rstrip(".")
         host.encode("idna")
     except ValueError:
-        return "This is not a URL"
+        return "Invalid URL"
     if not host or parsed.scheme not in ("https", "http"):
-        return "The URL must begin with https:// and a host"
+        return "The URL must start with https:// and include a host"
     if parsed.scheme == "http" and not allowed:
-        return "The URL must begin with https://. For http, the operator has to allow a network with --webhook-network"
+        return "The URL must start with https://. To use http, the operator must allow a network with --webhook-network"
     if parsed.raw_user is not None or parsed.raw_password is not None or parsed.raw_fragment:
-        return "The URL must not have a user, a password or a fragment"
+        return "The URL must not contain a username, password or fragment"
     address: IPv4Address | IPv6Address | None = IPv4Address("127.0.0.1") if host == "localhost" else None
-    with contextlib.suppress(ValueError, OSError):  # a name, which is checked with each connection
+    with contextlib.suppress(ValueError, OSError):  # host names are checked when connecting
         address = IPv6Address(host) if ":" in host else IPv4Address(socket.inet_aton(host))
     if address is not None and not is_allowed(address, allowed):
         return "This is an internal address. The operator can allow its network with --webhook-network"
@@ -91,7 +91,7 @@ def why_refused(url: str, allowed: Networks) -> str:
 
 
 class _Resolver(AbstractResolver):
-    """Looks up names in threads of its own. A dead name server would otherwise block those of the whole process."""
+    """A resolver with its own threads, so that a dead name server cannot exhaust the default executor."""
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(_LOOKUPS_MAX, "webhook-dns")
@@ -112,15 +112,17 @@ class _Resolver(AbstractResolver):
 
 
 class _BoundedResponses(ResponseHandler):
-    """Ends a connection whose receiver sends too much for one request. aiohttp alone parses any number of interim
-    responses (1xx), and keeps all responses that arrive while the connection is idle."""
+    """Aborts a connection that sends too much data for one request.
+
+    By default, aiohttp parses unlimited 1xx responses and buffers any response that arrives on an idle connection.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, bytes_max: int) -> None:
         super().__init__(loop)
         self._bytes_left = self._bytes_max = bytes_max
 
     def set_response_params(self, **params: Any) -> None:
-        self._bytes_left = self._bytes_max  # a request begins
+        self._bytes_left = self._bytes_max  # called at the start of each request
         super().set_response_params(**params)
 
     def data_received(self, data: bytes) -> None:
@@ -135,20 +137,20 @@ class _BoundedResponses(ResponseHandler):
 async def webhook_session(
     allowed: Networks, response_bytes_max: int = _RESPONSE_BYTES_MAX
 ) -> AsyncIterator[aiohttp.ClientSession]:
-    """Open an HTTP client that connects only to public addresses, and to the networks `allowed`."""
+    """Open an HTTP client that connects only to public addresses and `allowed` networks."""
 
     def opened(found: Any) -> socket.socket:
         family, kind, protocol, _, (host, *_) = found
         try:
             is_good = is_allowed(ip_address(host), allowed)
-        except ValueError:  # a spelling such as 2130706433, which only the system understands
+        except ValueError:  # a notation such as 2130706433, which only the OS understands
             is_good = False
         if not is_good or (variable("SHOP_IS_TRIAL") and not ip_address(host).is_loopback):
             raise _InternalAddress
         return socket.socket(family, kind, protocol)
 
     resolver = _Resolver()
-    # The callers limit the connections of each receiver. A common limit would let a slow one hold up the others.
+    # Callers limit connections per receiver. A global limit would let a slow receiver block the others.
     connector = aiohttp.TCPConnector(socket_factory=opened, resolver=resolver, limit=0, ssl=for_aiohttp())
     protocol: Any = partial(_BoundedResponses, asyncio.get_running_loop(), response_bytes_max)
     connector._factory = protocol  # aiohttp has no option for this
@@ -164,7 +166,7 @@ async def webhook_session(
 async def send(
     session: aiohttp.ClientSession, url: str, secrets: Sequence[str], event: Event, more: Mapping[str, str]
 ) -> Sent:
-    """Make one attempt to deliver an event. `more` are further headers. Its span is in the event's trace."""
+    """Attempt to deliver an event once, recording a span in the event's trace."""
     parent = event.traceparent or tracing.traceparent()
     with tracing.work(f"webhook {event.type}", "CLIENT", parent, {"cloudevents.event_id": event.id}) as span:
         traced = more if span is None else {**more, tracing.HEADER: span.traceparent}
@@ -193,5 +195,5 @@ async def _post(
 
 
 def is_internal_failure(error: Exception) -> bool:
-    """Return whether a request of a `webhook_session` has failed because its address is internal."""
+    """Return whether a `webhook_session` request failed because the address is internal."""
     return isinstance(error, aiohttp.ClientConnectorError) and isinstance(error.os_error, _InternalAddress)

@@ -1,11 +1,10 @@
-"""Subscriptions: an admin or the `subscribe` command creates one for each third-party service.
+"""Event subscriptions for third-party services, created by an admin or by the `subscribe` command.
 
-A subscription has two secrets. Its *token* lets the third-party service read events, and nothing else. The store has
-only a hash of it. Its *secret* signs its webhooks, and is stored encrypted. An admin sees both once, when they are
-made. If that admin loses the role, or the one who chose the URL, the subscription is suspended until it is rotated.
+A subscription has two credentials, each shown only once. The *token* grants read access to events, and is stored as a
+hash. The *secret* signs webhooks, and is stored encrypted. If the admin who saw them or chose the URL loses the role,
+the subscription is suspended until they are rotated.
 
-Each change is an idempotent command, so it has an entry in the audit log. The entry names only the host of a URL,
-because some receivers have a password in their path.
+Every change is audited. Audit entries record only the URL's host, because some receivers put a password in the path.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ from services.shared.work import jobs
 
 # Each may keep one of a worker's 32 slots busy, and each reads the whole log.
 SUBSCRIPTIONS_MAX: Final = 16
-OVERLAP_MAX_S: Final = 24 * 3600  # time enough to deploy a receiver with the new secrets
+OVERLAP_MAX_S: Final = 24 * 3600  # long enough to deploy the new secrets to a receiver
 TOKEN_PREFIX: Final = "kvsub_"  # noqa: S105  # not a secret
 
 Url = Annotated[
@@ -61,12 +60,15 @@ Url = Annotated[
 ]
 Types = Annotated[
     tuple[Annotated[str, Meta(max_length=40, examples=["order.*"])], ...],
-    Meta(max_length=64, description="Types such as `order.placed`, or `order.*` for all of a kind. Empty means all."),
+    Meta(
+        max_length=64,
+        description="Event types such as `order.placed`, or wildcards such as `order.*`. Empty means all.",
+    ),
 ]
 
 
 class SubscriptionInput(RequestBody, frozen=True):
-    """A new subscription. Without a `url`, it gets no webhooks, and reads the events by itself."""
+    """A new subscription. Without a `url`, it receives no webhooks and must poll or stream events."""
 
     name: Name
     url: Url | UnsetType = UNSET
@@ -74,7 +76,7 @@ class SubscriptionInput(RequestBody, frozen=True):
 
 
 class SubscriptionChange(RequestBody, frozen=True):
-    """The fields of a subscription that change."""
+    """The subscription fields to update."""
 
     name: Name | UnsetType = UNSET
     url: Url | UnsetType = UNSET
@@ -82,23 +84,27 @@ class SubscriptionChange(RequestBody, frozen=True):
 
 
 class RotationInput(RequestBody, frozen=True):
-    """For `overlap_s` seconds, the old token stays valid, and webhooks have both signatures. After a leak, send 0."""
+    """The old token and secret remain in use for `overlap_s` seconds. Send 0 if they have leaked."""
 
     overlap_s: Annotated[int, Meta(ge=0, le=OVERLAP_MAX_S)] = OVERLAP_MAX_S
 
 
 class ReplayInput(RequestBody, frozen=True):
-    """`after` is the id of the last event that need not be sent again. Without it, all events are sent again."""
+    """Replay the events after the id `after`, or all events if it is omitted."""
 
     after: EventId | UnsetType = UNSET
 
 
 class SubscriptionBody(Struct, frozen=True):
-    """A subscription. `lag_s` is the age of the oldest event that its `url` still has to get, or 0. If events wait for
-    a retry, `failure` says why the last attempt failed: `http_` and a status, `timeout`, `tls`, `unreachable` or
-    `internal_address`. If the receiver was so far behind that events left the log before they were sent, `missed_to`
-    is the id of the newest of them. It `is_suspended` after a restore, or if the admin who saw its secrets or chose its
-    `url` has lost the role. Then it gets no events until it is rotated."""
+    """A subscription.
+
+    `lag_s` is the age of the oldest undelivered event, or 0. While retries are pending, `failure` is the last error:
+    `http_` followed by a status, `timeout`, `tls`, `unreachable` or `internal_address`. `missed_to` is the id of the
+    newest event that expired before it could be sent.
+
+    `is_suspended` is true after a restore, or if the admin who saw the secrets or chose the `url` has lost the role. A
+    suspended subscription receives no events until it is rotated.
+    """
 
     id: int
     name: str
@@ -112,7 +118,7 @@ class SubscriptionBody(Struct, frozen=True):
 
 
 class SubscriptionSecretsBody(Struct, frozen=True):
-    """Keep these now: no other request shows them. `token` is for `GET /v1/events`. `secret` verifies webhooks."""
+    """Credentials, shown only once. `token` is for `GET /v1/events`, and `secret` verifies webhooks."""
 
     id: int
     token: str
@@ -120,8 +126,7 @@ class SubscriptionSecretsBody(Struct, frozen=True):
 
 
 class GivenUpBody(Struct, frozen=True):
-    """A dead letter: an event that the receiver did not acknowledge for three days. `failure` says why the last attempt
-    failed."""
+    """A dead letter: an event that went unacknowledged for three days. `failure` is the last error."""
 
     event: Event
     attempts: int
@@ -129,7 +134,7 @@ class GivenUpBody(Struct, frozen=True):
 
 
 class _Stored(Struct, frozen=True):
-    """A subscription and its progress. `unchanged` compares the first, and `same_progress` the second."""
+    """A subscription and its progress, each with a comparison that detects concurrent changes."""
 
     subscription: Subscription
     progress: Progress
@@ -139,8 +144,7 @@ class _Stored(Struct, frozen=True):
 
 
 class Subscriptions:
-    """The subscriptions of one service, whose events have the given `types`. Each method that takes an id raises
-    `Problem` `not_found`."""
+    """Manages a service's subscriptions. Methods that take an id may raise `Problem` `not_found`."""
 
     def __init__(self, store: kvstore.Client, delivery: Delivery, types: Collection[str]) -> None:
         self._store = store
@@ -151,7 +155,7 @@ class Subscriptions:
         self._ids = Ids()
 
     async def of_token(self, token: str) -> Subscription | None:
-        """Return the subscription to which a token belongs, or None."""
+        """Return the subscription for a token, or None."""
         number = parse_id(token.removeprefix(TOKEN_PREFIX).partition("_")[0])
         read = await self._store.range(SubscriberKeys(self._service, number).subscription) if number else None
         if read is None or not read.records:
@@ -161,31 +165,30 @@ class Subscriptions:
         return found if hmac.compare_digest(given, found.token_hash) or hmac.compare_digest(given, old) else None
 
     def why_unknown(self, types: Collection[str]) -> str:
-        """Return what is wrong with a filter, or an empty text. A misspelt type must not silently match nothing."""
+        """Return an error message if a type is unknown, so that a typo does not silently match nothing."""
         unknown = [one for one in types if one not in self._filters]
-        return f"This service has no events of the type {unknown[0][:40]!r}" if unknown else ""
+        return f"Unknown event type {unknown[0][:40]!r}" if unknown else ""
 
     async def read(self, number: int) -> SubscriptionBody:
-        """Return a subscription."""
         stored = await self._stored(number)
         return await self._body(stored.subscription, stored.progress)
 
     async def page(self, query: PageQuery) -> Page[SubscriptionBody]:
-        """Return a page of the subscriptions, the oldest first."""
+        """Return a page of subscriptions, oldest first."""
         page = await page_of(self._store, subscriptions_of(self._service), query)
-        reads = [await self._store.range(record.key) for record in page.data]  # a page does not tell of a restore
+        reads = [await self._store.range(record.key) for record in page.data]  # a `Page` does not reveal restores
         found = [one for read in reads for one in subscriptions_in(read)]
         progresses = await self._store.get_many(SubscriberKeys(self._service, one.id).progress for one in found)
         pairs = zip(found, progresses, strict=True)
         return page.showing([await self._body(one, decode_progress(its.value)) for one, its in pairs if its])
 
     async def given_up(self, number: int, query: PageQuery) -> Page[GivenUpBody]:
-        """Return a page of the events that were given up, the oldest first."""
+        """Return a page of dead-lettered events, oldest first."""
         page = await page_of(self._store, (await self._stored(number)).keys.given_up, query)
         return page.showing(body_of(GivenUpBody, decode_undelivered(record.value)) for record in page.data)
 
     async def create(self, command: IdempotentRequest, given: SubscriptionInput) -> Response:
-        """Make a subscription. Its webhooks begin with the next event. Raises `Problem`: `invalid_body`,
+        """Create a subscription that starts at the next event. Raises `Problem`: `invalid_body`,
         `too_many_subscriptions`."""
         self._check(given)
         every = below(subscriptions_of(self._service))
@@ -211,9 +214,11 @@ class Subscriptions:
         return await command.run(self._store, prepare)
 
     async def provision(self, name: str, types: tuple[str, ...], token: str, *, rotate: bool) -> str:
-        """Ensure that a subscription exists which depends on no admin, and return its token. `token` is the result of
-        an earlier call, or empty. Without `rotate`, a mismatch raises ValueError, so that repeating a deployment cannot
-        undo a revocation. Raises `Problem` as `create` does."""
+        """Create or verify a subscription that is not tied to an admin, and return its token.
+
+        `token` is the result of an earlier call, or empty. Without `rotate`, a mismatch raises ValueError, so that
+        redeploying cannot undo a revocation. Raises the same problems as `create`.
+        """
         self._check(msgspec.convert({"name": name, "types": types}, SubscriptionInput))
 
         async def ensure(txn: kvstore.Transaction) -> str:
@@ -225,7 +230,7 @@ class Subscriptions:
                 raise ValueError(f"{name!r} has a webhook, so only an admin can change it. Choose another name")
             if (old or token) and not rotate:
                 raise ValueError(
-                    f"The token of {name!r} is missing, revoked or for other types. Use --rotate to renew it"
+                    f"The token for {name!r} is missing, revoked or for other event types. Use --rotate to renew it"
                 )
             if old is None:
                 _check_room(stored)
@@ -241,8 +246,7 @@ class Subscriptions:
         return await self._store.run_transaction(ensure)
 
     async def change(self, command: IdempotentRequest, number: int, given: SubscriptionChange) -> Response:
-        """Change a subscription. If it gets its first URL, its webhooks begin with the next event. Raises `Problem`
-        `invalid_body`."""
+        """Update a subscription. Adding a URL starts webhooks at the next event. Raises `Problem` `invalid_body`."""
         self._check(given)
         fields = {name: value for name in given.__struct_fields__ if (value := getattr(given, name)) is not UNSET}
         if given.url:
@@ -261,7 +265,7 @@ class Subscriptions:
         return await self._run(command, number, attempt)
 
     async def rotate(self, command: IdempotentRequest, number: int, overlap_s: int) -> Response:
-        """Give a subscription a new token and a new secret. This ends a suspension, but not for the old ones."""
+        """Issue a new token and secret. This lifts a suspension without reviving the old credentials."""
 
         async def attempt(stored: _Stored) -> Attempt:
             old, until_ms = stored.subscription, self._delivery.clock_ms() + overlap_s * 1000
@@ -292,8 +296,10 @@ class Subscriptions:
         return await self._run(command, number, attempt)
 
     async def replay(self, command: IdempotentRequest, number: int, after: str) -> Response:
-        """Send all events after the one with the id `after` again, or all if it is empty. Raises `Problem`:
-        `no_webhooks`, `cursor_expired`, `cursor_unknown`."""
+        """Replay the events after the id `after`, or all events if it is empty.
+
+        Raises `Problem`: `no_webhooks`, `cursor_expired`, `cursor_unknown`.
+        """
 
         async def attempt(stored: _Stored) -> Attempt:
             _check_webhooks(stored.subscription)
@@ -304,12 +310,14 @@ class Subscriptions:
         return await self._run(command, number, attempt)
 
     async def replay_given_up(self, command: IdempotentRequest, number: int, event_id: str) -> Response:
-        """Give an event that was given up another three days."""
+        """Requeue a dead-lettered event with a fresh retry period."""
 
         async def attempt(stored: _Stored) -> Attempt:
             record = await self._store.get(stored.keys.given_up + sequence_of(event_id).encode())
             if record is None or (event := decode_undelivered(record.value).event).id != event_id:
-                raise Problem("not_found", "No such event was given up, or it was replayed already")
+                raise Problem(
+                    "not_found", "The event is not in the dead-letter list; it may already have been replayed"
+                )
             now = self._delivery.clock_ms()
             writes: list[kvstore.Operation] = [
                 kvstore.Delete(record.key),
@@ -341,7 +349,7 @@ class Subscriptions:
         read = await self._store.txn(success=[kvstore.Range(keys.subscription), kvstore.Range(keys.progress)])
         found, progress = map(record_of, read.ranges)
         if found is None or progress is None:
-            raise Problem("not_found", "There is no such subscription")
+            raise Problem("not_found", "Subscription not found")
         unchanged = (kvstore.unchanged(record.key, record.mod_revision) for record in (found, progress))
         try:
             subscription = await self._personal.decode(Subscription, found.value)
@@ -373,7 +381,7 @@ class Subscriptions:
 
 
 def _with_new_secrets(subscription: Subscription) -> tuple[Subscription, SubscriptionSecretsBody]:
-    """Return the subscription with a new token and a new secret, and the body that shows them."""
+    """Return the subscription with a new token and secret, and the response body that contains them."""
     token, secret = f"{TOKEN_PREFIX}{subscription.id}_{secrets.token_hex(32)}", new_secret()
     shown = SubscriptionSecretsBody(subscription.id, token, secret)
     return replace(subscription, secret=secret, token_hash=_hash(token)), shown
@@ -381,12 +389,14 @@ def _with_new_secrets(subscription: Subscription) -> tuple[Subscription, Subscri
 
 def _check_room(subscriptions: kvstore.RangeResult) -> None:
     if len(subscriptions.records) >= SUBSCRIPTIONS_MAX:
-        raise Problem("too_many_subscriptions", f"There may be at most {SUBSCRIPTIONS_MAX}: delete one first")
+        raise Problem(
+            "too_many_subscriptions", f"At most {SUBSCRIPTIONS_MAX} subscriptions are allowed; delete one first"
+        )
 
 
 def _check_webhooks(subscription: Subscription) -> None:
     if not subscription.url:
-        raise Problem("no_webhooks", "Give it a url first, or read GET /v1/events from an earlier cursor")
+        raise Problem("no_webhooks", "Set the subscription's url first, or read GET /v1/events from an earlier cursor")
 
 
 def _recorded(subscription: Subscription) -> dict[str, object]:
