@@ -28,7 +28,7 @@ from services.pages.serving.routing import Page, Who
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.cookie import is_own_host
 from services.pages.visitor.visit import Site, TestCard, Visit
-from services.shared.emails.writing import paragraphs_of
+from services.shared.emails.writing import split_paragraphs
 from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.local_shop import FIRST
 
@@ -91,7 +91,7 @@ class DemoPage:
     async def _show_emails(self, visit: Visit) -> View:
         to = visit.parameter("to")
         messages = [message for message in await self._controls.emails(_EMAILS_READ) if to in ("", message.to)]
-        return View("demo_emails.html", emails=messages[:_EMAILS_SHOWN], paragraphs_of=paragraphs_of)
+        return View("demo_emails.html", emails=messages[:_EMAILS_SHOWN], paragraphs_of=split_paragraphs)
 
     async def _show(self, visit: Visit) -> View:
         nodes, sale = await self._controls.nodes(), await self._controls.sale()

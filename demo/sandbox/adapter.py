@@ -180,7 +180,7 @@ class SandboxProvider:
     ) -> None:
         """`url` is the provider's address, without a path. Raises ValueError if there is no webhook secret, or a
         malformed one."""
-        if not [signatures.key_of(secret) for secret in newest(webhook_secrets)]:
+        if not [signatures.decode_secret(secret) for secret in newest(webhook_secrets)]:
             raise ValueError("give at least one webhook secret")
         self.method = method
         self._session = session

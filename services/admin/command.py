@@ -13,7 +13,7 @@ from services.orders.payments.declines import DECLINED_CARDS
 from services.shared.command_line import (
     Command,
     endpoints_option,
-    parsed_networks,
+    parse_networks,
     users_endpoints_option,
 )
 from services.shared.options import drop_output, print_done
@@ -188,7 +188,7 @@ def access(
     help="Look for each image in this folder first, by file name.",
 )  # fmt: skip
 @click.option(
-    "--image-network", "image_networks", multiple=True, callback=parsed_networks,
+    "--image-network", "image_networks", multiple=True, callback=parse_networks,
     help="An internal address or network from which images may come, such as 10.1.0.0/16. May be repeated.",
 )  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print each remark as a line of JSON, and then the counts.")

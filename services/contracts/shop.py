@@ -19,7 +19,7 @@ from services.contracts.catalogue.compliance import EuDuties
 from services.contracts.catalogue.obstacles import Survey
 from services.contracts.catalogue.product_lists import ProductSummary
 from services.contracts.catalogue.products import VariantBody
-from services.shared.colours import text_on
+from services.shared.colours import text_colour_for
 from services.shared.emails.writing import SHOP_NAME
 from services.shared.http.connections import outgoing
 from services.shared.language import shop_language
@@ -89,7 +89,7 @@ class ShopBody(Struct, frozen=True):
         """Return the values for the templates of emails. Without a name, an email has that of its sender."""
         values = {"shop_name": self.name, "shop_logo": self.logo and shop_url + self.logo_path}
         if self.colour:
-            values |= {"shop_colour": self.colour, "shop_on_colour": text_on(self.colour)}
+            values |= {"shop_colour": self.colour, "shop_on_colour": text_colour_for(self.colour)}
         values["shop_shows_name"] = "yes" if self.shows_name else ""
         return {name: value for name, value in values.items() if value}
 

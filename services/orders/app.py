@@ -60,7 +60,7 @@ from services.orders.records.backups import watch_backups
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.restores import read_restore, watch_for_restores
 from services.orders.records.settings import read_shop
-from services.orders.records.texts import open_texts
+from services.orders.records.texts import decrypt_strings
 from services.orders.staff.api_keys import ApiKeys
 from services.orders.staff.index import OrderIndex
 from services.orders.staff.notes import OrderNotes
@@ -70,7 +70,7 @@ from services.shared.api.audit_api import AuditEndpoints
 from services.shared.api.endpoints import Api
 from services.shared.auth.public_keys import FetchedKeys
 from services.shared.auth.tokens import Tokens
-from services.shared.customer_keys import keep_unlocked, keys_checked
+from services.shared.customer_keys import check_keys_on_startup, keep_unlocked
 from services.shared.emails.mailers import Mailer
 from services.shared.emails.writing import Templates
 from services.shared.events.api import add_event_endpoints
@@ -133,7 +133,7 @@ def create_app(
     keys = FetchedKeys(store, settings.users_url)
     tokens = Tokens(keys)
     api_keys = ApiKeys(store, tokens.ended)
-    opened = partial(open_texts, store)
+    opened = partial(decrypt_strings, store)
     api = Api(
         "Order service",
         "Products, stock, carts, orders, payments, shipments and returns.",
@@ -149,7 +149,9 @@ def create_app(
     cards = CardLimit(store, settings.declined_cards)
     images, streams, results = Images(store, catalogue), Streams(), PaymentResults(store, cards)
     news = NewsFollower(store, has_mailer=has_emails)
-    delivery = Delivery(store, EVENT_LOG, (), settings.webhook_networks, before_sweep=news.catch_up, open_texts=opened)
+    delivery = Delivery(
+        store, EVENT_LOG, (), settings.webhook_networks, before_sweep=news.catch_up, decrypt_strings=opened
+    )
     search = ProductSearch(store, catalogue.categories, settings.language)
     api.add(SearchApi(search), tag="Products")
     api.add(SkuApi(catalogue), tag="Products")
@@ -187,7 +189,7 @@ def create_app(
     allow_origins(app, settings.cors_origins)
     app[GATE] = Gate(SLOTS, app[METRICS].registry)
     app[STATE].warmed_up = search.was_filled
-    app.cleanup_ctx.append(partial(keys_checked, store, Service.ORDERS))
+    app.cleanup_ctx.append(partial(check_keys_on_startup, store, Service.ORDERS))
     app.cleanup_ctx.append(partial(kept_migrated, store, MIGRATIONS))
     app.cleanup_ctx.append(beside(partial(watch_for_restores, store)))
     app.cleanup_ctx.append(beside(partial(watch_backups, store)))

@@ -13,8 +13,8 @@ from services.orders.catalogue.limits import Limits
 from services.orders.payments.declines import DECLINED_CARDS
 from services.shared.command_line import (
     INSECURE_HELP,
-    Commands,
     F,
+    ServiceCommand,
     allowance,
     allowance_option,
     cors_option,
@@ -25,7 +25,7 @@ from services.shared.command_line import (
     subscription_options,
     webhook_network_option,
 )
-from services.shared.emails.options import email_options, open_email
+from services.shared.emails.options import configure_email, email_options
 from services.shared.local_shop import ORDERS_PORT, USERS_URL
 from services.shared.options import print_done
 from services.shared.serving.serve import check_service_url
@@ -44,7 +44,7 @@ def provider_options(command: F) -> F:
     )(command)
 
 
-@click.group(cls=Commands, invoke_without_command=True)
+@click.group(cls=ServiceCommand, invoke_without_command=True)
 @endpoints_option("orders")
 @serving_options(ORDERS_PORT)
 @allowance_option(4096)
@@ -123,7 +123,7 @@ def main(
     if users_url:
         check_service_url("--users-url", users_url, options["insecure"])
     shop_zone()  # a wrong name stops the start, and not the first invoice
-    mailer, templates = open_email(options, EXAMPLES)
+    mailer, templates = configure_email(options, EXAMPLES)
     settings = Settings(
         mailer=mailer,
         templates=templates,

@@ -47,8 +47,8 @@ from services.orders.rules.draft import FORGET_ORDER
 from services.orders.staff.api_keys import ApiKeys
 from services.shared.api.endpoints import Call, post
 from services.shared.auth.ended_sessions import EndedSessions
-from services.shared.auth.tokens import TOKEN_GONE_AFTER_S, Role
-from services.shared.events.envelope import Event, decode_event, is_event_id, is_not_before
+from services.shared.auth.tokens import TOKEN_AGE_MAX_S, Role
+from services.shared.events.envelope import Event, decode_event, is_at_or_after, is_event_id
 from services.shared.events.records import Grant, suspend_subscriptions
 from services.shared.events.rounds import AFTER_HEADER, NO_EVENT, REWIND_HEADER
 from services.shared.events.signatures import BadSignature, verify
@@ -135,9 +135,9 @@ class UserEventEndpoints:
 
         missing_after = await self._store.run_transaction(body)
         if isinstance(data, events.SessionEnded):
-            self._ended.learn([data.session_id])
+            self._ended.mark_revoked([data.session_id])
         elif isinstance(data, events.AllSessionsEnded):
-            self._ended.learn_all(_issued_before_s(data))
+            self._ended.mark_all_revoked(_issued_before_s(data))
         if missing_after is not None:
             detail = f"Send the events after the one in {REWIND_HEADER} again"
             raise Problem("events_missing", detail, headers={REWIND_HEADER: missing_after})
@@ -161,9 +161,9 @@ class UserEventEndpoints:
     async def _apply(self, txn: kvstore.Transaction, data: Data | None) -> None:
         if isinstance(data, events.SessionEnded):
             if await txn.get(signed_out_key(Service.ORDERS, data.session_id)) is None:
-                write(txn, self._ended.marks([data.session_id]))
+                write(txn, self._ended.revoke_writes([data.session_id]))
         elif isinstance(data, events.AllSessionsEnded):
-            write(txn, self._ended.marks_of_all(_issued_before_s(data)))
+            write(txn, self._ended.revoke_all_writes(_issued_before_s(data)))
             restore = restore_in(await txn.get(RESTORE_KEY))
             is_new = data.ended_ms > (restore.accounts.until_ms if restore.accounts else restore.confirmed_ms)
             # An admin of the lost period may be none any more, and we have accepted their tokens until this event came.
@@ -191,13 +191,15 @@ class UserEventEndpoints:
 
     async def _follow_role(self, txn: kvstore.Transaction, data: events.RoleChanged) -> None:
         def is_void(grant: Grant) -> bool:
-            return grant.may_be_of(data.user_id) if data.previous_role is Role.ADMIN else grant.admin == data.user_id
+            return (
+                grant.may_belong_to(data.user_id) if data.previous_role is Role.ADMIN else grant.admin == data.user_id
+            )
 
         marker = former_admin_key(Service.ORDERS, data.user_id)
         if data.role is Role.ADMIN:
             txn.delete(marker)
         else:
-            txn.put(marker, b"", lease=kvstore.lease_for(TOKEN_GONE_AFTER_S))
+            txn.put(marker, b"", lease=kvstore.lease_for(TOKEN_AGE_MAX_S))
             await self._revoke(txn, ApiKeyState.ADMIN_LEFT, is_void)
 
     async def _revoke(self, txn: kvstore.Transaction, why: ApiKeyState, is_void: Callable[[Grant], bool]) -> None:
@@ -215,7 +217,7 @@ class UserEventEndpoints:
 
 def _has(position: str, event_id: str) -> bool:
     """Return whether an inbox at this position has got the event."""
-    return event_id == NO_EVENT or (position != NO_EVENT and is_not_before(position, event_id))
+    return event_id == NO_EVENT or (position != NO_EVENT and is_at_or_after(position, event_id))
 
 
 def _issued_before_s(data: events.AllSessionsEnded) -> int:

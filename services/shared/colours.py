@@ -9,21 +9,23 @@ WHITE: Final = "#ffffff"
 _TEXT_CONTRAST_MIN: Final = 4.5  # level AA
 
 
-def contrast(one: str, other: str) -> float:
+def contrast(first: str, second: str) -> float:
     """Return the contrast ratio of two colours, from 1 to 21."""
-    darker, lighter = sorted(map(_luminance, (one, other)))
+    darker, lighter = sorted(map(_luminance, (first, second)))
     return (lighter + 0.05) / (darker + 0.05)
 
 
-def text_on(background: str) -> str:
+def text_colour_for(background: str) -> str:
     """Return black or white, whichever is more readable. One of them reaches level AA on any background."""
     return max((WHITE, BLACK), key=lambda text: contrast(text, background))
 
 
-def readable(colour: str, background: str) -> str:
+def readable_colour(colour: str, background: str) -> str:
     """Return a colour, darkened or lightened just enough to be readable as text on a background."""
-    pairs = list(zip(_channels(colour), _channels(text_on(background)), strict=True))
-    mixes = ("#" + bytes(own + (end - own) * percent // 100 for own, end in pairs).hex() for percent in range(101))
+    pairs = list(zip(_channels(colour), _channels(text_colour_for(background)), strict=True))
+    mixes = (
+        "#" + bytes(start + (end - start) * percent // 100 for start, end in pairs).hex() for percent in range(101)
+    )
     return next(mix for mix in mixes if contrast(mix, background) >= _TEXT_CONTRAST_MIN)
 
 
@@ -32,6 +34,6 @@ def _channels(colour: str) -> bytes:
 
 
 def _luminance(colour: str) -> float:
-    shares = (channel / 255 for channel in _channels(colour))
-    red, green, blue = (one / 12.92 if one <= 0.04045 else ((one + 0.055) / 1.055) ** 2.4 for one in shares)
+    values = (channel / 255 for channel in _channels(colour))
+    red, green, blue = (value / 12.92 if value <= 0.04045 else ((value + 0.055) / 1.055) ** 2.4 for value in values)
     return 0.2126 * red + 0.7152 * green + 0.0722 * blue

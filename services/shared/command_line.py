@@ -46,7 +46,7 @@ class Command(click.Command):
             raise click.ClickException(str(error)) from None
 
 
-class Commands(Command, click.Group):
+class ServiceCommand(Command, click.Group):
     """A command group that runs the service unless a subcommand is given."""
 
     command_class = Command
@@ -63,8 +63,8 @@ class Commands(Command, click.Group):
             return super().invoke(ctx)
         name, command, arguments = self.resolve_command(ctx, ctx.args)
         assert command is not None, "click rejects unknown commands"
-        with command.make_context(name, arguments, parent=ctx) as inner:
-            return command.invoke(inner)
+        with command.make_context(name, arguments, parent=ctx) as sub_ctx:
+            return command.invoke(sub_ctx)
 
 
 overlay_option = click.option(
@@ -76,7 +76,7 @@ overlay_option = click.option(
 def endpoints_option(key: str, service: Service = Service.ORDERS) -> Callable[[F], F]:
     """Return the `--endpoints` option, which defaults to the service's `make run` store with the access key `key`."""
 
-    def with_own_key(ctx: click.Context, option: click.Parameter, endpoints: str | None) -> str:
+    def resolve_endpoints(ctx: click.Context, option: click.Parameter, endpoints: str | None) -> str:
         # Ignore the URL that `make run` suggests for example programs, so that the shop's commands still work in a
         # shell that has exported it.
         if endpoints is not None and endpoints != FIRST.url_with_file(EXAMPLES):
@@ -88,7 +88,7 @@ def endpoints_option(key: str, service: Service = Service.ORDERS) -> Callable[[F
         "--endpoints",
         envvar=["KVSTORE_URL", "KVSTORE_ENDPOINTS"],
         show_default="the `make run` store",
-        callback=with_own_key,
+        callback=resolve_endpoints,
         is_eager=True,
         help="Store nodes (host:port,host:port) or URL (kvstore://host:port,host:port). Can also be set with "
         "KVSTORE_URL.",
@@ -101,7 +101,7 @@ def users_endpoints_option(key: str) -> Callable[[F], F]:
     Its value is empty if both use the same URL. The command must also have `endpoints_option`.
     """
 
-    def with_own_key(ctx: click.Context, option: click.Parameter, endpoints: str | None) -> str:
+    def resolve_endpoints(ctx: click.Context, option: click.Parameter, endpoints: str | None) -> str:
         if endpoints is None and _IS_LOCAL in ctx.meta:
             endpoints = local_store(Service.USERS).url(key)
         return "" if endpoints in (None, ctx.params.get("endpoints")) else str(endpoints)
@@ -109,7 +109,7 @@ def users_endpoints_option(key: str) -> Callable[[F], F]:
     return click.option(
         "--users-endpoints",
         envvar="KVSTORE_USERS_URL",
-        callback=with_own_key,
+        callback=resolve_endpoints,
         help="The user service's store, if separate from the order service's (--endpoints). Can also be set with "
         "KVSTORE_USERS_URL.",
     )
@@ -136,9 +136,9 @@ def allowance_option(default_kib: int) -> Callable[[F], F]:
     )
 
 
-def parsed_networks(ctx: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> tuple[object, ...]:
+def parse_networks(ctx: click.Context, option: click.Parameter, values: tuple[str, ...]) -> tuple[object, ...]:
     try:
-        return tuple(map(ip_network, texts))
+        return tuple(map(ip_network, values))
     except ValueError as error:
         raise click.BadParameter(f"{error}. Expected an address or a network such as 10.1.0.0/16") from None
 
@@ -148,7 +148,7 @@ def webhook_network_option(command: F) -> F:
         "--webhook-network",
         "webhook_networks",
         multiple=True,
-        callback=parsed_networks,
+        callback=parse_networks,
         help="Internal address or network that may receive webhooks, such as 10.1.0.0/16. May be repeated. By "
         "default, only public addresses are allowed.",
     )(command)
@@ -227,7 +227,7 @@ def allowance(service: str, customer_kib: int) -> Allowance | None:
 
 
 def serve(
-    service: str, build: BuildApp, *, access_log: bool, requests_per_minute: int, workers: int, **more: Any
+    service: str, build: BuildApp, *, access_log: bool, requests_per_minute: int, workers: int, **options: Any
 ) -> None:
     """Run a service until a signal stops it. `options` are passed to `Serving`."""
     from services.shared.http.limits import Limit
@@ -237,8 +237,8 @@ def serve(
     configure_logs(service)
     log = AccessLog(service) if access_log else None
     limit = Limit(service, requests_per_minute) if requests_per_minute else None
-    more["trusted_proxies"] += tuple(os.environ.get("SHOP_TRUSTED_PROXIES", "").split())
-    serving = Serving(access_log=log, limit=limit, **more)
+    options["trusted_proxies"] += tuple(os.environ.get("SHOP_TRUSTED_PROXIES", "").split())
+    serving = Serving(access_log=log, limit=limit, **options)
     if workers > 1:
         sys.exit(run_workers(workers, serving))
     run_service(service, build, serving)

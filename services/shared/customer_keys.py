@@ -17,12 +17,12 @@ from services.shared.store.migrations import Migrations
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import POLL_EVERY_S, personal_data
 
-_AGAIN_S: Final = 1.0
+_RETRY_DELAY_S: Final = 1.0
 
 log = structlog.get_logger("services")
 
 
-async def keys_checked(store: kvstore.Client, service: Service, _: web.Application) -> AsyncIterator[None]:
+async def check_keys_on_startup(store: kvstore.Client, service: Service, _: web.Application) -> AsyncIterator[None]:
     """Check the master key before serving requests. Raises `kvstore.StartupError`.
 
     If the store is unreachable, keep trying in the background, and stop the process if the key is missing or wrong.
@@ -33,14 +33,14 @@ async def keys_checked(store: kvstore.Client, service: Service, _: web.Applicati
         raise
     except kvstore.KvError as error:
         log.warning("cannot check the master key yet", code=error.code)
-        checking = asyncio.create_task(_check(store, service))
+        task = asyncio.create_task(_check_when_reachable(store, service))
         yield
-        checking.cancel()
+        task.cancel()
     else:
         yield
 
 
-async def _check(store: kvstore.Client, service: Service) -> None:
+async def _check_when_reachable(store: kvstore.Client, service: Service) -> None:
     while True:
         try:
             await personal_data(store, service).poll()
@@ -49,13 +49,13 @@ async def _check(store: kvstore.Client, service: Service) -> None:
             signal.raise_signal(signal.SIGTERM)
             return
         except kvstore.KvError:
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_RETRY_DELAY_S)
         else:
             return
 
 
 async def keep_unlocked(
-    store: kvstore.Client, service: Service, notice: Callable[[kvstore.Client], Awaitable[object]]
+    store: kvstore.Client, service: Service, on_restore: Callable[[kvstore.Client], Awaitable[object]]
 ) -> None:
     """Unlock the keys after every restore, rewrapping them with the current master key. Runs until cancelled.
 
@@ -67,7 +67,7 @@ async def keep_unlocked(
         try:
             await personal.poll()
             if personal.are_locked:
-                await notice(store)
+                await on_restore(store)
                 await personal.unlock()
         except kvstore.KvError as error:
             log.warning("cannot read the service's keys", code=error.code)
@@ -82,10 +82,10 @@ async def rotate_master_key(endpoints: str, migrations: Migrations) -> str:
         await personal.check_unlocked()
         path = add_master_key(service)
         await personal.wrap_again()
-    copy = (
+    copy_hint = (
         f"Added a new key at the top of {path}. Copy the file to every host that runs this service.\n" if path else ""
     )
     return (
-        f"{copy}Keep the old key for as long as you may need earlier backups. Once it is deleted, the personal data "
+        f"{copy_hint}Keep the old key for as long as you may need earlier backups. Once it is deleted, the personal data "
         "in those backups becomes unreadable."
     )

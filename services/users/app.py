@@ -15,7 +15,7 @@ import kvstore
 from services.contracts.events import USER_TYPES
 from services.shared.api.audit_api import AuditEndpoints
 from services.shared.api.endpoints import Api
-from services.shared.customer_keys import keys_checked
+from services.shared.customer_keys import check_keys_on_startup
 from services.shared.events.api import add_event_endpoints
 from services.shared.http.admission import GATE, Gate
 from services.shared.http.cors import allow_origins
@@ -75,7 +75,7 @@ def create_app(
         yield
         passwords.close()
 
-    app.cleanup_ctx.append(partial(keys_checked, store, Service.USERS))
+    app.cleanup_ctx.append(partial(check_keys_on_startup, store, Service.USERS))
     app.cleanup_ctx.append(partial(kept_migrated, store, MIGRATIONS))
     if service.erased_list is not None:
         # After a restore, it unlocks the customers' keys, which migrations may need.

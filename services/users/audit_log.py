@@ -12,7 +12,7 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from services.shared.api.audit_api import AuditEntryBody, AuditPages, AuditQuery
+from services.shared.api.audit_api import AuditEntryBody, AuditQuery, AuditReader
 from services.shared.api.paging import Page, PageQuery
 from services.shared.store.ids import Timestamp
 
@@ -58,10 +58,10 @@ class ActivityBody(Struct, frozen=True):
     details: dict[str, str]
 
 
-async def read_activity(log: AuditPages, query: PageQuery, user_id: int) -> Page[ActivityBody]:
+async def read_activity(log: AuditReader, query: PageQuery, user_id: int) -> Page[ActivityBody]:
     """Return a page of the events of an account, as its owner may see them. Raises `Problem` `invalid_parameter`."""
     page = await log.page(AuditQuery(limit=query.limit, starting_after=query.starting_after, user=user_id))
-    return page.showing(_activity_body(entry, user_id) for entry in page.data)
+    return page.with_items(_activity_body(entry, user_id) for entry in page.data)
 
 
 def _activity_body(entry: AuditEntryBody, user_id: int) -> ActivityBody:

@@ -14,7 +14,7 @@ import uvloop
 
 from services.contracts.credit import GRANTED_PER_DAY, SECRET_VARIABLE
 from services.shared.command_line import (
-    Commands,
+    ServiceCommand,
     allowance,
     allowance_option,
     cors_option,
@@ -25,7 +25,7 @@ from services.shared.command_line import (
     webhook_network_option,
 )
 from services.shared.emails.mailers import EMAIL_DIRECTORY
-from services.shared.emails.options import email_options, open_email
+from services.shared.emails.options import configure_email, email_options
 from services.shared.local_shop import ORDERS_URL, USERS_PORT
 from services.shared.options import print_done
 from services.shared.store.connecting import connect_command
@@ -33,7 +33,7 @@ from services.shared.store.owners import Service
 from services.users.erasure.retention import Retention
 
 
-@click.group(cls=Commands, invoke_without_command=True)
+@click.group(cls=ServiceCommand, invoke_without_command=True)
 @endpoints_option("users", Service.USERS)
 @serving_options(USERS_PORT)
 @allowance_option(512)
@@ -114,7 +114,7 @@ def main(
     from services.users.orders_service import orders_subscriber
     from services.users.service import Settings
 
-    mailer, templates = open_email(options, EXAMPLES)
+    mailer, templates = configure_email(options, EXAMPLES)
     if mailer is None:
         raise click.UsageError("The user service needs email: set MAIL_URL, or give --email-directory")
     retention = Retention(

@@ -46,7 +46,7 @@ from services.contracts.credit import (
     CreditResult,
     Hold,
 )
-from services.shared.api.paging import Page, PageQuery, page_of
+from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.problems import Problem
 from services.shared.store.records import body_of, encode, record_of, revision_of
 from services.users.records import user_key
@@ -158,9 +158,11 @@ class CreditLedger:
 
     async def statement(self, user_id: int, query: PageQuery) -> Page[CreditEntryBody]:
         """Return a page of a user's statement, the newest line first. Raises `Problem` `invalid_parameter`."""
-        page = await page_of(self._store, _entries_of(user_id), query, reverse=True)
+        page = await read_page(self._store, _entries_of(user_id), query, reverse=True)
         entries = (msgspec.json.decode(record.value, type=CreditEntry) for record in page.data)
-        return page.showing(body_of(CreditEntryBody, one, order_id=int(one.key.partition(":")[0])) for one in entries)
+        return page.with_items(
+            body_of(CreditEntryBody, one, order_id=int(one.key.partition(":")[0])) for one in entries
+        )
 
     async def execute(self, request: CreditRequest) -> CreditResult:
         """Carry out a request, unless its key has a result already. Return the result. Raises `Problem`

@@ -13,10 +13,10 @@ from typing import Final
 import kvstore
 from services.contracts import events
 from services.contracts.users import ErasureBody
-from services.shared.api.paging import Page, PageQuery, after_cursor, cursor_of
+from services.shared.api.paging import Page, PageQuery, encode_cursor, key_after_cursor
 from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import Event
-from services.shared.events.log import moment_ms
+from services.shared.events.log import event_time_ms
 from services.shared.events.rounds import Subscriber
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
@@ -54,7 +54,7 @@ def orders_subscriber(url: str, secrets: Callable[[], Sequence[str]]) -> Subscri
 
 
 def _is_outdated(event: Event) -> bool:
-    return event.type == events.SESSION_ENDED and now_ms() - moment_ms(event) > _SESSIONS_MATTER_MS
+    return event.type == events.SESSION_ENDED and now_ms() - event_time_ms(event) > _SESSIONS_MATTER_MS
 
 
 class OrdersService:
@@ -81,10 +81,10 @@ class OrdersService:
     async def waiting_erasures(self, query: PageQuery) -> Page[ErasureBody]:
         """Return a page of the erasures that it has not acknowledged, the oldest first. Raises `Problem`
         `invalid_parameter`."""
-        asked = after_cursor(query.starting_after)[:-1].decode("ascii", "ignore")
+        asked = key_after_cursor(query.starting_after)[:-1].decode("ascii", "ignore")
         after = max(asked, await self._delivery.cursor(ORDERS))
-        batch = await EVENTS.read_lasting_too(self._store, after, query.limit, (events.ACCOUNT_ERASED,))
+        batch = await EVENTS.read_with_archive(self._store, after, query.limit, (events.ACCOUNT_ERASED,))
         keys = (erased_key(Service.USERS, event.data["user_id"]) for event in batch.events)
         found = await read_values(self._store, keys, decode_erased)
-        cursor = cursor_of(batch.last.sequence.encode()) if batch.has_more and batch.last else None
+        cursor = encode_cursor(batch.last.sequence.encode()) if batch.has_more and batch.last else None
         return Page([body_of(ErasureBody, one, orders_acknowledged=False) for one in found], bool(cursor), cursor)

@@ -16,7 +16,7 @@ from services.contracts import events
 from services.contracts.email_addresses import inbox_of
 from services.shared.auth.tokens import mailbox_hash
 from services.shared.events.envelope import Event
-from services.shared.events.log import Happened
+from services.shared.events.log import RawEvent
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.sealing import DataKey, Unreadable
@@ -26,14 +26,14 @@ from services.users.records import User
 _TOLD_AS: Final = {"password_hash": "password", "password_changed_ms": None, "role": None, "is_blocked": None}
 
 
-def account_created(user: User) -> Happened:
+def account_created(user: User) -> RawEvent:
     return events.ACCOUNT_CREATED, events.account(user.id), {"user_id": user.id, "role": user.role}
 
 
-def account_changes(before: User, after: User, shop_key: DataKey) -> list[Happened]:
+def account_changes(before: User, after: User, shop_key: DataKey) -> list[RawEvent]:
     """Return the events of a change of an account. All fields are compared, so a new one cannot be forgotten."""
     subject, data = events.account(after.id), {"user_id": after.id}
-    happened: list[Happened] = []
+    happened: list[RawEvent] = []
     if before.role is not after.role:
         happened.append((events.ROLE_CHANGED, subject, {**data, "role": after.role, "previous_role": before.role}))
     changed = [name for name in User.__struct_fields__ if getattr(before, name) != getattr(after, name)]
@@ -45,7 +45,7 @@ def account_changes(before: User, after: User, shop_key: DataKey) -> list[Happen
     return happened
 
 
-def block_event(user: User, shop_key: DataKey) -> Happened:
+def block_event(user: User, shop_key: DataKey) -> RawEvent:
     type_ = events.ACCOUNT_BLOCKED if user.is_blocked else events.ACCOUNT_UNBLOCKED
     sealed = shop_key.encrypt(mailbox_hash(inbox_of(user.email)).encode()).hex()
     return type_, events.account(user.id), {"user_id": user.id, "sealed": sealed}
@@ -61,5 +61,5 @@ async def with_mailbox(store: kvstore.Client, event: Event) -> Event:
     return event
 
 
-def of_address(type_: str, user_id: int, address_id: int) -> Happened:
+def of_address(type_: str, user_id: int, address_id: int) -> RawEvent:
     return type_, events.account(user_id), {"user_id": user_id, "address_id": address_id}

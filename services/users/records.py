@@ -58,7 +58,7 @@ from services.shared.store.sealing import Personal, outline
 NOBODY: Final = 0
 
 ERASURES: Final = (ACCOUNT_ERASED, GUEST_ERASED, CONTACT_ERASED, CONTACT_CORRECTED)
-EVENTS: Final = EventLog(Service.USERS, lasting=ERASURES)
+EVENTS: Final = EventLog(Service.USERS, permanent=ERASURES)
 
 USERS: Final = b"users/user/"
 ERASED_ORDERS: Final = b"users/erased-order/"

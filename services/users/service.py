@@ -10,7 +10,7 @@ from msgspec import Struct
 
 import kvstore
 from services.contracts.credit import GRANTED_PER_DAY
-from services.shared.api.audit_api import AuditPages
+from services.shared.api.audit_api import AuditReader
 from services.shared.auth.tokens import Audience, Role, Tokens
 from services.shared.emails.mailers import EMAIL_DIRECTORY, FileMailer, Mailer
 from services.shared.emails.writing import Templates
@@ -79,7 +79,7 @@ class UserService:
         self.keys = SigningKeys(store)
         self.tokens = tokens = Tokens(self.keys, Audience.USERS)
         self.passwords = passwords
-        self.audit, self.log = AuditLog(store, Service.USERS, clock_ms), AuditPages(store, Service.USERS)
+        self.audit, self.log = AuditLog(store, Service.USERS, clock_ms), AuditReader(store, Service.USERS)
         self.delivery = Delivery(store, EVENTS, settings.subscribers, settings.webhook_networks, clock_ms)
         self.orders = OrdersService(store, self.delivery)
         throttle = Throttle(store, clock_ms)

@@ -38,8 +38,8 @@ from services.shared.auth.tokens import Role
 from services.shared.events import delivery, log, rounds
 from services.shared.events.delivery import Delivery
 from services.shared.events.records import Progress, SubscriberKeys, decode_progress
-from services.shared.events.sending import EVERYWHERE, send, webhook_session
-from services.shared.events.signatures import USERS_VARIABLE, new_secret, secret_of, sign, users_secrets, verify
+from services.shared.events.sending import ALL_NETWORKS, send, webhook_session
+from services.shared.events.signatures import USERS_VARIABLE, encode_secret, new_secret, sign, users_secrets, verify
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import erased_key
@@ -218,15 +218,15 @@ async def test_clocks_that_differ_do_not_look_like_a_restore(
             ended = EVENTS.append((events.SESSION_ENDED, "users/7", {"user_id": 7, "session_id": session_id}))
         await store.txn(success=[ended])
 
-    async with Shop(store, with_users=False) as shop, webhook_session(EVERYWHERE) as session:
+    async with Shop(store, with_users=False) as shop, webhook_session(ALL_NETWORKS) as session:
         orders = orders_service.orders_subscriber(str(shop.orders.make_url("")), shop.secrets.copy)
         sending = partial(send, session, orders.url, shop.secrets)
         await end("a", 0)
-        stored = (await rounds.round_in_order(store, EVENTS, Progress(), orders, sending, now_ms)).progress
+        stored = (await rounds.run_ordered_round(store, EVENTS, Progress(), orders, sending, now_ms)).progress
         await end("b", 30_000)
         await end("c", 60_000)
         for _ in range(2):  # the process fails before it stores the outcome
-            outcome = await rounds.round_in_order(store, EVENTS, stored, orders, sending, now_ms)
+            outcome = await rounds.run_ordered_round(store, EVENTS, stored, orders, sending, now_ms)
             assert outcome.counts == {"delivered": 2}
             assert await rounds.ping(store, EVENTS, stored, sending, now_ms()) is None
 
@@ -271,7 +271,7 @@ async def test_running_services_take_up_a_new_secret(
                 file.write_text(text)
                 await store.txn(success=[EVENTS.append((events.ACCOUNT_ERASED, "users/7", erasure(user_id)))])
                 assert await made.wait_acknowledged("orders", None, PATIENCE_S)
-    assert secrets[Service.ORDERS]() == secrets[Service.USERS]() == [secret_of(new.encode())]
+    assert secrets[Service.ORDERS]() == secrets[Service.USERS]() == [encode_secret(new.encode())]
 
 
 def test_the_file_has_two_secrets_while_one_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -345,7 +345,7 @@ async def test_orders_sells_ships_and_restarts_without_users_and_its_store(
 # --- restores ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("age_s", [0, 2 * log.KEPT_S], ids=["a new backup", "older than the log"])
+@pytest.mark.parametrize("age_s", [0, 2 * log.RETENTION_S], ids=["a new backup", "older than the log"])
 async def test_a_restored_order_service_gets_its_events_again(
     second_store: kvstore.Client, tmp_path: Path, cheap_hashes: None, age_s: int
 ) -> None:
@@ -398,7 +398,7 @@ async def test_a_restore_does_not_bring_an_erased_guest_back(
             await shop.told_orders()
             await compare_erased(shop.store_of_users, listed)
             assert (await audit(store, store_of_users=shop.store_of_users)).violations == []
-    await EVENTS.sweep(second_store, now_ms() + 2 * log.KEPT_S * 1000)
+    await EVENTS.sweep(second_store, now_ms() + 2 * log.RETENTION_S * 1000)
 
     async with (
         embedded_store(await restored(tmp_path / "backup")) as store,
@@ -528,11 +528,11 @@ async def test_the_answers_of_orders_cannot_keep_users_busy_or_fill_its_store(st
                 return await rewinds() == 4
 
             await soon(has_to_wait)
-            clock.ahead_s = 2 * log.KEPT_S
+            clock.ahead_s = 2 * log.RETENTION_S
             await made.sweep()
             assert (await store.range(prefix=EVENTS.prefix)).records == ()
     assert got[:4] == [events.SESSION_ENDED] * 4
-    left = await EVENTS.read_lasting_too(store, "", 9, ())
+    left = await EVENTS.read_with_archive(store, "", 9, ())
     assert [event.type for event in left.events] == [events.ACCOUNT_ERASED]
 
 

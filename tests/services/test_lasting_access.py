@@ -16,7 +16,7 @@ from services.contracts import events
 from services.orders.records.alerts import Alarm, recent_alerts
 from services.orders.records.settings import read_owner
 from services.shared.auth.tokens import RECENT_SIGN_IN_S, Role
-from services.shared.events.records import SubscriberKeys, subscriptions_of
+from services.shared.events.records import SubscriberKeys, subscriptions_prefix
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from tests.services.orders.staff.test_api_keys import WANTED, tell
@@ -206,7 +206,7 @@ async def test_the_clean_up_after_a_break_in_removes_a_hidden_subscription(shop:
     assert (await at.did(admin, "GET", ""))["data"] == []
     assert await at.statuses(planted) == [200]
 
-    prefix = subscriptions_of(service)
+    prefix = subscriptions_prefix(service)
     assert prefix.decode() in page
     await shop.store.delete(prefix, kvstore.prefix_end(prefix))
     assert await at.statuses(planted, await at.create(admin)) == [401, 200]

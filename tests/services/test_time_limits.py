@@ -11,7 +11,7 @@ import jwt
 import pytest
 
 import kvstore
-from services.shared.auth.ended_sessions import ALL_EVERY_S, POLL_EVERY_S, EndedSessions, ended_key
+from services.shared.auth.ended_sessions import FULL_RELOAD_EVERY_S, POLL_EVERY_S, EndedSessions, ended_key
 from services.shared.auth.tokens import TOKEN_TTL_S, Caller, Role, Tokens
 from services.shared.http import limits
 from services.shared.http.limits import Allowance, Limit
@@ -130,7 +130,7 @@ async def test_a_token_is_valid_up_to_its_last_second(store: kvstore.Client) -> 
         return signed(key, typ=typ, **claims | changes)
 
     async def refusal(sent: str) -> str:
-        assert tokens.known(sent) is None
+        assert tokens.cached_caller(sent) is None
         with pytest.raises(Problem) as refused:
             await tokens.verify(sent)
         challenge = f'Bearer error="invalid_token", error_description="{refused.value.detail}"'
@@ -141,31 +141,31 @@ async def test_a_token_is_valid_up_to_its_last_second(store: kvstore.Client) -> 
     for wrong in (forged(iat=1061), forged(exp=1000), forged(iss="x"), forged(sub="x"), forged("x"), f"Basic {token}"):
         assert await refusal(wrong) == "invalid_token"
     other = await tokens.verify(forged(sid="phone"))
-    tokens.ended.learn(["phone"])
-    assert not await tokens.is_still_good(other)
+    tokens.ended.mark_revoked(["phone"])
+    assert not await tokens.is_still_valid(other)
     assert await refusal(forged(sid="phone")) == "invalid_token"
     clock.now_s = 1604.0
     caller = await tokens.verify(header)
-    assert caller == tokens.known(header) == Caller(7, Role.STAFF, "desk", 1605, 1000, signed_in_s=1000)
-    assert await tokens.is_still_good(caller)
+    assert caller == tokens.cached_caller(header) == Caller(7, Role.STAFF, "desk", 1605, 1000, signed_in_s=1000)
+    assert await tokens.is_still_valid(caller)
     clock.now_s = 1605.0
-    assert not await tokens.is_still_good(caller)
+    assert not await tokens.is_still_valid(caller)
     assert [await refusal(header), await refusal(header)] == ["token_expired"] * 2
 
 
 async def test_a_process_learns_in_time_that_a_session_has_ended(store: kvstore.Client) -> None:
     clock = Clock()
-    ended = EndedSessions(store, Service.ORDERS, 2 * ALL_EVERY_S, clock)
-    ended.learn(["here"])
-    assert await ended.has("here")
+    ended = EndedSessions(store, Service.ORDERS, 2 * FULL_RELOAD_EVERY_S, clock)
+    ended.mark_revoked(["here"])
+    assert await ended.is_revoked("here")
     await store.put(ended_key(Service.ORDERS, "elsewhere", now_ms()), b"")
     await store.put(ended_key(Service.ORDERS, "by-a-wrong-clock", 0), b"")
     for after_s, known in (
         (POLL_EVERY_S - 1, [True, False, False]),
         (POLL_EVERY_S, [True, True, False]),
-        (ALL_EVERY_S, [True, True, True]),
-        (2 * ALL_EVERY_S, [False, True, True]),
+        (FULL_RELOAD_EVERY_S, [True, True, True]),
+        (2 * FULL_RELOAD_EVERY_S, [False, True, True]),
     ):
         clock.now_s = Clock.now_s + after_s
-        assert ended.surely_lacks("other") is (after_s < POLL_EVERY_S)
-        assert [await ended.has(one) for one in ("here", "elsewhere", "by-a-wrong-clock")] == known
+        assert ended.is_known_active("other") is (after_s < POLL_EVERY_S)
+        assert [await ended.is_revoked(one) for one in ("here", "elsewhere", "by-a-wrong-clock")] == known

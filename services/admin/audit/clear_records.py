@@ -16,7 +16,7 @@ from services.orders.records.orders import ADDRESSES, NOTES, Note, ShipTo
 from services.orders.records.settings import OWNER_KEY, StoredOwner
 from services.orders.records.withdrawals import DECLARATIONS, Declaration
 from services.orders.staff.index import BLOCKS, Block
-from services.shared.events.records import Subscription, subscriptions_of
+from services.shared.events.records import Subscription, subscriptions_prefix
 from services.shared.store.audit_log import EntryOrigin, origins_of
 from services.shared.store.owners import Service
 from services.shared.store.sealing import is_clear
@@ -54,7 +54,7 @@ RECORDS: Final[dict[bytes, type[Struct]]] = {
     BLOCKS: Block,
     OWNER_KEY: StoredOwner,
     **dict.fromkeys(map(origins_of, Service), EntryOrigin),
-    **dict.fromkeys(map(subscriptions_of, Service), Subscription),
+    **dict.fromkeys(map(subscriptions_prefix, Service), Subscription),
 }
 _PSEUDONYM: Final = re.compile(rb"[0-9a-f]{32}")
 

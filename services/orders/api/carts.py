@@ -108,7 +108,7 @@ class CartApi:
         Newest first. The list also has the carts that were ordered, until 30 days after their last change.
         """
         page = await self._carts.page(call.caller.user_id, query)
-        return json_response(encode(page.showing(map(cart_item, page.data))))
+        return json_response(encode(page.with_items(map(cart_item, page.data))))
 
     @get("/v1/carts/newest", {200: CartBody}, access=Access.SIGNED_IN, problems=("not_found",))
     async def read_newest_cart(self, call: Call, query: CartQuery) -> web.Response:
@@ -147,7 +147,7 @@ class CartApi:
         quantities = {sku: line.quantity for sku, line in zip(skus, body.lines, strict=True)}
         check = partial(check_match, call.request)
         stored = await self._carts.put_lines(call.caller.user_id, id, quantities, check, skip_refused=body.skip_refused)
-        call.count_bytes(len(encode([line for line in stored.cart.lines if line.sku in quantities])))
+        call.charge_bytes(len(encode([line for line in stored.cart.lines if line.sku in quantities])))
         return await self._response(stored)
 
     @put(

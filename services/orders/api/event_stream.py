@@ -31,7 +31,7 @@ from services.orders.records.orders import (
     first_events,
     order_key,
 )
-from services.orders.records.texts import open_texts
+from services.orders.records.texts import decrypt_strings
 from services.orders.rules.bodies import event_of
 from services.shared.auth.tokens import Caller, Tokens, token_problem
 from services.shared.http.streams import Frames, Streams, event_frame
@@ -54,7 +54,7 @@ class EventFeed:
         """Serve a stream until the client leaves or may no longer read it, or until the process stops. Raises
         `Problem`: `overloaded`, `too_many_streams`, `malformed_request`."""
         frames = self._frames(caller, order, _last_event_id(request))
-        may_go_on = partial(self._tokens.is_still_good, caller)
+        may_go_on = partial(self._tokens.is_still_valid, caller)
         return await self._streams.serve(request, f"users/{caller.user_id}", frames, may_go_on)
 
     async def _frames(self, caller: Caller, order: Order, after: int) -> Frames:
@@ -76,7 +76,7 @@ class EventFeed:
             start = event_key(order.id, after + 1)  # if the replica is behind, the watch delivers the rest
             found = await self._store.range(start, kvstore.prefix_end(prefix), limit=_PAGE, level="local")
             events += [decode_event(record.value) for record in found.records]
-            yield await open_texts(self._store, b"".join(map(checked_frame, events)))
+            yield await decrypt_strings(self._store, b"".join(map(checked_frame, events)))
             if not found.more:  # the length of a page does not tell: large events make it shorter
                 break
             after, events = events[-1].seq, []
@@ -85,7 +85,7 @@ class EventFeed:
         ) as new:
             async for change in new:
                 assert change.record is not None  # deletes are not watched
-                yield await open_texts(self._store, checked_frame(decode_event(change.record.value)))
+                yield await decrypt_strings(self._store, checked_frame(decode_event(change.record.value)))
 
     async def _after_first_paying(self, order_id: int) -> Order:
         """Return the order when something has happened to it. Its next events may have no records (`first_events`)."""

@@ -24,7 +24,7 @@ from services.orders.rules.actions import to_pack
 from services.orders.rules.bodies import order_body, part_body, visible
 from services.orders.rules.draft import Draft
 from services.shared.api.endpoints import Access, Call, Condition, get, post
-from services.shared.api.etags import tagged_response
+from services.shared.api.etags import etag_response
 from services.shared.auth.tokens import Role, Scope
 from services.shared.http.bodies import Name, RequestBody, Text
 from services.shared.http.responses import json_response
@@ -301,7 +301,7 @@ class FulfilmentEndpoints:
     )
     async def read_shipment(self, call: Call, id: Id, number: Number) -> web.Response:
         """Read a shipment"""
-        return tagged_response(call.request, *await self._orders.read_part_for(call.caller, id, Shipment, number))
+        return etag_response(call.request, *await self._orders.read_part_for(call.caller, id, Shipment, number))
 
     @post(
         "/v1/orders/{id}/shipments/{number}/deliver",
@@ -384,7 +384,7 @@ class FulfilmentEndpoints:
     @get("/v1/orders/{id}/returns/{number}", {200: ReturnBody, 304: None}, access=Access.SIGNED_IN)
     async def read_return(self, call: Call, id: Id, number: Number) -> web.Response:
         """Read a return"""
-        return tagged_response(call.request, *await self._orders.read_part_for(call.caller, id, Return, number))
+        return etag_response(call.request, *await self._orders.read_part_for(call.caller, id, Return, number))
 
     @post(
         "/v1/orders/{id}/returns/{number}/approve",

@@ -35,8 +35,8 @@ from services.orders.records.invoices import (
 from services.orders.records.prices import NEW_VERSION
 from services.orders.rules.draft import Draft
 from services.shared.api.endpoints import Access, Call, Condition, Query, get, post, put
-from services.shared.api.etags import check_match, etag, tagged_response
-from services.shared.api.paging import Page, PageQuery, moment_of, page_of
+from services.shared.api.etags import check_match, etag, etag_response
+from services.shared.api.paging import Page, PageQuery, parse_time_parameter, read_page
 from services.shared.api.uploads import Media
 from services.shared.http.bodies import LongText, Name, RequestBody, Text
 from services.shared.http.responses import json_response
@@ -92,7 +92,7 @@ class InvoiceApi:
         record = await self._store.get(SETTINGS_KEY)
         if record is None:
             raise Problem("not_found", "The shop writes no invoices. An admin switches them on with PUT /v1/invoicing")
-        return tagged_response(call.request, _shown(decode_settings(record.value)), record.mod_revision)
+        return etag_response(call.request, _shown(decode_settings(record.value)), record.mod_revision)
 
     @put(
         "/v1/invoicing",
@@ -122,9 +122,9 @@ class InvoiceApi:
     @get("/v1/documents", {200: Page[Summary]}, access=Access.STAFF)
     async def list_documents(self, call: Call, query: PageQuery) -> web.Response:
         """List all invoices and credit notes, the newest first"""
-        page = await page_of(self._store, SUMMARIES, query, reverse=True)
+        page = await read_page(self._store, SUMMARIES, query, reverse=True)
         found = await readable(self._store, page.data, decode_summary)
-        return json_response(encode(page.showing(Summary(*astuple(one)) for one in found)))
+        return json_response(encode(page.with_items(Summary(*astuple(one)) for one in found)))
 
     @get("/v1/document-export", {200: Media(_CSV)}, access=Access.STAFF, problems=("documents_waiting",))
     async def export_documents(self, call: Call, query: PeriodQuery) -> web.Response:
@@ -132,7 +132,10 @@ class InvoiceApi:
 
         A document has a row for each tax rate. Money that went back is negative. A file has at most 100,000 documents.
         """
-        period = moment_of("issued_from", query.issued_from) or 0, moment_of("issued_to", query.issued_to) or 0
+        period = (
+            parse_time_parameter("issued_from", query.issued_from) or 0,
+            parse_time_parameter("issued_to", query.issued_to) or 0,
+        )
         return web.Response(body=await export(self._store, *period), content_type=_CSV, charset="utf-8")
 
     @get("/v1/orders/{id}/documents", {200: list[Summary]}, access=Access.SIGNED_IN)

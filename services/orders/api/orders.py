@@ -70,7 +70,7 @@ from services.orders.records.orders import (
 )
 from services.orders.records.products import decode_item, item_key
 from services.orders.records.restores import Restore, read_restore
-from services.orders.records.texts import open_texts
+from services.orders.records.texts import decrypt_strings
 from services.orders.rules import cancellation_rules, contact_rules, fulfilment_rules, withdrawal_rules
 from services.orders.rules.actions import overview_of
 from services.orders.rules.bodies import contact_body, event_of, order_body, order_of, paid_body
@@ -80,8 +80,8 @@ from services.orders.staff.notes import forget_notes
 from services.orders.staff.search import AttentionCode, OrderQuery, OrderSearch
 from services.orders.staff.statistics import StatisticsQuery, read_statistics
 from services.shared.api.endpoints import Access, Call, Condition, EventStream, get, post
-from services.shared.api.etags import require_match, tagged_response
-from services.shared.api.paging import Page, PageQuery, page_of
+from services.shared.api.etags import etag_response, require_match
+from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.auth.tokens import Role, Scope
 from services.shared.http.bodies import RequestBody, Text
 from services.shared.http.client_addresses import client_address
@@ -209,7 +209,7 @@ class OrderEndpoints:
         user_id = await network_number(self._personal, client_address(call.request))
         # A loopback address may be that of a proxy. Then all guests of the shop would count as one.
         user_id = user_id or await guest_number(self._personal, mailbox_of(email))
-        call.count_change(user_id, Role.CUSTOMER)
+        call.charge_write(user_id, Role.CUSTOMER)
         response = await self._place(call, user_id, body, query.wait)
         if response.status != 201:
             return response
@@ -273,7 +273,7 @@ class OrderEndpoints:
         Only its owner and staff can read it. Others get 404.
         """
         order, revision = await self._order(call, id)
-        return tagged_response(call.request, order_body(order), revision)
+        return etag_response(call.request, order_body(order), revision)
 
     @get("/v1/orders/{id}/overview", {200: OverviewBody}, access=Access.SIGNED_IN)
     async def read_order_overview(self, call: Call, id: Id) -> web.Response:
@@ -328,7 +328,7 @@ class OrderEndpoints:
         """Read an order's total"""
         order, revision = await self._order(call, id)
         body = encode(OrderTotalBody(order.id, order.user_id, order.total))
-        return tagged_response(call.request, body, revision)
+        return etag_response(call.request, body, revision)
 
     @get("/v1/orders/{id}/details", {200: StaffOrderBody, 304: None}, access=Access.STAFF)
     async def read_order_details(self, call: Call, id: Id) -> web.Response:
@@ -348,7 +348,7 @@ class OrderEndpoints:
         body = encode(StaffOrderBody(order_of(order), newest, codes, _shown(ship_to), contact, blocked is not None))
         await self._audit.record_view(call.staff, order.user_id)
         # The address and the block are records of their own, so the ETag has their revisions too.
-        return tagged_response(call.request, body, record.mod_revision, revision_of(address) + revision_of(blocked))
+        return etag_response(call.request, body, record.mod_revision, revision_of(address) + revision_of(blocked))
 
     @post(
         "/v1/orders/{id}/cancel",
@@ -503,7 +503,7 @@ class OrderEndpoints:
         if order.user_id != call.caller.user_id:
             await self._audit.record_view(call.staff, order.user_id)
         ship_to = await self._personal.decode(ShipTo, record.value)
-        return tagged_response(call.request, encode(_shown(ship_to)), record.mod_revision)
+        return etag_response(call.request, encode(_shown(ship_to)), record.mod_revision)
 
     @post(
         "/v1/orders/{id}/ship-to",
@@ -600,7 +600,7 @@ class OrderEndpoints:
         contact = contact_body(id, await self._personal.decode(ShipTo, proof.ship_to))
         shipments = [body_of(ShipmentBody, one) for one in found.shipments.values()]
         body = encode(ProofBody(order_of(found.order), contact, shipments))
-        return json_response(await open_texts(self._store, body, proof.text_key))
+        return json_response(await decrypt_strings(self._store, body, proof.text_key))
 
     @post(
         "/v1/orders/{id}/attended", {200: OrderBody}, access=Access.STAFF, idempotent=True, condition=Condition.OFFERED
@@ -640,7 +640,7 @@ class OrderEndpoints:
         # A stored event means that the order has changed since it was read. Its record may then imply more events.
         if order.is_first_paying and any(record.mod_revision for record in page.data):
             page = await self._page_of_events((await self._order(call, order.id))[0], query)
-        return page.showing(
+        return page.with_items(
             event_of(decode_event(record.value), for_staff=call.caller.is_staff) for record in page.data
         )
 
@@ -664,7 +664,7 @@ class OrderEndpoints:
 
     async def _page_of_events(self, order: Order, query: PageQuery) -> Page[kvstore.Record]:
         first = [kvstore.Record(event_key(order.id, one.seq), encode(one), 0, 0, 0) for one in first_events(order)]
-        return await page_of(self._store, events_of(order.id), query, reverse=True, lowest=first, level="local")
+        return await read_page(self._store, events_of(order.id), query, reverse=True, lowest=first, level="local")
 
     async def _order(self, call: Call, order_id: int) -> tuple[Order, int]:
         # `verify_guest` has read the order with a quorum during this request.

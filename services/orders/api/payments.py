@@ -54,7 +54,7 @@ from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.bodies import part_body, visible
 from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
 from services.shared.api.endpoints import Access, Call, Condition, Query, get, post
-from services.shared.api.etags import client_has, etag, tagged_response
+from services.shared.api.etags import etag, etag_response, is_not_modified
 from services.shared.http.bodies import RequestBody, Text
 from services.shared.http.client_addresses import client_address
 from services.shared.http.in_flight import read_body
@@ -306,7 +306,7 @@ class PaymentEndpoints:
         caller, request = call.caller, call.request
 
         def is_enough(payment: Payment, revision: int) -> bool:
-            is_open = payment.state in AT_THE_PROVIDER or client_has(request, etag(revision))
+            is_open = payment.state in AT_THE_PROVIDER or is_not_modified(request, etag(revision))
             return not (is_open and may_see(caller, payment))
 
         found = await self._results.wait(
@@ -314,7 +314,7 @@ class PaymentEndpoints:
         )
         if found is None or not may_see(caller, found[0]):
             raise Problem("not_found", "There is no such payment, or you may not read it")
-        return tagged_response(request, encode(part_body(visible(found[0], is_staff=caller.is_staff))), found[1])
+        return etag_response(request, encode(part_body(visible(found[0], is_staff=caller.is_staff))), found[1])
 
     @post("/v1/orders/{id}/payments/{attempt}/complete", {200: PaymentBody}, access=Access.SIGNED_IN, idempotent=True)
     async def complete_payment(self, call: Call, id: Id, attempt: Number) -> Response:
@@ -442,7 +442,7 @@ class PaymentEndpoints:
 
         The order's overview lists all of them.
         """
-        return tagged_response(call.request, *await self._orders.read_part_for(call.caller, id, Grant, number))
+        return etag_response(call.request, *await self._orders.read_part_for(call.caller, id, Grant, number))
 
     @post(
         "/v1/orders/{id}/grants/{number}/pay",
@@ -506,7 +506,7 @@ class PaymentEndpoints:
     @get("/v1/orders/{id}/refunds/{number}", {200: RefundBody, 304: None}, access=Access.SIGNED_IN)
     async def read_refund(self, call: Call, id: Id, number: Number) -> web.Response:
         """Read a refund"""
-        return tagged_response(call.request, *await self._orders.read_part_for(call.caller, id, Refund, number))
+        return etag_response(call.request, *await self._orders.read_part_for(call.caller, id, Refund, number))
 
 
 class WebhookEndpoints:

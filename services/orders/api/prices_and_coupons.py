@@ -36,8 +36,8 @@ from services.orders.records.prices import (
 )
 from services.orders.records.products import Currency, Price, TaxClass
 from services.shared.api.endpoints import Access, Call, Condition, get, put
-from services.shared.api.etags import check_match, etag, tagged_response
-from services.shared.api.paging import Page, PageQuery, page_of
+from services.shared.api.etags import check_match, etag, etag_response
+from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.http.bodies import PRINTABLE, RequestBody
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem, field_problem
@@ -143,7 +143,7 @@ class PriceApi:
     async def read_price_tables(self, call: Call) -> web.Response:
         """Read the tables of tax and shipping"""
         record = await self._store.get(TABLES_KEY)
-        return tagged_response(call.request, encode(_tables_in(record)), revision_of(record))
+        return etag_response(call.request, encode(_tables_in(record)), revision_of(record))
 
     @put("/v1/price-tables", {200: PriceTables}, access=Access.STAFF, condition=Condition.OFFERED)
     async def put_price_tables(self, call: Call, body: PriceTablesInput) -> web.Response:
@@ -168,10 +168,10 @@ class PriceApi:
 
         Ordered by code.
         """
-        page = await page_of(self._store, COUPONS, query)
+        page = await read_page(self._store, COUPONS, query)
         coupons = await readable(self._store, page.data, decode_coupon)
         uses = await self._store.get_many([uses_key(coupon.code) for coupon in coupons])
-        return json_response(encode(page.showing(map(_coupon_body, coupons, uses))))
+        return json_response(encode(page.with_items(map(_coupon_body, coupons, uses))))
 
     @get("/v1/coupons/{code}", {200: CouponBody}, access=Access.STAFF)
     async def read_coupon(self, call: Call, code: Code) -> web.Response:

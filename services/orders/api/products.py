@@ -49,7 +49,7 @@ from services.orders.records.compliance import manufacturer_in, manufacturer_key
 from services.orders.records.products import Category, Price, Product, TaxClass, available_in, item_of, on_hand_key
 from services.orders.records.stock import alert_if_reserved
 from services.shared.api.endpoints import Access, Call, Condition, delete, get, post, put
-from services.shared.api.etags import check_match, etag, tagged_response
+from services.shared.api.etags import check_match, etag, etag_response
 from services.shared.api.paging import Page
 from services.shared.api.uploads import Media, Upload
 from services.shared.http.bodies import RequestBody
@@ -284,7 +284,7 @@ class SkuApi:
         shown = None if stored is None else await self._body(stored.product, sku)
         if stored is None or shown is None or not (shown.is_active or is_from_staff(call)):
             raise no_product(sku)
-        return tagged_response(call.request, encode(shown), stored.revision)
+        return etag_response(call.request, encode(shown), stored.revision)
 
     async def _whole(self, call: Call, sku: str, body: SkuInput, before: Product | None) -> ProductInput:
         """Return the product `before` with the fields of `body`. Raises `Problem` `product_has_options`."""

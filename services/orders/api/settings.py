@@ -73,7 +73,7 @@ from services.orders.records.settings import (
     texts_of,
 )
 from services.shared.api.endpoints import Access, Call, Condition, Query, delete, get, post, put
-from services.shared.api.etags import check_match, etag, tagged_response
+from services.shared.api.etags import check_match, etag, etag_response
 from services.shared.api.uploads import Media, Upload
 from services.shared.emails.mailers import Mailer, NotSent
 from services.shared.emails.smtp import SmtpMailer
@@ -176,7 +176,7 @@ class ShopApi:
     async def read_shop(self, call: Call) -> web.Response:
         """Read the shop's name, and the hash of its logo"""
         shop, revision = await read_shop_and_revision(self._store)
-        return tagged_response(call.request, encode(shop), revision, int(shop.charges_vat))
+        return etag_response(call.request, encode(shop), revision, int(shop.charges_vat))
 
     @put("/v1/shop", {200: ShopBody}, access=Access.ADMIN)
     async def put_shop(self, call: Call, body: ShopInput) -> web.Response:

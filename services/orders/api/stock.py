@@ -14,7 +14,7 @@ from services.orders.api.products import is_from_staff
 from services.orders.catalogue.catalogue import Catalogue, StockLevel, no_product
 from services.orders.catalogue.stock_counts import UNITS_MAX, CountInput, CountsBody, StockCounts
 from services.shared.api.endpoints import Access, Call, Condition, Query, get, post
-from services.shared.api.etags import tagged_response
+from services.shared.api.etags import etag_response
 from services.shared.api.paging import Page, PageQuery
 from services.shared.auth.tokens import Scope
 from services.shared.http.bodies import RequestBody, Text
@@ -120,7 +120,7 @@ class StockApi:
         level = (await self._catalogue.stocks([sku], for_staff=is_staff)).get(sku)
         if level is None or not (level.item.is_active or is_staff):
             raise no_product(sku)
-        return tagged_response(call.request, encode(_stock_body(level, is_staff)), *level.version)
+        return etag_response(call.request, encode(_stock_body(level, is_staff)), *level.version)
 
     @get("/v1/stock", {200: (list[StockBody], list[AvailabilityBody])}, scope=Scope.WRITE_STOCK)
     async def list_stock(self, call: Call, query: StockQuery) -> web.Response:

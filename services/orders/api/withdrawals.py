@@ -22,7 +22,7 @@ from services.orders.rules import withdrawal_rules
 from services.orders.rules.bodies import withdrawal_body
 from services.orders.rules.draft import Draft
 from services.shared.api.endpoints import Access, Call, Condition, get, post
-from services.shared.api.paging import Page, PageQuery, page_of
+from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.auth.tokens import Role
 from services.shared.http.bodies import Name, RequestBody, Text
 from services.shared.http.client_addresses import client_address, counted_address
@@ -179,11 +179,11 @@ class WithdrawalEndpoints:
 
         The oldest comes first. Their senders have got no email. Each is deleted after 90 days.
         """
-        page = await page_of(self._store, DECLARATIONS, query)
+        page = await read_page(self._store, DECLARATIONS, query)
         found = await self._personal.decode_all(Declaration, [record.value for record in page.data])
         if found:
             await self._audit.record_view(call.staff)
-        return json_response(encode(page.showing(body_of(UnmatchedWithdrawalBody, one) for one in found)))
+        return json_response(encode(page.with_items(body_of(UnmatchedWithdrawalBody, one) for one in found)))
 
     @post("/v1/withdrawals/{id}/attended", {200: WithdrawalReceipt}, access=Access.STAFF, idempotent=True)
     async def attend_withdrawal(self, call: Call, id: Id) -> Response:

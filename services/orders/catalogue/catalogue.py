@@ -51,7 +51,7 @@ from services.orders.records.products import (
 )
 from services.orders.records.stock import read_in_flight
 from services.shared.api.etags import etag
-from services.shared.api.paging import Page, PageQuery, page_of
+from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import PUT_ATTEMPTS, AuditLog, Change, StaffRequest
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
@@ -337,8 +337,8 @@ class Catalogue:
         if await self._store.get(item_key(sku)) is None:
             return None
 
-        page = await page_of(self._store, adjustments_of(sku), query)
-        return page.showing(body_of(AdjustmentBody, decode_adjustment(record.value)) for record in page.data)
+        page = await read_page(self._store, adjustments_of(sku), query)
+        return page.with_items(body_of(AdjustmentBody, decode_adjustment(record.value)) for record in page.data)
 
 
 def refusal_of(write: ProductWrite, refusal: kvstore.Refused) -> Exception:

@@ -34,7 +34,7 @@ from services.contracts.states import ENDED_EARLY
 from services.orders.catalogue.catalogue import no_product
 from services.orders.records.orders import decode_order, order_key
 from services.orders.records.products import Item, decode_item, item_key
-from services.shared.api.paging import Page, PageQuery, page_of
+from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import ID_MAX, Ids, now_ms
@@ -182,11 +182,11 @@ class Carts:
     async def page(self, user_id: int, query: PageQuery) -> Page[Cart]:
         """Return a page of the user's carts, the newest first."""
         prefix = carts_of(user_id)
-        page = await page_of(self._store, prefix, query)
+        page = await read_page(self._store, prefix, query)
         ids = [ID_MAX - int(record.key[len(prefix) :]) for record in page.data]
         carts = await read_values(self._store, map(cart_key, ids), decode_cart)
         orders = await self._store.get_many([order_key(cart.order_id) for cart in carts])
-        return page.showing(map(_as_of, carts, orders))
+        return page.with_items(map(_as_of, carts, orders))
 
     async def newest_id(self, user_id: int) -> int:
         """Return the id of the cart that the user has created last, or 0, which no cart has."""

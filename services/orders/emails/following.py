@@ -125,7 +125,7 @@ class NewsFollower:
         while True:  # it repeats only after a stray record was moved away
             start = max(EVENT_LOG.prefix, kvstore.key_after(key))
             page = await self._store.range(start, EVENT_LOG.end, limit=_RECORDS_AT_ONCE)
-            if not await EVENT_LOG.move_stray(self._store, page.records):
+            if not await EVENT_LOG.quarantine_stray(self._store, page.records):
                 return page
 
     async def _wanted_kinds(self, owner: kvstore.Record | None) -> tuple[OwnerMailKind, ...]:

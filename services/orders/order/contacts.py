@@ -28,7 +28,7 @@ from services.orders.records.orders import Order, ShipTo, address_key, decode_or
 from services.orders.records.restores import RESTORE_KEY, Restore, read_restore, restore_in
 from services.orders.rules.bodies import contact_body
 from services.orders.rules.draft import Draft
-from services.shared.auth.tokens import GUEST_TOKEN_START, Caller, Role, token_problem
+from services.shared.auth.tokens import GUEST_TOKEN_PREFIX, Caller, Role, token_problem
 from services.shared.http.client_addresses import counted_address
 from services.shared.store.ids import first_id, now_ms
 from services.shared.store.owners import Service
@@ -37,7 +37,7 @@ from services.shared.store.records import record_of
 from services.shared.store.sealing import DAMAGED
 
 TOKEN_LASTS_MS: Final = 731 * 24 * 3600 * 1000  # two years: so long a buyer in the EU may complain about goods
-_TOKEN: Final = re.compile(rf"{GUEST_TOKEN_START}([0-9]{{1,16}})-([0-9]{{1,16}})-([0-9]{{1,16}})-[0-9a-f]{{32}}")
+_TOKEN: Final = re.compile(rf"{GUEST_TOKEN_PREFIX}([0-9]{{1,16}})-([0-9]{{1,16}})-([0-9]{{1,16}})-[0-9a-f]{{32}}")
 
 
 async def read_ship_to(store: kvstore.Client, order_id: int) -> ShipTo | None:
@@ -87,7 +87,7 @@ async def guest_number(personal: PersonalData, name: str) -> int:
 async def signed_token(personal: PersonalData, order_id: int, user_id: int, withdrawn_links: int = 0) -> str:
     """Return the token of the guest's order with these fields. It needs no escaping in a URL."""
     assert user_id in GUEST_IDS, "a link must not get around the sign-in of an account"
-    start = f"{GUEST_TOKEN_START}{order_id}-{user_id}-{withdrawn_links}"
+    start = f"{GUEST_TOKEN_PREFIX}{order_id}-{user_id}-{withdrawn_links}"
     return f"{start}-{await personal.pseudonym(f'order link {start}')}"
 
 

@@ -36,7 +36,7 @@ from services.orders.records.damage import readable
 from services.orders.records.orders import decode_payment, part_key
 from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_KEY, read_stored_restore
 from services.orders.rules.draft import PAYMENT_JOB, payment_subject
-from services.shared.api.paging import Page, PageQuery, page_of
+from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.store.ids import first_id, order_number
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
@@ -146,7 +146,7 @@ def _goes_back_beyond(entries: Sequence[ChargeEntry], moment_ms: int) -> bool:
 
 async def unknown_payments(store: kvstore.Client, query: PageQuery) -> Page[UnknownPaymentBody]:
     """Return a page of the unknown payments, the newest order first. Raises `Problem` `invalid_parameter`."""
-    page = await page_of(store, UNKNOWN_PAYMENTS, query, reverse=True)
+    page = await read_page(store, UNKNOWN_PAYMENTS, query, reverse=True)
     found = await readable(store, page.data, decode_unknown)
     known = await store.get_many([part_key("payment", one.order_id, one.attempt) for one in found])
-    return page.showing(one for one, record in zip(found, known, strict=True) if record is None)
+    return page.with_items(one for one, record in zip(found, known, strict=True) if record is None)

@@ -45,7 +45,7 @@ from services.orders.records.orders import Order, address_key, decode_order, ord
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.rules.draft import FORGET_ORDER, Draft
 from services.orders.staff.notes import forget_notes
-from services.shared.api.audit_api import AuditPages
+from services.shared.api.audit_api import AuditReader
 from services.shared.problems import Problem
 from services.shared.store.ids import ID_MAX, now_ms
 from services.shared.store.owners import Service
@@ -72,7 +72,7 @@ async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun
     by_ms = int(run.job.arguments["by_ms"])
     is_last = now_ms() >= by_ms
     await _forget_carts(store, user_id)
-    await AuditPages(store, Service.ORDERS).forget_origins(user_id)
+    await AuditReader(store, Service.ORDERS).erase_origins(user_id)
     some_left = await _forget_orders(store, orders, user_id, by_ms, is_last=is_last)
     again_ms = int(run.job.arguments.get("tokens_gone_ms", by_ms if some_left and not is_last else 0))
     again = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(user_id), due_ms=again_ms, by_ms=by_ms)

@@ -50,7 +50,7 @@ from services.orders.records.orders import (
 from services.orders.rules.bodies import contact_body, event_of, order_of, payment_body, withdrawal_body
 from services.orders.rules.draft import FullOrder
 from services.shared.api.endpoints import Access, Call, get
-from services.shared.api.paging import Page, PageQuery, after_cursor, cursor_of, page_of
+from services.shared.api.paging import Page, PageQuery, encode_cursor, key_after_cursor, read_page
 from services.shared.auth.tokens import Role
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem, parameter_problem
@@ -122,7 +122,7 @@ class ExportEndpoints:
         """
         if query.guest_email is None:
             prefix = user_orders_of(await self._whose(call, query))
-            page = await page_of(self._store, prefix, query)
+            page = await read_page(self._store, prefix, query)
         else:
             _check_admin(call)
             if query.user_id is not None:
@@ -138,7 +138,7 @@ class ExportEndpoints:
             exported.append(Raw(encode(await self._export(found))))
             size += len(exported[-1])
             if record is not page.data[-1] and (size > _PAGE_BYTES or len(exported) == query.limit):
-                cursor = cursor_of(record.key.removeprefix(prefix))
+                cursor = encode_cursor(record.key.removeprefix(prefix))
                 break
         if query.guest_email is not None and (guests or query.starting_after is None):
             await self._audit.record_view(call.staff, *guests)
@@ -150,11 +150,11 @@ class ExportEndpoints:
 
         These are your own carts. An admin may name an account.
         """
-        page = await page_of(self._store, carts_of(await self._whose(call, query)), query)
+        page = await read_page(self._store, carts_of(await self._whose(call, query)), query)
         keys = [cart_key(ID_MAX - int(record.key.rpartition(b"/")[2])) for record in page.data]
         carts = await read_values(self._store, keys, decode_cart)
         shown = (body_of(CartExport, one, lines=[body_of(LineItem, line) for line in one.lines]) for one in carts)
-        return json_response(encode(page.showing(shown)))
+        return json_response(encode(page.with_items(shown)))
 
     async def _whose(self, call: Call, query: ExportQuery) -> int:
         """Return the user whose data is exported. Raises `Problem` `forbidden`."""
@@ -166,13 +166,13 @@ class ExportEndpoints:
 
     async def _addresses_with(self, email: str, query: PageQuery) -> Page[kvstore.Record]:
         """Return those of the next `_SCANNED` addresses that have this email."""
-        start = ADDRESSES + after_cursor(query.starting_after)
+        start = ADDRESSES + key_after_cursor(query.starting_after)
         found = await self._store.range(start, kvstore.prefix_end(ADDRESSES), limit=_SCANNED)
         contacts = await self._personal.decode_all(ShipTo, [record.value for record in found.records])
         wanted = normalise_email(email)
         pairs = zip(found.records, contacts, strict=True)
         records = [record for record, one in pairs if one.email and normalise_email(one.email) == wanted]
-        cursor = cursor_of(found.records[-1].key.removeprefix(ADDRESSES)) if found.more else None
+        cursor = encode_cursor(found.records[-1].key.removeprefix(ADDRESSES)) if found.more else None
         return Page(records, found.more, cursor)
 
     async def _export(self, found: FullOrder) -> OrderExport:

@@ -18,7 +18,7 @@ from services.contracts import events
 from services.contracts.orders import is_guest
 from services.orders.records.orders import Grant, Order, Part, Payment, Refund
 from services.orders.records.products import Product
-from services.shared.events.log import EventLog, Happened
+from services.shared.events.log import EventLog, RawEvent
 from services.shared.store.owners import Service
 
 _STOCK_OF_ORDER: Final = "stock"  # the type of a short form. No reader sees it
@@ -47,7 +47,7 @@ class News(NamedTuple):
     emails: list[DueEmail]
 
 
-def placed(order: Order) -> Happened:
+def placed(order: Order) -> RawEvent:
     """Return the short form of all events of a new order. `_expand` makes them from it when somebody reads them."""
     lines = {line.sku: line.quantity for line in order.lines}
     form = "paying" if order.with_payment else "of"
@@ -59,7 +59,7 @@ def placed(order: Order) -> Happened:
     return events.ORDER_PLACED, "", data
 
 
-def of_order(type_: str, order: Order, part: Part | None = None, **more: Any) -> Happened:
+def of_order(type_: str, order: Order, part: Part | None = None, **more: Any) -> RawEvent:
     """Return an event of an order, or of one of its parts."""
     data = {"order_id": order.id, "user_id": order.user_id, **more}
     if order.metadata:
@@ -75,31 +75,31 @@ def of_order(type_: str, order: Order, part: Part | None = None, **more: Any) ->
     return type_, events.order(order.id), data
 
 
-def stock_changed(sku: str, on_hand: int, reserved: int = 0, allocated: int = 0, **cause: int) -> Happened:
+def stock_changed(sku: str, on_hand: int, reserved: int = 0, allocated: int = 0, **cause: int) -> RawEvent:
     """Return the event that a product's three numbers have changed by these amounts."""
     data = {"sku": sku, "on_hand": on_hand, "reserved": reserved, "allocated": allocated, **cause}
     return events.STOCK_CHANGED, events.stock(sku), data
 
 
-def stock_of_order(order_id: int, changes: dict[str, list[int]]) -> Happened:
+def stock_of_order(order_id: int, changes: dict[str, list[int]]) -> RawEvent:
     """Return the short form of one `stock_changed` for each SKU. `changes` has the three amounts of each."""
     return _STOCK_OF_ORDER, "", {"of": (order_id, changes)}
 
 
-def shop_news(order_id: int, names: list[str]) -> list[Happened]:
+def shop_news(order_id: int, names: list[str]) -> list[RawEvent]:
     """Return the shop's new notices of an order (`rules/notifications.py`), to be appended after the events of their
     cause."""
     return [(_SHOP_NEWS, "", {"of": (order_id, names)})] if names else []
 
 
-def customer_news(emails: list[DueEmail]) -> list[Happened]:
+def customer_news(emails: list[DueEmail]) -> list[RawEvent]:
     """Return the emails to a customer, to be appended after the events of their cause."""
     return [(_CUSTOMER_NEWS, "", {"of": emails})] if emails else []
 
 
 def news_in(record: kvstore.Record) -> News | None:
     """Return the notifications in a record of the log, or None if the record is damaged."""
-    happened, news = EVENT_LOG.happened_in(record), News([], [])
+    happened, news = EVENT_LOG.raw_events(record), News([], [])
     try:
         for type_, _, data in happened or ():
             if type_ == _SHOP_NEWS:
@@ -115,7 +115,7 @@ def news_in(record: kvstore.Record) -> News | None:
 def orders_in(record: kvstore.Record) -> set[int] | None:
     """Return the ids of the orders that a record of the log names, or None if the record is damaged. It does not expand
     the short forms, which would make an event for each line."""
-    if (happened := EVENT_LOG.happened_in(record)) is None:
+    if (happened := EVENT_LOG.raw_events(record)) is None:
         return None
     ids = set()
     for type_, _, data in happened:
@@ -129,14 +129,14 @@ def orders_in(record: kvstore.Record) -> set[int] | None:
     return ids
 
 
-def of_product(product: Product, skus: list[str], *, is_new: bool) -> Happened:
+def of_product(product: Product, skus: list[str], *, is_new: bool) -> RawEvent:
     """Return the event that a product was written. `skus` are the variants whose items have changed."""
     type_ = events.PRODUCT_CREATED if is_new else events.PRODUCT_UPDATED
     metadata = {"metadata": product.metadata} if product.metadata else {}
     return type_, events.product(product.id), {"product_id": product.id, "skus": skus, **metadata}
 
 
-def _expand(stored: Happened) -> Iterator[Happened]:
+def _expand(stored: RawEvent) -> Iterator[RawEvent]:
     type_, _, data = stored
     if type_ in (_SHOP_NEWS, _CUSTOMER_NEWS):
         return

@@ -6,7 +6,7 @@ A command encrypts each such text with a key of its order (`Draft`). The field s
     "reason": "\\u0001{order}:{the encrypted text in base64}"
 
 So rules need not know of this, and each copy is encrypted too: in the order's history, in a job, in a stored response.
-The service decrypts them when it sends a response (`open_texts`). Nobody can type the first character.
+The service decrypts them when it sends a response (`decrypt_strings`). Nobody can type the first character.
 
 The order's metadata is encrypted as one text, because its keys may name a person too. The field stays an object:
 
@@ -85,7 +85,7 @@ def metadata_of(shop_key: DataKey, order: Order) -> dict[str, str]:
     return msgspec.json.decode(key.decrypt(base64.b64decode(sealed.partition(":")[2])), type=dict[str, str])
 
 
-async def open_texts(store: kvstore.Client, body: bytes, hidden_key: bytes = b"") -> bytes:
+async def decrypt_strings(store: kvstore.Client, body: bytes, hidden_key: bytes = b"") -> bytes:
     """Return JSON with all encrypted texts and metadata in it decrypted. An erased text is empty, unless `hidden_key`
     is the `text_key` of its order's `Proof`. The texts of a damaged order are empty too. Raises `KvError`."""
     ids = list({int(found[1]) for found in _IN_JSON.finditer(body)})
@@ -113,4 +113,4 @@ async def open_texts(store: kvstore.Client, body: bytes, hidden_key: bytes = b""
 
 async def open_text(store: kvstore.Client, text: str) -> str:
     """Return one stored text as it was typed, or empty if it was erased. Raises `KvError`."""
-    return msgspec.json.decode(await open_texts(store, encode(text)), type=str)
+    return msgspec.json.decode(await decrypt_strings(store, encode(text)), type=str)

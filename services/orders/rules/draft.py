@@ -92,7 +92,7 @@ from services.orders.records.texts import clear_texts, is_same_text, metadata_of
 from services.orders.records.unpaid_counts import recount
 from services.orders.rules.bodies import order_of, part_body
 from services.orders.rules.notifications import due_email, news_for_customer, news_for_shop
-from services.shared.events.log import Happened
+from services.shared.events.log import RawEvent
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
@@ -638,13 +638,13 @@ class Draft:
         now, before = (sum(one.given_twice for one in side.payments.values()) for side in (self, self.before))
         return now - before
 
-    def _order_events(self, *, has_emails: bool) -> list[Happened]:
+    def _order_events(self, *, has_emails: bool) -> list[RawEvent]:
         """Return the events for other services. An order or part that has changed within its state gets the event
         `updated`. So does a change that only causes an email, because each record of the log needs an event."""
         parts: dict[tuple[str, int | None], Part] = {
             (kind.machine.noun, number): part for kind in DECODERS for number, part in parts_of(self, kind).items()
         }
-        happened: list[Happened] = []
+        happened: list[RawEvent] = []
         untold = dict(parts)
         for event in self._events:
             name = (event.type.partition(".")[0], event.data.get("attempt", event.data.get("number")))

@@ -30,7 +30,7 @@ from services.contracts.api_keys import API_KEY_IDS, ApiKeyBody, ApiKeyState
 from services.orders.records.alerts import Alarm, put_alert
 from services.orders.records.damage import readable
 from services.shared.auth.ended_sessions import EndedSessions
-from services.shared.auth.tokens import API_KEY_START, TOKEN_TTL_S, Caller, Role, Scope, token_problem
+from services.shared.auth.tokens import API_KEY_PREFIX, TOKEN_TTL_S, Caller, Role, Scope, token_problem
 from services.shared.events.records import Grant
 from services.shared.problems import Problem
 from services.shared.store.audit_log import Change
@@ -96,7 +96,7 @@ class ApiKeys:
     async def create(self, command: IdempotentRequest, admin: int, name: str, scopes: tuple[Scope, ...]) -> Response:
         """Create a key. The stored response lacks the secret. Raises `Problem` `too_many_api_keys`."""
         key_id = secrets.choice(API_KEY_IDS)
-        secret = await self._signed(f"{API_KEY_START}{key_id}_{secrets.token_hex(16)}")
+        secret = await self._signed(f"{API_KEY_PREFIX}{key_id}_{secrets.token_hex(16)}")
         key = ApiKey(key_id, name, tuple(one for one in Scope if one in scopes), _hash(secret), admin, now_ms())
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
@@ -119,7 +119,10 @@ class ApiKeys:
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             if (key := await self._read(key_id)) is None:
                 raise Problem("not_found", "There is no such API key. Perhaps it was revoked already")
-            writes: list[kvstore.Operation] = [kvstore.Delete(_KEY % key_id), *self._ended.marks([key.session_id])]
+            writes: list[kvstore.Operation] = [
+                kvstore.Delete(_KEY % key_id),
+                *self._ended.revoke_writes([key.session_id]),
+            ]
             return Attempt(Response(200, encode(_body(key))), [], writes, change=Change(before={"name": key.name}))
 
         return await command.run(self._store, prepare)
@@ -129,7 +132,7 @@ class ApiKeys:
         for key in await self._keys_in(await txn.range(prefix=API_KEYS)):
             if is_void(Grant(key.created_by, key.created_ms)) and key.state is ApiKeyState.ACTIVE:
                 txn.put(_KEY % key.id, encode(replace(key, state=why)))
-                write(txn, self._ended.marks([key.session_id]))
+                write(txn, self._ended.revoke_writes([key.session_id]))
 
     async def _read(self, key_id: int) -> ApiKey | None:
         return next(iter(await self._keys_in(await self._store.range(_KEY % key_id))), None)

@@ -53,7 +53,7 @@ from services.orders.records.orders import (
     part_key,
 )
 from services.orders.records.public_events import EVENT_LOG, orders_in
-from services.orders.records.texts import open_texts
+from services.orders.records.texts import decrypt_strings
 from services.orders.rules.refund_parts import Granted
 from services.orders.staff.search_terms import FORM, Terms, forms_of_words, line_of
 from services.shared.events.envelope import sequence_of
@@ -276,7 +276,7 @@ class OrderIndex:
         for _ in range(_STEPS_MAX):
             reads = [kvstore.Range(POSITION_KEY), kvstore.Range(EVENT_LOG.swept_key), EVENT_LOG.newest]
             stored, swept, newest = (await self._store.txn(success=reads)).ranges
-            if await EVENT_LOG.move_stray(self._store, newest.records):
+            if await EVENT_LOG.quarantine_stray(self._store, newest.records):
                 continue
             last_swept = sequence_of(swept.records[0].text).rpartition("-")[0] if swept.records else ""
             last = _place_of(newest.records[0]) if newest.records else last_swept
@@ -342,7 +342,7 @@ class OrderIndex:
         start = kvstore.key_after(EVENT_LOG.prefix + position.event.encode())
         page = await self._store.range(start, EVENT_LOG.end, limit=2 * _ORDERS_AT_ONCE, revision=revision)
         steps = []
-        if not await EVENT_LOG.move_stray(self._store, page.records):
+        if not await EVENT_LOG.quarantine_stray(self._store, page.records):
             for record in page.records:
                 if (named := orders_in(record)) is None:  # it may have named any order
                     return [(afresh, ())]
@@ -392,7 +392,7 @@ class OrderIndex:
         keys = [part_key("shipment", order.id, number + 1) for order in orders for number in range(order.shipments)]
         for start in range(0, len(keys), _PARTS_AT_ONCE):
             shipments = await read_values(self._store, keys[start : start + _PARTS_AT_ONCE], decode_shipment)
-            opened = await open_texts(self._store, encode([shipment.tracking for shipment in shipments]))
+            opened = await decrypt_strings(self._store, encode([shipment.tracking for shipment in shipments]))
             for shipment, number in zip(shipments, msgspec.json.decode(opened, type=list[str]), strict=True):
                 tracking[shipment.order_id].append(number)
 

@@ -35,7 +35,7 @@ from services.orders.records.orders import ATTENTION, Order, decode_order, inver
 from services.orders.records.restores import read_restore
 from services.orders.rules.bodies import order_of
 from services.orders.staff.index import OrderIndex, Snapshot
-from services.shared.api.paging import Page, PageQuery, after_cursor, cursor_of, moment_of
+from services.shared.api.paging import Page, PageQuery, encode_cursor, key_after_cursor, parse_time_parameter
 from services.shared.auth.tokens import Caller
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.audit_log import AuditLog, StaffRequest
@@ -174,7 +174,7 @@ class _Criteria(Struct, frozen=True):
         `invalid_parameter`."""
         begin, end = span_of(self.oldest_ms, self.too_new_ms)
         start, stop = id_at(end[:-1]) if end else 0, (id_at(begin) if begin else ID_MAX) + 1
-        if place := after_cursor(self.query.starting_after)[:-1]:
+        if place := key_after_cursor(self.query.starting_after)[:-1]:
             if not place.isdigit():
                 raise parameter_problem("starting_after", "invalid_cursor", "This is not the next_cursor of this list")
             last = id_at(place)
@@ -182,13 +182,13 @@ class _Criteria(Struct, frozen=True):
         return range(start, stop)
 
     def _after_cursor(self, begin: bytes) -> bytes:
-        return max(begin, after_cursor(self.query.starting_after))
+        return max(begin, key_after_cursor(self.query.starting_after))
 
 
 def _criteria(query: StaffQuery) -> _Criteria:
     """Return the criteria of a query. Raises `Problem` `invalid_parameter`."""
-    oldest_ms = moment_of("placed_from", query.placed_from)
-    too_new_ms = moment_of("placed_to", query.placed_to)
+    oldest_ms = parse_time_parameter("placed_from", query.placed_from)
+    too_new_ms = parse_time_parameter("placed_to", query.placed_to)
     if oldest_ms is not None and too_new_ms is not None and oldest_ms > too_new_ms:
         raise parameter_problem("placed_to", "not_combinable", "placed_to is before placed_from")
     return _Criteria(query, oldest_ms, too_new_ms)
@@ -217,7 +217,7 @@ class OrderSearch:
         if not index.is_complete:
             raise Problem("store_unavailable", "The index of orders is being built. Try again in a minute")
         page = await self._orders(wanted, index, await self._candidates(wanted, index))
-        return page.showing(map(order_of, page.data))
+        return page.with_items(map(order_of, page.data))
 
     async def with_contacts(self, query: StaffQuery, staff: StaffRequest) -> OrderListBody:
         """Return a page of orders with their contacts. Raises `Problem`: `invalid_parameter`, `invalid_token`."""
@@ -259,7 +259,7 @@ class OrderSearch:
                 if is_full:
                     break
         more = found.more or looked_at < len(found.ids)
-        return Page(chosen, more, cursor_of(found.places[looked_at - 1]) if more else None)
+        return Page(chosen, more, encode_cursor(found.places[looked_at - 1]) if more else None)
 
     async def _candidates(self, wanted: _Criteria, index: Snapshot) -> _Candidates:
         """Return the candidates from the index that leaves the fewest."""

@@ -22,7 +22,7 @@ from services.orders.records.id_indexes import id_at, indexes_of, read_places, s
 from services.orders.records.movements import SOON_MS, Movement, decode_movement, first_movement, movements_from
 from services.orders.records.orders import STATE_INDEX, decode_order, order_key
 from services.shared.api.endpoints import Query
-from services.shared.api.paging import moment_of
+from services.shared.api.paging import parse_time_parameter
 from services.shared.problems import parameter_problem
 from services.shared.store.ids import Moment, timestamp
 from services.shared.store.records import read_ranges
@@ -102,7 +102,10 @@ async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> Stat
 
 def _starts_ms(query: StatisticsQuery) -> range:
     """Return the moments at which the intervals begin. Raises `Problem` `invalid_parameter`."""
-    oldest_ms, too_new_ms = moment_of("placed_from", query.placed_from), moment_of("placed_to", query.placed_to)
+    oldest_ms, too_new_ms = (
+        parse_time_parameter("placed_from", query.placed_from),
+        parse_time_parameter("placed_to", query.placed_to),
+    )
     assert oldest_ms is not None
     assert too_new_ms is not None
     if oldest_ms > too_new_ms:

@@ -39,7 +39,7 @@ from services.pages.presentation import next_steps, plots, wording
 from services.pages.serving.compression import accepts_gzip, gzipped, may_compress_secrets, segment
 from services.pages.visitor.localization import Reader, language_name
 from services.pages.visitor.visit import Site, Visit
-from services.shared.colours import readable, text_on
+from services.shared.colours import readable_colour, text_colour_for
 from services.shared.emails.writing import SHOP_COLOUR
 from services.shared.overlay import OverlaidTemplates, Overlay
 from services.shared.untrusted_files import open_inside
@@ -209,9 +209,9 @@ def _style(overlay: Overlay, colour: str) -> _Style:
 
 def _colour_rules(colour: str) -> str:
     """Return the CSS for the shop's colour. Buttons get it unchanged, and links get a readable shade of it."""
-    light, dark = (readable(colour, background) for background in _SOFT_BACKGROUNDS)
+    light, dark = (readable_colour(colour, background) for background in _SOFT_BACKGROUNDS)
     return (
-        f":root {{ --brand: {colour}; --on-brand: {text_on(colour)}; --accent: {light}; }}\n"
+        f":root {{ --brand: {colour}; --on-brand: {text_colour_for(colour)}; --accent: {light}; }}\n"
         f"@media (prefers-color-scheme: dark) {{ :root {{ --accent: {dark}; }} }}\n"
     )
 
@@ -221,7 +221,7 @@ def _favicon(name: str, colour: str) -> str:
     """Return the data URL of an icon that shows the shop's initial on its colour."""
     return "data:image/svg+xml," + quote(
         f"<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 32 32'><circle cx='16' cy='16' r='16' fill='{colour}'/>"
-        f"<text x='16' y='23' text-anchor='middle' style='font:bold 20px sans-serif' fill='{text_on(colour)}'>"
+        f"<text x='16' y='23' text-anchor='middle' style='font:bold 20px sans-serif' fill='{text_colour_for(colour)}'>"
         f"{next(filter(str.isalnum, name), '').upper()}</text></svg>"
     )
 

@@ -30,14 +30,14 @@ def merged(pages: Mapping[str, paging.Page[AuditEntryBody]], limit: int) -> pagi
     """Return the newest `limit` entries of some pages, which are by service. If a service has more entries, the result
     ends where its page ends. Otherwise the next page would skip the entries that come between."""
     rows = [Row(service, entry) for service, page in pages.items() for entry in page.data]
-    rows.sort(key=lambda row: paging.after_cursor(row.entry.cursor))
+    rows.sort(key=lambda row: paging.key_after_cursor(row.entry.cursor))
     ends = [page.next_cursor for page in pages.values() if page.next_cursor is not None]
     if len(rows) > limit:
         ends.append(rows[limit - 1].entry.cursor)
     if not ends:
         return paging.Page(rows, False, None)
-    end = min(ends, key=paging.after_cursor)
-    shown = [row for row in rows if paging.after_cursor(row.entry.cursor) <= paging.after_cursor(end)]
+    end = min(ends, key=paging.key_after_cursor)
+    shown = [row for row in rows if paging.key_after_cursor(row.entry.cursor) <= paging.key_after_cursor(end)]
     return paging.Page(shown, True, end)
 
 

@@ -151,7 +151,7 @@ class Service:
             if len(items) >= limit or not page.has_more:
                 break
             parameters["starting_after"] = page.next_cursor
-        return page.showing(items)
+        return page.with_items(items)
 
     async def send(
         self,

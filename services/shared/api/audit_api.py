@@ -21,7 +21,7 @@ from msgspec import Meta, Struct
 
 import kvstore
 from services.shared.api.endpoints import Access, Call, get
-from services.shared.api.paging import Page, PageQuery, after_cursor, cursor_of, moment_of
+from services.shared.api.paging import Page, PageQuery, encode_cursor, key_after_cursor, parse_time_parameter
 from services.shared.http.responses import json_response
 from services.shared.store.audit_log import (
     LAST_MS,
@@ -46,11 +46,11 @@ from services.shared.store.sealing import Unreadable
 # Candidates examined per page when the index does not cover all filters.
 SCANNED_MAX: Final = 500
 UNREADABLE: Final = "unreadable"
-_READ_AT_ONCE: Final = 100  # entries are at most a few kilobytes, so a batch fits in one store response
+_BATCH_SIZE: Final = 100  # entries are at most a few kilobytes, so a batch fits in one store response
 _RECORD_BYTES_MAX: Final = 64 * 1024  # far more than any record that a service writes here
 _NAME: Final = re.compile(rb"[0-9]{16}/[0-9a-f]{16}")
 _NAME_BYTES: Final = 33
-_NOWHERE: Final = EntryOrigin("", "")
+_UNKNOWN_ORIGIN: Final = EntryOrigin("", "")
 
 
 class AuditQuery(PageQuery, frozen=True):
@@ -91,8 +91,8 @@ class AuditQuery(PageQuery, frozen=True):
     def customers(self) -> set[int]:
         """The ids of the users that the query refers to."""
         kind, _, name = (self.about or "").partition("/")
-        named = int(name) if kind == "users" and name.isdecimal() else 0
-        return {user_id for user_id in (self.user, named) if user_id}
+        about_id = int(name) if kind == "users" and name.isdecimal() else 0
+        return {user_id for user_id in (self.user, about_id) if user_id}
 
     def matches(self, entry: AuditEntry) -> bool:
         """Return whether an entry matches the `action` and `user` filters."""
@@ -123,7 +123,7 @@ class AuditEntryBody(Struct, frozen=True):
     cursor: str
 
 
-class AuditPages:
+class AuditReader:
     """Reads a service's audit log and erases the associated personal data."""
 
     def __init__(self, store: kvstore.Client, service: Service) -> None:
@@ -133,38 +133,38 @@ class AuditPages:
 
     async def page(self, query: AuditQuery) -> Page[AuditEntryBody]:
         """Return a page of matching entries, newest first. Raises `Problem` `invalid_parameter`."""
-        index, decides_all = self._index_of(query)
+        index, is_exact = self._choose_index(query)
         start, end = _bounds(index, query)
         if start >= end:
             return Page([], False, None)
-        scan_limit = query.limit if decides_all else SCANNED_MAX
-        found = await self._store.range(start, end, limit=scan_limit, keys_only=True)
-        names = [record.key[len(index) :] for record in found.records]
-        chosen: list[AuditEntry] = []
-        looked_at = 0
-        while looked_at < len(names) and len(chosen) < query.limit:
-            for entry in await self.entries(names[looked_at : looked_at + _READ_AT_ONCE]):
-                if len(chosen) == query.limit:
+        scan_limit = query.limit if is_exact else SCANNED_MAX
+        result = await self._store.range(start, end, limit=scan_limit, keys_only=True)
+        names = [record.key[len(index) :] for record in result.records]
+        matches: list[AuditEntry] = []
+        scanned = 0
+        while scanned < len(names) and len(matches) < query.limit:
+            for entry in await self.entries(names[scanned : scanned + _BATCH_SIZE]):
+                if len(matches) == query.limit:
                     break
-                looked_at += 1
+                scanned += 1
                 if entry is not None and query.matches(entry):
-                    chosen.append(entry)
-        more = found.more or looked_at < len(names)
-        cursor = cursor_of(names[looked_at - 1][:_NAME_BYTES]) if more else None
+                    matches.append(entry)
+        has_more = result.more or scanned < len(names)
+        cursor = encode_cursor(names[scanned - 1][:_NAME_BYTES]) if has_more else None
         bodies = [
-            body_of(AuditEntryBody, entry, cursor=cursor_of(name_of(entry)), **msgspec.structs.asdict(origin))
-            for entry, origin in zip(chosen, await self._origins(chosen), strict=True)
+            body_of(AuditEntryBody, entry, cursor=encode_cursor(name_of(entry)), **msgspec.structs.asdict(origin))
+            for entry, origin in zip(matches, await self._origins(matches), strict=True)
         ]
-        return Page(bodies, more, cursor)
+        return Page(bodies, has_more, cursor)
 
     async def entries(self, names: Sequence[bytes]) -> list[AuditEntry | None]:
         """Fetch up to 100 entries by name, with None for each missing entry."""
         prefix = entries_of(self._service)
-        found = await self._store.get_many(prefix + name for name in names if _NAME.fullmatch(name))
-        values = {record.key[len(prefix) :]: record.value for record in found if record is not None}
-        return [_entry_of(name, values[name]) if name in values else None for name in names]
+        records = await self._store.get_many(prefix + name for name in names if _NAME.fullmatch(name))
+        values = {record.key[len(prefix) :]: record.value for record in records if record is not None}
+        return [_parse_entry(name, values[name]) if name in values else None for name in names]
 
-    async def forget_origins(self, user_id: int) -> None:
+    async def erase_origins(self, user_id: int) -> None:
         """Delete a user's IP addresses and user agents, including those of their staff actions.
 
         Origins of other people's actions on the account are kept. Idempotent. Raises `KvError`.
@@ -172,32 +172,34 @@ class AuditPages:
         origins = origins_of(self._service)
         for index in (activity_of(self._service, user_id), about(self._service, f"staff/{user_id}")):
             start, end = index, kvstore.prefix_end(index)
-            while records := (await self._store.range(start, end, keys_only=True, limit=_READ_AT_ONCE)).records:
+            while records := (await self._store.range(start, end, keys_only=True, limit=_BATCH_SIZE)).records:
                 entries = await self.entries([record.key[len(index) :] for record in records])
-                own = [entry for entry in entries if entry is not None and (entry.actor or entry.subject) == user_id]
-                await self._store.txn(success=[kvstore.Delete(origins + name_of(entry)) for entry in own])
+                own_entries = [
+                    entry for entry in entries if entry is not None and (entry.actor or entry.subject) == user_id
+                ]
+                await self._store.txn(success=[kvstore.Delete(origins + name_of(entry)) for entry in own_entries])
                 start = kvstore.key_after(records[-1].key)
 
     async def _origins(self, entries: Sequence[AuditEntry]) -> list[EntryOrigin]:
         """Return each entry's origin, which is blank if its record was deleted or replaced."""
-        found = await self._store.get_many(origins_of(self._service) + name_of(entry) for entry in entries)
+        records = await self._store.get_many(origins_of(self._service) + name_of(entry) for entry in entries)
         values = {
             name_of(entry): record.value
-            for entry, record in zip(entries, found, strict=True)
+            for entry, record in zip(entries, records, strict=True)
             if record and len(record.value) <= _RECORD_BYTES_MAX and hash_of(record.value) == entry.origin_hash
         }
-        origins = dict(zip(values, await self._decoded(list(values.values())), strict=True))
-        return [origins.get(name_of(entry), _NOWHERE) for entry in entries]
+        origins = dict(zip(values, await self._decode_origins(list(values.values())), strict=True))
+        return [origins.get(name_of(entry), _UNKNOWN_ORIGIN) for entry in entries]
 
-    async def _decoded(self, values: Sequence[bytes]) -> list[EntryOrigin]:
+    async def _decode_origins(self, values: Sequence[bytes]) -> list[EntryOrigin]:
         try:
             return await self._personal.decode_all(EntryOrigin, values)
         except (Unreadable, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             if len(values) == 1:
-                return [_NOWHERE]
-            return [origin for value in values for origin in await self._decoded([value])]
+                return [_UNKNOWN_ORIGIN]
+            return [origin for value in values for origin in await self._decode_origins([value])]
 
-    def _index_of(self, query: AuditQuery) -> tuple[bytes, bool]:
+    def _choose_index(self, query: AuditQuery) -> tuple[bytes, bool]:
         """Return the index prefix for a query, and whether every entry in that index matches."""
         if query.about is not None:
             return about(self._service, query.about), query.user is None and query.action is None
@@ -207,7 +209,7 @@ class AuditPages:
 
 class AuditEndpoints:
     def __init__(self, store: kvstore.Client, service: Service, audit: AuditLog) -> None:
-        self._log = AuditPages(store, service)
+        self._log = AuditReader(store, service)
         self._audit = audit
 
     @get("/v1/audit", {200: Page[AuditEntryBody]}, access=Access.ADMIN)
@@ -218,12 +220,12 @@ class AuditEndpoints:
         so continue until `next_cursor` is null.
         """
         page = await self._log.page(query)
-        shown = {entry.subject for entry in page.data if entry.subject is not None}
-        await self._audit.record_view(call.staff, *sorted(query.customers | shown))
+        subjects = {entry.subject for entry in page.data if entry.subject is not None}
+        await self._audit.record_view(call.staff, *sorted(query.customers | subjects))
         return json_response(encode(page))
 
 
-def _entry_of(name: bytes, value: bytes) -> AuditEntry | None:
+def _parse_entry(name: bytes, value: bytes) -> AuditEntry | None:
     """Decode an entry. If it is damaged, return a placeholder, or None if its timestamp is out of range."""
     try:
         if len(value) <= _RECORD_BYTES_MAX and name_of(entry := decode_entry(value)) == name:
@@ -237,10 +239,10 @@ def _entry_of(name: bytes, value: bytes) -> AuditEntry | None:
 
 def _bounds(index: bytes, query: AuditQuery) -> tuple[bytes, bytes]:
     """Return the key range to scan for a page."""
-    since_ms, until_ms = moment_of("since", query.since), moment_of("until", query.until)
+    since_ms, until_ms = parse_time_parameter("since", query.since), parse_time_parameter("until", query.until)
     start = index + (b"0" if until_ms is None else after_moment(until_ms))
     end = kvstore.prefix_end(index) if since_ms is None else index + after_moment(since_ms)
-    after = after_cursor(query.starting_after)
+    after = key_after_cursor(query.starting_after)
     # Valid names are never longer, so skip all oversized keys with this prefix. This keeps cursors short.
-    following = kvstore.prefix_end(index + after[:_NAME_BYTES]) if len(after) > _NAME_BYTES else index + after
-    return max(start, following), end
+    resume_key = kvstore.prefix_end(index + after[:_NAME_BYTES]) if len(after) > _NAME_BYTES else index + after
+    return max(start, resume_key), end

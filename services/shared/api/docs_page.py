@@ -14,7 +14,7 @@ from aiohttp import web
 
 from services.shared.problems import Problem
 
-_TYPES: Final = {
+_CONTENT_TYPES: Final = {
     "swagger-ui-bundle.js": "text/javascript",
     "swagger-ui.css": "text/css",
     "favicon-32x32.png": "image/png",
@@ -25,7 +25,7 @@ _POLICY: Final = (
     # These directives do not fall back to `default-src`.
     "; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
 )
-_START: Final = """
+_INIT_SCRIPT: Final = """
 window.onload = () => SwaggerUIBundle({
   url: new URL("openapi.json", location).href,
   dom_id: "#page",
@@ -58,22 +58,22 @@ _PAGE: Final = """<!doctype html>
 def routes(title: str) -> Iterable[web.RouteDef]:
     """Return the routes for the page and its static files."""
     page = _PAGE.format(title=html.escape(title)).encode()
-    files: dict[str, bytes] = {"start.js": _START.encode()}  # the other files are loaded on first request
+    files: dict[str, bytes] = {"start.js": _INIT_SCRIPT.encode()}  # the other files are loaded on first request
 
-    async def read_page(request: web.Request) -> web.Response:
+    async def serve_page(request: web.Request) -> web.Response:
         headers = {"Content-Security-Policy": _POLICY}
         return web.Response(body=page, content_type="text/html", charset="utf-8", headers=headers)
 
-    async def read_file(request: web.Request) -> web.Response:
+    async def serve_file(request: web.Request) -> web.Response:
         name = request.match_info["name"]
         if name not in files:
-            if name not in _TYPES:
+            if name not in _CONTENT_TYPES:
                 raise Problem("not_found", "File not found")
             files[name] = resources.files("swagger_ui").joinpath("static", name).read_bytes()
         headers = {"Cache-Control": "public, max-age=86400"}
-        return web.Response(body=files[name], content_type=_TYPES.get(name, "text/javascript"), headers=headers)
+        return web.Response(body=files[name], content_type=_CONTENT_TYPES.get(name, "text/javascript"), headers=headers)
 
-    async def find_page(request: web.Request) -> web.Response:
+    async def redirect_to_docs(request: web.Request) -> web.Response:
         return web.Response(status=302, headers={"Location": "/docs"})
 
-    return web.get("/", find_page), web.get("/docs", read_page), web.get("/docs/{name}", read_file)
+    return web.get("/", redirect_to_docs), web.get("/docs", serve_page), web.get("/docs/{name}", serve_file)

@@ -37,7 +37,7 @@ from msgspec import Meta, Struct
 import kvstore
 from services.shared.api.etags import check_tags, is_conditional, reject_conditions, require_match
 from services.shared.api.uploads import Upload, UploadReader
-from services.shared.auth.tokens import API_KEY_START, GUEST_TOKEN_START, Caller, Role, Scope, Tokens
+from services.shared.auth.tokens import API_KEY_PREFIX, GUEST_TOKEN_PREFIX, Caller, Role, Scope, Tokens
 from services.shared.http.admission import Overloaded, Stage
 from services.shared.http.bodies import BodyReader, RequestBody, field_error
 from services.shared.http.client_addresses import client_address, counted_client, limited_client, origin_of
@@ -121,12 +121,16 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     body: type[RequestBody] | None = None
 
     def __post_init__(self) -> None:
-        path, is_open = self.path, self.access is Access.ANYONE
+        path, is_public = self.path, self.access is Access.ANYONE
         unknown = [code for code in self.problems if code not in PROBLEMS]
         assert not unknown, f"{self.method} {path} declares unknown problem codes: {unknown}"
-        assert self.reads_token or is_open, f"{path} needs a token to identify the caller"
-        assert not self.signed or (is_open and not self.reads_token), f"{path} cannot use both a signature and a token"
-        assert not (self.idempotent and is_open and self.reads_token), "a public idempotent endpoint cannot read tokens"
+        assert self.reads_token or is_public, f"{path} needs a token to identify the caller"
+        assert not self.signed or (is_public and not self.reads_token), (
+            f"{path} cannot use both a signature and a token"
+        )
+        assert not (self.idempotent and is_public and self.reads_token), (
+            "a public idempotent endpoint cannot read tokens"
+        )
         assert not self.grants_access or self.access is Access.ADMIN, f"{path}: only admins may grant access"
         assert not self.creates or self.condition is not Condition.NONE, f"{path} must support `If-Match: *`"
         assert self.upload is None or self.access in _ROLES, f"{path}: uploads must be restricted to staff"
@@ -138,16 +142,16 @@ class Endpoint(Struct, frozen=True, kw_only=True):
         return self.method == "PUT" and 201 in self.responses
 
     @property
-    def takes_guests(self) -> bool:
+    def accepts_guests(self) -> bool:
         """Whether a guest token is accepted. It is valid only for the order in the path."""
         return self.access is Access.SIGNED_IN and f"{self.path}/".startswith("/v1/orders/{id}/")
 
     @property
     def all_problems(self) -> frozenset[str]:
         """All error codes that the handler or the preceding checks may raise."""
-        codes = {*self.problems, *_EVERYWHERE}
+        codes = {*self.problems, *_COMMON_PROBLEMS}
         if self.reads_token:
-            codes |= _WITH_TOKEN
+            codes |= _TOKEN_PROBLEMS
         if self.access is not Access.ANYONE:
             codes |= {"authentication_required", "forbidden"}
         if self.grants_access:
@@ -157,11 +161,11 @@ class Endpoint(Struct, frozen=True, kw_only=True):
         if self.query is not None or self.creates:
             codes.add("invalid_parameter")
         if self.body is not None:
-            codes |= _WITH_BODY
+            codes |= _BODY_PROBLEMS
         if self.upload is not None:
-            codes |= _WITH_UPLOAD
+            codes |= _UPLOAD_PROBLEMS
         if self.idempotent:
-            codes |= _IDEMPOTENT
+            codes |= _IDEMPOTENCY_PROBLEMS
         if self.method != "GET":
             codes.add("precondition_unsupported")
         if self.condition is not Condition.NONE:
@@ -171,25 +175,27 @@ class Endpoint(Struct, frozen=True, kw_only=True):
         return frozenset(codes)
 
 
-_EVERYWHERE: Final = frozenset(
+_COMMON_PROBLEMS: Final = frozenset(
     {"internal", "malformed_request", "overloaded", "rate_limited", "shutting_down", "store_unavailable",
      "store_full", "outcome_unknown", "contended"}
 )  # fmt: skip
-_WITH_TOKEN: Final = frozenset({"invalid_token", "token_expired", "keys_unavailable"})  # even if it is optional
-_WITH_UPLOAD: Final = frozenset({"unsupported_media_type", "body_too_large", "body_timeout"})
-_WITH_BODY: Final = _WITH_UPLOAD | {"malformed_json", "invalid_body"}
-_IDEMPOTENT: Final = frozenset({"idempotency_key_required", "invalid_idempotency_key", "idempotency_key_reused"})
+_TOKEN_PROBLEMS: Final = frozenset({"invalid_token", "token_expired", "keys_unavailable"})  # even if it is optional
+_UPLOAD_PROBLEMS: Final = frozenset({"unsupported_media_type", "body_too_large", "body_timeout"})
+_BODY_PROBLEMS: Final = _UPLOAD_PROBLEMS | {"malformed_json", "invalid_body"}
+_IDEMPOTENCY_PROBLEMS: Final = frozenset(
+    {"idempotency_key_required", "invalid_idempotency_key", "idempotency_key_reused"}
+)
 
 
 class Call:
     """An authenticated and validated request."""
 
-    __slots__ = ("_allowance", "_caller", "_command", "_charged_user_id", "request", "staff_if_any")
+    __slots__ = ("_allowance", "_caller", "_charged_user_id", "_command", "request", "staff_if_any")
 
     def __init__(self, request: web.Request, allowance: Allowance | None = None) -> None:
         self.request = request
         self._allowance = allowance
-        self._counted = 0
+        self._charged_user_id = 0
         self._caller: Caller | None = None
         self._command: IdempotentRequest | None = None
         self.staff_if_any: StaffRequest | None = None
@@ -218,7 +224,7 @@ class Call:
         assert self._command is not None
         return self._command
 
-    def count_change(self, user_id: int, role: Role) -> None:
+    def charge_write(self, user_id: int, role: Role) -> None:
         """Charge a write to the customer's daily storage quota. Raises `Problem` `rate_limited` if it is exhausted.
 
         Called automatically for authenticated requests other than GET and DELETE. Any other handler that stores data
@@ -226,34 +232,38 @@ class Call:
         """
         if self._allowance is not None and role is Role.CUSTOMER:
             self._allowance.take(user_id, client_address(self.request))
-            self._counted = user_id
+            self._charged_user_id = user_id
 
-    def count_bytes(self, size_bytes: int) -> None:
+    def charge_bytes(self, size_bytes: int) -> None:
         """Charge the size of a potentially large write. Command responses are charged automatically."""
-        if self._allowance is not None and self._counted:
-            self._allowance.add(self._counted, client_address(self.request), size_bytes)
+        if self._allowance is not None and self._charged_user_id:
+            self._allowance.add(self._charged_user_id, client_address(self.request), size_bytes)
 
 
 # --- decorators -------------------------------------------------------------------------------------------------------
 
-_DECLARED: Final = "__endpoint__"
+_ENDPOINT_ATTRIBUTE: Final = "__endpoint__"
 
 
-def endpoint(method: str, path: str, responses: Responses, **more: Any) -> Callable[[H], H]:
+def route(method: str, path: str, responses: Responses, **options: Any) -> Callable[[H], H]:
     """Declare the decorated method as an endpoint. `options` are passed to `Endpoint`."""
 
     def declare(handler: H) -> H:
-        setattr(handler, _DECLARED, Endpoint(method=method, path=path, responses=responses, handler=handler, **more))
+        setattr(
+            handler,
+            _ENDPOINT_ATTRIBUTE,
+            Endpoint(method=method, path=path, responses=responses, handler=handler, **options),
+        )
         return handler
 
     return declare
 
 
-get = partial(endpoint, "GET")
-post = partial(endpoint, "POST")
-put = partial(endpoint, "PUT")
-patch = partial(endpoint, "PATCH")
-delete = partial(endpoint, "DELETE")
+get = partial(route, "GET")
+post = partial(route, "POST")
+put = partial(route, "PUT")
+patch = partial(route, "PATCH")
+delete = partial(route, "DELETE")
 
 
 # --- serving ----------------------------------------------------------------------------------------------------------
@@ -262,7 +272,7 @@ delete = partial(endpoint, "DELETE")
 class Admission(Protocol):
     """A service's policy for prioritising requests under overload (`shared/http/admission.py`)."""
 
-    def stage_of(self, declared: Endpoint) -> Stage:
+    def stage_of(self, endpoint: Endpoint) -> Stage:
         """Return the stage of the customer journey that an endpoint belongs to."""
 
     async def enter(self, request: web.Request, stage: Stage) -> None:
@@ -289,7 +299,7 @@ class Api:
         limit: Limit | None = None,
         allowance: Allowance | None = None,
         verify_guest: VerifyGuest | None = None,
-        open_texts: Callable[[bytes], Awaitable[bytes]] | None = None,
+        decrypt_strings: Callable[[bytes], Awaitable[bytes]] | None = None,
         verify_key: Callable[[str], Awaitable[Caller]] | None = None,
         admission: Admission | None = None,
     ) -> None:
@@ -300,13 +310,13 @@ class Api:
         customer requests under overload.
         """
         self._admission = admission
-        self._open_texts = open_texts
+        self._decrypt_strings = decrypt_strings
         self.title = title
         self.description = description
         self.endpoints: list[Bound] = []
         self.event_data: dict[str, Any] = {}  # event type -> type of its `data`
         self.audience = tokens.audience
-        self.takes_keys = verify_key is not None
+        self.accepts_api_keys = verify_key is not None
         self._tokens = tokens
         self._commands = commands
         self._limit = limit
@@ -317,27 +327,27 @@ class Api:
     def add(self, owner: object, *, tag: str) -> None:
         """Register the endpoints declared on `owner`, in definition order."""
         for name, function in vars(type(owner)).items():
-            declared: Endpoint | None = getattr(function, _DECLARED, None)
-            if declared is not None:
-                self.endpoints.append(Bound(_with_signature(declared), getattr(owner, name), tag))
+            endpoint: Endpoint | None = getattr(function, _ENDPOINT_ATTRIBUTE, None)
+            if endpoint is not None:
+                self.endpoints.append(Bound(_with_signature(endpoint), getattr(owner, name), tag))
 
     def routes(self) -> list[web.RouteDef]:
         """Return the routes of all endpoints."""
         paths = frozenset(bound.endpoint.path for bound in self.endpoints)
         routes: list[web.RouteDef] = []
         for bound in self.endpoints:
-            method, path = bound.endpoint.method, _route(bound.endpoint.path, paths)
+            method, path = bound.endpoint.method, _route_pattern(bound.endpoint.path, paths)
             # Disable HEAD for streams, because aiohttp would run the handler, which never returns.
-            streams = EventStream in bound.endpoint.responses.values()
-            more = {"allow_head": not streams} if method == "GET" else {}
-            routes.append(web.route(method, path, self._serving(bound), **more))
+            is_stream = EventStream in bound.endpoint.responses.values()
+            options = {"allow_head": not is_stream} if method == "GET" else {}
+            routes.append(web.route(method, path, self._build_handler(bound), **options))
         return routes
 
     async def admit(self, request: web.Request) -> None:
         """Admit a request that matches no endpoint, at the lowest priority. Raises `Problem`."""
-        await self._enter(request, Stage.SEARCH, self._count(request))
+        await self._enter(request, Stage.SEARCH, self._check_rate_limit(request))
 
-    def _count(self, request: web.Request) -> int | str | None:
+    def _check_rate_limit(self, request: web.Request) -> int | str | None:
         """Count a request against the rate limit, and return the client that was charged, if any. Raises `Problem`."""
         if self._limit is None or (client := limited_client(request, request[NOTES].caller_id)) is None:
             return None
@@ -348,27 +358,27 @@ class Api:
         try:
             if self._admission is not None:
                 await self._admission.enter(request, stage)
-        except Overloaded as refusal:
-            if self._limit is not None and not refusal.is_greedy:
+        except Overloaded as error:
+            if self._limit is not None and not error.is_greedy:
                 self._limit.give_back(charged_client)
             raise
 
-    def _serving(self, bound: Bound) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
+    def _build_handler(self, bound: Bound) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
         """Build the aiohttp handler, precomputing everything that does not depend on the request."""
-        declared, handler = bound.endpoint, bound.handler
+        endpoint, handler = bound.endpoint, bound.handler
         path_readers = [
-            (name, _path_reader(name, kind, creates=declared.creates)) for name, kind in declared.parameters.items()
+            (name, _path_reader(name, kind, creates=endpoint.creates)) for name, kind in endpoint.parameters.items()
         ]
-        read_query = _query_reader(declared.query) if declared.query is not None else None
-        body_reader = BodyReader(declared.body) if declared.body is not None else None
-        uploads = UploadReader(declared.upload) if declared.upload is not None else None
-        all_problems = declared.all_problems
-        allowance, needs_match = self._allowance, declared.condition is Condition.REQUIRED
-        is_write, has_condition = declared.method != "GET", declared.condition is not Condition.NONE
-        adds = allowance is not None and declared.method not in ("GET", "DELETE")
-        target, admission = _target_of(declared.path), self._admission
-        stage = admission.stage_of(declared) if admission is not None else Stage.PAGE
-        is_limited = stage.is_rate_limited and not declared.signed
+        read_query = _query_reader(endpoint.query) if endpoint.query is not None else None
+        body_reader = BodyReader(endpoint.body) if endpoint.body is not None else None
+        uploads = UploadReader(endpoint.upload) if endpoint.upload is not None else None
+        all_problems = endpoint.all_problems
+        allowance, requires_if_match = self._allowance, endpoint.condition is Condition.REQUIRED
+        is_write, has_condition = endpoint.method != "GET", endpoint.condition is not Condition.NONE
+        uses_quota = allowance is not None and endpoint.method not in ("GET", "DELETE")
+        target, admission = _audit_target(endpoint.path), self._admission
+        stage = admission.stage_of(endpoint) if admission is not None else Stage.PAGE
+        is_limited = stage.is_rate_limited and not endpoint.signed
 
         async def parse_input(request: web.Request, raw: bytes, arguments: dict[str, Any]) -> RequestBody | None:
             """Validate the query and body and add them to `arguments`. Return the JSON body, if any."""
@@ -381,90 +391,94 @@ class Api:
                 body = arguments["body"] = body_reader.decode(raw)
             elif uploads is not None:
                 arguments["body"] = await uploads.read(request)
-            elif request.can_read_body and not declared.signed:
+            elif request.can_read_body and not endpoint.signed:
                 raise Problem("malformed_request", "This endpoint does not accept a request body")
             return body
 
-        async def check_and_handle(request: web.Request) -> web.StreamResponse:
+        async def dispatch(request: web.Request) -> web.StreamResponse:
             call = Call(request, allowance)
-            call._caller = await self._authenticate(request, declared)
+            call._caller = await self._authenticate(request, endpoint)
             if call._caller is not None:
                 request[NOTES].caller_id = call._caller.user_id
-            client = self._count(request) if is_limited else None
-            self._authorise(call, declared)
+            client = self._check_rate_limit(request) if is_limited else None
+            self._authorise(call, endpoint)
             if is_write:
                 reject_conditions(request, checks_etags=has_condition)
             arguments = {name: read(request.match_info[name]) for name, read in path_readers} if path_readers else {}
             if call._caller is not None and call._caller.is_staff:
-                call.staff_if_any = self._staff_request(request, call._caller, declared, _filled(target, arguments))
+                call.staff_if_any = self._staff_request(
+                    request, call._caller, endpoint, _format_path(target, arguments)
+                )
             # Read before admission, so that a slow sender holds no slot.
             raw = await body_reader.read(request) if body_reader is not None else b""
-            if declared.signed:
+            if endpoint.signed:
                 await self._throttle_forgeries(request)
             elif call.staff_if_any is None:
                 await self._enter(request, stage, client)
             body = await parse_input(request, raw, arguments)
-            if needs_match:
+            if requires_if_match:
                 require_match(request)
-            if adds and call._caller is not None:
-                call.count_change(call._caller.user_id, call._caller.role)
-            if declared.idempotent:
-                call._command = self._idempotent_request(call, declared, arguments, body)
+            if uses_quota and call._caller is not None:
+                call.charge_write(call._caller.user_id, call._caller.role)
+            if endpoint.idempotent:
+                call._command = self._idempotent_request(call, endpoint, arguments, body)
             result = await handler(call, **arguments)
             if not isinstance(result, Response):
                 return result
             if allowance is not None and not result.is_repeated:
-                call.count_bytes(len(result.body))
+                call.charge_bytes(len(result.body))
             return command_response(result)
 
-        async def watched(request: web.Request) -> web.StreamResponse:
+        async def handle(request: web.Request) -> web.StreamResponse:
             try:
-                response = await check_and_handle(request)
+                response = await dispatch(request)
                 body = getattr(response, "body", None)
                 if isinstance(body, bytes) and SEALED_TEXT in body:
-                    await self._decrypt(response, body, declared)
+                    await self._decrypt(response, body, endpoint)
                 return response
             except Problem as problem:
                 if problem.code not in all_problems:  # the OpenAPI document is incomplete
-                    log.error("undeclared problem", code=problem.code, method=declared.method, path=declared.path)
-                if declared.signed:
-                    self._count_guess(request)
+                    log.error("undeclared problem", code=problem.code, method=endpoint.method, path=endpoint.path)
+                if endpoint.signed:
+                    self._count_auth_failure(request)
                 raise
 
-        return watched if uploads is None else uploads.around(watched)
+        return handle if uploads is None else uploads.wrap(handle)
 
-    async def _authenticate(self, request: web.Request, declared: Endpoint) -> Caller | None:
+    async def _authenticate(self, request: web.Request, endpoint: Endpoint) -> Caller | None:
         """Return the caller, or None if the request is anonymous. Raises `Problem`."""
-        if declared.access is not Access.ANYONE or (declared.reads_token and AUTHORIZATION in request.headers):
-            return self._tokens.known(request.headers.get(AUTHORIZATION)) or await self._caller(request, declared)
-        if declared.scope is not None and bearer_token(request).startswith(API_KEY_START):
-            return await self._caller(request, declared)
+        if endpoint.access is not Access.ANYONE or (endpoint.reads_token and AUTHORIZATION in request.headers):
+            return self._tokens.cached_caller(request.headers.get(AUTHORIZATION)) or await self._caller(
+                request, endpoint
+            )
+        if endpoint.scope is not None and bearer_token(request).startswith(API_KEY_PREFIX):
+            return await self._caller(request, endpoint)
         return None
 
-    def _authorise(self, call: Call, declared: Endpoint) -> None:
+    def _authorise(self, call: Call, endpoint: Endpoint) -> None:
         """Check the caller's scopes and role, and that the sign-in is recent if required. Raises `Problem`."""
-        if call._caller is not None and call._caller.api_key and declared.scope not in call._caller.scopes:
-            if declared.access is not Access.ANYONE or declared.checks_token:
-                needed = f"an API key with the scope {declared.scope}" if declared.scope else "a signed-in user"
-                raise Problem("forbidden", f"This endpoint requires {needed}")
+        if call._caller is not None and call._caller.api_key and endpoint.scope not in call._caller.scopes:
+            if endpoint.access is not Access.ANYONE or endpoint.checks_token:
+                requirement = f"an API key with the scope {endpoint.scope}" if endpoint.scope else "a signed-in user"
+                raise Problem("forbidden", f"This endpoint requires {requirement}")
             call._caller = None  # treat the request as anonymous
-        roles = _ROLES.get(declared.access)
+        roles = _ROLES.get(endpoint.access)
         if roles is not None and call.caller.role not in roles:
-            raise Problem("forbidden", f"This endpoint requires the {declared.access} role")
-        if declared.grants_access:
+            raise Problem("forbidden", f"This endpoint requires the {endpoint.access} role")
+        if endpoint.grants_access:
             self._tokens.check_recent_sign_in(call.caller)
 
-    def _staff_request(self, request: web.Request, caller: Caller, declared: Endpoint, target: str) -> StaffRequest:
+    def _staff_request(self, request: web.Request, caller: Caller, endpoint: Endpoint, target: str) -> StaffRequest:
         return StaffRequest(
             self._tokens.ended.service,
             caller.user_id,
             caller.session_id,
             int(caller.issued_s),
-            declared.handler.__name__,
+            endpoint.handler.__name__,
             target,
             origin_of(request),
             caller.api_key,
-            declared.grants_access,
+            endpoint.grants_access,
         )
 
     async def _throttle_forgeries(self, request: web.Request) -> None:
@@ -474,46 +488,48 @@ class Api:
             await self._enter(request, Stage.SEARCH, None)
 
     def _idempotent_request(
-        self, call: Call, declared: Endpoint, arguments: dict[str, Any], body: RequestBody | None
+        self, call: Call, endpoint: Endpoint, arguments: dict[str, Any], body: RequestBody | None
     ) -> IdempotentRequest:
         """Build the command, whose idempotency key is scoped to the user, method and path. Raises `Problem`."""
         request = call.request
-        is_public = declared.access is Access.ANYONE
-        path = _filled(declared.path, arguments) if declared.parameters else declared.path
+        is_public = endpoint.access is Access.ANYONE
+        path = _format_path(endpoint.path, arguments) if endpoint.parameters else endpoint.path
         user_id = 0 if is_public else call.caller.user_id
-        scope = f"{user_id} {request.method} {path} {_key_of(request, is_shared=is_public)}"
+        scope = f"{user_id} {request.method} {path} {_idempotency_key(request, is_shared=is_public)}"
         command = self._commands.new(scope, body, request.path, request[NOTES].request_id, call.staff_if_any)
-        if declared.condition is not Condition.NONE and is_conditional(request):
+        if endpoint.condition is not Condition.NONE and is_conditional(request):
             command.check_match = partial(check_tags, request)
         return command
 
-    async def _decrypt(self, response: web.StreamResponse, body: bytes, declared: Endpoint) -> None:
+    async def _decrypt(self, response: web.StreamResponse, body: bytes, endpoint: Endpoint) -> None:
         """Decrypt the strings in a response. Raises `KvError`, or `Problem` `outcome_unknown` after a command."""
-        if self._open_texts is not None and isinstance(response, web.Response) and "json" in response.content_type:
+        if self._decrypt_strings is not None and isinstance(response, web.Response) and "json" in response.content_type:
             try:
-                response.body = await self._open_texts(body)
+                response.body = await self._decrypt_strings(body)
             except kvstore.KvError:
-                if not declared.idempotent:
+                if not endpoint.idempotent:
                     raise
                 # The usual error for a failed read would wrongly claim that nothing has changed.
                 raise Problem("outcome_unknown", "Retry the request with the same Idempotency-Key") from None
 
-    async def _caller(self, request: web.Request, declared: Endpoint) -> Caller:
+    async def _caller(self, request: web.Request, endpoint: Endpoint) -> Caller:
         header, token = request.headers.get(AUTHORIZATION), bearer_token(request)
         try:
-            if token.startswith(API_KEY_START) and self._verify_key is not None:
+            if token.startswith(API_KEY_PREFIX) and self._verify_key is not None:
                 return await self._verify_key(token)
-            if not (token.startswith(GUEST_TOKEN_START) and declared.takes_guests and self._verify_guest is not None):
+            if not (
+                token.startswith(GUEST_TOKEN_PREFIX) and endpoint.accepts_guests and self._verify_guest is not None
+            ):
                 return await self._tokens.verify(header)
             guest, order_id = await self._verify_guest(token)
             if request.match_info["id"] != str(order_id):
-                raise _nothing_there()
+                raise _not_found()
             return guest
         except Problem:
-            self._count_guess(request)
+            self._count_auth_failure(request)
             raise
 
-    def _count_guess(self, request: web.Request) -> None:
+    def _count_auth_failure(self, request: web.Request) -> None:
         """Count an invalid token or signature against the IP address's rate limit. Raises `Problem`."""
         if self._limit is not None:
             self._limit.take(counted_client(request))
@@ -525,7 +541,7 @@ def bearer_token(request: web.Request) -> str:
     return token if scheme.lower() == "bearer" else ""
 
 
-def _key_of(request: web.Request, *, is_shared: bool) -> str:
+def _idempotency_key(request: web.Request, *, is_shared: bool) -> str:
     """Return the request's idempotency key. Raises `Problem`.
 
     Keys and paths never contain spaces, so a space is a safe separator. `is_shared` means that the key is in the
@@ -535,7 +551,7 @@ def _key_of(request: web.Request, *, is_shared: bool) -> str:
     if key is None:
         detail = "Send an Idempotency-Key header with a unique random value for each new request"
         raise Problem("idempotency_key_required", detail)
-    if not _KEY.match(key):
+    if not _KEY_PATTERN.match(key):
         raise Problem("invalid_idempotency_key", "Idempotency-Key must be 1 to 255 visible ASCII characters")
     if is_shared and len(key) < SHARED_KEY_CHARS_MIN:
         detail = f"Anonymous requests need an Idempotency-Key of at least {SHARED_KEY_CHARS_MIN} random characters"
@@ -543,38 +559,40 @@ def _key_of(request: web.Request, *, is_shared: bool) -> str:
     return key
 
 
-_KEY: Final = re.compile(r"\A[!-~]{1,255}\Z")  # 255 is the customary limit
+_KEY_PATTERN: Final = re.compile(r"\A[!-~]{1,255}\Z")  # 255 is the customary limit
 SHARED_KEY_CHARS_MIN: Final = 16  # anyone who guesses the key and the body can read the response
 _ROLES: Final = {Access.STAFF: (Role.STAFF, Role.ADMIN), Access.ADMIN: (Role.ADMIN,)}
-_IN_PATH: Final = re.compile(r"\{([a-z_]+)\}")
+_PATH_PARAMETER: Final = re.compile(r"\{([a-z_]+)\}")
 _TARGET: Final = re.compile(r"/(?:v1/)?([a-z-]+(?:/\{[a-z_]+\})+)")
 
 
-def _target_of(path: str) -> str:
+def _audit_target(path: str) -> str:
     """Return the resource part of a path template, if any: `orders/{id}` for `/v1/orders/{id}/refunds`."""
-    found = _TARGET.match(path)
-    return found[1] if found is not None else ""
+    match = _TARGET.match(path)
+    return match[1] if match is not None else ""
 
 
-def _filled(path: str, arguments: dict[str, Any]) -> str:
+def _format_path(path: str, arguments: dict[str, Any]) -> str:
     """Substitute percent-encoded arguments into a path template."""
-    return path.format(**{name: quote(one, safe="") if type(one) is str else one for name, one in arguments.items()})
+    return path.format(
+        **{name: quote(value, safe="") if type(value) is str else value for name, value in arguments.items()}
+    )
 
 
-def _with_signature(declared: Endpoint) -> Endpoint:
+def _with_signature(endpoint: Endpoint) -> Endpoint:
     """Fill in the path parameter, query and body types from the handler's signature."""
-    hints, names = _signature(declared.handler)
-    in_path = _IN_PATH.findall(declared.path)
-    assert set(names) - {"body", "query"} == set(in_path), f"{declared.path} does not match the arguments {names}"
-    assert inspect.getdoc(declared.handler), f"{declared.method} {declared.path} has no description"
-    assert (hints.get("body") is bytes) == (declared.upload is not None), (
-        f"{declared.path}: `upload` and `body: bytes` must be used together"
+    hints, names = _signature(endpoint.handler)
+    path_names = _PATH_PARAMETER.findall(endpoint.path)
+    assert set(names) - {"body", "query"} == set(path_names), f"{endpoint.path} does not match the arguments {names}"
+    assert inspect.getdoc(endpoint.handler), f"{endpoint.method} {endpoint.path} has no description"
+    assert (hints.get("body") is bytes) == (endpoint.upload is not None), (
+        f"{endpoint.path}: `upload` and `body: bytes` must be used together"
     )
     return msgspec.structs.replace(
-        declared,
-        parameters={name: hints[name] for name in in_path},
+        endpoint,
+        parameters={name: hints[name] for name in path_names},
         query=hints.get("query"),
-        body=hints.get("body") if declared.upload is None else None,
+        body=hints.get("body") if endpoint.upload is None else None,
     )
 
 
@@ -585,25 +603,31 @@ def _signature(handler: Handler) -> tuple[dict[str, Any], list[str]]:
 
 
 @cache
-def _route(path: str, paths: frozenset[str]) -> str:
+def _route_pattern(path: str, paths: frozenset[str]) -> str:
     """Convert a path template to a router pattern in which `/things/{id}` does not shadow `/things/recent`."""
     parts = path.split("/")
-    spelt: dict[int, set[str]] = {}
+    literals: dict[int, set[str]] = {}
     for other in paths:
-        others = other.split("/")
-        differ = [at for at, part in enumerate(parts) if len(others) == len(parts) and part != others[at]]
-        if len(differ) == 1 and _IN_PATH.fullmatch(parts[differ[0]]) and not _IN_PATH.fullmatch(others[differ[0]]):
-            spelt.setdefault(differ[0], set()).add(re.escape(others[differ[0]]))
-    for at, words in spelt.items():
-        parts[at] = f"{{{parts[at][1:-1]}:(?!(?:{'|'.join(sorted(words))})(?:/|$))[^/]+}}"
+        other_parts = other.split("/")
+        diffs = [
+            index for index, part in enumerate(parts) if len(other_parts) == len(parts) and part != other_parts[index]
+        ]
+        if (
+            len(diffs) == 1
+            and _PATH_PARAMETER.fullmatch(parts[diffs[0]])
+            and not _PATH_PARAMETER.fullmatch(other_parts[diffs[0]])
+        ):
+            literals.setdefault(diffs[0], set()).add(re.escape(other_parts[diffs[0]]))
+    for index, words in literals.items():
+        parts[index] = f"{{{parts[index][1:-1]}:(?!(?:{'|'.join(sorted(words))})(?:/|$))[^/]+}}"
     # The default pattern excludes braces, which SKUs and handles may contain.
     return "/".join(f"{part[:-1]}:[^/]+}}" if part in ("{sku}", "{handle}") else part for part in parts)
 
 
-def _rule_of(kind: Any) -> str:
+def _type_description(kind: Any) -> str:
     """Return the description of an annotated type, or an empty string."""
-    described = (one.description for one in getattr(kind, "__metadata__", ()) if isinstance(one, Meta))
-    return next(filter(None, described), "")
+    descriptions = (meta.description for meta in getattr(kind, "__metadata__", ()) if isinstance(meta, Meta))
+    return next(filter(None, descriptions), "")
 
 
 def _path_reader(name: str, kind: Any, *, creates: bool) -> Callable[[str], Any]:
@@ -611,13 +635,13 @@ def _path_reader(name: str, kind: Any, *, creates: bool) -> Callable[[str], Any]
 
     A malformed value results in 404, or in 400 if the request `creates` the resource.
     """
-    rule = _rule_of(kind)
+    rule = _type_description(kind)
     if kind == Id:
 
         def read_id(text: str) -> int:
             value = parse_id(text)
             if value is None:
-                raise _nothing_there()
+                raise _not_found()
             return value
 
         return read_id
@@ -627,28 +651,28 @@ def _path_reader(name: str, kind: Any, *, creates: bool) -> Callable[[str], Any]
             return msgspec.convert(text, kind, strict=False)
         except msgspec.ValidationError:
             if not creates:
-                raise _nothing_there(rule) from None
+                raise _not_found(rule) from None
             raise parameter_problem(name, "invalid_value", rule or "Invalid name", "path") from None
 
     return read
 
 
-def _nothing_there(rule: str = "") -> Problem:
+def _not_found(rule: str = "") -> Problem:
     return Problem("not_found", f"The resource does not exist, or you do not have access to it. {rule}".rstrip())
 
 
 @cache
 def _query_reader(kind: type[Query]) -> Callable[[web.Request], Query]:
-    has_default = not any(field.required for field in msgspec.structs.fields(kind))
+    all_optional = not any(field.required for field in msgspec.structs.fields(kind))
 
     def read(request: web.Request) -> Query:
-        if has_default and not request.query_string:
+        if all_optional and not request.query_string:
             return kind()
-        given = request.query
-        if len(given) != len(set(given)):
+        params = request.query
+        if len(params) != len(set(params)):
             raise Problem("invalid_parameter", "Query parameters must not be repeated")
         try:
-            return msgspec.convert(dict(given), kind, strict=False)
+            return msgspec.convert(dict(params), kind, strict=False)
         except msgspec.ValidationError as error:
             field = field_error(str(error), "query")
             raise Problem("invalid_parameter", f"{field.pointer}: {field.message}", errors=(field,)) from None

@@ -28,22 +28,22 @@ def etag(*revisions: int) -> str:
     return f'"{revisions[0]}"' if len(revisions) == 1 else f'"{"-".join(map(str, revisions))}"'
 
 
-def client_has(request: web.Request, tag: str) -> bool:
+def is_not_modified(request: web.Request, tag: str) -> bool:
     """Return whether `If-None-Match` matches this ETag."""
-    known = request.headers.get(hdrs.IF_NONE_MATCH)
+    header = request.headers.get(hdrs.IF_NONE_MATCH)
     # RFC 9110 specifies weak comparison for reads.
-    return known is not None and (
-        known.strip() == "*" or tag in [part.strip().removeprefix("W/") for part in known.split(",")]
+    return header is not None and (
+        header.strip() == "*" or tag in [part.strip().removeprefix("W/") for part in header.split(",")]
     )
 
 
-def tagged_response(request: web.Request, body: bytes, *revisions: int) -> web.Response:
+def etag_response(request: web.Request, body: bytes, *revisions: int) -> web.Response:
     """Return `body` with its ETag, or 304 if the client has this version already."""
     tag = etag(*revisions)
     headers = {hdrs.ETAG: tag}
     if hdrs.AUTHORIZATION not in request.headers:  # authenticated responses may contain personal data
         headers[hdrs.CACHE_CONTROL] = "private, no-cache"  # cacheable, but must be revalidated
-    if client_has(request, tag):
+    if is_not_modified(request, tag):
         return web.Response(status=304, headers=headers)
     return web.Response(body=body, content_type="application/json", headers=headers)
 
@@ -58,7 +58,7 @@ def require_match(request: web.Request) -> None:
 def is_conditional(request: web.Request) -> bool:
     """Return whether a write has an ETag precondition other than `If-Match: *`."""
     headers = request.headers
-    return hdrs.IF_NONE_MATCH in headers or any(one.strip() != "*" for one in headers.getall(hdrs.IF_MATCH, ()))
+    return hdrs.IF_NONE_MATCH in headers or any(value.strip() != "*" for value in headers.getall(hdrs.IF_MATCH, ()))
 
 
 def reject_conditions(request: web.Request, *, checks_etags: bool = False) -> None:
@@ -88,11 +88,11 @@ def check_tags(request: web.Request, current: Collection[str]) -> None:
     if if_none_match is None and if_match is not None and _IF_MATCH.match(if_match):
         # A weak tag never matches in a write (RFC 9110, 13.1.1).
         tags = [tag for weak, tag in _TAG.findall(if_match) if not weak]
-        holds = any(if_match == "*" or tag in tags for tag in current)
+        is_satisfied = any(if_match == "*" or tag in tags for tag in current)
     elif "If-Match" not in request.headers and if_none_match == "*":
-        holds = not current
+        is_satisfied = not current
     else:
         detail = 'Send one of: If-Match: "<ETag>", If-Match: *, If-None-Match: *'
         raise Problem("malformed_request", detail, is_kept=False)  # allow a corrected retry with the same key
-    if not holds:
+    if not is_satisfied:
         raise Problem("precondition_failed", "Fetch the resource again and retry with its new ETag")

@@ -14,8 +14,8 @@ import msgspec
 import kvstore
 from services.shared.api.endpoints import SHARED_KEY_CHARS_MIN, Access, Api, Bound, Condition, Endpoint, EventStream
 from services.shared.api.etags import IF_MATCH_PATTERN
-from services.shared.api.openapi_links import links_of
-from services.shared.api.uploads import ANY_BYTES, Media
+from services.shared.api.openapi_links import response_links
+from services.shared.api.uploads import OCTET_STREAM, Media
 from services.shared.auth.tokens import RECENT_SIGN_IN_S, Audience
 from services.shared.problems import PROBLEMS, ProblemBody
 from services.shared.store.records import encode
@@ -26,7 +26,7 @@ _PROBLEM: Final = "application/problem+json"
 _API_KEY: Final = {"type": "http", "scheme": "bearer", "description": "The `secret` from `POST /v1/api-keys`."}
 
 # Shown at the top of /docs. Assumes no prior knowledge.
-_ABOUT: Final = """
+_INTRODUCTION: Final = """
 
 **Sign in.** `POST /v1/sessions` on the user service returns two ten-minute tokens and a refresh token. The
 `account_token` is for the user service, and the `access_token` is for all others. Send the token as
@@ -53,16 +53,16 @@ payment providers.
 """
 
 
-_encoded: Final[dict[Any, bytes]] = {}
+_document_cache: Final[dict[Any, bytes]] = {}
 
 
 def encoded_document(api: Api) -> bytes:
     """Return the document as JSON. The result is cached, because it takes about 0.1 s to build."""
-    declared = tuple((bound.endpoint.handler, bound.tag) for bound in api.endpoints)
-    key = (api.title, api.description, declared)
-    if key not in _encoded:
-        _encoded[key] = msgspec.json.encode(document(api))
-    return _encoded[key]
+    handlers = tuple((bound.endpoint.handler, bound.tag) for bound in api.endpoints)
+    key = (api.title, api.description, handlers)
+    if key not in _document_cache:
+        _document_cache[key] = msgspec.json.encode(document(api))
+    return _document_cache[key]
 
 
 def document(api: Api) -> dict[str, Any]:
@@ -76,7 +76,7 @@ def document(api: Api) -> dict[str, Any]:
     codes = sorted({code for bound in api.endpoints for code in bound.endpoint.all_problems})
     return {
         "openapi": "3.1.0",
-        "info": {"title": api.title, "description": api.description + _ABOUT, "version": kvstore.__version__},
+        "info": {"title": api.title, "description": api.description + _INTRODUCTION, "version": kvstore.__version__},
         "servers": [{"url": "."}],  # relative, so that it works under a proxy's path prefix
         "tags": [{"name": tag} for tag in tags],
         "paths": paths,
@@ -91,7 +91,7 @@ def document(api: Api) -> dict[str, Any]:
                     "bearerFormat": "JWT",
                     "description": f"The `{token}` from `POST /v1/sessions` on the user service.",
                 },
-                **({"apiKey": _API_KEY} if api.takes_keys else {}),
+                **({"apiKey": _API_KEY} if api.accepts_api_keys else {}),
             },
         },
     }
@@ -106,39 +106,39 @@ class _Schemas:
     def __init__(self, api: Api) -> None:
         types: list[Any] = [ProblemBody, *api.event_data.values()]
         for bound in api.endpoints:
-            declared = bound.endpoint
-            types += [kind for response in declared.responses.values() for kind in _kinds(response)]
-            types += [kind for kind in (declared.query, declared.body) if kind is not None]
-            types += declared.parameters.values()
+            endpoint = bound.endpoint
+            types += [kind for response in endpoint.responses.values() for kind in _body_types(response)]
+            types += [kind for kind in (endpoint.query, endpoint.body) if kind is not None]
+            types += endpoint.parameters.values()
         unique = list(dict.fromkeys(types))
-        found, components = msgspec.json.schema_components(unique, ref_template=_REF)
-        self._of = dict(zip(unique, (_portable(schema) for schema in found), strict=True))
+        schemas, components = msgspec.json.schema_components(unique, ref_template=_REF)
+        self._by_type = dict(zip(unique, (_make_portable(schema) for schema in schemas), strict=True))
         queries = {bound.endpoint.query.__name__ for bound in api.endpoints if bound.endpoint.query is not None}
-        self._all = {name: _portable(schema) for name, schema in components.items()}
+        self._by_name = {name: _make_portable(schema) for name, schema in components.items()}
         for bound in api.endpoints:
             if bound.endpoint.body is not None:
-                self._all[bound.endpoint.body.__name__].update(bound.endpoint.body.schema_adds)
-        self.components = {name: schema for name, schema in self._all.items() if name not in queries}
+                self._by_name[bound.endpoint.body.__name__].update(bound.endpoint.body.schema_adds)
+        self.components = {name: schema for name, schema in self._by_name.items() if name not in queries}
         for schema in self.components.values():
             for field in schema.get("properties", {}).values():
                 _describe_default(field)
         if api.event_data:
-            self._type_events(api.event_data)
+            self._add_event_variants(api.event_data)
 
-    def _type_events(self, data: dict[str, Any]) -> None:
+    def _add_event_variants(self, data: dict[str, Any]) -> None:
         """Turn `Event` into a discriminated union in which `type` selects the schema of `data`."""
         event = self.components["Event"]
         del event["properties"]["data"]  # a generic object here would let clients read nonexistent fields
         for kind in dict.fromkeys(data.values()):
-            fields = {"type": {"enum": [name for name in data if data[name] is kind]}, "data": self.of(kind)}
+            fields = {"type": {"enum": [name for name in data if data[name] is kind]}, "data": self.for_type(kind)}
             event.setdefault("oneOf", []).append({"type": "object", "properties": fields, "required": list(fields)})
 
-    def of(self, kind: Any) -> Any:
-        return self._of[kind]
+    def for_type(self, kind: Any) -> Any:
+        return self._by_type[kind]
 
     def fields(self, kind: type) -> tuple[dict[str, Any], frozenset[str]]:
         """Return the fields of a struct, and the names of the required ones."""
-        schema = self._all[kind.__name__]
+        schema = self._by_name[kind.__name__]
         return schema["properties"], frozenset(schema.get("required", ()))
 
 
@@ -152,29 +152,29 @@ def _describe_default(field: dict[str, Any]) -> None:
         field.setdefault("examples", [default])  # Swagger UI prefills requests from examples
 
 
-def _kinds(response: Any) -> tuple[Any, ...]:
+def _body_types(response: Any) -> tuple[Any, ...]:
     """Return the possible JSON body types of a response."""
     if response in (None, EventStream) or isinstance(response, Media):
         return ()
     return response if isinstance(response, tuple) else (response,)
 
 
-def _portable(schema: Any) -> Any:
+def _make_portable(schema: Any) -> Any:
     """Convert a schema's patterns to ECMAScript syntax and dedent its descriptions."""
     if isinstance(schema, list):
-        return [_portable(value) for value in schema]
+        return [_make_portable(value) for value in schema]
     if not isinstance(schema, dict):
         return schema
-    portable = {key: _portable(value) for key, value in schema.items()}
-    for key, of_text in (("pattern", _ecma), ("description", inspect.cleandoc)):
+    portable = {key: _make_portable(value) for key, value in schema.items()}
+    for key, convert in (("pattern", _to_ecma_pattern), ("description", inspect.cleandoc)):
         if isinstance(portable.get(key), str):  # otherwise it is a property with this name
-            portable[key] = of_text(portable[key])
+            portable[key] = convert(portable[key])
     if portable.get("type") == "object" and "properties" not in portable:
         portable.setdefault("additionalProperties", True)  # otherwise openapi-typescript allows no properties
     return portable
 
 
-def _ecma(pattern: str) -> str:
+def _to_ecma_pattern(pattern: str) -> str:
     return pattern.replace(r"\A", "^").replace(r"\Z", "$")
 
 
@@ -182,55 +182,63 @@ def _ecma(pattern: str) -> str:
 
 
 def _operation(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
-    declared = bound.endpoint
-    summary, _, description = inspect.cleandoc(declared.handler.__doc__ or "").partition("\n\n")
+    endpoint = bound.endpoint
+    summary, _, description = inspect.cleandoc(endpoint.handler.__doc__ or "").partition("\n\n")
     operation: dict[str, Any] = {
-        "operationId": declared.handler.__name__,
+        "operationId": endpoint.handler.__name__,
         "tags": [bound.tag],
         "summary": " ".join(summary.split()),
-        "parameters": _parameters(declared, schemas),
+        "parameters": _parameters(endpoint, schemas),
         "responses": _responses(bound, api, schemas),
-        "security": _security(declared),
+        "security": _security(endpoint),
     }
-    who = "" if declared.access in (Access.ANYONE, Access.SIGNED_IN) else f"Requires the {declared.access} role."
-    if declared.grants_access:
-        who += f" The sign-in must be at most {RECENT_SIGN_IN_S} seconds old."
-    if declared.scope is not None and api.takes_keys:
-        operation["security"].append({"apiKey": [declared.scope.value]})
-        who = f"{who} Scope for API keys: `{declared.scope}`.".lstrip()
-    text = "\n\n".join(part for part in (" ".join(description.split()), who) if part)
+    access_note = (
+        "" if endpoint.access in (Access.ANYONE, Access.SIGNED_IN) else f"Requires the {endpoint.access} role."
+    )
+    if endpoint.grants_access:
+        access_note += f" The sign-in must be at most {RECENT_SIGN_IN_S} seconds old."
+    if endpoint.scope is not None and api.accepts_api_keys:
+        operation["security"].append({"apiKey": [endpoint.scope.value]})
+        access_note = f"{access_note} Scope for API keys: `{endpoint.scope}`.".lstrip()
+    text = "\n\n".join(part for part in (" ".join(description.split()), access_note) if part)
     if text:
         operation["description"] = text
-    if declared.body is not None:
-        operation["requestBody"] = {"required": True, "content": {_JSON: {"schema": schemas.of(declared.body)}}}
-    elif declared.upload is not None:
+    if endpoint.body is not None:
+        operation["requestBody"] = {"required": True, "content": {_JSON: {"schema": schemas.for_type(endpoint.body)}}}
+    elif endpoint.upload is not None:
         operation["requestBody"] = {
             "required": True,
-            "description": f"The raw file, up to {declared.upload.bytes_max} bytes.",
-            "content": {name: {"schema": _FILE} for name in (*declared.upload.media_types, ANY_BYTES)},
+            "description": f"The raw file, up to {endpoint.upload.bytes_max} bytes.",
+            "content": {name: {"schema": _FILE} for name in (*endpoint.upload.media_types, OCTET_STREAM)},
         }
     return operation
 
 
-def _security(declared: Endpoint) -> list[dict[str, list[str]]]:
-    if declared.access is not Access.ANYONE or declared.checks_token:
+def _security(endpoint: Endpoint) -> list[dict[str, list[str]]]:
+    if endpoint.access is not Access.ANYONE or endpoint.checks_token:
         return [{"token": []}]
-    return [{}, {"token": []}] if declared.reads_token else []
+    return [{}, {"token": []}] if endpoint.reads_token else []
 
 
-def _parameters(declared: Endpoint, schemas: _Schemas) -> list[dict[str, Any]]:
+def _parameters(endpoint: Endpoint, schemas: _Schemas) -> list[dict[str, Any]]:
     parameters: list[dict[str, Any]] = [
-        {"name": name, "in": "path", "required": True, "schema": schemas.of(kind)}
-        for name, kind in declared.parameters.items()
+        {"name": name, "in": "path", "required": True, "schema": schemas.for_type(kind)}
+        for name, kind in endpoint.parameters.items()
     ]
-    if declared.query is not None:
-        fields, required = schemas.fields(declared.query)
+    if endpoint.query is not None:
+        fields, required = schemas.fields(endpoint.query)
         parameters += [
-            {"name": name, "in": "query", "required": name in required, "schema": schema, **_described(schema)}
+            {
+                "name": name,
+                "in": "query",
+                "required": name in required,
+                "schema": schema,
+                **_parameter_description(schema),
+            }
             for name, schema in fields.items()
         ]
-    if declared.idempotent:
-        least = SHARED_KEY_CHARS_MIN if declared.access is Access.ANYONE else 1
+    if endpoint.idempotent:
+        min_length = SHARED_KEY_CHARS_MIN if endpoint.access is Access.ANYONE else 1
         parameters.append(
             {
                 "name": "Idempotency-Key",
@@ -239,58 +247,58 @@ def _parameters(declared: Endpoint, schemas: _Schemas) -> list[dict[str, Any]]:
                 "description": "A random value that is unique to this request. Reuse it when you retry the request.",
                 "schema": {
                     "type": "string",
-                    "minLength": least,
+                    "minLength": min_length,
                     "maxLength": 255,
-                    "pattern": f"^[!-~]{{{least},255}}$",
+                    "pattern": f"^[!-~]{{{min_length},255}}$",
                 },
             }
         )
-    if declared.condition is not Condition.NONE:
+    if endpoint.condition is not Condition.NONE:
         parameters.append(
             {
                 "name": "If-Match",
                 "in": "header",
-                "required": declared.condition is Condition.REQUIRED,
+                "required": endpoint.condition is Condition.REQUIRED,
                 "description": "The ETag returned when you read the record. A list matches any of its ETags, and `*` "
                 "matches any version. To write only if the record does not exist, send "
                 "`If-None-Match: *` instead.",
                 "schema": {"type": "string", "pattern": IF_MATCH_PATTERN},
             }
         )
-    if 304 in declared.responses:
+    if 304 in endpoint.responses:
         parameters.append(
             {
                 "name": "If-None-Match",
                 "in": "header",
                 "required": False,
                 "description": "The ETag of your cached copy. If it is still current, the response is 304.",
-                "schema": _TEXT,  # a malformed value simply does not match
+                "schema": _STRING,  # a malformed value simply does not match
             }
         )
     return parameters
 
 
-def _described(schema: dict[str, Any]) -> dict[str, str]:
+def _parameter_description(schema: dict[str, Any]) -> dict[str, str]:
     """Copy the description of a parameter's schema to the parameter itself, because Swagger UI shows it there."""
     options = [schema, *schema.get("anyOf", ())]
-    return next(({"description": one["description"]} for one in options if "description" in one), {})
+    return next(({"description": option["description"]} for option in options if "description" in option), {})
 
 
 # --- responses --------------------------------------------------------------------------------------------------------
 
 
 def _responses(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
-    declared = bound.endpoint
+    endpoint = bound.endpoint
     responses: dict[str, Any] = {}
-    for status, kind in declared.responses.items():
+    for status, kind in endpoint.responses.items():
         response: dict[str, Any] = {
-            "description": _STATUS.get(status, "Success"),
-            "headers": _references(_response_headers(declared, status)),
+            "description": _STATUS_TEXTS.get(status, "Success"),
+            "headers": _header_refs(_response_headers(endpoint, status)),
         }
-        bodies = [schemas.of(one) for one in _kinds(kind)]
+        bodies = [schemas.for_type(body_type) for body_type in _body_types(kind)]
         if bodies:
             response["content"] = {_JSON: {"schema": bodies[0] if len(bodies) == 1 else {"anyOf": bodies}}}
-            links = links_of(bound, kind, api)
+            links = response_links(bound, kind, api)
             if links:
                 response["links"] = links
         elif kind is EventStream:
@@ -299,52 +307,52 @@ def _responses(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
             response["content"] = {kind.media_type: {"schema": _FILE}}
         responses[str(status)] = response
     by_status: dict[int, list[str]] = {}
-    for code in sorted(declared.all_problems):
+    for code in sorted(endpoint.all_problems):
         by_status.setdefault(PROBLEMS[code].status, []).append(code)
     for status, codes in sorted(by_status.items()):
-        responses[str(status)] = _problem(declared, status, codes, schemas)
+        responses[str(status)] = _problem_response(endpoint, status, codes, schemas)
     return responses
 
 
-def _problem(declared: Endpoint, status: int, codes: list[str], schemas: _Schemas) -> dict[str, Any]:
-    names = ["X-Request-Id", "RateLimit-Policy", "RateLimit", *_WITH_STATUS.get(status, ())]
-    if declared.idempotent and status < 500:
+def _problem_response(endpoint: Endpoint, status: int, codes: list[str], schemas: _Schemas) -> dict[str, Any]:
+    names = ["X-Request-Id", "RateLimit-Policy", "RateLimit", *_HEADERS_BY_STATUS.get(status, ())]
+    if endpoint.idempotent and status < 500:
         names.append("Idempotent-Replayed")
     narrowed = {"type": "object", "properties": {"status": {"const": status}, "code": {"enum": codes}}}
     return {
         "description": "; ".join(f"`{code}`: {PROBLEMS[code].title}" for code in codes),
-        "headers": _references(names),
+        "headers": _header_refs(names),
         "content": {
             _PROBLEM: {
-                "schema": {"allOf": [schemas.of(ProblemBody), narrowed]},
+                "schema": {"allOf": [schemas.for_type(ProblemBody), narrowed]},
                 "examples": {code: {"$ref": f"#/components/examples/{code}"} for code in codes},
             }
         },
     }
 
 
-def _response_headers(declared: Endpoint, status: int) -> list[str]:
+def _response_headers(endpoint: Endpoint, status: int) -> list[str]:
     names = ["X-Request-Id", "RateLimit-Policy", "RateLimit"]
-    if 304 in declared.responses:
+    if 304 in endpoint.responses:
         names.append("ETag")
-    elif declared.condition is not Condition.NONE and status != 204 and not declared.idempotent:
+    elif endpoint.condition is not Condition.NONE and status != 204 and not endpoint.idempotent:
         names.append("ETagOfChange")
     if status == 201:
         names.append("Location")
-    if declared.idempotent:
+    if endpoint.idempotent:
         names.append("Idempotent-Replayed")
     return names
 
 
-def _references(names: list[str]) -> dict[str, Any]:
-    return {_NAMES.get(name, name): {"$ref": f"#/components/headers/{name}"} for name in names}
+def _header_refs(names: list[str]) -> dict[str, Any]:
+    return {_HEADER_NAMES.get(name, name): {"$ref": f"#/components/headers/{name}"} for name in names}
 
 
 def _header(description: str, schema: dict[str, Any], *, required: bool = False) -> dict[str, Any]:
     return {"description": description, "required": required, "schema": schema}
 
 
-_TEXT: Final[dict[str, Any]] = {"type": "string"}
+_STRING: Final[dict[str, Any]] = {"type": "string"}
 _FILE: Final = {"type": "string", "format": "binary"}  # makes Swagger UI show a file picker
 # Description only, because tools disagree on whether this schema applies to the stream or to each event.
 _EVENTS: Final = {"description": "An open-ended stream of server-sent events. See the endpoint for details."}
@@ -353,19 +361,19 @@ _SECONDS: Final[dict[str, Any]] = {"type": "integer", "minimum": 0}
 _ETAG: Final[dict[str, Any]] = {"type": "string", "pattern": '^"(0|[1-9][0-9]{0,17})(-(0|[1-9][0-9]{0,17})){0,4}"$'}
 # Tests verify that required headers are present.
 _HEADERS: Final = {
-    "X-Request-Id": _header("Identifies this request in the logs.", _TEXT, required=True),
-    "RateLimit-Policy": _header("The rate limit, if any: `q` requests per `w` seconds.", _TEXT),
-    "RateLimit": _header("`r` requests remain, and the quota is fully restored in `t` seconds.", _TEXT),
+    "X-Request-Id": _header("Identifies this request in the logs.", _STRING, required=True),
+    "RateLimit-Policy": _header("The rate limit, if any: `q` requests per `w` seconds.", _STRING),
+    "RateLimit": _header("`r` requests remain, and the quota is fully restored in `t` seconds.", _STRING),
     "ETag": _header("The version of the record.", _ETAG, required=True),
     "ETagOfChange": _header("The new version of the record.", _ETAG),
-    "Location": _header("The path of the new record.", _TEXT),
+    "Location": _header("The path of the new record.", _STRING),
     "Idempotent-Replayed": _header("`true` if this is a replay of a stored response.", {"const": "true"}),
     "Retry-After": _header("Seconds to wait before the next attempt.", _SECONDS, required=True),
-    "WWW-Authenticate": _header("Why the token was rejected.", _TEXT, required=True),
-    "Allow": _header("The methods that this path allows.", _TEXT, required=True),
+    "WWW-Authenticate": _header("Why the token was rejected.", _STRING, required=True),
+    "Allow": _header("The methods that this path allows.", _STRING, required=True),
 }
-_NAMES: Final = {"ETagOfChange": "ETag"}
-_WITH_STATUS: Final = {
+_HEADER_NAMES: Final = {"ETagOfChange": "ETag"}
+_HEADERS_BY_STATUS: Final = {
     401: ("WWW-Authenticate",),
     405: ("Allow",),
     429: ("Retry-After",),
@@ -388,4 +396,4 @@ def _example(code: str) -> dict[str, Any]:
     return {"summary": kind.title, "value": msgspec.to_builtins(body)}
 
 
-_STATUS: Final = {200: "Success", 201: "Created", 202: "Accepted", 204: "No content", 304: "Not modified"}
+_STATUS_TEXTS: Final = {200: "Success", 201: "Created", 202: "Accepted", 204: "No content", 304: "Not modified"}

@@ -17,18 +17,18 @@ from msgspec import Struct
 from services.shared.api.endpoints import Api, Bound, Endpoint
 
 
-def links_of(bound: Bound, response: Any, api: Api) -> dict[str, Any]:
+def response_links(bound: Bound, response: Any, api: Api) -> dict[str, Any]:
     """Return the links, by name, for the body type `response`. Union types have no links."""
     source = bound.endpoint
     if isinstance(response, tuple):
         return {}
     links: dict[str, Any] = {}
-    item = _item_of(response)
+    item = _item_type(response)
     if item is not None and source.query is not None and "starting_after" in source.query.__struct_fields__:
         links["next_page"] = {
             "operationId": source.handler.__name__,
             "description": "The next page, if `has_more` is true.",
-            "parameters": {**_same(source), "starting_after": "$response.body#/next_cursor"},
+            "parameters": {**_inherited_parameters(source), "starting_after": "$response.body#/next_cursor"},
         }
     for other in api.endpoints:
         target = other.endpoint
@@ -42,27 +42,27 @@ def links_of(bound: Bound, response: Any, api: Api) -> dict[str, Any]:
 
 def _parameters(source: Endpoint, target: Endpoint, kind: Any, *, is_list: bool) -> dict[str, str]:
     """Derive the parameters of `target` from the request and response of `source`. Empty if they are not linked."""
-    path = _versioned(target.path)
+    path = _canonical_path(target.path)
     rest = path.removeprefix(source.path)
     if rest == path:
         return {}
-    own, wanted = _same(source), list(target.parameters)
-    if source.method == "PUT" and own and all(name in own for name in wanted):
-        return own
-    new = [name for name in wanted if name not in own]
+    inherited, required = _inherited_parameters(source), list(target.parameters)
+    if source.method == "PUT" and inherited and all(name in inherited for name in required):
+        return inherited
+    missing = [name for name in required if name not in inherited]
     creates_or_lists = is_list or source.method == "POST"
-    if creates_or_lists and len(new) == 1 and rest.startswith(f"/{{{new[0]}}}") and new[0] in _fields(kind):
-        return {**own, new[0]: f"$response.body#/{'data/0/' if is_list else ''}{new[0]}"}
+    if creates_or_lists and len(missing) == 1 and rest.startswith(f"/{{{missing[0]}}}") and missing[0] in _fields(kind):
+        return {**inherited, missing[0]: f"$response.body#/{'data/0/' if is_list else ''}{missing[0]}"}
     return {}
 
 
-def _versioned(path: str) -> str:
+def _canonical_path(path: str) -> str:
     """Map an unversioned path such as `/user/{id}` to its equivalent, `/v1/users/{id}`."""
     noun, _, rest = path.removeprefix("/").partition("/")
     return path if noun == "v1" else f"/v1/{noun}s/{rest}"
 
 
-def _same(source: Endpoint) -> dict[str, str]:
+def _inherited_parameters(source: Endpoint) -> dict[str, str]:
     return {name: f"$request.path.{name}" for name in source.parameters}
 
 
@@ -70,7 +70,7 @@ def _fields(kind: Any) -> tuple[str, ...]:
     return kind.__struct_fields__ if isinstance(kind, type) and issubclass(kind, Struct) else ()
 
 
-def _item_of(kind: Any) -> Any:
+def _item_type(kind: Any) -> Any:
     """Return `Thing` for `Page[Thing]` or a struct with `data: list[Thing]`, or None if the type is not a list."""
     origin = get_origin(kind) or kind
     if "data" not in _fields(origin):

@@ -48,12 +48,12 @@ class Page(Struct, Generic[T], frozen=True):
     has_more: bool
     next_cursor: str | None
 
-    def showing(self, data: Iterable[S]) -> Page[S]:
+    def with_items(self, data: Iterable[S]) -> Page[S]:
         """Return a copy of the page with its items replaced."""
         return Page(list(data), self.has_more, self.next_cursor)
 
 
-async def page_of(
+async def read_page(
     store: kvstore.Client,
     prefix: bytes,
     query: PageQuery,
@@ -68,20 +68,20 @@ async def page_of(
     """
     start, end = prefix, kvstore.prefix_end(prefix)
     if not reverse:
-        start += after_cursor(query.starting_after)
+        start += key_after_cursor(query.starting_after)
     elif query.starting_after is not None:
-        end = prefix + after_cursor(query.starting_after)[:-1]
-    found = await store.range(start, end, limit=query.limit + 1, reverse=reverse, level=level)
-    records = list(found.records)
-    if not found.more:
-        records += [one for one in reversed(lowest) if one.key < (records[-1].key if records else end)]
-    has_more = found.more or len(records) > query.limit  # the store returns fewer if records are large
+        end = prefix + key_after_cursor(query.starting_after)[:-1]
+    result = await store.range(start, end, limit=query.limit + 1, reverse=reverse, level=level)
+    records = list(result.records)
+    if not result.more:
+        records += [record for record in reversed(lowest) if record.key < (records[-1].key if records else end)]
+    has_more = result.more or len(records) > query.limit  # the store returns fewer if records are large
     del records[query.limit :]
-    cursor = cursor_of(records[-1].key[len(prefix) :]) if has_more else None
+    cursor = encode_cursor(records[-1].key[len(prefix) :]) if has_more else None
     return Page(records, has_more, cursor)
 
 
-def moment_of(name: str, text: str | None) -> int | None:
+def parse_time_parameter(name: str, text: str | None) -> int | None:
     """Parse the query parameter `name` into Unix milliseconds. Raises `Problem` `invalid_parameter`.
 
     The result is clamped to 0, because keys cannot represent earlier times.
@@ -94,12 +94,12 @@ def moment_of(name: str, text: str | None) -> int | None:
     return max(moment_ms, 0)
 
 
-def cursor_of(key: bytes) -> str:
+def encode_cursor(key: bytes) -> str:
     """Encode a key, relative to its list's prefix, as a cursor."""
     return base64.urlsafe_b64encode(key).decode().rstrip("=")
 
 
-def after_cursor(cursor: str | None) -> bytes:
+def key_after_cursor(cursor: str | None) -> bytes:
     """Return the first relative key after a cursor. Raises `Problem` `invalid_parameter`."""
     if cursor is None:
         return b""

@@ -21,11 +21,11 @@ from services.shared.problems import Problem
 
 # Limits on concurrent uploads per endpoint and process. Each body stays in memory until its handler returns.
 UPLOADS_MAX: Final = 8
-_ALL_BYTES_MAX: Final = 64 * 2**20
+_TOTAL_BYTES_MAX: Final = 64 * 2**20
 UPLOAD_TIMEOUT_S: Final = 60.0  # enough for 8 MiB at a little more than 1 Mbit/s
-ANY_BYTES: Final = "application/octet-stream"
+OCTET_STREAM: Final = "application/octet-stream"
 
-Serve = Callable[[web.Request], Awaitable[web.StreamResponse]]
+RequestHandler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Media(Struct, frozen=True):
@@ -50,40 +50,40 @@ class UploadReader:
 
     def __init__(self, upload: Upload) -> None:
         self._upload = upload
-        self._families = tuple(f"{one.partition('/')[0]}/" for one in upload.media_types)
+        self._families = tuple(f"{name.partition('/')[0]}/" for name in upload.media_types)
         self._reading: set[int] = set()  # `id()` of each request whose body is in memory
 
-    def around(self, serve: Serve) -> Serve:
+    def wrap(self, handler: RequestHandler) -> RequestHandler:
         """Wrap a handler so that the upload's slot is released when the request ends."""
 
-        async def served(request: web.Request) -> web.StreamResponse:
+        async def wrapper(request: web.Request) -> web.StreamResponse:
             try:
-                return await serve(request)
+                return await handler(request)
             finally:
                 self._reading.discard(id(request))
 
-        return served
+        return wrapper
 
     async def read(self, request: web.Request) -> bytes:
         """Read the whole body. The calling handler must be wrapped with `wrap`.
 
         Raises `Problem`: `unsupported_media_type`, `body_too_large`, `overloaded`, `body_timeout`, `malformed_request`.
         """
-        given = media_type(request)
-        if given != ANY_BYTES and not given.startswith(self._families):
-            allowed = ", ".join((*self._upload.media_types, ANY_BYTES))
+        content_type = media_type(request)
+        if content_type != OCTET_STREAM and not content_type.startswith(self._families):
+            allowed = ", ".join((*self._upload.media_types, OCTET_STREAM))
             raise Problem("unsupported_media_type", f"Send the raw file with one of these content types: {allowed}")
         refuse_compressed(request)
         self._check_size(request.content_length or 0)
-        if len(self._reading) >= min(UPLOADS_MAX, max(1, _ALL_BYTES_MAX // self._upload.bytes_max)):
+        if len(self._reading) >= min(UPLOADS_MAX, max(1, _TOTAL_BYTES_MAX // self._upload.bytes_max)):
             raise Problem("overloaded", f"{len(self._reading)} uploads are in progress; try again in a moment")
         self._reading.add(id(request))
         body = bytearray()
         try:
             async with asyncio.timeout(UPLOAD_TIMEOUT_S):
-                async for part in request.content.iter_any():
-                    self._check_size(len(body) + len(part))  # chunked bodies have no Content-Length
-                    body += part
+                async for chunk in request.content.iter_any():
+                    self._check_size(len(body) + len(chunk))  # chunked bodies have no Content-Length
+                    body += chunk
         except TimeoutError:
             raise Problem("body_timeout", f"Send the whole file within {UPLOAD_TIMEOUT_S:g} s") from None
         except (ConnectionError, web.RequestPayloadError):

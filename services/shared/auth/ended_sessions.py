@@ -32,43 +32,43 @@ from services.shared.store.sessions import all_signed_out_key, signed_out_key
 
 POLL_EVERY_S: Final = 5.0
 AGE_MAX_S: Final = 10.0
-ALL_EVERY_S: Final = 60.0
+FULL_RELOAD_EVERY_S: Final = 60.0
 # Tolerance for clock skew, and for the delay between timestamping a key and committing it.
-_CLOCKS_DIFFER_MS: Final = 60_000
+_CLOCK_SKEW_MS: Final = 60_000
 _ALL: Final = "*"
 
 
-def ended_of(service: Service) -> bytes:
+def ended_prefix(service: Service) -> bytes:
     return service.prefix + b"ended-session/"
 
 
 def ended_key(service: Service, session_id: str, ended_ms: int) -> bytes:
-    return b"%b%016d/%b" % (ended_of(service), ended_ms, session_id.encode())
+    return b"%b%016d/%b" % (ended_prefix(service), ended_ms, session_id.encode())
 
 
 class EndedSessions:
     """A cached copy of the revocation list. Create one per process."""
 
     def __init__(
-        self, store: kvstore.Client, service: Service, kept_s: float, clock_s: Callable[[], float] = time.monotonic
+        self, store: kvstore.Client, service: Service, retention_s: float, clock_s: Callable[[], float] = time.monotonic
     ) -> None:
         """`retention_s` is how long an ended session may still have unexpired tokens."""
         self.service = service
         self.issued_since_s = 0
         """Tokens issued before this Unix time are rejected."""
         self._store = store
-        self._kept_s = kept_s
-        self._ttl = kvstore.lease_for(kept_s + _CLOCKS_DIFFER_MS / 1000)
+        self._retention_s = retention_s
+        self._ttl = kvstore.lease_for(retention_s + _CLOCK_SKEW_MS / 1000)
         self._clock_s = clock_s
         self._ended: dict[str, float] = {}  # session id -> when it was last seen, by `clock_s`
         self._loaded_at_s = self._loaded_all_at_s = float("-inf")
         self._loading = asyncio.Lock()
 
-    def surely_lacks(self, session_id: str) -> bool:
+    def is_known_active(self, session_id: str) -> bool:
         """Return whether the cache is fresh and does not list this session as revoked."""
         return session_id not in self._ended and self._clock_s() - self._loaded_at_s < POLL_EVERY_S
 
-    async def has(self, session_id: str) -> bool:
+    async def is_revoked(self, session_id: str) -> bool:
         """Return whether this session was revoked recently."""
         age_s = self._clock_s() - self._loaded_at_s
         # While another request is reloading, use the cached list unless it is too stale.
@@ -76,43 +76,48 @@ class EndedSessions:
             await self._load()
         return session_id in self._ended
 
-    def marks(self, session_ids: Collection[str]) -> list[kvstore.Put]:
+    def revoke_writes(self, session_ids: Collection[str]) -> list[kvstore.Put]:
         """Return the writes that revoke these sessions. Call `mark_revoked` once they are committed."""
         now = now_ms()
-        pairs = ((ended_key(self.service, one, now), signed_out_key(self.service, one)) for one in session_ids)
+        pairs = (
+            (ended_key(self.service, session_id, now), signed_out_key(self.service, session_id))
+            for session_id in session_ids
+        )
         return [kvstore.Put(key, b"", lease=self._ttl) for keys in pairs for key in keys]
 
-    def marks_of_all(self, issued_before_s: int) -> list[kvstore.Put]:
+    def revoke_all_writes(self, issued_before_s: int) -> list[kvstore.Put]:
         """Return the writes that revoke all earlier tokens. Call `mark_all_revoked` once they are committed."""
-        listed = ended_key(self.service, f"{_ALL}{issued_before_s}", now_ms())
-        keys = (listed, all_signed_out_key(self.service, issued_before_s))
+        list_key = ended_key(self.service, f"{_ALL}{issued_before_s}", now_ms())
+        keys = (list_key, all_signed_out_key(self.service, issued_before_s))
         return [kvstore.Put(key, b"", lease=self._ttl) for key in keys]
 
-    def learn_all(self, issued_before_s: int) -> None:
+    def mark_all_revoked(self, issued_before_s: int) -> None:
         """Reject all tokens issued before the given Unix time."""
         self.issued_since_s = max(self.issued_since_s, issued_before_s)
 
-    def learn(self, session_ids: Iterable[str]) -> None:
+    def mark_revoked(self, session_ids: Iterable[str]) -> None:
         """Add sessions that this process has just revoked."""
         self._ended.update(dict.fromkeys(session_ids, self._clock_s()))
 
     async def _load(self) -> None:
         async with self._loading:
-            began_s = self._clock_s()
-            if began_s - self._loaded_at_s < POLL_EVERY_S:
+            started_s = self._clock_s()
+            if started_s - self._loaded_at_s < POLL_EVERY_S:
                 return  # another request has just reloaded
-            reads_all = began_s - self._loaded_all_at_s >= ALL_EVERY_S
-            age_ms = 0 if reads_all else int((began_s - self._loaded_at_s) * 1000)
-            since_ms = 0 if reads_all else now_ms() - _CLOCKS_DIFFER_MS - age_ms
-            prefix = ended_of(self.service)
+            is_full_reload = started_s - self._loaded_all_at_s >= FULL_RELOAD_EVERY_S
+            age_ms = 0 if is_full_reload else int((started_s - self._loaded_at_s) * 1000)
+            since_ms = 0 if is_full_reload else now_ms() - _CLOCK_SKEW_MS - age_ms
+            prefix = ended_prefix(self.service)
             start, end = b"%b%016d" % (prefix, since_ms), kvstore.prefix_end(prefix)
             async for record in self._store.scan(start, end, keys_only=True):
                 name = record.key.rpartition(b"/")[2].decode()
                 if name.startswith(_ALL):
-                    self.learn_all(int(name.removeprefix(_ALL)))
+                    self.mark_all_revoked(int(name.removeprefix(_ALL)))
                 else:
-                    self._ended[name] = began_s
-            self._ended = {known: at_s for known, at_s in self._ended.items() if at_s > began_s - self._kept_s}
-            self._loaded_at_s = began_s
-            if reads_all:
-                self._loaded_all_at_s = began_s
+                    self._ended[name] = started_s
+            self._ended = {
+                session_id: at_s for session_id, at_s in self._ended.items() if at_s > started_s - self._retention_s
+            }
+            self._loaded_at_s = started_s
+            if is_full_reload:
+                self._loaded_all_at_s = started_s

@@ -36,7 +36,7 @@ ALGORITHM: Final = "EdDSA"
 JWKS_PATH: Final = "/.well-known/jwks.json"
 COPY_KEY: Final = b"orders/public-keys"
 FETCH_EVERY_S: Final = 30.0  # a removed key may still be accepted for this long
-FETCH_PAUSE_S: Final = 1.0
+FETCH_INTERVAL_MIN_S: Final = 1.0
 WAITING_MAX: Final = 256  # a small fraction of the in-flight request limit
 _FETCH_TIMEOUT: Final = aiohttp.ClientTimeout(total=3.0)
 _RESPONSE_BYTES_MAX: Final = 64 * 1024  # about 500 keys; two or three is typical
@@ -70,7 +70,7 @@ class PublicKeys(ABC):
         self._clock_s = clock_s
         self._keys: dict[str, Ed25519PublicKey] = {}
         self._loading = asyncio.Lock()
-        self._loads = self._ended = 0  # sequence numbers of loads
+        self._last_started = self._last_finished = 0  # sequence numbers of loads
         self._outcome: bool | kvstore.KvError = False
         self._due_s = float("inf")
 
@@ -86,47 +86,47 @@ class PublicKeys(ABC):
 
     async def find(self, kid: str) -> Ed25519PublicKey | None:
         """Return the key with this id, or None if it is not in use. Raises `Problem` `keys_unavailable`."""
-        if kid not in self._keys and not await self._look_for(kid) and kid not in self._keys:
+        if kid not in self._keys and not await self._load_unknown(kid) and kid not in self._keys:
             raise Problem("keys_unavailable", "Cannot fetch this token's key from the user service; try again")
         return self._keys.get(kid)
 
-    async def reload(self, wanted: str | None = None) -> bool:
+    async def reload(self, kid: str | None = None) -> bool:
         """Load the keys and return whether the source responded. Raises `kvstore.KvError`.
 
         Concurrent callers share a single load that starts after all of their calls. No load is needed if an earlier one
         has supplied the key `kid`.
         """
-        begun = self._loads
+        started_before_call = self._last_started
         async with self._loading:
-            if wanted in self._keys:
+            if kid in self._keys:
                 return True
-            if self._ended <= begun:
-                await self._pause()
-                self._loads += 1
+            if self._last_finished <= started_before_call:
+                await self._throttle()
+                self._last_started += 1
                 try:
                     self._outcome = await self._load()
                 # Share the error, so that callers do not each wait for the store in turn.
                 except kvstore.KvError as error:
                     self._outcome = error
-                self._ended = self._loads
+                self._last_finished = self._last_started
             if isinstance(self._outcome, kvstore.KvError):
                 raise self._outcome
             return self._outcome
 
-    async def _look_for(self, kid: str) -> bool:
+    async def _load_unknown(self, kid: str) -> bool:
         """Try to load an unknown key. Return whether the result is conclusive."""
         return await self.reload(kid)
 
-    async def _pause(self) -> None:  # noqa: B027
+    async def _throttle(self) -> None:  # noqa: B027
         """Wait until the source may be queried again."""
 
     @abstractmethod
     async def _load(self) -> bool:
         """Pass the current keys to `_set_keys`, and return whether the source responded."""
 
-    def _take(self, found: KeySet) -> None:
+    def _set_keys(self, key_set: KeySet) -> None:
         keys = {
-            key.kid: Ed25519PublicKey.from_public_bytes(base64.urlsafe_b64decode(key.x + "=")) for key in found.keys
+            key.kid: Ed25519PublicKey.from_public_bytes(base64.urlsafe_b64decode(key.x + "=")) for key in key_set.keys
         }
         if any(keys.get(kid) != key for kid, key in self._keys.items()):
             self.generation += 1
@@ -154,9 +154,9 @@ class FetchedKeys(PublicKeys):
                 await self.reload()
             except kvstore.KvError as error:
                 log.warning("cannot access the stored copy of the public keys", code=error.code)
-            await asyncio.sleep(FETCH_EVERY_S if self._keys or not self._url else FETCH_PAUSE_S)
+            await asyncio.sleep(FETCH_EVERY_S if self._keys or not self._url else FETCH_INTERVAL_MIN_S)
 
-    async def _look_for(self, kid: str) -> bool:
+    async def _load_unknown(self, kid: str) -> bool:
         if self._waiting >= WAITING_MAX:
             return False
         self._waiting += 1
@@ -167,43 +167,43 @@ class FetchedKeys(PublicKeys):
         finally:
             self._waiting -= 1
 
-    async def _pause(self) -> None:
+    async def _throttle(self) -> None:
         if self._url:
-            await asyncio.sleep(self._fetched_at_s + FETCH_PAUSE_S - self._clock_s())
+            await asyncio.sleep(self._fetched_at_s + FETCH_INTERVAL_MIN_S - self._clock_s())
 
     async def _load(self) -> bool:
-        copy, revision = await self._read_copy(takes=not self._url)
+        copy, revision = await self._read_copy(adopt=not self._url)
         if not self._url:
             return True
         self._fetched_at_s = self._clock_s()
         fetched = await self._fetch()
         if fetched is None:
-            await self._read_copy(takes=True)
+            await self._read_copy(adopt=True)
             return False
-        self._take(fetched)
+        self._set_keys(fetched)
         self._copy_revision = max(self._copy_revision, revision)
         if fetched != copy:  # write conditionally, because another process may have stored newer keys
             await self.store.txn([kvstore.unchanged(COPY_KEY, revision)], [kvstore.Put(COPY_KEY, encode(fetched))])
         return True
 
-    async def _read_copy(self, *, takes: bool = False) -> tuple[KeySet | None, int]:
+    async def _read_copy(self, *, adopt: bool = False) -> tuple[KeySet | None, int]:
         """Return the stored copy and its revision.
 
         A copy that is new to this process is installed only if `adopt` is set or no keys are loaded. This prevents a
         stale copy from reviving a removed key while the user service is reachable.
         """
-        found = await self.store.range(COPY_KEY)
-        record = record_of(found)
-        if record is None or found.is_from_backup(record):
+        result = await self.store.range(COPY_KEY)
+        record = record_of(result)
+        if record is None or result.is_from_backup(record):
             return None, revision_of(record)
         try:
             copy = msgspec.json.decode(record.value, type=KeySet)
         except (msgspec.DecodeError, UnicodeDecodeError):
             log.error("ignoring the damaged copy of the public keys in the store")
             return None, record.mod_revision
-        if (takes or not self._keys) and record.mod_revision > self._copy_revision:
+        if (adopt or not self._keys) and record.mod_revision > self._copy_revision:
             self._copy_revision = record.mod_revision
-            self._take(copy)
+            self._set_keys(copy)
         return copy, record.mod_revision
 
     async def _fetch(self) -> KeySet | None:

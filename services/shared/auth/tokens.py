@@ -36,8 +36,8 @@ from services.shared.store.owners import Service
 TOKEN_TTL_S: Final = 600
 RECENT_SIGN_IN_S: Final = 300  # long enough to fill in a form, but a small fraction of a twelve-hour session
 ISSUER: Final = "users"
-GUEST_TOKEN_START: Final = "guest-"  # noqa: S105  # single-order tokens, signed by the order service
-API_KEY_START: Final = "kvapi_"
+GUEST_TOKEN_PREFIX: Final = "guest-"  # noqa: S105  # single-order tokens, signed by the order service
+API_KEY_PREFIX: Final = "kvapi_"
 _TYPE: Final = "JWT"
 _WRONG_AUDIENCE: Final = "Send the account_token to the user service, and the access_token to other services"
 _CLOCK_SKEW_S: Final = 5
@@ -45,7 +45,7 @@ _CLOCK_SKEW_S: Final = 5
 # clock runs fast.
 _AHEAD_MAX_S: Final = 60
 # The age at which every process rejects a token, allowing for clock skew.
-TOKEN_GONE_AFTER_S: Final = TOKEN_TTL_S + 2 * _CLOCK_SKEW_S
+TOKEN_AGE_MAX_S: Final = TOKEN_TTL_S + 2 * _CLOCK_SKEW_S
 # Cache size, about 25 MiB. A cache miss costs about as much as a small request.
 VERIFIED_MAX: Final = 32_768
 _TOKEN_CHARS_MAX: Final = 4096  # ours are about 400
@@ -80,7 +80,7 @@ class Caller(NamedTuple):
     user_id: int
     role: Role
     session_id: str = ""  # empty for a service's own token
-    good_until_s: float = math.inf  # by the clock of the process that verified the token
+    valid_until_s: float = math.inf  # by the clock of the process that verified the token
     issued_s: float = math.inf
     mailbox: str = ""  # the `mailbox_hash` of the account's email
     is_email_verified: bool = False
@@ -128,17 +128,17 @@ class Tokens:
         self._keys = keys
         self._clock_s = clock_s
         service = Service.USERS if audience is Audience.USERS else Service.ORDERS
-        self.ended = EndedSessions(keys.store, service, TOKEN_GONE_AFTER_S)
+        self.ended = EndedSessions(keys.store, service, TOKEN_AGE_MAX_S)
         self._verified: dict[str, Caller] = {}
         self._generation = 0
 
-    def known(self, header: str | None) -> Caller | None:
+    def cached_caller(self, header: str | None) -> Caller | None:
         """Return the caller if cached data proves the token valid. If this returns None, call `verify`."""
         caller = self._verified.get(header or "")
         if caller is None or self._generation != self._keys.generation or self._keys.is_due:
             return None
-        is_valid = self._clock_s() < caller.good_until_s and caller.issued_s >= self.ended.issued_since_s
-        return caller if is_valid and self.ended.surely_lacks(caller.session_id) else None
+        is_valid = self._clock_s() < caller.valid_until_s and caller.issued_s >= self.ended.issued_since_s
+        return caller if is_valid and self.ended.is_known_active(caller.session_id) else None
 
     async def verify(self, header: str | None) -> Caller:
         """Verify an Authorization header and return the caller. Raises `Problem`: a 401, or `keys_unavailable`."""
@@ -157,16 +157,16 @@ class Tokens:
             if len(self._verified) >= VERIFIED_MAX:
                 self._verified.clear()  # simpler than LRU eviction, and rarely needed
             self._verified[header] = caller
-        elif self._clock_s() >= caller.good_until_s:
+        elif self._clock_s() >= caller.valid_until_s:
             del self._verified[header]
             raise token_problem("token_expired", "Refresh your session, or sign in again")
-        if await self._has_ended(caller):
+        if await self._is_revoked(caller):
             raise token_problem("invalid_token", "This token's session has ended; sign in again")
         return caller
 
-    async def is_still_good(self, caller: Caller) -> bool:
+    async def is_still_valid(self, caller: Caller) -> bool:
         """Return whether the caller's token is still valid. Streams check this periodically."""
-        return self._clock_s() < caller.good_until_s and not await self._has_ended(caller)
+        return self._clock_s() < caller.valid_until_s and not await self._is_revoked(caller)
 
     def check_recent_sign_in(self, caller: Caller) -> None:
         """Raise `Problem` `sign_in_too_old` if the caller signed in more than `RECENT_SIGN_IN_S` ago."""
@@ -175,13 +175,13 @@ class Tokens:
             challenge = f'Bearer error="insufficient_user_authentication", max_age="{RECENT_SIGN_IN_S}"'
             raise Problem("sign_in_too_old", detail, headers={"WWW-Authenticate": challenge})
 
-    async def _has_ended(self, caller: Caller) -> bool:
-        if caller.session_id and await self.ended.has(caller.session_id):
+    async def _is_revoked(self, caller: Caller) -> bool:
+        if caller.session_id and await self.ended.is_revoked(caller.session_id):
             return True
         return caller.issued_s < self.ended.issued_since_s
 
     async def _verify(self, token: str) -> Caller:
-        header = _header_of(token.partition(".")[0])
+        header = _unverified_header(token.partition(".")[0])
         kid = header.get("kid")
         if not isinstance(kid, str):
             raise token_problem("invalid_token", "This token was not issued by the user service. Sign in to get one")
@@ -209,20 +209,20 @@ class Tokens:
         now_s = self._clock_s()
         if not 0 < claims.exp - claims.iat <= TOKEN_TTL_S or claims.iat > now_s + _AHEAD_MAX_S:
             raise token_problem("invalid_token", "The token's lifetime is invalid, or its issue time is in the future")
-        good_until_s = claims.exp + _CLOCK_SKEW_S
-        if now_s >= good_until_s:
+        valid_until_s = claims.exp + _CLOCK_SKEW_S
+        if now_s >= valid_until_s:
             raise token_problem("token_expired", "Refresh your session, or sign in again")
         return Caller(
-            user_id, claims.role, claims.sid, good_until_s, claims.iat, claims.mailbox, claims.email_verified,
+            user_id, claims.role, claims.sid, valid_until_s, claims.iat, claims.mailbox, claims.email_verified,
             signed_in_s=claims.auth_time,
         )  # fmt: skip
 
 
 @lru_cache(maxsize=16)  # all tokens of one signing key have the same header
-def _header_of(first_part: str) -> dict[str, Any]:
+def _unverified_header(segment: str) -> dict[str, Any]:
     """Decode a token's header segment, or return an empty dict if it is malformed."""
     try:
-        return jwt.get_unverified_header(f"{first_part}..")
+        return jwt.get_unverified_header(f"{segment}..")
     except jwt.InvalidTokenError:
         return {}
 

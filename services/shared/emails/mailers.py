@@ -82,10 +82,10 @@ class FileMailer:
     def _write(self, message: EmailMessage) -> None:
         make_private_directory(self._directory)
         name = re.sub(r"[^A-Za-z0-9-]", "-", message.id)
-        written = self._directory / f".{name}.{os.getpid()}"
-        with new_file(written) as file:
+        temp_path = self._directory / f".{name}.{os.getpid()}"
+        with new_file(temp_path) as file:
             file.write(msgspec.json.format(msgspec.json.encode(message)))
-        written.rename(self._directory / f"{name}.json")
+        temp_path.rename(self._directory / f"{name}.json")
 
     def newest(self, count: int) -> list[EmailMessage]:
         """Return up to `count` emails, newest first. Raises OSError."""

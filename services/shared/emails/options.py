@@ -36,7 +36,9 @@ def email_options(directory: str) -> Callable[[F], F]:
     return decorate
 
 
-def open_email(options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]]) -> tuple[Mailer | None, Templates]:
+def configure_email(
+    options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]]
+) -> tuple[Mailer | None, Templates]:
     """Pop the `email_options` values from `options`, and return the mailer and templates. Raises `CannotServe`.
 
     The mailer is None if email is disabled. The templates are checked by rendering `examples`.
@@ -44,7 +46,7 @@ def open_email(options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]
     from services.shared.emails.writing import SHOP_NAME, SHOP_URL, Templates
     from services.shared.overlay import NO_OVERLAY, Overlay
 
-    shop_url, directory, own = (options.pop(name) for name in ("shop_url", "email_directory", "overlay"))
+    shop_url, directory, overlay_path = (options.pop(name) for name in ("shop_url", "email_directory", "overlay"))
     mailer: Mailer | None = FileMailer(directory) if directory else None
     name = SHOP_NAME
     if url := variable("MAIL_URL"):
@@ -63,7 +65,7 @@ def open_email(options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]
         raise CannotServe("startup_failed", f"SHOP_URL must look like https://shop.example, not {shop_url!r}")
     if variable("MAIL_TEMPLATES"):
         raise CannotServe("startup_failed", "SHOP_OVERLAY has replaced MAIL_TEMPLATES: see docs/shop/overlay.md")
-    overlay = Overlay(Path(own)) if own else NO_OVERLAY
+    overlay = Overlay(Path(overlay_path)) if overlay_path else NO_OVERLAY
     templates = Templates(name, shop_url or SHOP_URL, overlay)
     templates.check(examples)
     overlay.warn()

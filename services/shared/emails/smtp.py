@@ -29,7 +29,7 @@ from urllib.parse import quote, unquote, urlsplit
 import aiosmtplib
 import idna
 
-from services.shared.authorities import trusting_context
+from services.shared.authorities import client_tls_context
 from services.shared.emails.mailers import EMAIL_REFUSED, MAILER_FAILED, Attachment, EmailMessage, NotSent
 from services.shared.serving.serve import CannotServe, is_loopback
 
@@ -38,18 +38,18 @@ CONNECTIONS_MAX: Final = 16  # per process; mail servers accept only a few dozen
 _IDLE_S: Final = 2.0  # idle connections occupy server slots, so they are closed after one or two intervals
 _PORTS: Final = {"smtp": 587, "smtps": 465}
 # A single mailbox, with nothing that could inject another recipient or header. Email libraries would decode `=?…?=`.
-_BARE: Final = re.compile(r'(?!.*=\?)([^\s@<>(),;:"\\\[\]]+)@([^\s@<>(),;:"\\\[\]]+)')
+_BARE_ADDRESS: Final = re.compile(r'(?!.*=\?)([^\s@<>(),;:"\\\[\]]+)@([^\s@<>(),;:"\\\[\]]+)')
 # RFC 3463 codes that concern the sender rather than one message, such as relaying denied or quota exceeded.
-_OF_THE_SENDER: Final = re.compile(r"5\.7\.[0-9]{1,3}\b|5\.4\.5\b")
+_SENDER_ERROR: Final = re.compile(r"5\.7\.[0-9]{1,3}\b|5\.4\.5\b")
 _LINE_CHARS: Final = 78
 # MIME is assembled by hand, because the `email` package takes 2 ms per message, more than the rest of a sale.
 # Quoted-printable is 7-bit safe and never contains the `=_` used in the boundaries.
 _PART: Final = b"Content-Type: text/%b; charset=utf-8\r\nContent-Transfer-Encoding: quoted-printable\r\n\r\n%b"
-_BOTH: Final = (
+_ALTERNATIVE: Final = (
     b'Content-Type: multipart/alternative; boundary="=_part"\r\n\r\n--=_part\r\n%b\r\n--=_part\r\n%b\r\n--=_part--\r\n'
 )
 _MIXED: Final = b'Content-Type: multipart/mixed; boundary="=_file"\r\n\r\n--=_file\r\n%b\r\n%b--=_file--\r\n'
-_FILE: Final = b"--=_file\r\nContent-Disposition: attachment; filename*=utf-8''%b\r\n%b\r\n"  # RFC 2231
+_ATTACHMENT: Final = b"--=_file\r\nContent-Disposition: attachment; filename*=utf-8''%b\r\n%b\r\n"  # RFC 2231
 
 
 class SmtpMailer:
@@ -65,46 +65,46 @@ class SmtpMailer:
         except (ValueError, KeyError):
             raise _bad_url("the scheme must be smtp:// or smtps://, and the port must be a number") from None
         # `parse_qsl` would turn the + of an address into a space, and would split a name such as "Tea & Linen".
-        pairs = (one.partition("=") for one in re.split(r"&(?=\w+=)", parts.query))
+        pairs = (pair.partition("=") for pair in re.split(r"&(?=\w+=)", parts.query))
         options = {name: unquote(value) for name, _, value in pairs}
         self.name, address = parseaddr(options.pop("from", ""))
-        sender, is_tls_off = _ascii_domain(address), options.pop("tls", None)
+        sender, tls_option = _encode_address(address), options.pop("tls", None)
         if sender is None or not self.name or not self.name.isprintable():
             raise _bad_url("`from` must contain the shop's name and address. Encode # in the name as %23")
         if parts.scheme not in _PORTS or not parts.hostname or parts.path.strip("/") or parts.fragment:
             raise _bad_url("expected smtp:// or smtps:// and a host. Encode / ? # in a password as %2F %3F %23")
-        if options or is_tls_off not in (None, "off") or (is_tls_off and parts.scheme == "smtps"):
+        if options or tls_option not in (None, "off") or (tls_option and parts.scheme == "smtps"):
             raise _bad_url("the only options are `from` and, for smtp://, `tls=off`")
-        if is_tls_off and parts.username:
+        if tls_option and parts.username:
             raise _bad_url("with `tls=off`, the password would be sent in plaintext")
         self._sender, self._host = sender, parts.hostname
         self.route = f"{sender} through {parts.scheme}://{self._host}:{self._port}"
         self._user = unquote(parts.username) if parts.username else None
         self._password = unquote(parts.password or "") if parts.username else None
-        self._begins_with_tls = parts.scheme == "smtps"
-        is_plain = bool(is_tls_off) or (is_loopback(self._host) and not self._user)
-        self._starts_tls = not (self._begins_with_tls or is_plain)
-        self._tls = trusting_context() if self._begins_with_tls or self._starts_tls else None
+        self._implicit_tls = parts.scheme == "smtps"
+        is_plain = bool(tls_option) or (is_loopback(self._host) and not self._user)
+        self._use_starttls = not (self._implicit_tls or is_plain)
+        self._tls = client_tls_context() if self._implicit_tls or self._use_starttls else None
         local, _, self._domain = sender.rpartition("@")
         policy = email.policy.SMTP.clone(utf8=not sender.isascii())
         self._from = policy.header_factory("From", Address(self.name, local, self._domain)).fold(policy=policy)
-        self._places = asyncio.Semaphore(CONNECTIONS_MAX)
+        self._slots = asyncio.Semaphore(CONNECTIONS_MAX)
         self._idle: deque[tuple[float, aiosmtplib.SMTP]] = deque()  # (time of last use, connection)
-        self._closing: asyncio.Task[None] | None = None
+        self._cleanup_task: asyncio.Task[None] | None = None
 
     async def send(self, message: EmailMessage) -> None:
         """Send an email. Raises `NotSent`: `mail_refused` for a permanent rejection, otherwise `mailer_failed`."""
-        to = _ascii_domain(message.to)
+        to = _encode_address(message.to)
         if to is None:
             raise NotSent(EMAIL_REFUSED, "the recipient is not a single bare address")
         try:
-            async with self._places, asyncio.timeout(_SEND_TIMEOUT_S):
-                await self._deliver(to, self._message(message, to))
+            async with self._slots, asyncio.timeout(_SEND_TIMEOUT_S):
+                await self._deliver(to, self._encode_message(message, to))
         # Report only status codes, because the server's message may contain the recipient's address.
-        except aiosmtplib.SMTPRecipientRefused as refused:
-            raise _refusal("the recipient", refused) from None
-        except aiosmtplib.SMTPDataError as refused:
-            raise _refusal("the email", refused) from None
+        except aiosmtplib.SMTPRecipientRefused as rejection:
+            raise _rejection_error("the recipient", rejection) from None
+        except aiosmtplib.SMTPDataError as rejection:
+            raise _rejection_error("the email", rejection) from None
         except aiosmtplib.SMTPNotSupported as error:
             raise NotSent(MAILER_FAILED if to.isascii() else EMAIL_REFUSED, str(error)) from None
         except (aiosmtplib.SMTPException, OSError) as error:
@@ -117,22 +117,22 @@ class SmtpMailer:
         try:
             if connection.is_connected:
                 try:
-                    await self._begin(connection, encoding)
+                    await self._start_transaction(connection, encoding)
                 # Closed by the server, or its per-connection message limit was reached.
                 except aiosmtplib.SMTPException:
                     connection.close()
             if not connection.is_connected:
                 connection = self._new_connection()
                 await connection.connect()
-                await self._begin(connection, encoding)
+                await self._start_transaction(connection, encoding)
             await connection.rcpt(to, encoding=encoding)
             await connection.data(message)
         except BaseException:
             connection.close()
             raise
         self._idle.append((time.monotonic(), connection))
-        if self._closing is None or self._closing.done():
-            self._closing = asyncio.create_task(self._close_idle())
+        if self._cleanup_task is None or self._cleanup_task.done():
+            self._cleanup_task = asyncio.create_task(self._close_idle())
 
     def _new_connection(self) -> aiosmtplib.SMTP:
         return aiosmtplib.SMTP(
@@ -141,13 +141,13 @@ class SmtpMailer:
             local_hostname=self._domain,
             username=self._user,
             password=self._password,
-            use_tls=self._begins_with_tls,
-            start_tls=self._starts_tls,
+            use_tls=self._implicit_tls,
+            start_tls=self._use_starttls,
             tls_context=self._tls,
             timeout=None,  # `send` applies an overall timeout
         )
 
-    async def _begin(self, connection: aiosmtplib.SMTP, encoding: str) -> None:
+    async def _start_transaction(self, connection: aiosmtplib.SMTP, encoding: str) -> None:
         if encoding != "ascii":
             if connection.is_ehlo_or_helo_needed:
                 await connection.ehlo()
@@ -162,59 +162,64 @@ class SmtpMailer:
                 await asyncio.sleep(_IDLE_S)
                 while self._idle and self._idle[0][0] < time.monotonic() - _IDLE_S:
                     # Its messages have been accepted, so errors are harmless.
-                    with closing(self._idle.popleft()[1]) as one, suppress(aiosmtplib.SMTPException):
-                        await one.quit(timeout=_IDLE_S)
+                    with closing(self._idle.popleft()[1]) as connection, suppress(aiosmtplib.SMTPException):
+                        await connection.quit(timeout=_IDLE_S)
         finally:
             while self._idle:
                 self._idle.pop()[1].close()
 
-    def _message(self, message: EmailMessage, to: str) -> bytes:
+    def _encode_message(self, message: EmailMessage, to: str) -> bytes:
         # Prevent header injection through literal or encoded line breaks.
         subject = " ".join(message.subject.replace("=?", "= ?").split())
         if not (subject.isascii() and subject.isprintable() and len(f"Subject: {subject}") <= _LINE_CHARS):
             subject = Header(subject, "utf-8", header_name="Subject").encode(linesep="\r\n")
-        head = (
+        headers = (
             f"{self._from}To: {to}\r\nSubject: {subject}\r\nDate: {formatdate(usegmt=True)}\r\n"
             f"Message-ID: <{hashlib.sha256(message.id.encode()).hexdigest()[:32]}@{self._domain}>\r\n"
             "Auto-Submitted: auto-generated\r\n"  # suppresses out-of-office replies
             "MIME-Version: 1.0\r\n"
         )
-        text = _part(b"plain", message.text)
-        body = _BOTH % (text, _part(b"html", message.html)) if message.html else text
-        return head.encode() + (_MIXED % (body, _files(message.attachments)) if message.attachments else body)
+        text = _encode_part(b"plain", message.text)
+        body = _ALTERNATIVE % (text, _encode_part(b"html", message.html)) if message.html else text
+        return headers.encode() + (
+            _MIXED % (body, _encode_attachments(message.attachments)) if message.attachments else body
+        )
 
 
 @lru_cache(8)  # all confirmations in a language have the same attachments
-def _files(attachments: tuple[Attachment, ...]) -> bytes:
-    parts = ((one.name, _part(b"html" if one.name.endswith(".html") else b"plain", one.text)) for one in attachments)
-    return b"".join(_FILE % (quote(name, safe="").encode(), part) for name, part in parts)
+def _encode_attachments(attachments: tuple[Attachment, ...]) -> bytes:
+    parts = (
+        (file.name, _encode_part(b"html" if file.name.endswith(".html") else b"plain", file.text))
+        for file in attachments
+    )
+    return b"".join(_ATTACHMENT % (quote(name, safe="").encode(), part) for name, part in parts)
 
 
-def _part(subtype: bytes, content: str) -> bytes:
+def _encode_part(subtype: bytes, content: str) -> bytes:
     return _PART % (subtype, binascii.b2a_qp(b"\r\n".join([*content.encode().splitlines(), b""])))
 
 
-def _ascii_domain(address: str) -> str | None:
+def _encode_address(address: str) -> str | None:
     """Return the address with an IDNA-encoded domain, or None if it is not a single bare address."""
-    found = _BARE.fullmatch(address) if address.isprintable() else None
+    match = _BARE_ADDRESS.fullmatch(address) if address.isprintable() else None
     try:
-        return f"{found[1]}@{_encoded(found[2])}" if found else None
+        return f"{match[1]}@{_encode_domain(match[2])}" if match else None
     except idna.IDNAError:
         return None
 
 
 @lru_cache(1024)  # a few providers cover most customers
-def _encoded(domain: str) -> str:
+def _encode_domain(domain: str) -> str:
     return idna.encode(domain, uts46=True).decode()
 
 
-def _refusal(what: str, response: aiosmtplib.SMTPResponseException) -> NotSent:
-    found = _OF_THE_SENDER.match(response.message)
-    is_final = response.code >= 500 and response.code != aiosmtplib.SMTPStatus.access_denied and not found
-    why = f"the server rejected {what} with {response.code} {found[0] if found else ''}".strip()
-    return NotSent(EMAIL_REFUSED if is_final else MAILER_FAILED, why)
+def _rejection_error(rejected_part: str, response: aiosmtplib.SMTPResponseException) -> NotSent:
+    match = _SENDER_ERROR.match(response.message)
+    is_permanent = response.code >= 500 and response.code != aiosmtplib.SMTPStatus.access_denied and not match
+    reason = f"the server rejected {rejected_part} with {response.code} {match[0] if match else ''}".strip()
+    return NotSent(EMAIL_REFUSED if is_permanent else MAILER_FAILED, reason)
 
 
-def _bad_url(why: str) -> CannotServe:
+def _bad_url(reason: str) -> CannotServe:
     example = "smtp://USER:PASSWORD@mail.example?from=Lamps <shop@lamps.example>"
-    return CannotServe("bad_mail_url", f"invalid MAIL_URL: {why}. Example: {example}")
+    return CannotServe("bad_mail_url", f"invalid MAIL_URL: {reason}. Example: {example}")

@@ -23,7 +23,7 @@ SHOP_NAME: Final = "kvstore shop"
 SHOP_COLOUR: Final = "#0b6654"  # matches `--accent` in the storefront's stylesheet
 SHOP_URL: Final = "http://127.0.0.1:8000"
 
-_OURS: Final = Path(__file__).parent / "templates"
+_TEMPLATE_DIRECTORY: Final = Path(__file__).parent / "templates"
 _STAFF_KINDS: Final = ("owner-summary", "test", "second-factor-changed", "wrong-codes")  # use the staff catalogue
 _LINK: Final = re.compile(r"(.+?)[:：]?\n(https?://\S+)")
 
@@ -40,7 +40,7 @@ class Paragraph(NamedTuple):
         return escape("\n".join(self.lines)).replace("\n", Markup("<br>"))
 
 
-def paragraphs_of(text: str) -> list[Paragraph]:
+def split_paragraphs(text: str) -> list[Paragraph]:
     """Split an email body at blank lines."""
     return [
         Paragraph([link[1]], link[2]) if (link := _LINK.fullmatch(part)) else Paragraph(part.splitlines())
@@ -54,30 +54,32 @@ class Templates:
     def __init__(self, shop_name: str = SHOP_NAME, shop_url: str = SHOP_URL, overlay: Overlay = NO_OVERLAY) -> None:
         self.shop_url = shop_url.rstrip("/")
         self.overlay = overlay
-        look = {"shop_logo": "", "shop_shows_name": "", "shop_colour": SHOP_COLOUR, "shop_on_colour": WHITE}
+        branding = {"shop_logo": "", "shop_shows_name": "", "shop_colour": SHOP_COLOUR, "shop_on_colour": WHITE}
         self._templates = OverlaidTemplates(
-            overlay, "emails", _OURS, shop_name=shop_name, shop_url=self.shop_url, **look
+            overlay, "emails", _TEMPLATE_DIRECTORY, shop_name=shop_name, shop_url=self.shop_url, **branding
         )
 
     def check(self, examples: Mapping[str, Mapping[str, Any]]) -> None:
         """Record template errors on the overlay. `examples` maps email kinds to sample contexts."""
         if not self._templates.sources:  # the built-in templates are covered by tests
             return
-        ours = self._templates.ours.list_templates()
-        self._templates.check(lambda name: ours if name in ours else [*ours, name.replace(".html", ".txt")])
+        builtin = self._templates.ours.list_templates()
+        self._templates.check(lambda name: builtin if name in builtin else [*builtin, name.replace(".html", ".txt")])
         kinds = {}  # keyed by error, so that an error in the layout is reported once
         for kind, values in examples.items():
             try:
                 self._render(self._templates.overlaid, kind, "en", values)
             except Exception as error:  # an expression in a template may raise anything
                 kinds[str(error)] = kind
-        self.overlay.mistakes += [f"emails/{kind}.txt, or a file that it uses: {why}" for why, kind in kinds.items()]
+        self.overlay.mistakes += [
+            f"emails/{kind}.txt, or a file that it uses: {reason}" for reason, kind in kinds.items()
+        ]
 
-    def language_of(self, wanted: str, kind: str = "") -> str:
+    def language_of(self, preferred: str, kind: str = "") -> str:
         """Return the language to use for a recipient's preference, such as `zh` or `zh-CN`."""
-        language = wanted.partition("-")[0]
-        offered = self.overlay.staff_languages if kind in _STAFF_KINDS else self.overlay.languages
-        return language if language in offered else shop_language(offered)
+        language = preferred.partition("-")[0]
+        available = self.overlay.staff_languages if kind in _STAFF_KINDS else self.overlay.languages
+        return language if language in available else shop_language(available)
 
     def write(
         self, id_: str, kind: str, to: str, language: str, values: Mapping[str, Any], token: str = ""
@@ -95,8 +97,8 @@ class Templates:
     ) -> tuple[str, str, str]:
         """Return the subject, the text and the HTML."""
 
-        def translate(message: str, /, **named: object) -> str:
-            return self.overlay.translated(language, message) % named
+        def translate(message: str, /, **params: object) -> str:
+            return self.overlay.translated(language, message) % params
 
         values = {**values, "language": language, "_": translate}
         subject, _, text = jinja.get_template(f"{kind}.txt").render(values).strip().partition("\n\n")
@@ -104,5 +106,5 @@ class Templates:
             raise ValueError("an email needs a subject line, a blank line and a body")
         has_html = jinja is self._templates.overlaid and f"{kind}.html" in self._templates.sources
         layout = jinja.get_template(f"{kind}.html" if has_html else "layout.html")
-        html = layout.render(values, subject=subject, paragraphs=paragraphs_of(text)).strip()
+        html = layout.render(values, subject=subject, paragraphs=split_paragraphs(text)).strip()
         return subject, re.sub(r"\n{3,}", "\n\n", text) + "\n", html

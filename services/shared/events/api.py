@@ -38,16 +38,16 @@ from services.shared.store.idempotency import Response
 from services.shared.store.ids import Id
 from services.shared.store.records import encode
 
-_PAGE: Final = 100
-_GATHER_S: Final = 0.02  # between stream reads, so that events are batched under load
+_PAGE_SIZE: Final = 100
+_BATCH_DELAY_S: Final = 0.02  # between stream reads, so that events are batched under load
 _CHECK_EVERY_S: Final = 5.0  # how long a stream may outlive a change to its subscription
 
-_READING: Final = (
+_READ_PROBLEMS: Final = (
     "authentication_required", "invalid_token", "token_expired", "forbidden", "cursor_expired", "cursor_unknown",
 )  # fmt: skip
 _reader_get: Final = partial(get, reads_token=False, checks_token=True, scope=Scope.READ_EVENTS)
-_COMMAND: Final = {"access": Access.ADMIN, "idempotent": True}
-_GRANT: Final = {**_COMMAND, "grants_access": True}
+_ADMIN_COMMAND: Final = {"access": Access.ADMIN, "idempotent": True}
+_GRANTING_COMMAND: Final = {**_ADMIN_COMMAND, "grants_access": True}
 
 
 def add_event_endpoints(
@@ -69,7 +69,7 @@ class StreamQuery(Query, frozen=True):
 
 
 class EventsQuery(StreamQuery, frozen=True):
-    limit: Limit = _PAGE
+    limit: Limit = _PAGE_SIZE
 
 
 class EventPage(Struct, frozen=True):
@@ -86,7 +86,7 @@ class _Reader(NamedTuple):
 
     name: str
     types: tuple[str, ...]
-    may_go_on: Callable[[], Awaitable[bool]]
+    may_continue: Callable[[], Awaitable[bool]]
 
 
 class EventEndpoints:
@@ -95,82 +95,84 @@ class EventEndpoints:
     ) -> None:
         self._store = store
         self._log = delivery.events
-        self._open_texts = delivery.open_texts
+        self._decrypt_strings = delivery.decrypt_strings
         self._subscriptions = subscriptions
         self._tokens = tokens
         self._streams = streams
 
-    @_reader_get("/v1/events", {200: EventPage}, problems=_READING)
+    @_reader_get("/v1/events", {200: EventPage}, problems=_READ_PROBLEMS)
     async def list_all_events(self, call: Call, query: EventsQuery) -> web.Response:
         """List this service's events
 
         Requires a subscription token or an admin's token. Events are listed oldest first. A filtered page may be short
         or even empty, so check `has_more`.
         """
-        reader, after = await self._reader(call), query.starting_after or ""
-        batch = await self._log.resume(self._store, after, query.limit, self._wanted(query))
-        events = [event for event in batch.events if event.is_one_of(reader.types)]
+        reader, after = await self._authenticate(call), query.starting_after or ""
+        batch = await self._log.resume(self._store, after, query.limit, self._requested_types(query))
+        events = [event for event in batch.events if event.matches_types(reader.types)]
         return json_response(encode(EventPage(events, batch.has_more, batch.last.id if batch.last else after or None)))
 
-    @_reader_get("/v1/events/stream", {200: EventStream}, problems=(*_READING, "too_many_streams"))
+    @_reader_get("/v1/events/stream", {200: EventStream}, problems=(*_READ_PROBLEMS, "too_many_streams"))
     async def stream_all_events(self, call: Call, query: StreamQuery) -> web.StreamResponse:
         """Stream this service's events
 
         Requires a subscription token or an admin's token. The response is a stream of server-sent events, each with an
         `Event` as its data. To resume a stream, send its last id as `Last-Event-ID`.
         """
-        reader, wanted = await self._reader(call), self._wanted(query)
+        reader, types = await self._authenticate(call), self._requested_types(query)
         after = call.request.headers.get("Last-Event-ID", "").strip() or query.starting_after or ""
         try:
             if after:
                 msgspec.convert(after, EventId)
         except ValueError:
             raise Problem("malformed_request", "Last-Event-ID must be an event id from this service") from None
-        frames = self._frames(after, wanted, reader.types)
-        return await self._streams.serve(call.request, reader.name, frames, reader.may_go_on)
+        frames = self._frames(after, types, reader.types)
+        return await self._streams.serve(call.request, reader.name, frames, reader.may_continue)
 
-    async def _frames(self, after: str, wanted: list[str], allowed: tuple[str, ...]) -> Frames:
+    async def _frames(self, after: str, types: list[str], allowed: tuple[str, ...]) -> Frames:
         while True:
-            batch = await self._log.resume(self._store, after, _PAGE, wanted)
+            batch = await self._log.resume(self._store, after, _PAGE_SIZE, types)
             after = batch.last.id if batch.last else after
-            yield await self._open_texts(_frames_of(batch, allowed))
+            yield await self._decrypt_strings(_encode_frames(batch, allowed))
             if not batch.has_more:
-                await asyncio.sleep(_GATHER_S)
-                following = batch.revision + 1
-                async with self._store.watch(prefix=self._log.prefix, from_revision=following, deletes=False) as new:
-                    await anext(new)
+                await asyncio.sleep(_BATCH_DELAY_S)
+                next_revision = batch.revision + 1
+                async with self._store.watch(
+                    prefix=self._log.prefix, from_revision=next_revision, deletes=False
+                ) as watch:
+                    await anext(watch)
 
-    def _wanted(self, query: StreamQuery) -> list[str]:
+    def _requested_types(self, query: StreamQuery) -> list[str]:
         types = query.type.split(",") if query.type else []
-        if why := self._subscriptions.why_unknown(types):
-            raise parameter_problem("type", "unknown_type", why)
+        if error := self._subscriptions.filter_error(types):
+            raise parameter_problem("type", "unknown_type", error)
         return types
 
-    async def _reader(self, call: Call) -> _Reader:
+    async def _authenticate(self, call: Call) -> _Reader:
         token = bearer_token(call.request)
         if not token.startswith(TOKEN_PREFIX):
             caller = call.caller_if_any or await self._tokens.verify(call.request.headers.get(AUTHORIZATION))
             if caller.role is not Role.ADMIN and Scope.READ_EVENTS not in caller.scopes:
                 raise Problem("forbidden", "This endpoint requires a subscription token or the admin role")
-            return _Reader(f"users/{caller.user_id}", (), partial(self._tokens.is_still_good, caller))
-        found = await self._subscriptions.of_token(token)
-        if found is None:
+            return _Reader(f"users/{caller.user_id}", (), partial(self._tokens.is_still_valid, caller))
+        subscription = await self._subscriptions.find_by_token(token)
+        if subscription is None:
             detail = "The token is unknown or its subscription is suspended. Ask an admin for a new one"
             raise Problem("invalid_token", detail, headers={"WWW-Authenticate": 'Bearer error="invalid_token"'})
         checked_s = time.monotonic()
 
-        async def may_go_on() -> bool:
+        async def may_continue() -> bool:
             nonlocal checked_s
             if time.monotonic() < checked_s + _CHECK_EVERY_S:
                 return True
             checked_s = time.monotonic()
-            return await self._subscriptions.of_token(token) == found
+            return await self._subscriptions.find_by_token(token) == subscription
 
-        return _Reader(f"subscriptions/{found.id}", found.types, may_go_on)
+        return _Reader(f"subscriptions/{subscription.id}", subscription.types, may_continue)
 
 
-def _frames_of(batch: Batch, allowed: tuple[str, ...]) -> bytes:
-    events = [event for event in batch.events if event.is_one_of(allowed)]
+def _encode_frames(batch: Batch, allowed: tuple[str, ...]) -> bytes:
+    events = [event for event in batch.events if event.matches_types(allowed)]
     frames = [event_frame(event.id, event.type, encode(event)) for event in events]
     if batch.last is not None and events[-1:] != [batch.last]:
         # An id-only frame advances the client past filtered events, so that its cursor does not expire.
@@ -182,7 +184,9 @@ class SubscriptionEndpoints:
     def __init__(self, subscriptions: Subscriptions) -> None:
         self._subscriptions = subscriptions
 
-    @post("/v1/subscriptions", {201: SubscriptionSecretsBody}, problems=("too_many_subscriptions",), **_GRANT)
+    @post(
+        "/v1/subscriptions", {201: SubscriptionSecretsBody}, problems=("too_many_subscriptions",), **_GRANTING_COMMAND
+    )
     async def create_subscription(self, call: Call, body: SubscriptionInput) -> Response:
         """Subscribe a third-party service to events
 
@@ -200,7 +204,7 @@ class SubscriptionEndpoints:
         """Read a subscription"""
         return json_response(encode(await self._subscriptions.read(id)))
 
-    @patch("/v1/subscriptions/{id}", {200: SubscriptionBody}, **_GRANT)
+    @patch("/v1/subscriptions/{id}", {200: SubscriptionBody}, **_GRANTING_COMMAND)
     async def change_subscription(self, call: Call, id: Id, body: SubscriptionChange) -> Response:
         """Update a subscription
 
@@ -208,7 +212,7 @@ class SubscriptionEndpoints:
         """
         return await self._subscriptions.change(call.command, id, body)
 
-    @delete("/v1/subscriptions/{id}", {200: SubscriptionBody}, **_COMMAND)
+    @delete("/v1/subscriptions/{id}", {200: SubscriptionBody}, **_ADMIN_COMMAND)
     async def delete_subscription(self, call: Call, id: Id) -> Response:
         """Delete a subscription
 
@@ -216,7 +220,7 @@ class SubscriptionEndpoints:
         """
         return await self._subscriptions.delete(call.command, id)
 
-    @post("/v1/subscriptions/{id}/rotate", {200: SubscriptionSecretsBody}, **_GRANT)
+    @post("/v1/subscriptions/{id}/rotate", {200: SubscriptionSecretsBody}, **_GRANTING_COMMAND)
     async def rotate_subscription(self, call: Call, id: Id, body: RotationInput) -> Response:
         """Rotate a subscription's token and secret"""
         return await self._subscriptions.rotate(call.command, id, body.overlap_s)
@@ -225,7 +229,7 @@ class SubscriptionEndpoints:
         "/v1/subscriptions/{id}/replay",
         {202: SubscriptionBody},
         problems=("no_webhooks", "cursor_expired", "cursor_unknown"),
-        **_COMMAND,
+        **_ADMIN_COMMAND,
     )
     async def replay_events(self, call: Call, id: Id, body: ReplayInput) -> Response:
         """Replay events
@@ -242,7 +246,7 @@ class SubscriptionEndpoints:
         """
         return json_response(encode(await self._subscriptions.given_up(id, query)))
 
-    @post("/v1/subscriptions/{id}/given-up/{event}/replay", {202: SubscriptionBody}, **_COMMAND)
+    @post("/v1/subscriptions/{id}/given-up/{event}/replay", {202: SubscriptionBody}, **_ADMIN_COMMAND)
     async def replay_given_up_event(self, call: Call, id: Id, event: EventId) -> Response:
         """Replay a dead-lettered event
 

@@ -22,19 +22,26 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 
 import kvstore
 from kvstore.unstable import JobRun
-from services.shared.events.log import EventLog, moment_ms
+from services.shared.events.log import EventLog, event_time_ms
 from services.shared.events.records import (
     Progress,
     SubscriberKeys,
     Subscription,
-    below,
     decode_progress,
-    progresses_of,
-    subscriptions_in,
-    subscriptions_of,
+    decode_subscriptions,
+    prefix_range,
+    progress_prefix,
+    subscriptions_prefix,
 )
-from services.shared.events.rounds import OpenTexts, Outcome, Subscriber, SubscriptionRound, ping, round_in_order
-from services.shared.events.sending import EVERYWHERE, Networks, send, webhook_session
+from services.shared.events.rounds import (
+    DecryptStrings,
+    Outcome,
+    Subscriber,
+    SubscriptionRound,
+    ping,
+    run_ordered_round,
+)
+from services.shared.events.sending import ALL_NETWORKS, Networks, send, webhook_session
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import from_reserve
 from services.shared.store.personal_data import personal_data
@@ -44,7 +51,7 @@ from services.shared.work.jobs import DELIVER_JOB, FORGET_SUBSCRIBER_JOB
 from services.shared.work.worker import PAUSE_S, Handler, Worker
 
 POLL_EVERY_S: Final = 2.0  # maximum poll interval; polling recovers from dropped jobs
-_GATHER_S: Final = 0.02  # between polls, so that events are batched under load
+_BATCH_DELAY_S: Final = 0.02  # between polls, so that events are batched under load
 MEASURE_EVERY_S: Final = 15.0  # matches the Prometheus scrape interval
 PING_EVERY_S: Final = 5.0  # how long a restored subscriber may go unnoticed
 _SWEEP_EVERY_S: Final = 3600.0
@@ -57,7 +64,7 @@ log = structlog.get_logger("services.events")
 
 def delivery_metrics(registry: CollectorRegistry) -> tuple[Counter, Gauge]:
     """Register and return the attempt counter and the lag gauge."""
-    sent = Counter(
+    attempts = Counter(
         "webhooks",
         "Delivery attempts by outcome: delivered, failed, or rewound if the receiver requests earlier events. A "
         "final failure also counts as given_up. missed counts how often events expired before they were sent.",
@@ -71,10 +78,10 @@ def delivery_metrics(registry: CollectorRegistry) -> tuple[Counter, Gauge]:
         registry=registry,
         multiprocess_mode="livemax",
     )
-    return sent, lag
+    return attempts, lag
 
 
-async def _unchanged(body: bytes) -> bytes:
+async def _identity(body: bytes) -> bytes:
     return body
 
 
@@ -93,17 +100,17 @@ class Delivery:
         allowed: Networks = (),
         clock_ms: Callable[[], int] = now_ms,
         before_sweep: Callable[[], Awaitable[None]] | None = None,
-        open_texts: OpenTexts = _unchanged,
+        decrypt_strings: DecryptStrings = _identity,
     ) -> None:
         self.events = events
-        self.open_texts = open_texts
+        self.decrypt_strings = decrypt_strings
         self.allowed = allowed
         self.clock_ms = clock_ms
         self._store = store
         self._before_sweep = before_sweep
         self._service = events.service
         self._queue = jobs.queue_of(events.service, DELIVER_JOB)
-        self._configured = {one.name: one for one in subscribers}
+        self._configured = {subscriber.name: subscriber for subscriber in subscribers}
         self._names: list[str] = []  # webhook subscribers, as of the last poll
         self._is_needed = asyncio.Event()
 
@@ -119,7 +126,7 @@ class Delivery:
     async def acknowledged(self, name: str) -> int:
         """Return a revision up to which a configured subscriber has acknowledged all of its events."""
         types = self._configured[name].types
-        batch = await self.events.read_lasting_too(self._store, await self.cursor(name), 1, types)
+        batch = await self.events.read_with_archive(self._store, await self.cursor(name), 1, types)
         if batch.events:
             return batch.events[0].revision - 1
         return batch.last.revision - 1 if batch.has_more and batch.last else batch.revision
@@ -132,9 +139,9 @@ class Delivery:
         key = SubscriberKeys(self._service, name).progress
         with contextlib.suppress(TimeoutError, kvstore.KvError):
             async with asyncio.timeout(timeout_s):
-                now = (await self._store.range(key, keys_only=True)).revision
-                async with self._store.watch(key, from_revision=now + 1) as changes:
-                    while await self.acknowledged(name) < (now if revision is None else revision):
+                current = (await self._store.range(key, keys_only=True)).revision
+                async with self._store.watch(key, from_revision=current + 1) as changes:
+                    while await self.acknowledged(name) < (current if revision is None else revision):
                         await anext(changes)
                 return True
         return False
@@ -144,126 +151,134 @@ class Delivery:
         progress, _ = await self._progress(name)
         held = await self._store.range(prefix=SubscriberKeys(self._service, name).held_since, limit=1)
         new = await self.events.read(self._store, progress.cursor, 1)
-        times = [*(int(record.value) for record in held.records), *map(moment_ms, new.events)]
+        times = [*(int(record.value) for record in held.records), *map(event_time_ms, new.events)]
         oldest_ms = min(filter(None, times), default=0)  # unreadable events have no timestamp
         return max(0.0, (self.clock_ms() - oldest_ms) / 1000) if oldest_ms else 0.0
 
     async def _progress(self, name: str) -> tuple[Progress, int]:
         record = await self._store.get(SubscriberKeys(self._service, name).progress)
-        return _progress_in(record), revision_of(record)
+        return _parse_progress(record), revision_of(record)
 
     # --- running ------------------------------------------------------------------------------------------------------
 
     async def run(self, registry: CollectorRegistry) -> None:
         """Deliver and sweep until cancelled, retrying while the store is unavailable."""
-        sent, lag = delivery_metrics(registry)
+        attempts, lag = delivery_metrics(registry)
         async with asyncio.TaskGroup() as group:
-            group.create_task(_repeat(self._start_rounds, _GATHER_S))
+            group.create_task(_repeat(self._start_rounds, _BATCH_DELAY_S))
             group.create_task(_repeat(self.sweep, _SWEEP_EVERY_S, _FIRST_SWEEP_S))
             await self._is_needed.wait()
-            group.create_task(_repeat(partial(self._measure, lag, sent, set()), MEASURE_EVERY_S))
-            async with webhook_session(self.allowed) as guarded, webhook_session(EVERYWHERE) as trusting:
-                deliver = partial(self._deliver, guarded, trusting, sent)
-                handlers: dict[str, Handler] = {DELIVER_JOB: deliver, FORGET_SUBSCRIBER_JOB: self._forget}
-                async with asyncio.TaskGroup() as sending:
-                    sending.create_task(_repeat(Worker(self._store, self._queue, handlers).run, PAUSE_S))
-                    for one in self._configured.values():
-                        sending.create_task(_repeat(partial(self._ping, trusting, sent, one), PING_EVERY_S))
+            group.create_task(_repeat(partial(self._update_metrics, lag, attempts, set()), MEASURE_EVERY_S))
+            async with webhook_session(self.allowed) as restricted, webhook_session(ALL_NETWORKS) as unrestricted:
+                deliver = partial(self._deliver, restricted, unrestricted, attempts)
+                handlers: dict[str, Handler] = {DELIVER_JOB: deliver, FORGET_SUBSCRIBER_JOB: self._purge_subscriber}
+                async with asyncio.TaskGroup() as senders:
+                    senders.create_task(_repeat(Worker(self._store, self._queue, handlers).run, PAUSE_S))
+                    for subscriber in self._configured.values():
+                        senders.create_task(
+                            _repeat(partial(self._ping, unrestricted, attempts, subscriber), PING_EVERY_S)
+                        )
 
     async def _start_rounds(self) -> None:
         """Enqueue a job for each subscriber with undelivered events, then wait for a change."""
-        subscriptions, progresses = subscriptions_of(self._service), progresses_of(self._service)
+        subscriptions, progresses = subscriptions_prefix(self._service), progress_prefix(self._service)
         queue = self._queue.jobs_prefix
-        found = await self._store.txn(success=[*map(below, (subscriptions, progresses, queue)), self.events.newest])
-        if await self.events.move_stray(self._store, found.ranges[3].records):  # a stray record hides the newest event
+        result = await self._store.txn(
+            success=[*map(prefix_range, (subscriptions, progresses, queue)), self.events.newest]
+        )
+        if await self.events.quarantine_stray(
+            self._store, result.ranges[3].records
+        ):  # a stray record hides the newest event
             return
-        subscribed = subscriptions_in(found.ranges[0])
+        subscribed = decode_subscriptions(result.ranges[0])
         # Still measured, so that the lag alert fires.
-        suspended = {str(one.id) for one in subscribed if one.is_suspended}
-        self._names = [*self._configured, *(str(one.id) for one in subscribed if one.url)]
-        known = {record.key: record for one in found.ranges[1:3] for record in one.records}
-        if self._names or found.ranges[2].records:
+        suspended = {str(sub.id) for sub in subscribed if sub.is_suspended}
+        self._names = [*self._configured, *(str(sub.id) for sub in subscribed if sub.url)]
+        records = {record.key: record for read in result.ranges[1:3] for record in read.records}
+        if self._names or result.ranges[2].records:
             self._is_needed.set()
-        last, now = self.events.last_of(found.ranges[3]), self.clock_ms()
+        last, now = self.events.last_event(result.ranges[3]), self.clock_ms()
         # Dropped jobs do not trigger the watch, so poll as well while there are subscribers.
-        wait_s, follows_log = POLL_EVERY_S if self._names else None, False
+        wait_s, watch_log = POLL_EVERY_S if self._names else None, False
         for name in self._names:
             key = SubscriberKeys(self._service, name).progress
-            progress = _progress_in(known.get(key))
+            progress = _parse_progress(records.get(key))
             job = jobs.put(self._service, DELIVER_JOB, name, once=True, traceparent="")
-            if job.key in known or name in suspended:
+            if job.key in records or name in suspended:
                 continue
             has_new = last is not None and last.sequence > progress.cursor
             due_ms = max(progress.paused_until_ms, now if has_new else progress.retry_ms)
             if (has_new or progress.retry_ms) and due_ms <= now:
-                unchanged = kvstore.unchanged(key, revision_of(known.get(key)))
+                unchanged = kvstore.unchanged(key, revision_of(records.get(key)))
                 reserve = [from_reserve(self._service)] if name in self._configured else []
                 await self._store.txn([kvstore.absent(job.key), unchanged], [job, *reserve])
                 continue
-            follows_log |= not has_new
+            watch_log |= not has_new
             if due_ms > now:
                 wait_s = min(wait_s or POLL_EVERY_S, (due_ms - now) / 1000)
-        end = self.events.end if follows_log else self.events.prefix
+        end = self.events.end if watch_log else self.events.prefix
         with contextlib.suppress(TimeoutError):
             async with (
                 asyncio.timeout(wait_s),
-                self._store.watch(progresses, end, from_revision=found.revision + 1) as changes,
+                self._store.watch(progresses, end, from_revision=result.revision + 1) as changes,
             ):
                 await anext(changes)
 
     async def _deliver(
-        self, guarded: aiohttp.ClientSession, trusting: aiohttp.ClientSession, sent: Counter, run: JobRun
+        self, restricted: aiohttp.ClientSession, unrestricted: aiohttp.ClientSession, attempts: Counter, run: JobRun
     ) -> None:
         name = run.job.subject
         keys = SubscriberKeys(self._service, name)
-        found = await self._store.txn(success=[kvstore.Range(keys.subscription), kvstore.Range(keys.progress)])
-        subscribed, stored = map(record_of, found.ranges)
-        progress = _progress_in(stored)
+        result = await self._store.txn(success=[kvstore.Range(keys.subscription), kvstore.Range(keys.progress)])
+        subscription_record, progress_record = map(record_of, result.ranges)
+        progress = _parse_progress(progress_record)
         outcome: Outcome
-        if subscribed is not None and not subscriptions_in(found.ranges[0])[0].is_suspended:
-            subscription = await personal_data(self._store, self._service).decode(Subscription, subscribed.value)
+        if subscription_record is not None and not decode_subscriptions(result.ranges[0])[0].is_suspended:
+            subscription = await personal_data(self._store, self._service).decode(
+                Subscription, subscription_record.value
+            )
             secrets = [subscription.secret]
             if self.clock_ms() < subscription.old_until_ms:
                 secrets.append(subscription.old_secret)
-            post = partial(send, guarded, subscription.url, secrets)
-            one_round = SubscriptionRound(self._store, keys, progress, post, self.clock_ms)
-            outcome = await one_round.run(self.events, subscription.types, self.open_texts)
+            post = partial(send, restricted, subscription.url, secrets)
+            delivery_round = SubscriptionRound(self._store, keys, progress, post, self.clock_ms)
+            outcome = await delivery_round.run(self.events, subscription.types, self.decrypt_strings)
         elif (configured := self._configured.get(name)) is not None:
-            post = partial(send, trusting, configured.url, configured.secrets())
-            outcome = await round_in_order(self._store, self.events, progress, configured, post, self.clock_ms)
+            post = partial(send, unrestricted, configured.url, configured.secrets())
+            outcome = await run_ordered_round(self._store, self.events, progress, configured, post, self.clock_ms)
         else:  # just deleted or suspended, or the job was restored from a backup
             await run.finish()
             return
-        unchanged = kvstore.unchanged(keys.progress, revision_of(stored))
+        unchanged = kvstore.unchanged(keys.progress, revision_of(progress_record))
         if not await run.finish([unchanged], [kvstore.Put(keys.progress, encode(outcome.progress)), *outcome.writes]):
             await run.finish()  # an admin requested a replay or deleted the subscription
             return
         for kind, count in outcome.counts.items():
-            sent.labels(name, kind).inc(count)
+            attempts.labels(name, kind).inc(count)
         if outcome.counts["failed"] or outcome.counts["rewound"] or outcome.counts["missed"]:
             log.warning("webhooks failed", subscriber=name, code=outcome.progress.failure, **outcome.counts)
 
-    async def _ping(self, session: aiohttp.ClientSession, sent: Counter, subscriber: Subscriber) -> None:
+    async def _ping(self, session: aiohttp.ClientSession, attempts: Counter, subscriber: Subscriber) -> None:
         """Check whether an idle subscriber has lost events, and rewind it if so."""
         progress, revision = await self._progress(subscriber.name)
         if progress.retry_ms or not progress.acknowledged:
             return
         post = partial(send, session, subscriber.url, subscriber.secrets())
-        earlier = await ping(self._store, self.events, progress, post, self.clock_ms())
-        if earlier is not None:
+        rewound = await ping(self._store, self.events, progress, post, self.clock_ms())
+        if rewound is not None:
             key = SubscriberKeys(self._service, subscriber.name).progress
-            await self._store.txn([kvstore.unchanged(key, revision)], [kvstore.Put(key, encode(earlier))])
-            sent.labels(subscriber.name, "rewound").inc()
+            await self._store.txn([kvstore.unchanged(key, revision)], [kvstore.Put(key, encode(rewound))])
+            attempts.labels(subscriber.name, "rewound").inc()
             log.warning("subscriber has lost events; redelivering", subscriber=subscriber.name)
 
-    async def _measure(self, lag: Gauge, sent: Counter, measured: set[str]) -> None:
+    async def _update_metrics(self, lag: Gauge, attempts: Counter, measured: set[str]) -> None:
         for name in measured.difference(self._names):
             lag.labels(name).set(0)  # labels cannot be removed in multiprocess mode
         measured.update(self._names)
         for name in self._names:
             lag.labels(name).set(await self.lag_s(name))
             for outcome in _OUTCOMES:  # initialise to 0, or alerts would miss the first increment
-                sent.labels(name, outcome)
+                attempts.labels(name, outcome)
 
     # --- cleanup ------------------------------------------------------------------------------------------------------
 
@@ -271,14 +286,14 @@ class Delivery:
         """Delete expired events from the log and the dead-letter lists."""
         if self._before_sweep is not None:
             await self._before_sweep()
-        prefix = progresses_of(self._service)
+        prefix = progress_prefix(self._service)
         swept = await self.events.sweep(self._store, self.clock_ms())
         for record in (await self._store.range(prefix=prefix, keys_only=True)).records:
             name = record.key[len(prefix) :].decode()
             given_up = SubscriberKeys(self._service, name).given_up
             await self._delete(given_up, kvstore.key_after(given_up + swept.encode()))
 
-    async def _forget(self, run: JobRun) -> None:
+    async def _purge_subscriber(self, run: JobRun) -> None:
         """Delete the remaining records of a deleted subscription."""
         keys = SubscriberKeys(self._service, run.job.subject)
         for prefix in (keys.held, keys.held_since, keys.retries, keys.given_up):
@@ -290,13 +305,13 @@ class Delivery:
             await self._store.txn(success=[kvstore.Delete(start, kvstore.key_after(records[-1].key))])
 
 
-def _progress_in(record: kvstore.Record | None) -> Progress:
+def _parse_progress(record: kvstore.Record | None) -> Progress:
     return decode_progress(record.value) if record is not None else Progress()
 
 
-async def _repeat(work: Callable[[], Awaitable[None]], pause_s: float, first_pause_s: float = 0.0) -> None:
+async def _repeat(work: Callable[[], Awaitable[None]], interval_s: float, initial_delay_s: float = 0.0) -> None:
     """Call `work` repeatedly, logging errors so that delivery never stops silently."""
-    await asyncio.sleep(first_pause_s)
+    await asyncio.sleep(initial_delay_s)
     while True:
         try:
             await work()
@@ -306,4 +321,4 @@ async def _repeat(work: Callable[[], Awaitable[None]], pause_s: float, first_pau
         except Exception as error:
             log.error("webhook delivery failed; restarting", exc_info=error)
             await asyncio.sleep(PAUSE_S)
-        await asyncio.sleep(pause_s)
+        await asyncio.sleep(interval_s)

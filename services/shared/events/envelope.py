@@ -48,13 +48,13 @@ class Event(Struct, frozen=True, omit_defaults=True):
         """The revision of the transaction that wrote the event."""
         return int(self.sequence.partition("-")[0])
 
-    def is_one_of(self, types: Collection[str]) -> bool:
+    def matches_types(self, types: Collection[str]) -> bool:
         """Return whether the event matches a type filter, which may contain wildcards such as `order.*`.
 
         An empty filter matches everything. Unreadable events always match, because their real type is unknown.
         """
-        kind = f"{self.type.partition('.')[0]}.*"
-        return not types or self.type in types or kind in types or self.type == UNREADABLE_TYPE
+        wildcard = f"{self.type.partition('.')[0]}.*"
+        return not types or self.type in types or wildcard in types or self.type == UNREADABLE_TYPE
 
 
 decode_event: Final = msgspec.json.Decoder(Event).decode
@@ -64,7 +64,7 @@ def is_event_id(text: str) -> bool:
     return _ID.match(text) is not None
 
 
-def is_not_before(event_id: str, other_id: str) -> bool:
+def is_at_or_after(event_id: str, other_id: str) -> bool:
     """Return whether an event is definitely the same as or later than another.
 
     Timestamps are compared too, because sequences repeat if a backup is restored twice.

@@ -38,26 +38,26 @@ from services.shared.store.records import encode
 from services.shared.telemetry.tracing import recorded
 
 # Longer than backups are kept (30 days), so that a restored subscriber can catch up.
-KEPT_S: Final = 35 * 24 * 3600
+RETENTION_S: Final = 35 * 24 * 3600
 _SCANNED_MAX: Final = 500  # records per read, which take a few milliseconds of CPU time
 _EVENTS_SCANNED_MAX: Final = 2000  # events per read, because large orders have many per record
 # Records deleted per sweep step. A step takes three round trips, about a second under full load, and must delete far
 # more than the shop writes in that time.
 _SWEPT_MAX: Final = 5000
 _ARCHIVED_MAX: Final = 500  # per step; a transaction is limited to 1,024 operations
-_PLACE: Final = re.compile(rb"([0-9]{19})-[0-9]{4}")
-_DAMAGED: Final = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
+_POSITION: Final = re.compile(rb"([0-9]{19})-[0-9]{4}")
+_DECODE_ERRORS: Final = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 
-Happened = tuple[str, str, dict[str, Any]]  # type, subject, data
+RawEvent = tuple[str, str, dict[str, Any]]  # type, subject, data
 
 
-class _Stored(msgspec.Struct, array_like=True):
+class _StoredSubscription(msgspec.Struct, array_like=True):
     at_ms: Annotated[int, msgspec.Meta(ge=0, lt=2**47)]  # must fit in an event id and a datetime
-    events: Annotated[list[Happened], msgspec.Meta(min_length=1)]
+    events: Annotated[list[RawEvent], msgspec.Meta(min_length=1)]
     traceparent: str = ""
 
 
-_decode: Final = msgspec.json.Decoder(_Stored).decode
+_decode: Final = msgspec.json.Decoder(_StoredSubscription).decode
 
 log = structlog.get_logger("services.events")
 
@@ -88,8 +88,8 @@ class EventLog:
     def __init__(
         self,
         service: Service,
-        expand: Callable[[Happened], Iterable[Happened]] = lambda one: (one,),
-        lasting: Collection[str] = (),
+        expand: Callable[[RawEvent], Iterable[RawEvent]] = lambda event: (event,),
+        permanent: Collection[str] = (),
     ) -> None:
         self.service = service
         self.prefix = service.prefix + b"events/"
@@ -97,11 +97,11 @@ class EventLog:
         self.newest = kvstore.Range(self.prefix, self.end, limit=1, reverse=True)
         self.swept_key = service.prefix + b"event-swept"
         self._expand = expand
-        self._lasting_types = lasting
-        self._lasting = service.prefix + b"event-lasting/"
-        self._strays = service.prefix + b"event-stray/"
+        self._permanent_types = permanent
+        self._archive_prefix = service.prefix + b"event-lasting/"
+        self._stray_prefix = service.prefix + b"event-stray/"
 
-    def append(self, *events: Happened) -> kvstore.Append:
+    def append(self, *events: RawEvent) -> kvstore.Append:
         """Return an operation that appends up to 1,000 events. Include it in the transaction that causes them."""
         trace = recorded()
         return kvstore.Append(self.prefix, encode((now_ms(), events, trace) if trace else (now_ms(), events)))
@@ -116,22 +116,24 @@ class EventLog:
             return []
         try:
             at_ms, stored, trace = msgspec.structs.astuple(_decode(record.value))
-            happened = [one for short in stored for one in self._expand(short)]
-        except _DAMAGED:
+            expanded = [event for compact in stored for event in self._expand(compact)]
+        except _DECODE_ERRORS:
             log.error("unreadable record in the event log", key=record.key.decode())
-            at_ms, happened, trace = 0, [(UNREADABLE_TYPE, "events", {})], ""
-        place, source, time = _place(record).decode(), f"/{self.service}", timestamp(at_ms)
+            at_ms, expanded, trace = 0, [(UNREADABLE_TYPE, "events", {})], ""
+        position, source, time = _position(record).decode(), f"/{self.service}", timestamp(at_ms)
         return [
-            Event("1.0", f"{place}-{n:03d}-{at_ms:x}", source, type_, subject, time, f"{place}-{n:03d}", data, trace)
-            for n, (type_, subject, data) in enumerate(happened)
+            Event(
+                "1.0", f"{position}-{n:03d}-{at_ms:x}", source, type_, subject, time, f"{position}-{n:03d}", data, trace
+            )
+            for n, (type_, subject, data) in enumerate(expanded)
         ]
 
-    def happened_in(self, record: kvstore.Record) -> list[Happened] | None:
+    def raw_events(self, record: kvstore.Record) -> list[RawEvent] | None:
         """Return a record's unexpanded events, or None if it is damaged. Faster than `events_of`."""
-        stored = _stored_in(record)
+        stored = _try_decode(record)
         return None if stored is None else stored.events
 
-    def last_of(self, newest: kvstore.RangeResult) -> Event | None:
+    def last_event(self, newest: kvstore.RangeResult) -> Event | None:
         """Return the last event in the result of the `newest` read, or None."""
         events = self.events_of(newest.records[0]) if newest.records else []
         return events[-1] if events else None
@@ -139,16 +141,16 @@ class EventLog:
     async def last_before_restore(self, store: kvstore.Client, restored: kvstore.Record) -> int:
         """Return the time of a backup's newest event in milliseconds, or 0. `restored` is any record from the backup."""
         end = unstable.append_key(self.prefix, restored.mod_revision + unstable.RESTORED_AHEAD)
-        last = self.last_of(await store.range(self.prefix, end, limit=1, reverse=True))
-        return 0 if last is None else moment_ms(last)
+        last = self.last_event(await store.range(self.prefix, end, limit=1, reverse=True))
+        return 0 if last is None else event_time_ms(last)
 
-    async def move_stray(self, store: kvstore.Client, records: Iterable[kvstore.Record]) -> bool:
+    async def quarantine_stray(self, store: kvstore.Client, records: Iterable[kvstore.Record]) -> bool:
         """Quarantine the first stray among `records`, and return whether there was one."""
         stray = next(filter(_is_stray, records), None)
         if stray is not None:
             log.error("quarantining a stray record from the event log", key=stray.key.decode(errors="replace"))
-            aside = kvstore.Put(self._strays + b"%d" % stray.mod_revision + stray.key[-100:], stray.value)
-            await store.txn([kvstore.unchanged(stray.key, stray.mod_revision)], [kvstore.Delete(stray.key), aside])
+            put = kvstore.Put(self._stray_prefix + b"%d" % stray.mod_revision + stray.key[-100:], stray.value)
+            await store.txn([kvstore.unchanged(stray.key, stray.mod_revision)], [kvstore.Delete(stray.key), put])
         return stray is not None
 
     async def swept(self, store: kvstore.Client) -> str:
@@ -163,22 +165,24 @@ class EventLog:
         """
         return self._batch(await self._range(store, after, limit, types), after, limit, types)
 
-    async def read_lasting_too(self, store: kvstore.Client, after: str, limit: int, types: Collection[str]) -> Batch:
+    async def read_with_archive(self, store: kvstore.Client, after: str, limit: int, types: Collection[str]) -> Batch:
         """Read like `read`, but include archived events and omit unreadable ones."""
-        place = after.rpartition("-")[0].encode()
+        position = after.rpartition("-")[0].encode()
         # Read separately, because an oversized result fails a transaction but only truncates a plain read.
-        new = await store.range(self.prefix + place, self.end, limit=_SCANNED_MAX)
-        end = kvstore.prefix_end(self._lasting)
-        old = await store.range(self._lasting + place, end, limit=_SCANNED_MAX, revision=new.revision)
-        both = old if old.more else msgspec.structs.replace(new, records=(*old.records, *new.records))
-        batch = self._batch(both, after, limit, types)
+        live = await store.range(self.prefix + position, self.end, limit=_SCANNED_MAX)
+        end = kvstore.prefix_end(self._archive_prefix)
+        archived = await store.range(self._archive_prefix + position, end, limit=_SCANNED_MAX, revision=live.revision)
+        combined = (
+            archived if archived.more else msgspec.structs.replace(live, records=(*archived.records, *live.records))
+        )
+        batch = self._batch(combined, after, limit, types)
         return batch._replace(events=[event for event in batch.events if event.type != UNREADABLE_TYPE])
 
     async def has(self, store: kvstore.Client, event_id: str) -> bool:
         """Return whether an event is in the log or the archive."""
-        place = sequence_of(event_id).rpartition("-")[0].encode()
-        found = await store.get_many((self._lasting + place, self.prefix + place))
-        return any(event.id == event_id for record in filter(None, found) for event in self.events_of(record))
+        position = sequence_of(event_id).rpartition("-")[0].encode()
+        records = await store.get_many((self._archive_prefix + position, self.prefix + position))
+        return any(event.id == event_id for record in filter(None, records) for event in self.events_of(record))
 
     async def resume(self, store: kvstore.Client, event_id: str, limit: int, types: Collection[str] = ()) -> Batch:
         """Return the events after `event_id`, or from the start if it is empty.
@@ -187,37 +191,39 @@ class EventLog:
         that are not in the log.
         """
         after = sequence_of(event_id)
-        found = await self._range(store, after, limit, types)
-        first = self.events_of(found.records[0]) if found.records else []
+        result = await self._range(store, after, limit, types)
+        first = self.events_of(result.records[0]) if result.records else []
         if event_id and all(event.id != event_id for event in first):
             swept = await self.swept(store)
-            again = "Fetch the current state, then start again without a cursor"
+            advice = "Fetch the current state, then start again without a cursor"
             if after < sequence_of(swept):
-                raise Problem("cursor_expired", f"Events are kept for {KEPT_S // 86400} days. {again}")
+                raise Problem("cursor_expired", f"Events are kept for {RETENTION_S // 86400} days. {advice}")
             if event_id != swept:
-                why = "The event never existed, or the service was restored from an older backup"
-                raise Problem("cursor_unknown", f"{why}. {again}")
-        return self._batch(found, after, limit, types)
+                reason = "The event never existed, or the service was restored from an older backup"
+                raise Problem("cursor_unknown", f"{reason}. {advice}")
+        return self._batch(result, after, limit, types)
 
     async def _range(
         self, store: kvstore.Client, after: str, limit: int, types: Collection[str]
     ) -> kvstore.RangeResult:
         start = self.prefix + after.rpartition("-")[0].encode()
-        found = await store.range(start, self.end, limit=_SCANNED_MAX if types else limit + 1)
-        await self.move_stray(store, found.records)  # otherwise a page full of strays would block readers forever
-        return found
+        result = await store.range(start, self.end, limit=_SCANNED_MAX if types else limit + 1)
+        await self.quarantine_stray(
+            store, result.records
+        )  # otherwise a page full of strays would block readers forever
+        return result
 
-    def _batch(self, found: kvstore.RangeResult, after: str, limit: int, types: Collection[str]) -> Batch:
+    def _batch(self, result: kvstore.RangeResult, after: str, limit: int, types: Collection[str]) -> Batch:
         events: list[Event] = []
         last = None
-        following = (event for record in found.records for event in self.events_of(record) if event.sequence > after)
-        for scanned, event in enumerate(following):
+        candidates = (event for record in result.records for event in self.events_of(record) if event.sequence > after)
+        for scanned, event in enumerate(candidates):
             if len(events) == limit or scanned == _EVENTS_SCANNED_MAX:
-                return Batch(events, last, True, found.revision)
+                return Batch(events, last, True, result.revision)
             last = event
-            if event.is_one_of(types):
+            if event.matches_types(types):
                 events.append(event)
-        return Batch(events, last, found.more, found.revision)
+        return Batch(events, last, result.more, result.revision)
 
     async def sweep(self, store: kvstore.Client, now: int) -> str:
         """Delete events older than `RETENTION_S` as of `now` (in milliseconds), archiving the permanent ones.
@@ -225,49 +231,49 @@ class EventLog:
         Return the sequence of the newest event ever deleted.
         """
         while True:
-            record = await store.get(self.swept_key)
-            swept = record.value.decode() if record is not None else ""
-            old: list[kvstore.Record] = []
-            aside: list[kvstore.Put] = []
-            for one in (await store.range(self.prefix, self.end, limit=_SWEPT_MAX)).records:
-                if (stored := None if _is_stray(one) else _stored_in(one)) is None:
+            marker = await store.get(self.swept_key)
+            swept = marker.value.decode() if marker is not None else ""
+            expired: list[kvstore.Record] = []
+            archive_puts: list[kvstore.Put] = []
+            for record in (await store.range(self.prefix, self.end, limit=_SWEPT_MAX)).records:
+                if (stored := None if _is_stray(record) else _try_decode(record)) is None:
                     continue  # no timestamp, so it is deleted with the next valid record
-                if stored.at_ms > now - KEPT_S * 1000 or len(aside) == _ARCHIVED_MAX:
+                if stored.at_ms > now - RETENTION_S * 1000 or len(archive_puts) == _ARCHIVED_MAX:
                     break
-                old.append(one)
-                if any(type_ in self._lasting_types for type_, _, _ in stored.events):
-                    aside.append(kvstore.Put(self._lasting + _place(one), one.value))
-            for one in reversed(old):  # usually only the last one is expanded
-                if (events := self.events_of(one)) and events[-1].type != UNREADABLE_TYPE:
-                    swept, end = events[-1].id, kvstore.key_after(one.key)
+                expired.append(record)
+                if any(type_ in self._permanent_types for type_, _, _ in stored.events):
+                    archive_puts.append(kvstore.Put(self._archive_prefix + _position(record), record.value))
+            for record in reversed(expired):  # usually only the last one is expanded
+                if (events := self.events_of(record)) and events[-1].type != UNREADABLE_TYPE:
+                    swept, end = events[-1].id, kvstore.key_after(record.key)
                     break
             else:
                 return sequence_of(swept)
             await store.txn(
-                [kvstore.unchanged(self.swept_key, record.mod_revision if record is not None else 0)],
-                [kvstore.Delete(self.prefix, end), kvstore.Put(self.swept_key, swept.encode()), *aside],
+                [kvstore.unchanged(self.swept_key, marker.mod_revision if marker is not None else 0)],
+                [kvstore.Delete(self.prefix, end), kvstore.Put(self.swept_key, swept.encode()), *archive_puts],
             )
 
 
-def _stored_in(record: kvstore.Record) -> _Stored | None:
+def _try_decode(record: kvstore.Record) -> _StoredSubscription | None:
     """Decode a log record, or return None if it is damaged."""
     try:
         return _decode(record.value)
-    except _DAMAGED:
+    except _DECODE_ERRORS:
         return None
 
 
-def _place(record: kvstore.Record) -> bytes:
+def _position(record: kvstore.Record) -> bytes:
     return record.key.rpartition(b"/")[2]
 
 
 def _is_stray(record: kvstore.Record) -> bool:
     """Return whether a key cannot have come from `Append`, because it is malformed or names a future revision."""
-    match = _PLACE.fullmatch(record.key.split(b"/", 2)[2])
+    match = _POSITION.fullmatch(record.key.split(b"/", 2)[2])
     return match is None or int(match[1]) > record.mod_revision
 
 
-def moment_ms(event: Event) -> int:
+def event_time_ms(event: Event) -> int:
     """Return the Unix time in milliseconds of an event from this service's log."""
     return int(event.id.rpartition("-")[2], 16)
 

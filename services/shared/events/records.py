@@ -26,7 +26,7 @@ from msgspec import Struct
 
 import kvstore
 from services.shared.events.envelope import Event
-from services.shared.events.log import moment_ms
+from services.shared.events.log import event_time_ms
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
@@ -41,7 +41,7 @@ class Grant(Struct, frozen=True):
     admin: int
     at_ms: int
 
-    def may_be_of(self, admin: int) -> bool:
+    def may_belong_to(self, admin: int) -> bool:
         """Return whether the grant belongs to this admin or to an unknown one."""
         return self.admin in (admin, UNKNOWN_GRANT.admin)
 
@@ -128,9 +128,9 @@ decode_progress: Final = msgspec.json.Decoder(Progress).decode
 decode_undelivered: Final = msgspec.json.Decoder(Undelivered).decode
 
 
-def subscriptions_in(found: kvstore.RangeResult) -> list[Subscription]:
+def decode_subscriptions(result: kvstore.RangeResult) -> list[Subscription]:
     """Decode the subscriptions in a range result, without their secrets."""
-    return [_outline(one).suspended_if(found.is_from_backup(one)) for one in found.records]
+    return [_decode_without_secrets(record).suspended_if(result.is_from_backup(record)) for record in result.records]
 
 
 def damaged_subscription(key: bytes) -> Subscription:
@@ -138,7 +138,7 @@ def damaged_subscription(key: bytes) -> Subscription:
     return Subscription(int(key.rpartition(b"/")[2]), "damaged record", "", (), 0, "", "")
 
 
-def _outline(record: kvstore.Record) -> Subscription:
+def _decode_without_secrets(record: kvstore.Record) -> Subscription:
     try:
         return outline(Subscription, record.value)
     except DAMAGED:
@@ -148,26 +148,26 @@ def _outline(record: kvstore.Record) -> Subscription:
 
 async def suspend_subscriptions(txn: kvstore.Transaction, service: Service, is_void: Callable[[Grant], bool]) -> None:
     """Suspend every subscription that has a void grant, and discard its secrets."""
-    for record in (await txn.range(prefix=subscriptions_of(service))).records:
-        one = _outline(record)
-        if any(map(is_void, one.grants)):
+    for record in (await txn.range(prefix=subscriptions_prefix(service))).records:
+        sub = _decode_without_secrets(record)
+        if any(map(is_void, sub.grants)):
             # Clear the timestamp, so that the same cause cannot suspend it again after a rotation. The URL stays
             # attributed to its admin unless they have lost the role.
-            timeless = one.url_grant and Grant(one.url_grant.admin, 0)
-            url_grant = None if timeless and timeless != UNKNOWN_GRANT and is_void(timeless) else timeless
-            blank = Subscription(one.id, one.name, one.url, one.types, one.created_ms, "", "", url_grant=url_grant)
-            txn.put(record.key, encode(blank))
+            undated = sub.url_grant and Grant(sub.url_grant.admin, 0)
+            url_grant = None if undated and undated != UNKNOWN_GRANT and is_void(undated) else undated
+            suspended = Subscription(sub.id, sub.name, sub.url, sub.types, sub.created_ms, "", "", url_grant=url_grant)
+            txn.put(record.key, encode(suspended))
 
 
-def subscriptions_of(service: Service) -> bytes:
+def subscriptions_prefix(service: Service) -> bytes:
     return service.prefix + b"events-subscription/"
 
 
-def progresses_of(service: Service) -> bytes:
+def progress_prefix(service: Service) -> bytes:
     return service.prefix + b"events-progress/"
 
 
-def below(prefix: bytes, limit: int = 0) -> kvstore.Range:
+def prefix_range(prefix: bytes, limit: int = 0) -> kvstore.Range:
     """Return a range read for a key prefix."""
     return kvstore.Range(prefix, kvstore.prefix_end(prefix), limit=limit)
 
@@ -176,34 +176,34 @@ class SubscriberKeys:
     """A subscriber's keys and key prefixes."""
 
     def __init__(self, service: Service, name: int | str) -> None:
-        own = str(name).encode()
-        self.subscription = subscriptions_of(service) + own
-        self.progress = progresses_of(service) + own
-        self.held = b"%bevent-held/%b/" % (service.prefix, own)
-        self.held_since = b"%bevent-held-since/%b/" % (service.prefix, own)
-        self.retries = b"%bevent-retry/%b/" % (service.prefix, own)
-        self.given_up = b"%bevent-given-up/%b/" % (service.prefix, own)
+        encoded_name = str(name).encode()
+        self.subscription = subscriptions_prefix(service) + encoded_name
+        self.progress = progress_prefix(service) + encoded_name
+        self.held = b"%bevent-held/%b/" % (service.prefix, encoded_name)
+        self.held_since = b"%bevent-held-since/%b/" % (service.prefix, encoded_name)
+        self.retries = b"%bevent-retry/%b/" % (service.prefix, encoded_name)
+        self.given_up = b"%bevent-given-up/%b/" % (service.prefix, encoded_name)
 
-    def held_of(self, subject: str) -> bytes:
+    def held_prefix(self, subject: str) -> bytes:
         return b"%b%b " % (self.held, subject.encode())
 
     def retry(self, due_ms: int, subject: str) -> bytes:
         return b"%b%016d/%b" % (self.retries, due_ms, subject.encode())
 
-    def read_retry(self, key: bytes) -> tuple[int, str]:
+    def parse_retry(self, key: bytes) -> tuple[int, str]:
         """Return the due time and subject of a `retry` key."""
         due, _, subject = key[len(self.retries) :].partition(b"/")
         return int(due), subject.decode()
 
-    def hold(self, one: Undelivered) -> list[kvstore.Put]:
+    def hold(self, undelivered: Undelivered) -> list[kvstore.Put]:
         """Return the writes that hold an event. For a subject's first held event, the caller must add a `retry` key."""
-        sequence = one.event.sequence.encode()
+        sequence = undelivered.event.sequence.encode()
         return [
-            kvstore.Put(self.held_of(one.event.subject) + sequence, encode(one)),
-            kvstore.Put(self.held_since + sequence, b"%d" % moment_ms(one.event)),
+            kvstore.Put(self.held_prefix(undelivered.event.subject) + sequence, encode(undelivered)),
+            kvstore.Put(self.held_since + sequence, b"%d" % event_time_ms(undelivered.event)),
         ]
 
     def release(self, event: Event) -> list[kvstore.Delete]:
         """Return the writes that release a held event."""
         sequence = event.sequence.encode()
-        return [kvstore.Delete(self.held_of(event.subject) + sequence), kvstore.Delete(self.held_since + sequence)]
+        return [kvstore.Delete(self.held_prefix(event.subject) + sequence), kvstore.Delete(self.held_since + sequence)]

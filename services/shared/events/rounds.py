@@ -37,15 +37,15 @@ from msgspec.structs import replace
 import kvstore
 from services.shared.events.envelope import Event, is_event_id, sequence_of
 from services.shared.events.log import EventLog
-from services.shared.events.records import Progress, SubscriberKeys, Undelivered, below, decode_undelivered
-from services.shared.events.sending import Sent
+from services.shared.events.records import Progress, SubscriberKeys, Undelivered, decode_undelivered, prefix_range
+from services.shared.events.sending import SendResult
 from services.shared.store.ids import timestamp
 from services.shared.store.records import encode, read_ranges
 from services.shared.store.sealing import SEALED_TEXT
 
-RETRIES_S: Final = 3 * 24 * 3600  # a long weekend
-_RETRY_PAUSE_MAX_S: Final = 3600
-AT_ONCE: Final = 8  # requests per receiver
+RETRY_PERIOD_S: Final = 3 * 24 * 3600  # a long weekend
+_RETRY_DELAY_MAX_S: Final = 3600
+CONCURRENCY: Final = 8  # requests per receiver
 # New events per round, plus about as many held ones. At four writes per event, a round stays within the transaction
 # limit of 1,024 operations.
 _EVENTS_MAX: Final = 100
@@ -55,19 +55,19 @@ _SUBJECTS_MAX: Final = 50
 _BYTES_MAX: Final = 512 * 1024
 _SCANNED_MAX: Final = 1000  # for configured subscribers, whose events need no writes and are often outdated
 ROUND_S: Final = 5.0  # no request starts later than this, which limits redelivery after a crash
-_FIRST_PAUSE_S: Final = 0.5  # short, because the usual cause is a restart; doubles up to `_BACKOFF_S`
-_PAUSE_S: Final = 5.0
+_INITIAL_BACKOFF_S: Final = 0.5  # short, because the usual cause is a restart; doubles up to `_BACKOFF_S`
+_BACKOFF_S: Final = 5.0
 
 AFTER_HEADER: Final = "Webhook-After"
 REWIND_HEADER: Final = "Webhook-Rewind"
 NO_EVENT: Final = "0"  # placeholder id in these headers
 PING_TYPE: Final = "ping"
-_REWINDS_FREE: Final = 3  # an operator may need several attempts at a restore
-_REWIND_PAUSE_MAX_S: Final = 600  # the lifetime of a token
-_REWINDS_COUNT_MS: Final = 3_600_000  # the rewind count resets after this long without one
+_REWINDS_BEFORE_BACKOFF: Final = 3  # an operator may need several attempts at a restore
+_REWIND_BACKOFF_MAX_S: Final = 600  # the lifetime of a token
+_REWIND_RESET_MS: Final = 3_600_000  # the rewind count resets after this long without one
 
-Send = Callable[[Event, Mapping[str, str]], Awaitable[Sent]]
-OpenTexts = Callable[[bytes], Awaitable[bytes]]  # decrypts the encrypted strings in JSON; raises `KvError`
+Send = Callable[[Event, Mapping[str, str]], Awaitable[SendResult]]
+DecryptStrings = Callable[[bytes], Awaitable[bytes]]  # decrypts the encrypted strings in JSON; raises `KvError`
 
 
 class Subscriber(Struct, frozen=True, kw_only=True):
@@ -93,7 +93,7 @@ class Outcome(NamedTuple):
     counts: Counter[str]
 
 
-async def round_in_order(
+async def run_ordered_round(
     store: kvstore.Client,
     log: EventLog,
     progress: Progress,
@@ -102,26 +102,26 @@ async def round_in_order(
     clock_ms: Callable[[], int],
 ) -> Outcome:
     """Send events sequentially until one fails or the receiver requests a rewind."""
-    batch = await log.read_lasting_too(store, progress.cursor, _SCANNED_MAX, subscriber.types)
+    batch = await log.read_with_archive(store, progress.cursor, _SCANNED_MAX, subscriber.types)
     counts: Counter[str] = Counter()
-    ends_s = time.monotonic() + ROUND_S
+    deadline_s = time.monotonic() + ROUND_S
     progress = replace(progress, retry_ms=clock_ms())  # the next round is due, unless this one reaches the end
     for event in filterfalse(subscriber.is_outdated, batch.events):
         prepared = await subscriber.prepare(store, event) if subscriber.prepare else event
-        sent = await send(prepared, {AFTER_HEADER: progress.acknowledged or NO_EVENT})
-        last = await _last_of_receiver(store, log, sent)
-        if not sent.failure or (last and sequence_of(last) >= event.sequence):
+        result = await send(prepared, {AFTER_HEADER: progress.acknowledged or NO_EVENT})
+        last = await _rewind_target(store, log, result)
+        if not result.failure or (last and sequence_of(last) >= event.sequence):
             counts["delivered"] += 1
             progress = replace(progress, cursor=event.sequence, acknowledged=event.id, failure="", failures=0)
         elif last is not None:
             counts["rewound"] += 1
-            return Outcome(_rewound(progress, last, clock_ms()), [], counts)
+            return Outcome(_rewind(progress, last, clock_ms()), [], counts)
         else:
             counts["failed"] += 1
-            until_ms = clock_ms() + int(1000 * min(_PAUSE_S, _FIRST_PAUSE_S * 2 ** min(progress.failures, 32)))
-            failed = replace(progress, paused_until_ms=until_ms, failure=sent.failure, failures=progress.failures + 1)
+            until_ms = clock_ms() + int(1000 * min(_BACKOFF_S, _INITIAL_BACKOFF_S * 2 ** min(progress.failures, 32)))
+            failed = replace(progress, paused_until_ms=until_ms, failure=result.failure, failures=progress.failures + 1)
             return Outcome(failed, [], counts)
-        if time.monotonic() >= ends_s:
+        if time.monotonic() >= deadline_s:
             return Outcome(progress, [], counts)
     cursor = batch.last.sequence if batch.last else progress.cursor
     return Outcome(replace(progress, cursor=cursor, retry_ms=progress.retry_ms if batch.has_more else 0), [], counts)
@@ -132,30 +132,34 @@ async def ping(store: kvstore.Client, log: EventLog, progress: Progress, send: S
 
     The ping reuses that event's id, so a receiver without ping support treats it as a duplicate.
     """
-    known = progress.acknowledged
-    event = Event("1.0", known, f"/{log.service}", PING_TYPE, log.service, timestamp(now), sequence_of(known), {})
-    last = await _last_of_receiver(store, log, await send(event, {AFTER_HEADER: known}))
-    return _rewound(progress, last, now) if last is not None and sequence_of(last) < event.sequence else None
+    event_id = progress.acknowledged
+    event = Event("1.0", event_id, f"/{log.service}", PING_TYPE, log.service, timestamp(now), sequence_of(event_id), {})
+    last = await _rewind_target(store, log, await send(event, {AFTER_HEADER: event_id}))
+    return _rewind(progress, last, now) if last is not None and sequence_of(last) < event.sequence else None
 
 
-async def _last_of_receiver(store: kvstore.Client, log: EventLog, sent: Sent) -> str | None:
+async def _rewind_target(store: kvstore.Client, log: EventLog, result: SendResult) -> str | None:
     """Return the event id that a response asks to rewind to: None if there is none, or "" if it is not in the log."""
-    asked = sent.headers.get(REWIND_HEADER)
-    if sent.failure != "http_409" or asked is None:
+    event_id = result.headers.get(REWIND_HEADER)
+    if result.failure != "http_409" or event_id is None:
         return None
-    return asked if is_event_id(asked) and await log.has(store, asked) else ""
+    return event_id if is_event_id(event_id) and await log.has(store, event_id) else ""
 
 
-def _rewound(progress: Progress, last: str, now: int) -> Progress:
+def _rewind(progress: Progress, last: str, now: int) -> Progress:
     """Return progress that resumes delivery after the event id `last`."""
-    rewinds = progress.rewinds + 1 if now - progress.rewound_ms < _REWINDS_COUNT_MS else 1
-    pause_s = min(_REWIND_PAUSE_MAX_S, 2 ** min(rewinds - _REWINDS_FREE, 10)) if rewinds > _REWINDS_FREE else 0
+    rewinds = progress.rewinds + 1 if now - progress.rewound_ms < _REWIND_RESET_MS else 1
+    delay_s = (
+        min(_REWIND_BACKOFF_MAX_S, 2 ** min(rewinds - _REWINDS_BEFORE_BACKOFF, 10))
+        if rewinds > _REWINDS_BEFORE_BACKOFF
+        else 0
+    )
     cursor = min(progress.cursor, sequence_of(last))
-    return Progress(cursor, now, now + pause_s * 1000, acknowledged=last, rewound_ms=now, rewinds=rewinds)
+    return Progress(cursor, now, now + delay_s * 1000, acknowledged=last, rewound_ms=now, rewinds=rewinds)
 
 
 @dataclass
-class _Line:
+class _SubjectQueue:
     """One subject's events in a round.
 
     `are_held` means that they were loaded from held records, and `has_more` that further held events follow.
@@ -167,7 +171,7 @@ class _Line:
     has_failed: bool = False
 
 
-def _fitting(sizes_bytes: Iterable[int]) -> int:
+def _count_fitting(sizes_bytes: Iterable[int]) -> int:
     """Return how many leading events fit in `_BYTES_MAX`, but at least 1."""
     return max(1, sum(total <= _BYTES_MAX for total in accumulate(sizes_bytes)))
 
@@ -185,55 +189,57 @@ class SubscriptionRound:
         self._clock_ms = clock_ms
         self._counts: Counter[str] = Counter()
         self._failure = ""
-        self._tried_to = progress.cursor  # sequence of the latest new event sent
-        self._opened: dict[str, Event] = {}  # by id; held events and dead letters stay encrypted
+        self._last_attempted = progress.cursor  # sequence of the latest new event sent
+        self._decrypted: dict[str, Event] = {}  # by id; held events and dead letters stay encrypted
         self._retry_times: list[int] = []
         self._writes: dict[bytes, kvstore.Operation] = {}  # by key, so a later write replaces an earlier one
 
-    async def run(self, log: EventLog, types: Collection[str], open_texts: OpenTexts) -> Outcome:
+    async def run(self, log: EventLog, types: Collection[str], decrypt_strings: DecryptStrings) -> Outcome:
         """Send the new events of these types, and the held ones that are due."""
         batch = await log.read(self._store, self._progress.cursor, _EVENTS_MAX, types)
-        fitting = _fitting(len(encode(event)) for event in batch.events)
-        if fitting < len(batch.events):
-            batch = batch._replace(events=batch.events[:fitting], last=batch.events[fitting - 1], has_more=True)
+        count = _count_fitting(len(encode(event)) for event in batch.events)
+        if count < len(batch.events):
+            batch = batch._replace(events=batch.events[:count], last=batch.events[count - 1], has_more=True)
         swept = await log.swept(self._store)
         if "" < self._progress.cursor < sequence_of(swept):  # an empty cursor means "from the oldest retained event"
             self._counts["missed"] += 1
             self._progress = replace(self._progress, missed_to=swept)
-        due = await self._due_lines()
-        new: dict[str, _Line] = {}
+        due = await self._load_due_queues()
+        new: dict[str, _SubjectQueue] = {}
         for event in batch.events:
-            new.setdefault(event.subject, _Line()).events.append(Undelivered(event, self._clock_ms()))
-        blocked = await self._with_held_events(list(new))
-        free = [line for subject, line in new.items() if subject not in blocked]
-        stored = encode([one.event for line in (*free, *due.values()) for one in line.events])
-        if SEALED_TEXT in stored:
-            self._opened = {one.id: one for one in msgspec.json.decode(await open_texts(stored), type=list[Event])}
+            new.setdefault(event.subject, _SubjectQueue()).events.append(Undelivered(event, self._clock_ms()))
+        blocked = await self._blocked_subjects(list(new))
+        unblocked = [queue for subject, queue in new.items() if subject not in blocked]
+        encoded = encode([item.event for queue in (*unblocked, *due.values()) for item in queue.events])
+        if SEALED_TEXT in encoded:
+            self._decrypted = {
+                event.id: event for event in msgspec.json.decode(await decrypt_strings(encoded), type=list[Event])
+            }
         # Interleave new and held subjects, so that a slow receiver starves neither.
-        lines = filter(None, chain.from_iterable(zip_longest(free, due.values())))
-        ends_s = time.monotonic() + ROUND_S
+        queues = filter(None, chain.from_iterable(zip_longest(unblocked, due.values())))
+        deadline_s = time.monotonic() + ROUND_S
         async with asyncio.TaskGroup() as group:
-            for _ in range(AT_ONCE):
-                group.create_task(self._send_lines(lines, ends_s))
+            for _ in range(CONCURRENCY):
+                group.create_task(self._drain_queues(queues, deadline_s))
 
         is_down = bool(self._failure) and not self._counts["delivered"]
         cursor = batch.last.sequence if batch.last else self._progress.cursor
-        if not is_down and any(line.events and not line.has_failed for line in free):
-            cursor = self._tried_to  # the receiver is merely slow, so leave the rest in the log
-        for subject, line in new.items():
-            line.events = [one for one in line.events if one.event.sequence <= cursor]
-            self._write(*(put for one in line.events for put in self._keys.hold(one)))
+        if not is_down and any(queue.events and not queue.has_failed for queue in unblocked):
+            cursor = self._last_attempted  # the receiver is merely slow, so leave the rest in the log
+        for subject, queue in new.items():
+            queue.events = [item for item in queue.events if item.event.sequence <= cursor]
+            self._write(*(put for item in queue.events for put in self._keys.hold(item)))
             if subject in due:
                 due[subject].has_more = True
             elif subject not in blocked:
-                self._plan_retry(subject, line)
-        for subject, line in due.items():
+                self._schedule_retry(subject, queue)
+        for subject, queue in due.items():
             # An unresponsive receiver gets only a few attempts per round, so expire the unattempted events too.
-            while is_down and line.events and not line.has_failed and self._is_overdue(line.events[0]):
-                self._give_up(line, replace(line.events[0], failure=self._failure))
-            if line.has_failed:
-                self._write(*self._keys.hold(line.events[0]))
-            self._plan_retry(subject, line)
+            while is_down and queue.events and not queue.has_failed and self._is_overdue(queue.events[0]):
+                self._give_up(queue, replace(queue.events[0], failure=self._failure))
+            if queue.has_failed:
+                self._write(*self._keys.hold(queue.events[0]))
+            self._schedule_retry(subject, queue)
 
         now, retry_ms = self._clock_ms(), min(self._retry_times, default=0)
         has_backlog = batch.has_more or 0 < retry_ms <= now
@@ -241,82 +247,84 @@ class SubscriptionRound:
             self._progress,
             cursor=max(cursor, sequence_of(swept)),
             retry_ms=retry_ms,
-            paused_until_ms=now + int(_PAUSE_S * 1000) if is_down and has_backlog else 0,
+            paused_until_ms=now + int(_BACKOFF_S * 1000) if is_down and has_backlog else 0,
             failure=self._failure or (self._progress.failure if retry_ms else ""),
         )
         return Outcome(progress, list(self._writes.values()), self._counts)
 
-    async def _due_lines(self) -> dict[str, _Line]:
+    async def _load_due_queues(self) -> dict[str, _SubjectQueue]:
         """Load the first held events of each subject that is due for a retry."""
         if not self._progress.retry_ms:
             return {}
         subjects: dict[str, None] = {}
-        found = await self._store.range(prefix=self._keys.retries, limit=_SUBJECTS_MAX + 1)
-        for number, record in enumerate(found.records):
-            due_ms, subject = self._keys.read_retry(record.key)
-            if number == _SUBJECTS_MAX or due_ms > self._clock_ms():
+        retries = await self._store.range(prefix=self._keys.retries, limit=_SUBJECTS_MAX + 1)
+        for index, record in enumerate(retries.records):
+            due_ms, subject = self._keys.parse_retry(record.key)
+            if index == _SUBJECTS_MAX or due_ms > self._clock_ms():
                 self._retry_times.append(due_ms)
                 break
             subjects[subject] = None
             self._write(kvstore.Delete(record.key))
-        each = _EVENTS_MAX // max(1, len(subjects))
+        per_subject = _EVENTS_MAX // max(1, len(subjects))
         # Read separately, because an oversized result fails a transaction but only truncates a plain read.
         held = await asyncio.gather(
-            *(self._store.range(prefix=self._keys.held_of(one), limit=each) for one in subjects)
+            *(self._store.range(prefix=self._keys.held_prefix(subject), limit=per_subject) for subject in subjects)
         )
-        left = _fitting(len(record.value) for one in held for record in one.records)
-        lines: dict[str, _Line] = {}
-        for subject, one in zip(subjects, held, strict=True):
-            taken = [decode_undelivered(record.value) for record in one.records[:left]]
-            lines[subject] = _Line(taken, True, one.more or len(taken) < len(one.records))
-            left -= len(taken)
-        return lines
+        remaining = _count_fitting(len(record.value) for result in held for record in result.records)
+        queues: dict[str, _SubjectQueue] = {}
+        for subject, result in zip(subjects, held, strict=True):
+            events = [decode_undelivered(record.value) for record in result.records[:remaining]]
+            queues[subject] = _SubjectQueue(events, True, result.more or len(events) < len(result.records))
+            remaining -= len(events)
+        return queues
 
-    async def _with_held_events(self, subjects: list[str]) -> set[str]:
+    async def _blocked_subjects(self, subjects: list[str]) -> set[str]:
         if not self._progress.retry_ms:
             return set()
-        held = await read_ranges(self._store, [below(self._keys.held_of(subject), 1) for subject in subjects])
+        held = await read_ranges(
+            self._store, [prefix_range(self._keys.held_prefix(subject), 1) for subject in subjects]
+        )
         return {subject for subject, records in zip(subjects, held, strict=True) if records}
 
-    async def _send_lines(self, lines: Iterator[_Line], ends_s: float) -> None:
+    async def _drain_queues(self, queues: Iterator[_SubjectQueue], deadline_s: float) -> None:
         """Send events from each queue in turn, removing those that are delivered or dead-lettered."""
-        for line in lines:
-            while line.events and not line.has_failed and time.monotonic() < ends_s:
-                first = line.events[0]
-                if not line.are_held:
-                    self._tried_to = max(self._tried_to, first.event.sequence)
-                failure = (await self._send(self._opened.get(first.event.id, first.event), {})).failure
+        for queue in queues:
+            while queue.events and not queue.has_failed and time.monotonic() < deadline_s:
+                first = queue.events[0]
+                if not queue.are_held:
+                    self._last_attempted = max(self._last_attempted, first.event.sequence)
+                failure = (await self._send(self._decrypted.get(first.event.id, first.event), {})).failure
                 self._counts["failed" if failure else "delivered"] += 1
                 if not failure:
-                    self._remove_first(line)
+                    self._remove_first(queue)
                     if first.event.sequence <= self._progress.given_up_to:  # a replay
                         self._write(kvstore.Delete(self._keys.given_up + first.event.sequence.encode()))
                     continue
                 self._failure = failure
-                line.events[0] = replace(first, attempts=first.attempts + 1, failure=failure)
+                queue.events[0] = replace(first, attempts=first.attempts + 1, failure=failure)
                 if self._is_overdue(first):
-                    self._give_up(line, line.events[0])
+                    self._give_up(queue, queue.events[0])
                 else:
-                    line.has_failed = True
+                    queue.has_failed = True
 
-    def _is_overdue(self, one: Undelivered) -> bool:
-        return self._clock_ms() >= one.since_ms + RETRIES_S * 1000
+    def _is_overdue(self, undelivered: Undelivered) -> bool:
+        return self._clock_ms() >= undelivered.since_ms + RETRY_PERIOD_S * 1000
 
-    def _give_up(self, line: _Line, first: Undelivered) -> None:
-        self._remove_first(line)
+    def _give_up(self, queue: _SubjectQueue, first: Undelivered) -> None:
+        self._remove_first(queue)
         self._counts["given_up"] += 1
         self._write(kvstore.Put(self._keys.given_up + first.event.sequence.encode(), encode(first)))
         self._progress = replace(self._progress, given_up_to=max(self._progress.given_up_to, first.event.sequence))
 
-    def _remove_first(self, line: _Line) -> None:
-        first = line.events.pop(0)
-        if line.are_held:
+    def _remove_first(self, queue: _SubjectQueue) -> None:
+        first = queue.events.pop(0)
+        if queue.are_held:
             self._write(*self._keys.release(first.event))
 
-    def _plan_retry(self, subject: str, line: _Line) -> None:
-        if line.events or line.has_more:
-            pause_s = min(_RETRY_PAUSE_MAX_S, 2 ** (line.events[0].attempts - 1)) if line.has_failed else 0
-            self._retry_times.append(self._clock_ms() + pause_s * 1000)
+    def _schedule_retry(self, subject: str, queue: _SubjectQueue) -> None:
+        if queue.events or queue.has_more:
+            delay_s = min(_RETRY_DELAY_MAX_S, 2 ** (queue.events[0].attempts - 1)) if queue.has_failed else 0
+            self._retry_times.append(self._clock_ms() + delay_s * 1000)
             self._write(kvstore.Put(self._keys.retry(self._retry_times[-1], subject), b""))
 
     def _write(self, *writes: kvstore.Put | kvstore.Delete) -> None:

@@ -25,7 +25,7 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.client_proto import ResponseHandler
 from yarl import URL
 
-from services.shared.authorities import for_aiohttp
+from services.shared.authorities import aiohttp_ssl
 from services.shared.events.envelope import CONTENT_TYPE, Event
 from services.shared.events.signatures import sign
 from services.shared.private_files import variable
@@ -37,12 +37,12 @@ _RESPONSE_BYTES_MAX: Final = 32 * 1024  # more than proxies allow for response h
 _LOOKUPS_MAX: Final = 32  # exceeds the subscription limit, and aiohttp runs one lookup per host at a time
 
 Networks = Sequence[IPv4Network | IPv6Network]
-EVERYWHERE: Final[Networks] = (IPv4Network("0.0.0.0/0"), IPv6Network("::/0"))
+ALL_NETWORKS: Final[Networks] = (IPv4Network("0.0.0.0/0"), IPv6Network("::/0"))
 _PUBLIC_V6: Final = IPv6Network("2000::/3")
 _NAT64: Final = IPv6Network("64:ff9b::/96")
 
 
-class Sent(NamedTuple):
+class SendResult(NamedTuple):
     """The result of a delivery attempt, with the response headers.
 
     `failure` is empty on success, and otherwise `http_<status>`, `timeout`, `tls`, `unreachable` or `internal_address`.
@@ -59,16 +59,16 @@ class _InternalAddress(OSError):
 def is_allowed(address: IPv4Address | IPv6Address, allowed: Networks) -> bool:
     """Return whether an address is public or in an `allowed` network."""
     if isinstance(address, IPv6Address):
-        inner = IPv4Address(address.packed[-4:]) if address in _NAT64 else address.ipv4_mapped
-        if inner is not None:
-            return is_allowed(inner, allowed)
+        embedded = IPv4Address(address.packed[-4:]) if address in _NAT64 else address.ipv4_mapped
+        if embedded is not None:
+            return is_allowed(embedded, allowed)
         is_unicast = address in _PUBLIC_V6 and address.sixtofour is None and address.teredo is None
     else:
         is_unicast = not address.is_multicast
     return (is_unicast and address.is_global) or any(address in network for network in allowed)
 
 
-def why_refused(url: str, allowed: Networks) -> str:
+def webhook_url_error(url: str, allowed: Networks) -> str:
     """Return why `url` cannot receive webhooks, or an empty string. Advisory only, because it does no DNS lookup."""
     try:
         parsed = URL(url)
@@ -99,19 +99,21 @@ class _Resolver(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
-        found = await asyncio.get_running_loop().run_in_executor(
+        infos = await asyncio.get_running_loop().run_in_executor(
             self._threads, socket.getaddrinfo, host, port, family, socket.SOCK_STREAM
         )
         return [
-            ResolveResult(hostname=host, host=str(at[0]), port=port, family=kind, proto=0, flags=socket.AI_NUMERICHOST)
-            for kind, _, _, _, at in found
+            ResolveResult(
+                hostname=host, host=str(address[0]), port=port, family=kind, proto=0, flags=socket.AI_NUMERICHOST
+            )
+            for kind, _, _, _, address in infos
         ]
 
     async def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
 
-class _BoundedResponses(ResponseHandler):
+class _BoundedResponseHandler(ResponseHandler):
     """Aborts a connection that sends too much data for one request.
 
     By default, aiohttp parses unlimited 1xx responses and buffers any response that arrives on an idle connection.
@@ -126,10 +128,10 @@ class _BoundedResponses(ResponseHandler):
         super().set_response_params(**params)
 
     def data_received(self, data: bytes) -> None:
-        taken = data[: self._bytes_left]
-        self._bytes_left -= len(taken)
-        super().data_received(taken)
-        if len(taken) < len(data):
+        accepted = data[: self._bytes_left]
+        self._bytes_left -= len(accepted)
+        super().data_received(accepted)
+        if len(accepted) < len(data):
             self.abort()
 
 
@@ -139,20 +141,20 @@ async def webhook_session(
 ) -> AsyncIterator[aiohttp.ClientSession]:
     """Open an HTTP client that connects only to public addresses and `allowed` networks."""
 
-    def opened(found: Any) -> socket.socket:
-        family, kind, protocol, _, (host, *_) = found
+    def create_socket(addr_info: Any) -> socket.socket:
+        family, kind, protocol, _, (host, *_) = addr_info
         try:
-            is_good = is_allowed(ip_address(host), allowed)
+            is_permitted = is_allowed(ip_address(host), allowed)
         except ValueError:  # a notation such as 2130706433, which only the OS understands
-            is_good = False
-        if not is_good or (variable("SHOP_IS_TRIAL") and not ip_address(host).is_loopback):
+            is_permitted = False
+        if not is_permitted or (variable("SHOP_IS_TRIAL") and not ip_address(host).is_loopback):
             raise _InternalAddress
         return socket.socket(family, kind, protocol)
 
     resolver = _Resolver()
     # Callers limit connections per receiver. A global limit would let a slow receiver block the others.
-    connector = aiohttp.TCPConnector(socket_factory=opened, resolver=resolver, limit=0, ssl=for_aiohttp())
-    protocol: Any = partial(_BoundedResponses, asyncio.get_running_loop(), response_bytes_max)
+    connector = aiohttp.TCPConnector(socket_factory=create_socket, resolver=resolver, limit=0, ssl=aiohttp_ssl())
+    protocol: Any = partial(_BoundedResponseHandler, asyncio.get_running_loop(), response_bytes_max)
     connector._factory = protocol  # aiohttp has no option for this
     try:
         async with aiohttp.ClientSession(
@@ -164,36 +166,36 @@ async def webhook_session(
 
 
 async def send(
-    session: aiohttp.ClientSession, url: str, secrets: Sequence[str], event: Event, more: Mapping[str, str]
-) -> Sent:
+    session: aiohttp.ClientSession, url: str, secrets: Sequence[str], event: Event, extra_headers: Mapping[str, str]
+) -> SendResult:
     """Attempt to deliver an event once, recording a span in the event's trace."""
     parent = event.traceparent or tracing.traceparent()
     with tracing.work(f"webhook {event.type}", "CLIENT", parent, {"cloudevents.event_id": event.id}) as span:
-        traced = more if span is None else {**more, tracing.HEADER: span.traceparent}
-        sent = await _post(session, url, secrets, event, traced)
-        tracing.note("webhook.outcome", sent.failure or "delivered", is_failure=bool(sent.failure))
-        return sent
+        headers = extra_headers if span is None else {**extra_headers, tracing.HEADER: span.traceparent}
+        result = await _post(session, url, secrets, event, headers)
+        tracing.note("webhook.outcome", result.failure or "delivered", is_failure=bool(result.failure))
+        return result
 
 
 async def _post(
-    session: aiohttp.ClientSession, url: str, secrets: Sequence[str], event: Event, more: Mapping[str, str]
-) -> Sent:
+    session: aiohttp.ClientSession, url: str, secrets: Sequence[str], event: Event, extra_headers: Mapping[str, str]
+) -> SendResult:
     body = encode(event)
-    headers = {"Content-Type": CONTENT_TYPE, **sign(secrets, event.id, body, time.time()), **more}
+    headers = {"Content-Type": CONTENT_TYPE, **sign(secrets, event.id, body, time.time()), **extra_headers}
     try:
         async with (
             asyncio.timeout(TIMEOUT_S),
             session.post(url, data=body, headers=headers, allow_redirects=False) as response,
         ):
-            return Sent("" if 200 <= response.status < 300 else f"http_{response.status}", response.headers)
+            return SendResult("" if 200 <= response.status < 300 else f"http_{response.status}", response.headers)
     except TimeoutError:
-        return Sent("timeout")
+        return SendResult("timeout")
     except aiohttp.ClientSSLError:
-        return Sent("tls")
+        return SendResult("tls")
     except (aiohttp.ClientError, OSError, ValueError) as error:
-        return Sent("internal_address" if is_internal_failure(error) else "unreachable")
+        return SendResult("internal_address" if is_internal_address_error(error) else "unreachable")
 
 
-def is_internal_failure(error: Exception) -> bool:
+def is_internal_address_error(error: Exception) -> bool:
     """Return whether a `webhook_session` request failed because the address is internal."""
     return isinstance(error, aiohttp.ClientConnectorError) and isinstance(error.os_error, _InternalAddress)

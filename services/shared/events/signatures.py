@@ -40,10 +40,10 @@ class BadSignature(Exception):
 
 def new_secret() -> str:
     """Return a random secret: `whsec_` and 32 bytes in base64."""
-    return secret_of(token_bytes(_SECRET_BYTES))
+    return encode_secret(token_bytes(_SECRET_BYTES))
 
 
-def key_of(secret: str) -> bytes:
+def decode_secret(secret: str) -> bytes:
     """Return a secret's key bytes. Raises ValueError if it is malformed or too short."""
     try:
         key = base64.b64decode(secret.removeprefix(_PREFIX), validate=True)
@@ -64,19 +64,19 @@ def users_secrets() -> Callable[[], list[str]]:
 def configured_secrets(variable: str) -> Callable[[], list[str]]:
     """Return a getter for a setting's current whitespace-separated secrets. Raises `kvstore.StartupError`."""
 
-    def secrets_in(text: str) -> list[str]:
+    def parse_secrets(text: str) -> list[str]:
         words = text.split()
         if len(words) > SIGNATURES_MAX or any(len(word) < _SECRET_BYTES_MIN for word in words):
             raise kvstore.StartupError(
                 f"{variable} must contain at most {SIGNATURES_MAX} secrets, one per line, each with at least "
                 f"{_SECRET_BYTES_MIN} characters"
             )
-        return [secret_of(word.encode()) for word in words]
+        return [encode_secret(word.encode()) for word in words]
 
-    return renewed_secret(variable, secrets_in)
+    return renewed_secret(variable, parse_secrets)
 
 
-def secret_of(key: bytes) -> str:
+def encode_secret(key: bytes) -> str:
     """Encode key bytes in the standard's secret format."""
     return _PREFIX + base64.b64encode(key).decode()
 
@@ -93,27 +93,27 @@ def verify(headers: Mapping[str, str], secrets: Sequence[str], body: bytes, now_
 
     Raises `BadSignature` unless it was signed with one of `secrets` within `TOLERANCE_S` of `now_s`.
     """
-    message_id, time, given = (headers.get(f"webhook-{name}", "") for name in ("id", "timestamp", "signature"))
-    if not (message_id and time and given):
+    message_id, time, header = (headers.get(f"webhook-{name}", "") for name in ("id", "timestamp", "signature"))
+    if not (message_id and time and header):
         raise BadSignature("signature_missing", "Send webhook-id, webhook-timestamp and webhook-signature")
-    signatures = given.split(" ", SIGNATURES_MAX)
-    if not (_ID.fullmatch(message_id) and _TIME.fullmatch(time) and given.isascii()):
+    signatures = header.split(" ", SIGNATURES_MAX)
+    if not (_ID.fullmatch(message_id) and _TIME.fullmatch(time) and header.isascii()):
         raise BadSignature("signature_malformed", "The webhook's id, timestamp or signature is malformed")
     if len(signatures) > SIGNATURES_MAX:
         raise BadSignature("signature_malformed", f"At most {SIGNATURES_MAX} signatures are allowed")
     if abs(now_s - int(time)) > TOLERANCE_S:
         raise BadSignature("signature_expired", f"The timestamp {time} is outside the tolerance of {TOLERANCE_S} s")
     # Compare every pair in constant time to prevent timing attacks.
-    fits = False
+    is_valid = False
     for secret in secrets:
         expected = _signature(secret, message_id, time, body)
         for signature in signatures:
-            fits |= hmac.compare_digest(expected, signature)
-    if not fits:
+            is_valid |= hmac.compare_digest(expected, signature)
+    if not is_valid:
         raise BadSignature("signature_wrong", "The signature does not match the body and the receiver's secrets")
     return message_id
 
 
 def _signature(secret: str, message_id: str, time: str, body: bytes) -> str:
     signed = f"{message_id}.{time}.".encode() + body
-    return "v1," + base64.b64encode(hmac.digest(key_of(secret), signed, "sha256")).decode()
+    return "v1," + base64.b64encode(hmac.digest(decode_secret(secret), signed, "sha256")).decode()

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from yarl import URL
 
 import kvstore
-from services.shared.api.paging import Page, PageQuery, page_of
+from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import Event, EventId, sequence_of
 from services.shared.events.log import end_of_revision
@@ -31,14 +31,14 @@ from services.shared.events.records import (
     SubscriberKeys,
     Subscription,
     Undelivered,
-    below,
     damaged_subscription,
     decode_progress,
+    decode_subscriptions,
     decode_undelivered,
-    subscriptions_in,
-    subscriptions_of,
+    prefix_range,
+    subscriptions_prefix,
 )
-from services.shared.events.sending import why_refused
+from services.shared.events.sending import webhook_url_error
 from services.shared.events.signatures import new_secret
 from services.shared.http.bodies import Name, RequestBody
 from services.shared.problems import Problem, field_problem
@@ -133,7 +133,7 @@ class GivenUpBody(Struct, frozen=True):
     failure: str
 
 
-class _Stored(Struct, frozen=True):
+class _StoredSubscription(Struct, frozen=True):
     """A subscription and its progress, each with a comparison that detects concurrent changes."""
 
     subscription: Subscription
@@ -150,65 +150,75 @@ class Subscriptions:
         self._store = store
         self._delivery = delivery
         self._service = delivery.events.service
-        self._filters = {*types, *(f"{one.partition('.')[0]}.*" for one in types)}
+        self._filters = {*types, *(f"{type_.partition('.')[0]}.*" for type_ in types)}
         self._personal = personal_data(store, self._service)
         self._ids = Ids()
 
-    async def of_token(self, token: str) -> Subscription | None:
+    async def find_by_token(self, token: str) -> Subscription | None:
         """Return the subscription for a token, or None."""
-        number = parse_id(token.removeprefix(TOKEN_PREFIX).partition("_")[0])
-        read = await self._store.range(SubscriberKeys(self._service, number).subscription) if number else None
-        if read is None or not read.records:
+        subscription_id = parse_id(token.removeprefix(TOKEN_PREFIX).partition("_")[0])
+        result = (
+            await self._store.range(SubscriberKeys(self._service, subscription_id).subscription)
+            if subscription_id
+            else None
+        )
+        if result is None or not result.records:
             return None
-        found, given = subscriptions_in(read)[0], _hash(token)
-        old = found.old_token_hash if self._delivery.clock_ms() < found.old_until_ms else ""
-        return found if hmac.compare_digest(given, found.token_hash) or hmac.compare_digest(given, old) else None
+        sub, digest = decode_subscriptions(result)[0], _hash(token)
+        old_hash = sub.old_token_hash if self._delivery.clock_ms() < sub.old_until_ms else ""
+        return sub if hmac.compare_digest(digest, sub.token_hash) or hmac.compare_digest(digest, old_hash) else None
 
-    def why_unknown(self, types: Collection[str]) -> str:
+    def filter_error(self, types: Collection[str]) -> str:
         """Return an error message if a type is unknown, so that a typo does not silently match nothing."""
-        unknown = [one for one in types if one not in self._filters]
+        unknown = [type_ for type_ in types if type_ not in self._filters]
         return f"Unknown event type {unknown[0][:40]!r}" if unknown else ""
 
-    async def read(self, number: int) -> SubscriptionBody:
-        stored = await self._stored(number)
+    async def read(self, subscription_id: int) -> SubscriptionBody:
+        stored = await self._load(subscription_id)
         return await self._body(stored.subscription, stored.progress)
 
     async def page(self, query: PageQuery) -> Page[SubscriptionBody]:
         """Return a page of subscriptions, oldest first."""
-        page = await page_of(self._store, subscriptions_of(self._service), query)
+        page = await read_page(self._store, subscriptions_prefix(self._service), query)
         reads = [await self._store.range(record.key) for record in page.data]  # a `Page` does not reveal restores
-        found = [one for read in reads for one in subscriptions_in(read)]
-        progresses = await self._store.get_many(SubscriberKeys(self._service, one.id).progress for one in found)
-        pairs = zip(found, progresses, strict=True)
-        return page.showing([await self._body(one, decode_progress(its.value)) for one, its in pairs if its])
+        subscriptions = [sub for read in reads for sub in decode_subscriptions(read)]
+        progress_records = await self._store.get_many(
+            SubscriberKeys(self._service, sub.id).progress for sub in subscriptions
+        )
+        pairs = zip(subscriptions, progress_records, strict=True)
+        return page.with_items(
+            [await self._body(sub, decode_progress(record.value)) for sub, record in pairs if record]
+        )
 
-    async def given_up(self, number: int, query: PageQuery) -> Page[GivenUpBody]:
+    async def given_up(self, subscription_id: int, query: PageQuery) -> Page[GivenUpBody]:
         """Return a page of dead-lettered events, oldest first."""
-        page = await page_of(self._store, (await self._stored(number)).keys.given_up, query)
-        return page.showing(body_of(GivenUpBody, decode_undelivered(record.value)) for record in page.data)
+        page = await read_page(self._store, (await self._load(subscription_id)).keys.given_up, query)
+        return page.with_items(body_of(GivenUpBody, decode_undelivered(record.value)) for record in page.data)
 
-    async def create(self, command: IdempotentRequest, given: SubscriptionInput) -> Response:
+    async def create(self, command: IdempotentRequest, data: SubscriptionInput) -> Response:
         """Create a subscription that starts at the next event. Raises `Problem`: `invalid_body`,
         `too_many_subscriptions`."""
-        self._check(given)
-        every = below(subscriptions_of(self._service))
+        self._validate(data)
+        key_range = prefix_range(subscriptions_prefix(self._service))
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-            found = await self._store.range(every.start, every.end, keys_only=True)
-            _check_room(found)
+            existing = await self._store.range(key_range.start, key_range.end, keys_only=True)
+            _check_capacity(existing)
             grant = self._grant(command)
-            blank = Subscription(self._ids.next(), given.name, given.url or "", given.types, grant.at_ms, "", "")
-            made, shown = _with_new_secrets(replace(blank, url_grant=grant if given.url else None, secret_grant=grant))
-            keys = SubscriberKeys(self._service, made.id)
-            has_room = kvstore.Compare(
-                every.start, kvstore.Target.COUNT, kvstore.Relation.LESS, SUBSCRIPTIONS_MAX, every.end
+            blank = Subscription(self._ids.next(), data.name, data.url or "", data.types, grant.at_ms, "", "")
+            created, credentials = _with_new_secrets(
+                replace(blank, url_grant=grant if data.url else None, secret_grant=grant)
             )
-            progress = Progress(end_of_revision(found.revision))
+            keys = SubscriberKeys(self._service, created.id)
+            has_room = kvstore.Compare(
+                key_range.start, kvstore.Target.COUNT, kvstore.Relation.LESS, SUBSCRIPTIONS_MAX, key_range.end
+            )
+            progress = Progress(end_of_revision(existing.revision))
             return Attempt(
-                Response(201, encode(shown), f"/v1/subscriptions/{made.id}", is_personal=True),
+                Response(201, encode(credentials), f"/v1/subscriptions/{created.id}", is_personal=True),
                 [has_room, kvstore.absent(keys.subscription)],
-                [await self._put(made), kvstore.Put(keys.progress, encode(progress))],
-                change=Change(after=_recorded(made)),
+                [await self._put(created), kvstore.Put(keys.progress, encode(progress))],
+                change=Change(after=_audit_fields(created)),
             )
 
         return await command.run(self._store, prepare)
@@ -219,11 +229,11 @@ class Subscriptions:
         `token` is the result of an earlier call, or empty. Without `rotate`, a mismatch raises ValueError, so that
         redeploying cannot undo a revocation. Raises the same problems as `create`.
         """
-        self._check(msgspec.convert({"name": name, "types": types}, SubscriptionInput))
+        self._validate(msgspec.convert({"name": name, "types": types}, SubscriptionInput))
 
         async def ensure(txn: kvstore.Transaction) -> str:
-            stored = await txn.range(prefix=subscriptions_of(self._service))
-            old = next((existing for existing in subscriptions_in(stored) if existing.name == name), None)
+            stored = await txn.range(prefix=subscriptions_prefix(self._service))
+            old = next((existing for existing in decode_subscriptions(stored) if existing.name == name), None)
             if old and not rotate and old.token_hash == _hash(token) and set(old.types) == set(types):
                 return token
             if old and old.url:
@@ -233,86 +243,88 @@ class Subscriptions:
                     f"The token for {name!r} is missing, revoked or for other event types. Use --rotate to renew it"
                 )
             if old is None:
-                _check_room(stored)
+                _check_capacity(stored)
             base = old or Subscription(self._ids.next(), name, "", types, self._delivery.clock_ms(), "", "")
-            new, shown = _with_new_secrets(replace(base, types=types, secret_grant=None, old_until_ms=0))
+            new, credentials = _with_new_secrets(replace(base, types=types, secret_grant=None, old_until_ms=0))
             action = "rotate_subscription" if old else "create_subscription"
             audit, details = AuditLog(self._store, self._service), {"name": name, "types": ",".join(types)}
             entry = await audit.puts(action, OPERATOR, 0, details, target=f"subscriptions/{new.id}")
             write(txn, [await self._put(new), *entry])
             txn.put(SubscriberKeys(self._service, new.id).progress, encode(Progress()))
-            return shown.token
+            return credentials.token
 
         return await self._store.run_transaction(ensure)
 
-    async def change(self, command: IdempotentRequest, number: int, given: SubscriptionChange) -> Response:
+    async def change(self, command: IdempotentRequest, subscription_id: int, data: SubscriptionChange) -> Response:
         """Update a subscription. Adding a URL starts webhooks at the next event. Raises `Problem` `invalid_body`."""
-        self._check(given)
-        fields = {name: value for name in given.__struct_fields__ if (value := getattr(given, name)) is not UNSET}
-        if given.url:
+        self._validate(data)
+        fields = {name: value for name in data.__struct_fields__ if (value := getattr(data, name)) is not UNSET}
+        if data.url:
             fields["url_grant"] = self._grant(command)
 
-        async def attempt(stored: _Stored) -> Attempt:
+        async def attempt(stored: _StoredSubscription) -> Attempt:
             before, after = stored.subscription, replace(stored.subscription, **fields)
             writes = [await self._put(after)]
             if after.url and not before.url:
-                now = end_of_revision((await self._store.range(stored.keys.progress)).revision)
-                writes.append(kvstore.Put(stored.keys.progress, encode(Progress(now))))
-            shown = encode(await self._body(before, stored.progress, after))
-            change = Change(before=_recorded(before), after=_recorded(after))
-            return Attempt(Response(200, shown, is_personal=True), [stored.unchanged], writes, change=change)
+                cursor = end_of_revision((await self._store.range(stored.keys.progress)).revision)
+                writes.append(kvstore.Put(stored.keys.progress, encode(Progress(cursor))))
+            body = encode(await self._body(before, stored.progress, after))
+            change = Change(before=_audit_fields(before), after=_audit_fields(after))
+            return Attempt(Response(200, body, is_personal=True), [stored.unchanged], writes, change=change)
 
-        return await self._run(command, number, attempt)
+        return await self._run(command, subscription_id, attempt)
 
-    async def rotate(self, command: IdempotentRequest, number: int, overlap_s: int) -> Response:
+    async def rotate(self, command: IdempotentRequest, subscription_id: int, overlap_s: int) -> Response:
         """Issue a new token and secret. This lifts a suspension without reviving the old credentials."""
 
-        async def attempt(stored: _Stored) -> Attempt:
+        async def attempt(stored: _StoredSubscription) -> Attempt:
             old, until_ms = stored.subscription, self._delivery.clock_ms() + overlap_s * 1000
             if overlap_s and not old.is_suspended:
                 old = replace(old, old_secret=old.secret, old_token_hash=old.token_hash, old_until_ms=until_ms)
             else:
                 old = replace(old, old_secret="", old_token_hash="", old_until_ms=0)
             old = replace(old, old_secret_grant=old.secret_grant, secret_grant=self._grant(command))
-            new, shown = _with_new_secrets(old)
+            new, credentials = _with_new_secrets(old)
             put, change = await self._put(new), Change(after={"overlap_s": overlap_s})
-            return Attempt(Response(200, encode(shown), is_personal=True), [stored.unchanged], [put], change=change)
+            return Attempt(
+                Response(200, encode(credentials), is_personal=True), [stored.unchanged], [put], change=change
+            )
 
-        return await self._run(command, number, attempt)
+        return await self._run(command, subscription_id, attempt)
 
-    async def delete(self, command: IdempotentRequest, number: int) -> Response:
+    async def delete(self, command: IdempotentRequest, subscription_id: int) -> Response:
         """Delete a subscription. A job deletes its held events, because there may be many."""
 
-        async def attempt(stored: _Stored) -> Attempt:
-            shown = encode(await self._body(stored.subscription, stored.progress))
+        async def attempt(stored: _StoredSubscription) -> Attempt:
+            body = encode(await self._body(stored.subscription, stored.progress))
             writes: list[kvstore.Operation] = [
                 kvstore.Delete(stored.keys.subscription),
                 kvstore.Delete(stored.keys.progress),
-                jobs.put(self._service, jobs.FORGET_SUBSCRIBER_JOB, str(number)),
+                jobs.put(self._service, jobs.FORGET_SUBSCRIBER_JOB, str(subscription_id)),
             ]
-            change = Change(before=_recorded(stored.subscription))
-            return Attempt(Response(200, shown, is_personal=True), [stored.unchanged], writes, change=change)
+            change = Change(before=_audit_fields(stored.subscription))
+            return Attempt(Response(200, body, is_personal=True), [stored.unchanged], writes, change=change)
 
-        return await self._run(command, number, attempt)
+        return await self._run(command, subscription_id, attempt)
 
-    async def replay(self, command: IdempotentRequest, number: int, after: str) -> Response:
+    async def replay(self, command: IdempotentRequest, subscription_id: int, after: str) -> Response:
         """Replay the events after the id `after`, or all events if it is empty.
 
         Raises `Problem`: `no_webhooks`, `cursor_expired`, `cursor_unknown`.
         """
 
-        async def attempt(stored: _Stored) -> Attempt:
+        async def attempt(stored: _StoredSubscription) -> Attempt:
             _check_webhooks(stored.subscription)
             await self._delivery.events.resume(self._store, after, 1)
             progress = replace(stored.progress, cursor=min(stored.progress.cursor, sequence_of(after)))
-            return await self._replayed(stored, progress, [], Change(after={"after": after}))
+            return await self._replay_attempt(stored, progress, [], Change(after={"after": after}))
 
-        return await self._run(command, number, attempt)
+        return await self._run(command, subscription_id, attempt)
 
-    async def replay_given_up(self, command: IdempotentRequest, number: int, event_id: str) -> Response:
+    async def replay_given_up(self, command: IdempotentRequest, subscription_id: int, event_id: str) -> Response:
         """Requeue a dead-lettered event with a fresh retry period."""
 
-        async def attempt(stored: _Stored) -> Attempt:
+        async def attempt(stored: _StoredSubscription) -> Attempt:
             record = await self._store.get(stored.keys.given_up + sequence_of(event_id).encode())
             if record is None or (event := decode_undelivered(record.value).event).id != event_id:
                 raise Problem(
@@ -325,38 +337,41 @@ class Subscriptions:
                 kvstore.Put(stored.keys.retry(now, event.subject), b""),
             ]
             progress = replace(stored.progress, retry_ms=now)
-            return await self._replayed(stored, progress, writes, Change(after={"event": event_id}))
+            return await self._replay_attempt(stored, progress, writes, Change(after={"event": event_id}))
 
-        return await self._run(command, number, attempt)
+        return await self._run(command, subscription_id, attempt)
 
-    async def _replayed(
-        self, stored: _Stored, progress: Progress, writes: list[kvstore.Operation], change: Change
+    async def _replay_attempt(
+        self, stored: _StoredSubscription, progress: Progress, writes: list[kvstore.Operation], change: Change
     ) -> Attempt:
         put = kvstore.Put(stored.keys.progress, encode(replace(progress, paused_until_ms=0)))
         response = Response(202, encode(await self._body(stored.subscription, progress)), is_personal=True)
         return Attempt(response, [stored.same_progress], [put, *writes], change=change)
 
     async def _run(
-        self, command: IdempotentRequest, number: int, attempt: Callable[[_Stored], Awaitable[Attempt]]
+        self,
+        command: IdempotentRequest,
+        subscription_id: int,
+        attempt: Callable[[_StoredSubscription], Awaitable[Attempt]],
     ) -> Response:
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-            return await attempt(await self._stored(number))
+            return await attempt(await self._load(subscription_id))
 
         return await command.run(self._store, prepare)
 
-    async def _stored(self, number: int) -> _Stored:
-        keys = SubscriberKeys(self._service, number)
-        read = await self._store.txn(success=[kvstore.Range(keys.subscription), kvstore.Range(keys.progress)])
-        found, progress = map(record_of, read.ranges)
-        if found is None or progress is None:
+    async def _load(self, subscription_id: int) -> _StoredSubscription:
+        keys = SubscriberKeys(self._service, subscription_id)
+        result = await self._store.txn(success=[kvstore.Range(keys.subscription), kvstore.Range(keys.progress)])
+        sub_record, progress = map(record_of, result.ranges)
+        if sub_record is None or progress is None:
             raise Problem("not_found", "Subscription not found")
-        unchanged = (kvstore.unchanged(record.key, record.mod_revision) for record in (found, progress))
+        unchanged = (kvstore.unchanged(record.key, record.mod_revision) for record in (sub_record, progress))
         try:
-            subscription = await self._personal.decode(Subscription, found.value)
+            subscription = await self._personal.decode(Subscription, sub_record.value)
         except DAMAGED:
-            subscription = damaged_subscription(found.key)
-        subscription = subscription.suspended_if(read.ranges[0].is_from_backup(found))
-        return _Stored(subscription, decode_progress(progress.value), keys, *unchanged)
+            subscription = damaged_subscription(sub_record.key)
+        subscription = subscription.suspended_if(result.ranges[0].is_from_backup(sub_record))
+        return _StoredSubscription(subscription, decode_progress(progress.value), keys, *unchanged)
 
     async def _body(
         self, stored: Subscription, progress: Progress, changed: Subscription | None = None
@@ -373,21 +388,21 @@ class Subscriptions:
         assert command.staff is not None
         return Grant(command.staff.user_id, self._delivery.clock_ms())
 
-    def _check(self, given: SubscriptionInput | SubscriptionChange) -> None:
-        if given.url is not UNSET and (why := why_refused(given.url, self._delivery.allowed)):
-            raise field_problem("/url", "url_refused", why)
-        if why := self.why_unknown(given.types or ()):
-            raise field_problem("/types", "unknown_type", why)
+    def _validate(self, data: SubscriptionInput | SubscriptionChange) -> None:
+        if data.url is not UNSET and (error := webhook_url_error(data.url, self._delivery.allowed)):
+            raise field_problem("/url", "url_refused", error)
+        if error := self.filter_error(data.types or ()):
+            raise field_problem("/types", "unknown_type", error)
 
 
 def _with_new_secrets(subscription: Subscription) -> tuple[Subscription, SubscriptionSecretsBody]:
     """Return the subscription with a new token and secret, and the response body that contains them."""
     token, secret = f"{TOKEN_PREFIX}{subscription.id}_{secrets.token_hex(32)}", new_secret()
-    shown = SubscriptionSecretsBody(subscription.id, token, secret)
-    return replace(subscription, secret=secret, token_hash=_hash(token)), shown
+    credentials = SubscriptionSecretsBody(subscription.id, token, secret)
+    return replace(subscription, secret=secret, token_hash=_hash(token)), credentials
 
 
-def _check_room(subscriptions: kvstore.RangeResult) -> None:
+def _check_capacity(subscriptions: kvstore.RangeResult) -> None:
     if len(subscriptions.records) >= SUBSCRIPTIONS_MAX:
         raise Problem(
             "too_many_subscriptions", f"At most {SUBSCRIPTIONS_MAX} subscriptions are allowed; delete one first"
@@ -399,7 +414,7 @@ def _check_webhooks(subscription: Subscription) -> None:
         raise Problem("no_webhooks", "Set the subscription's url first, or read GET /v1/events from an earlier cursor")
 
 
-def _recorded(subscription: Subscription) -> dict[str, object]:
+def _audit_fields(subscription: Subscription) -> dict[str, object]:
     return {"name": subscription.name, "host": URL(subscription.url).raw_host, "types": subscription.types}
 
 

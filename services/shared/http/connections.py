@@ -28,7 +28,7 @@ from aiohttp import HttpVersion11, hdrs, web
 from aiohttp.web_protocol import RequestHandler
 
 from kvstore import unstable
-from services.shared.authorities import for_aiohttp
+from services.shared.authorities import aiohttp_ssl
 from services.shared.http.slow_clients import SlowClients
 
 # More clients than one Python process can serve. Some systems allow a billion descriptors, which would slow down every
@@ -104,7 +104,7 @@ def outgoing(limit: int = 100) -> aiohttp.TCPConnector:
         keep_alive(sock)
         return sock
 
-    return aiohttp.TCPConnector(socket_factory=opened, limit=limit, ssl=for_aiohttp())
+    return aiohttp.TCPConnector(socket_factory=opened, limit=limit, ssl=aiohttp_ssl())
 
 
 class Connection(RequestHandler):

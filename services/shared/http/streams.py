@@ -46,7 +46,9 @@ class Streams:
         # If the process may have few connections, half of them stay free for other requests.
         self._streams_max = min(STREAMS_MAX, connections_max() // 2)
 
-    async def serve(self, request: web.Request, client: str, frames: Frames, may_go_on: MayGoOn) -> web.StreamResponse:
+    async def serve(
+        self, request: web.Request, client: str, frames: Frames, may_continue: MayGoOn
+    ) -> web.StreamResponse:
         """Send the bytes of `frames`, which never ends. It must yield its first ones without waiting for an event:
         until then, its errors become the response. Raises `Problem`: `overloaded`, `too_many_streams`."""
         if self._streams >= self._streams_max:
@@ -60,7 +62,7 @@ class Streams:
         self._open[client] = [*theirs, request]
         try:
             async with aclosing(frames):
-                return await _serve(request, frames, may_go_on)
+                return await _serve(request, frames, may_continue)
         finally:
             self._streams -= 1
             others = [other for other in self._open[client] if other is not request]
@@ -70,7 +72,7 @@ class Streams:
                 del self._open[client]
 
 
-async def _serve(request: web.Request, frames: Frames, may_go_on: MayGoOn) -> web.StreamResponse:
+async def _serve(request: web.Request, frames: Frames, may_continue: MayGoOn) -> web.StreamResponse:
     first = await anext(frames)
     response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
     add_headers(response, request)
@@ -78,7 +80,7 @@ async def _serve(request: web.Request, frames: Frames, may_go_on: MayGoOn) -> we
         await response.prepare(request)
         began_to_stream(request)
         await write_event(response, b"retry: %d\n\n%b" % (RETRY_MS, first))
-        await _follow(request, response, frames, may_go_on)
+        await _follow(request, response, frames, may_continue)
     except (ConnectionError, TimeoutError, kvstore.KvError, Problem) as error:
         # If the reason lasts, the client is told it when it comes again.
         log.info("stream ended", path=request.path, reason=type(error).__name__)
@@ -86,11 +88,11 @@ async def _serve(request: web.Request, frames: Frames, may_go_on: MayGoOn) -> we
     return response
 
 
-async def _follow(request: web.Request, response: web.StreamResponse, frames: Frames, may_go_on: MayGoOn) -> None:
+async def _follow(request: web.Request, response: web.StreamResponse, frames: Frames, may_continue: MayGoOn) -> None:
     state, silent_s = request.app[STATE], 0.0
     following = asyncio.ensure_future(anext(frames))
     try:
-        while not (state.stopping or has_left(request)) and await may_go_on():
+        while not (state.stopping or has_left(request)) and await may_continue():
             done, _ = await asyncio.wait((following,), timeout=POLL_EVERY_S)
             if done:
                 await write_event(response, following.result())

@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 import kvstore
 from kvstore.unstable import Job, ParkedJob
 from services.shared.api.endpoints import Access, Call, get, post
-from services.shared.api.paging import Page, PageQuery, after_cursor, cursor_of, page_of
+from services.shared.api.paging import Page, PageQuery, encode_cursor, key_after_cursor, read_page
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Attempt, Response
@@ -75,8 +75,8 @@ class WorkEndpoints:
         subject.
         """
         queue = queue_of(self._service)
-        page = await page_of(self._store, queue.parked_prefix, query)
-        return json_response(encode(page.showing(_body(queue.read_parked(record)) for record in page.data)))
+        page = await read_page(self._store, queue.parked_prefix, query)
+        return json_response(encode(page.with_items(_body(queue.read_parked(record)) for record in page.data)))
 
     @post("/v1/parked-jobs/{kind}/{subject}/retry", {200: ParkedJobBody}, access=Access.STAFF, idempotent=True)
     async def retry_parked_job(self, call: Call, kind: JobKind, subject: Subject) -> Response:
@@ -113,9 +113,9 @@ class WorkEndpoints:
         A waiting job is background work that failed and will be retried. The next one comes first. A page may have
         fewer jobs than `limit`, or none, though more follow. `has_more` tells.
         """
-        after = after_cursor(query.starting_after).removesuffix(b"\0")
+        after = key_after_cursor(query.starting_after).removesuffix(b"\0")
         found = await waiting(self._store, self._service, after, query.limit)
-        cursor = cursor_of(found.last) if found.last else None
+        cursor = encode_cursor(found.last) if found.last else None
         page = Page([_waiting_body(job) for job in found.jobs], cursor is not None, cursor)
         return json_response(encode(page))
 

@@ -348,7 +348,7 @@ async def move_role(txn: kvstore.Transaction, user: User, role: Role) -> User:
         admins = await txn.range(prefix=roles_of(Role.ADMIN), limit=2, keys_only=True)
         if admins.count < 2:
             raise Problem("last_admin", "Make someone else an admin first")
-        await suspend_subscriptions(txn, Service.USERS, lambda grant: grant.may_be_of(user.id))
+        await suspend_subscriptions(txn, Service.USERS, lambda grant: grant.may_belong_to(user.id))
     if role is Role.CUSTOMER:
         user = without_second_factor(txn, user)
     txn.delete(role_key(user.role, user.id))

@@ -12,7 +12,7 @@ import kvstore
 from services.contracts import events
 from services.contracts.addresses import AddressInput, checked_address
 from services.contracts.users import AddressBody
-from services.shared.api.paging import Page, PageQuery, page_of
+from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import Ids
@@ -42,11 +42,11 @@ class PostalAddresses:
         self._ids = Ids(clock_ms)
 
     async def page(self, user_id: int, query: PageQuery) -> Page[AddressBody]:
-        page = await page_of(self._store, addresses_of(user_id), query)
+        page = await read_page(self._store, addresses_of(user_id), query)
         found = await personal_data(self._store, Service.USERS).decode_all(
             Address, [record.value for record in page.data]
         )
-        return page.showing(body_of(AddressBody, address) for address in found)
+        return page.with_items(body_of(AddressBody, address) for address in found)
 
     async def read(self, user_id: int, address_id: int) -> StoredAddress:
         """Raises `Problem` `not_found`."""

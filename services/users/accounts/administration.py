@@ -22,7 +22,7 @@ import structlog
 from msgspec import Meta
 
 import kvstore
-from services.shared.api.paging import Page, PageQuery, page_of
+from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.auth.tokens import Role
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.audit_log import AuditLog, StaffRequest
@@ -83,8 +83,8 @@ class Administration:
         if query.email is not None:
             owner = await find_account(self._store, query.email)
             return Page(await self._accounts([owner] if owner is not None else []), False, None)
-        page = await page_of(self._store, NEWEST if query.role is None else roles_of(query.role), query)
-        return page.showing(await self._accounts([user_of_index(record.key) for record in page.data]))
+        page = await read_page(self._store, NEWEST if query.role is None else roles_of(query.role), query)
+        return page.with_items(await self._accounts([user_of_index(record.key) for record in page.data]))
 
     async def _accounts(self, ids: list[int]) -> list[User]:
         """Return these accounts, without those that were erased meanwhile, and without damaged ones."""

@@ -9,7 +9,7 @@ from aiohttp import web
 from services.contracts.addresses import AddressInput
 from services.contracts.users import AccountBody, AddressBody, ErasureBody, SessionBody
 from services.shared.api.endpoints import Access, Call, Condition, delete, get, patch, post, put
-from services.shared.api.etags import check_match, etag, tagged_response
+from services.shared.api.etags import check_match, etag, etag_response
 from services.shared.api.paging import Page, PageQuery
 from services.shared.http.client_addresses import origin_of
 from services.shared.http.responses import NOTES, json_response
@@ -70,7 +70,7 @@ class AccountApi:
         user = stored.user
         if call.caller.user_id != id:
             await self._audit.record_view(call.staff, id)
-        return tagged_response(call.request, encode(UserBody(user.id, user.name, user.age)), stored.revision)
+        return etag_response(call.request, encode(UserBody(user.id, user.name, user.age)), stored.revision)
 
 
 class MyAccountApi:
@@ -90,7 +90,7 @@ class MyAccountApi:
         stored = await self._accounts.read(call.caller.user_id)
         if stored is None:
             raise no_account()
-        return tagged_response(call.request, encode(body_of(AccountBody, stored.user)), stored.revision)
+        return etag_response(call.request, encode(body_of(AccountBody, stored.user)), stored.revision)
 
     @patch(
         "/v1/users/me",
@@ -157,7 +157,7 @@ class MyAccountApi:
     @get("/v1/users/me/export", {200: ExportBody}, access=Access.SIGNED_IN, problems=("not_found",))
     async def export_self(self, call: Call) -> web.Response:
         """Export all data that this service holds about you"""
-        call.count_change(call.caller.user_id, call.caller.role)  # the audit log has an entry for each export
+        call.charge_write(call.caller.user_id, call.caller.role)  # the audit log has an entry for each export
         exported = await self._erasure.export(call.caller.user_id, origin_of(call.request))
         headers = {"Content-Disposition": 'attachment; filename="account.json"'}
         return json_response(encode(exported), headers=headers)
@@ -203,7 +203,7 @@ class MyAccountApi:
     async def read_address(self, call: Call, id: Id) -> web.Response:
         """Read a postal address"""
         stored = await self._postal.read(call.caller.user_id, id)
-        return tagged_response(call.request, encode(body_of(AddressBody, stored.address)), stored.revision)
+        return etag_response(call.request, encode(body_of(AddressBody, stored.address)), stored.revision)
 
     @put(
         "/v1/users/me/addresses/{id}",

@@ -16,7 +16,7 @@ from services.contracts.users import (
     ErasureBody,
 )
 from services.shared.api.endpoints import Access, Call, delete, get, post, put
-from services.shared.api.etags import tagged_response
+from services.shared.api.etags import etag_response
 from services.shared.api.paging import Page, PageQuery
 from services.shared.events.signatures import BadSignature, verify
 from services.shared.http.in_flight import read_body
@@ -50,7 +50,7 @@ class AdminApi:
         """
         page = await self._administration.page(query)
         await self._audit.record_view(call.staff, *(user.id for user in page.data))
-        return json_response(encode(page.showing(body_of(AccountForStaffBody, user) for user in page.data)))
+        return json_response(encode(page.with_items(body_of(AccountForStaffBody, user) for user in page.data)))
 
     @get("/v1/users/{id}", {200: AccountForStaffBody, 304: None}, access=Access.STAFF)
     async def read_account(self, call: Call, id: Id) -> web.Response:
@@ -59,7 +59,7 @@ class AdminApi:
         if stored is None:
             raise no_account()
         await self._audit.record_view(call.staff, id)
-        return tagged_response(call.request, encode(body_of(AccountForStaffBody, stored.user)), stored.revision)
+        return etag_response(call.request, encode(body_of(AccountForStaffBody, stored.user)), stored.revision)
 
     @put(
         "/v1/users/{id}/role",

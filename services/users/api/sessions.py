@@ -61,7 +61,7 @@ class SessionsApi:
         An account with a second factor also needs `code`. Sessions of staff and admins expire after twelve hours.
         """
         origin = origin_of(call.request)
-        granted = await self._accounts.sign_in(body.email, body.password, origin, call.count_change, body.code)
+        granted = await self._accounts.sign_in(body.email, body.password, origin, call.charge_write, body.code)
         return await session_response(call, self._keys, granted, 201)
 
     @post(

@@ -48,7 +48,7 @@ from msgspec import Struct
 import kvstore
 from services.contracts import events
 from services.shared.auth.tokens import Caller, Role, Tokens
-from services.shared.events.log import Happened
+from services.shared.events.log import RawEvent
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import now_ms, parse_id
@@ -182,7 +182,7 @@ class Sessions:
 
     def forget(self, ended: list[str]) -> None:
         """Refuse the access tokens of these sessions from now on, in this process. Call it after their transaction."""
-        self._tokens.ended.learn(ended)
+        self._tokens.ended.mark_revoked(ended)
 
     def _granted(self, user: User, session: Session, family: str, secret: str) -> Granted:
         needs = self._demands_second_factor and user.role is not Role.CUSTOMER and not user.has_second_factor
@@ -198,7 +198,7 @@ class Sessions:
 
     def _ending(self, user_id: int, session_ids: list[str]) -> list[kvstore.Put | kvstore.Delete]:
         deletes = [kvstore.Delete(session_key(user_id, session_id)) for session_id in session_ids]
-        return [*deletes, *self._tokens.ended.marks(session_ids)]
+        return [*deletes, *self._tokens.ended.revoke_writes(session_ids)]
 
     # --- with their own transaction -----------------------------------------------------------------------------------
 
@@ -287,14 +287,14 @@ class Sessions:
             if not all(map(found.is_from_backup, found.records)):
                 return 0
             now = now_ms()  # tokens have the real time
-            write(txn, [kvstore.Put(_ALL_ENDED, b""), *self._tokens.ended.marks_of_all(now // 1000)])
+            write(txn, [kvstore.Put(_ALL_ENDED, b""), *self._tokens.ended.revoke_all_writes(now // 1000)])
             keys = await txn.get(keys_key(Service.USERS))
             known_until_ms = 0 if keys is None else await EVENTS.last_before_restore(self._store, keys)
             data = msgspec.to_builtins(events.AllSessionsEnded(now, known_until_ms))
             EVENTS.emit(txn, events.ALL_SESSIONS_ENDED, events.ALL_ACCOUNTS, data)
             return now // 1000
 
-        self._tokens.ended.learn_all(await self._store.run_transaction(body))
+        self._tokens.ended.mark_all_revoked(await self._store.run_transaction(body))
         for prefix in (SESSIONS, MAILED):
             start, end = prefix, kvstore.prefix_end(prefix)
             while (found := await self._store.range(start, end, limit=_DELETES_MAX, keys_only=True)).records:
@@ -316,7 +316,7 @@ async def _session_in(txn: kvstore.Transaction, user_id: int, session_id: str) -
     return next((record for record in found.records if not found.is_from_backup(record)), None)
 
 
-def _events(user_id: int, ended: list[str]) -> list[Happened]:
+def _events(user_id: int, ended: list[str]) -> list[RawEvent]:
     subject = events.account(user_id)
     return [(events.SESSION_ENDED, subject, msgspec.to_builtins(events.SessionEnded(user_id, one))) for one in ended]
 

@@ -30,7 +30,7 @@ import kvstore
 from services.contracts.email_addresses import inbox_of
 from services.shared.auth import tokens
 from services.shared.auth.public_keys import ALGORITHM, KeySet, PublicKey, PublicKeys
-from services.shared.auth.tokens import ISSUER, TOKEN_GONE_AFTER_S, Audience, Role
+from services.shared.auth.tokens import ISSUER, TOKEN_AGE_MAX_S, Audience, Role
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
@@ -40,7 +40,7 @@ from services.shared.store.sealing import Personal
 SIGNING_KEYS: Final = b"users/signing-keys"
 SIGNS_S: Final = 24 * 3600
 VERIFIES_S: Final = 30.0  # for this long, tokens of a dropped key may still be accepted
-OLD_KEPT_S: Final = TOKEN_GONE_AFTER_S + 60  # a minute for clocks that are wrong
+OLD_KEPT_S: Final = TOKEN_AGE_MAX_S + 60  # a minute for clocks that are wrong
 
 Also = Callable[[kvstore.Transaction, str], Awaitable[None]]
 
@@ -138,7 +138,7 @@ class SigningKeys(PublicKeys):
     async def _load(self) -> bool:
         ring = await _ring_of(self.store, await self.store.range(SIGNING_KEYS))
         self._ring = ring or await _change(self.store, lambda ring: ring)
-        self._take(self._ring.public())
+        self._set_keys(self._ring.public())
         self._due_s = self._clock_s() + VERIFIES_S
         return True
 

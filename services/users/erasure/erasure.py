@@ -42,9 +42,9 @@ from services.contracts.credit import BalanceBody
 from services.contracts.email_addresses import normalise_email
 from services.contracts.orders import CLAIM_MS
 from services.contracts.users import AccountForStaffBody, AddressBody, SessionExport
-from services.shared.api.audit_api import AuditPages
+from services.shared.api.audit_api import AuditReader
 from services.shared.api.paging import PageQuery
-from services.shared.auth.tokens import TOKEN_GONE_AFTER_S, Role
+from services.shared.auth.tokens import TOKEN_AGE_MAX_S, Role
 from services.shared.problems import Problem
 from services.shared.store.audit_log import OPERATOR, AuditLog, Change, Origin, StaffRequest
 from services.shared.store.ids import Timestamp, timestamp
@@ -144,7 +144,7 @@ class Erasure:
         credentials: Credentials,
         sessions: Sessions,
         audit: AuditLog,
-        log: AuditPages,
+        log: AuditReader,
         retention: Retention,
         clock_ms: Callable[[], int],
     ) -> None:
@@ -316,7 +316,7 @@ class Erasure:
         """Write the marker and the event of an erasure within `txn`."""
         now = self._clock_ms()
         # Until then, an access token from before may still have the order service store a cart or an address.
-        last_copy_ms = now + int(TOKEN_GONE_AFTER_S * 1000)
+        last_copy_ms = now + int(TOKEN_AGE_MAX_S * 1000)
         orders_by_ms = last_copy_ms + self._retention.orders_s * 1000
         free_by_ms, orders_free_by_ms = map(self._retention.free_by_ms, (last_copy_ms, orders_by_ms + CLAIM_MS))
         erased = ErasedUser(user_id, now, free_by_ms, orders_free_by_ms)
@@ -334,7 +334,7 @@ class Erasure:
     async def forget_activity(self, run: JobRun) -> None:
         """Delete the user's IP addresses and user agents from beside the audit log. This handles the durable job
         after an erasure, and may run twice."""
-        await self._log.forget_origins(int(run.job.arguments["user"]))
+        await self._log.erase_origins(int(run.job.arguments["user"]))
         await run.finish()
 
 

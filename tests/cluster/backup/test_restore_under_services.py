@@ -11,7 +11,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from services.shared.auth.ended_sessions import ended_of
+from services.shared.auth.ended_sessions import ended_prefix
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import keys_key
 from tests.campaigns.chaos_shop.shop import open_shop
@@ -76,7 +76,7 @@ async def test_the_services_go_on_with_a_restored_store(tmp_path: Path) -> None:
             return not found.is_from_backup(found.records[0])
 
         async def orders_knows() -> bool:
-            return any([b"/*" in record.key async for record in store.scan(prefix=ended_of(Service.ORDERS))])
+            return any([b"/*" in record.key async for record in store.scan(prefix=ended_prefix(Service.ORDERS))])
 
         await until(all_are_ready, PATIENCE_S, "the services go on")
         async with cluster.client() as store:

@@ -48,7 +48,7 @@ class _RefusingUnpickler:
 def poison() -> None:
     modules: list[Any] = [pickle, _pickle, pysyncobj.pickle, pysyncobj.journal]
     for module in modules:
-        for name in ("load", "loads", "_load", "_loads"):
+        for name in ("load", "loads", "_load", "_last_started"):
             if hasattr(module, name):
                 setattr(module, name, _refusing(f"{module.__name__}.{name}"))
         for name in ("Unpickler", "_Unpickler"):

@@ -42,7 +42,7 @@ from services.orders.records import backups
 from services.orders.records.alerts import recent_alerts
 from services.orders.records.backups import BACKUP_KEY, StoredBackup, read_backup, watch_backups
 from services.orders.records.settings import alert_key
-from services.shared.events.sending import EVERYWHERE, is_internal_failure, webhook_session
+from services.shared.events.sending import ALL_NETWORKS, is_internal_address_error, webhook_session
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
 from tests.support.imports import ROOT
@@ -223,10 +223,10 @@ async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
         variables = await asyncio.to_thread(load_settings)
         assert variables["MAIL_URL"] == variables["PAYMENT_PROVIDERS"] == ""
         assert not {"worker", "backup"} & set(_processes(variables, "", 8000, 7411))
-        async with webhook_session(EVERYWHERE) as session:
+        async with webhook_session(ALL_NETWORKS) as session:
             with pytest.raises(aiohttp.ClientError) as raised:
                 await session.post("http://0.0.0.0:1")
-        assert is_internal_failure(raised.value)
+        assert is_internal_address_error(raised.value)
 
     (trial / ERASURES).write_text("only tried\n")
     machine.restore("--directory", str(trial))

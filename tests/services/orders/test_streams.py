@@ -164,10 +164,10 @@ async def test_a_stream_ends_with_its_session(paid: PaidShop, monkeypatch: pytes
 
 async def test_a_stream_ends_with_its_token(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     order, ahead_s = await paid.placed(), 0.0
-    is_still_good = Tokens.is_still_good
+    is_still_good = Tokens.is_still_valid
 
     async def later(tokens: Tokens, caller: Caller) -> bool:
-        return await is_still_good(tokens, caller._replace(good_until_s=caller.good_until_s - ahead_s))
+        return await is_still_good(tokens, caller._replace(valid_until_s=caller.valid_until_s - ahead_s))
 
     monkeypatch.setattr(Tokens, "is_still_good", later)
     async with paid.shop.orders.get(url_of(order), headers=paid.buyer.headers) as response:

@@ -17,7 +17,7 @@ from services.admin.check_overlay import check_folder
 from services.orders.emails.template_values import EXAMPLES
 from services.pages.serving.rendering import TEMPLATES, check_templates
 from services.pages.visitor.localization import Reader
-from services.shared.emails.options import open_email
+from services.shared.emails.options import configure_email
 from services.shared.emails.writing import Templates
 from services.shared.overlay import Overlay
 from services.shared.serving.serve import CannotServe
@@ -250,7 +250,7 @@ async def test_customers_get_ours_in_place_of_a_mistake(
         FRENCH: entry("Cart", "Panier") + entry("Order %(number)s is paid", "%(numero)s"),
     }
     folder = write(tmp_path / "overlay", files)
-    _, templates = open_email({"shop_url": "", "email_directory": "", "overlay": str(folder)}, EXAMPLES)
+    _, templates = configure_email({"shop_url": "", "email_directory": "", "overlay": str(folder)}, EXAMPLES)
     assert "division by zero [bad_overlay]" in capsys.readouterr().err
     await pages.serve(overlay=Overlay(folder), has_cache=True)
     with capture_logs() as logs:

@@ -19,7 +19,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 
 import kvstore
 from services.orders.records.public_events import EVENT_LOG
-from services.shared.events.sending import EVERYWHERE, send, webhook_session
+from services.shared.events.sending import ALL_NETWORKS, send, webhook_session
 from services.shared.events.signatures import new_secret
 from services.shared.telemetry import tracing
 from tests.services.pages.conftest import Pages
@@ -106,7 +106,7 @@ async def test_one_sale_is_one_trace(collector: Collector, store: kvstore.Client
         await customer.open("/grace@example.com?q=Hopper")
         await collector.span("POST /v1/webhooks/{provider}")
         [event, *_] = (await EVENT_LOG.read(store, "", 1, ["order.placed"])).events
-        async with webhook_session(EVERYWHERE) as session:  # any server will do as a receiver
+        async with webhook_session(ALL_NETWORKS) as session:  # any server will do as a receiver
             await send(session, str(paid.psp.make_url("/v1/tokens?Hopper")), [new_secret()], event, {})
     await collector.all_arrived()
 

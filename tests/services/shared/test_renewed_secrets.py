@@ -14,7 +14,7 @@ from demo.sandbox.adapter import open_sandbox
 from services.orders.providers.provider import Authorise, InvalidWebhook, Operation, ProviderUnknown, request_key
 from services.pages.app import checked_site
 from services.pages.visitor.cookie import Cookies, Memory
-from services.shared.events.signatures import secret_of, sign
+from services.shared.events.signatures import encode_secret, sign
 from services.shared.private_files import secret_file
 
 OLD, NEW = "o" * 32, "n" * 32
@@ -57,9 +57,9 @@ async def test_the_provider_gets_the_new_key_and_the_old_webhook_secret_ends() -
             await provider.authorise(Authorise(key=KEY, amount=1, currency="EUR", token="t", reference="r"))
         assert shown == [f"Bearer {NEW}"]
         now_s = time.time()
-        await provider.verify(sign([secret_of(NEW.encode())], "e", body, now_s), body, now_s)
+        await provider.verify(sign([encode_secret(NEW.encode())], "e", body, now_s), body, now_s)
         with pytest.raises(InvalidWebhook):
-            await provider.verify(sign([secret_of(OLD.encode())], "e", body, now_s), body, now_s)
+            await provider.verify(sign([encode_secret(OLD.encode())], "e", body, now_s), body, now_s)
 
 
 def test_the_secret_of_the_pages_is_replaced_without_signing_out() -> None:

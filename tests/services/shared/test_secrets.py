@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from services.shared.events.signatures import secret_of, sign
+from services.shared.events.signatures import encode_secret, sign
 from services.shared.local_shop import FIRST
 from services.shared.private_files import SECRETS, access_key, secret
 from tests.support.shop.psp import WEBHOOK_SECRET
@@ -39,7 +39,7 @@ async def test_a_webhook_with_a_published_secret_is_refused(store: kvstore.Clien
         response = await shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
         await problem(response, 400, "invalid_webhook")
         kept = (SECRETS / VARIABLES[1]).read_text().strip()
-        headers = sign([secret_of(kept.encode())], "evt_1", body, time.time())
+        headers = sign([encode_secret(kept.encode())], "evt_1", body, time.time())
         assert (await shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)).status == 204
 
 

@@ -10,7 +10,7 @@ import pytest
 
 import kvstore
 from services.shared.api.paging import Page
-from services.shared.auth.tokens import TOKEN_GONE_AFTER_S, Caller, Role
+from services.shared.auth.tokens import TOKEN_AGE_MAX_S, Caller, Role
 from services.shared.problems import Problem
 from services.shared.store.audit_log import Origin, StaffRequest
 from services.shared.store.ids import timestamp
@@ -102,7 +102,7 @@ async def test_administration_and_erasure(story: AccountStory, store: kvstore.Cl
     erased = await do("She leaves, and only the work of staff stays", story.users.erasure.erase(ada, PASSWORD, HOME))
     story.check("administration")
 
-    last_order_ms = story.now_ms + TOKEN_GONE_AFTER_S * 1000
+    last_order_ms = story.now_ms + TOKEN_AGE_MAX_S * 1000
     assert erased == ErasedUser(ada, story.now_ms, last_order_ms + 30 * DAY_MS, last_order_ms + 300 * DAY_MS)
     (event,) = (await EVENTS.read(store, "", 9, ["account.erased"])).events
     until_ms = last_order_ms + 90 * DAY_MS

@@ -9,8 +9,8 @@ import pytest
 
 from services.contracts.orders import CLAIM_MS
 from services.orders.privacy.erasure import FORGET_CUSTOMER
-from services.shared.api.audit_api import AuditPages, AuditQuery
-from services.shared.auth.tokens import TOKEN_GONE_AFTER_S, Role
+from services.shared.api.audit_api import AuditQuery, AuditReader
+from services.shared.auth.tokens import TOKEN_AGE_MAX_S, Role
 from services.shared.store.audit_log import origins_of
 from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
@@ -146,7 +146,7 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     stored = await shop.store.get(erased_key(Service.USERS, ada.id))
     assert stored is not None
     tombstone = decode_erased(stored.value)
-    assert tombstone.free_by_ms - tombstone.erased_ms == (Retention().backups_s + TOKEN_GONE_AFTER_S) * 1000
+    assert tombstone.free_by_ms - tombstone.erased_ms == (Retention().backups_s + TOKEN_AGE_MAX_S) * 1000
     assert (erased["id"], erased["erased_at"] < erased["free_by"]) == (ada.id, True)
     assert (erased["free_by"], erased["orders_free_by"]) == (
         timestamp(tombstone.free_by_ms), timestamp(tombstone.orders_free_by_ms),
@@ -159,7 +159,7 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
         if (found := decode_job(record.value)).kind == FORGET_CUSTOMER
     ]
     gone_ms = job.arguments["tokens_gone_ms"]
-    assert gone_ms == tombstone.erased_ms + TOKEN_GONE_AFTER_S * 1000
+    assert gone_ms == tombstone.erased_ms + TOKEN_AGE_MAX_S * 1000
     assert by_ms == gone_ms + Retention().orders_s * 1000
     await problem(await shop.users.get(ME, headers=ada.at_users), 401, "invalid_token")
     again = await shop.users.post("/v1/sessions", json={"email": ada.email, "password": PASSWORD})
@@ -174,7 +174,7 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     for prefix in (addresses_of(ada.id), emailed_of(ada.id), sessions_of(ada.id)):
         assert (await shop.store.range(prefix=prefix)).records == ()
     # The events stay, but they do not name the person.
-    entries = (await AuditPages(shop.store, Service.USERS).page(AuditQuery(limit=100))).data
+    entries = (await AuditReader(shop.store, Service.USERS).page(AuditQuery(limit=100))).data
     about = [entry for entry in entries if entry.subject == ada.id]
     assert {"erased", "signed_in", "registered"} <= {entry.action for entry in about}
     origins = {record.key[-16:].decode() async for record in shop.store.scan(prefix=origins_of(Service.USERS))}
@@ -193,7 +193,7 @@ async def test_the_log_of_staff_actions_survives_an_erasure(shop: Shop) -> None:
     assert response.status == 200, await response.text()
     assert (await erase(shop, await shop.sign_in(ada.email))).status == 200
     assert await no_jobs(shop.store)
-    entries = (await AuditPages(shop.store, Service.USERS).page(AuditQuery(limit=100))).data
+    entries = (await AuditReader(shop.store, Service.USERS).page(AuditQuery(limit=100))).data
     about = {entry.action: entry for entry in entries if entry.subject == ada.id}
     changed = about["role_changed"]
     assert (changed.address, changed.user_agent, changed.details) == (

@@ -8,7 +8,14 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.shared.auth.ended_sessions import AGE_MAX_S, ALL_EVERY_S, POLL_EVERY_S, EndedSessions, ended_key, ended_of
+from services.shared.auth.ended_sessions import (
+    AGE_MAX_S,
+    FULL_RELOAD_EVERY_S,
+    POLL_EVERY_S,
+    EndedSessions,
+    ended_key,
+    ended_prefix,
+)
 from services.shared.auth.tokens import Role, Tokens
 from services.shared.problems import Problem
 from services.shared.store.audit_log import decode_entry, entries_of
@@ -288,7 +295,7 @@ async def test_the_number_of_sessions_of_a_user_is_bounded(shop: Shop) -> None:
     await asyncio.gather(*(sign_in(shop, ada.email) for _ in range(3)))
     left = (await shop.store.range(prefix=sessions_of(ada.id))).records
     assert len(left) == SESSIONS_MAX
-    assert len((await shop.store.range(prefix=ended_of(Service.USERS))).records) == 3
+    assert len((await shop.store.range(prefix=ended_prefix(Service.USERS))).records) == 3
 
 
 # --- how soon access tokens end with them -----------------------------------------------------------------------------
@@ -323,25 +330,25 @@ async def test_only_newly_ended_sessions_are_read_again(store: kvstore.Client) -
     now_s = 100.0
     ended = EndedSessions(store, Service.ORDERS, 600.0, lambda: now_s)
     await store.put(ended_key(Service.ORDERS, "old", now_ms() - 300_000), b"")
-    assert await ended.has("old")
+    assert await ended.is_revoked("old")
     await store.put(ended_key(Service.ORDERS, "late", now_ms() - 299_000), b"")  # right clocks differ less
     await store.put(ended_key(Service.ORDERS, "new", now_ms()), b"")
     now_s += AGE_MAX_S
-    assert await ended.has("new")
-    assert await ended.has("old")
-    assert not await ended.has("late")
+    assert await ended.is_revoked("new")
+    assert await ended.is_revoked("old")
+    assert not await ended.is_revoked("late")
 
 
 @pytest.mark.parametrize("wrong_by_h", [-24, 24])
 async def test_a_session_also_ends_if_a_clock_is_wrong_by_a_day(store: kvstore.Client, wrong_by_h: int) -> None:
     now_s = 100.0
     ended = EndedSessions(store, Service.ORDERS, 600.0, lambda: now_s)
-    assert not await ended.has("a")
+    assert not await ended.is_revoked("a")
     await store.put(ended_key(Service.ORDERS, "a", now_ms() + wrong_by_h * 3_600_000), b"")
-    now_s += ALL_EVERY_S
-    assert await ended.has("a")
+    now_s += FULL_RELOAD_EVERY_S
+    assert await ended.is_revoked("a")
     now_s += AGE_MAX_S
-    assert await ended.has("a")
+    assert await ended.is_revoked("a")
 
 
 # --- what signing in costs --------------------------------------------------------------------------------------------

@@ -18,12 +18,12 @@ from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.failures import Settings
 from demo.sandbox.process import Options, sandbox
 from services.orders.providers.provider import Authorise, Charge, Operation, Succeeded, request_key
-from services.shared.events.signatures import secret_of
+from services.shared.events.signatures import encode_secret
 from tests.support.environment import SECRETS
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
-API_KEY, WEBHOOK_SECRET = SECRETS["SANDBOX_PSP_API_KEY"], secret_of(SECRETS["SANDBOX_PSP_WEBHOOK_SECRETS"].encode())
+API_KEY, WEBHOOK_SECRET = SECRETS["SANDBOX_PSP_API_KEY"], encode_secret(SECRETS["SANDBOX_PSP_WEBHOOK_SECRETS"].encode())
 # How long to wait for a response that does not come. Real responses take a few milliseconds.
 IMPATIENT_S = 0.3
 _orders = count(1)

@@ -22,7 +22,7 @@ from yarl import URL
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX
 from services.orders.catalogue.import_export.entries import Refused
 from services.orders.catalogue.resizing import FILE_BYTES_MAX, ResizedImage, Size, image_of_files, resize_upload
-from services.shared.events.sending import Networks, is_internal_failure, webhook_session
+from services.shared.events.sending import Networks, is_internal_address_error, webhook_session
 from services.shared.problems import Problem
 
 TIMEOUT_S: Final = 20.0  # for one image, with its redirects
@@ -129,7 +129,7 @@ class ImageSources:
                         break
                     content += part
         except (aiohttp.ClientError, OSError, ValueError) as error:  # a timeout is an OSError
-            if is_internal_failure(error):
+            if is_internal_address_error(error):
                 raise Refused("picture_internal", source) from None
             self._failures[host] += 1
             self._silent_hosts.add(host)

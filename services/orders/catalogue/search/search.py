@@ -54,7 +54,7 @@ from services.orders.records.products import (
     on_hand_key,
     product_key,
 )
-from services.shared.api.paging import PageQuery, after_cursor, cursor_of
+from services.shared.api.paging import PageQuery, encode_cursor, key_after_cursor
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.ids import Id
 from services.shared.store.records import StaleReads, body_of, revision_of
@@ -156,7 +156,7 @@ class ProductSearch:
             after = place
         if is_partial and not shown:  # an empty list would claim that the shop has no such product
             raise _not_ready()
-        cursor = cursor_of(msgspec.msgpack.encode(after)) if has_more else None
+        cursor = encode_cursor(msgspec.msgpack.encode(after)) if has_more else None
         count = len(found.slots) if query.in_stock is None and not is_partial else None
         is_approximate = 0 < similar_count == len(found.slots)
         return ProductList(shown, has_more, cursor, count, menu, is_approximate, similar_count if count else 0)
@@ -405,6 +405,6 @@ def _place_of(cursor: str | None) -> Place | None:
     if cursor is None:
         return None
     try:
-        return msgspec.msgpack.decode(after_cursor(cursor)[:-1], type=Place)
+        return msgspec.msgpack.decode(key_after_cursor(cursor)[:-1], type=Place)
     except (msgspec.DecodeError, UnicodeDecodeError):
         raise parameter_problem("starting_after", "invalid_cursor", "This is not the next_cursor of a page") from None

@@ -18,7 +18,7 @@ from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.settings import UNSENT_KEY
 from services.orders.rules.notifications import Notice, OrderEmail, due_email, is_outdated, news_for_customer
 from services.shared.emails.mailers import EmailMessage, NotSent
-from services.shared.events.records import below
+from services.shared.events.records import prefix_range
 from services.shared.store.owners import Service
 from services.shared.work.jobs import EMAIL_JOB, queue_of
 from tests.support.patience import PATIENCE_S
@@ -29,7 +29,7 @@ from tests.support.shop.shop import Outbox, Person
 
 QUEUE = queue_of(Service.ORDERS, EMAIL_JOB)
 CARD = {"token": "tok_ok"}
-_PROGRESS = (kvstore.Range(UNSENT_KEY), EVENT_LOG.newest, below(QUEUE.jobs_prefix))
+_PROGRESS = (kvstore.Range(UNSENT_KEY), EVENT_LOG.newest, prefix_range(QUEUE.jobs_prefix))
 
 
 async def ordered(paid: PaidShop, email: str = "ada@example.com", language: str = "en", **more: Any) -> Any:

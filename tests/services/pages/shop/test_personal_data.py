@@ -11,7 +11,7 @@ import pytest
 
 from services.contracts.addresses import AddressInput
 from services.orders.privacy.erasure import FORGET_CUSTOMER
-from services.orders.records.texts import TYPED, open_texts
+from services.orders.records.texts import TYPED, decrypt_strings
 from services.shared.api.endpoints import Endpoint
 from services.shared.auth.tokens import Role
 from services.shared.store.idempotency import responses_of
@@ -86,7 +86,7 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
 
     stored = b"\n".join([one.key + one.value async for one in pages.store.scan(prefix=b"")])
     assert MARK.encode() not in stored
-    assert (await open_texts(pages.store, stored)).count(MARK.encode()) > len(typed)  # with their copies
+    assert (await decrypt_strings(pages.store, stored)).count(MARK.encode()) > len(typed)  # with their copies
     await (await admin.open(f"/staff/customers/{buyer.id}")).submit("export")
     exported = json.dumps(json.loads(admin.html), ensure_ascii=False)
     assert [text for text in [*typed, MARK] if json.dumps(text, ensure_ascii=False) not in exported] == []
@@ -105,7 +105,7 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
     await until(is_done, PATIENCE_S, "the erasure of the orders", poll_s=0.02)
     await send(order, "returns/2/close", "note")  # typed after the erasure
     stored = b"\n".join([one.value async for one in pages.store.scan(prefix=b"")])
-    assert MARK.encode() not in await open_texts(pages.store, stored)
+    assert MARK.encode() not in await decrypt_strings(pages.store, stored)
     async for response in pages.store.scan(prefix=responses_of(Service.ORDERS)):
         body = json.dumps(json.loads(response.value).get("body", {})).encode()
         assert MARK.encode() not in await personal_data(pages.store, Service.ORDERS).open_json(body)

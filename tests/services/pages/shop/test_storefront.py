@@ -14,7 +14,7 @@ from services.orders.catalogue.logos import logo_of, logo_on
 from services.orders.catalogue.search.index import SearchIndex
 from services.pages.serving.compression import gzipped, segment
 from services.shared.auth.tokens import Role
-from services.shared.colours import contrast, readable, text_on
+from services.shared.colours import contrast, readable_colour, text_colour_for
 from services.shared.emails.writing import Templates
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
@@ -106,8 +106,8 @@ def test_a_logo_is_visible_on_both_backgrounds(ink: str, ground: str, on_light: 
 def test_text_is_readable_with_any_colour() -> None:
     for channels in itertools.product((0, 119, 255), repeat=3):
         colour = f"#{bytes(channels).hex()}"
-        assert contrast(text_on(colour), colour) >= 4.5
-        assert all(contrast(readable(colour, ground), ground) >= 4.5 for ground in ("#eeeeea", "#262b29"))
+        assert contrast(text_colour_for(colour), colour) >= 4.5
+        assert all(contrast(readable_colour(colour, ground), ground) >= 4.5 for ground in ("#eeeeea", "#262b29"))
 
 
 async def test_pages_are_compressed_unless_that_could_expose_a_secret(pages: Pages) -> None:

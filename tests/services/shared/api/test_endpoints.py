@@ -16,7 +16,7 @@ import kvstore
 from services.orders import app as orders_app
 from services.shared.api.endpoints import Access, Api, Call, Condition, Query, get, post, put
 from services.shared.api.openapi import document as document_of
-from services.shared.api.paging import Page, PageQuery, cursor_of, page_of
+from services.shared.api.paging import Page, PageQuery, encode_cursor, read_page
 from services.shared.auth.tokens import Role, Tokens
 from services.shared.http.bodies import RequestBody
 from services.shared.http.client_addresses import PROXIES, Proxies
@@ -63,8 +63,8 @@ class Things:
     @get("/things", {200: Page[ThingBody]})
     async def list_things(self, call: Call, query: PageQuery) -> web.Response:
         """List things"""
-        page = await page_of(self._store, b"thing/", query)
-        shown = page.showing(ThingBody(record.key.decode()) for record in page.data)
+        page = await read_page(self._store, b"thing/", query)
+        shown = page.with_items(ThingBody(record.key.decode()) for record in page.data)
         return json_response(msgspec.json.encode(shown))
 
     @post("/things/{id}", {201: ThingBody}, access=Access.SIGNED_IN, idempotent=True)
@@ -231,7 +231,7 @@ async def test_the_pages_of_a_list_have_each_record_once(store: kvstore.Client) 
         for wrong in ("limit=0", "limit=101", "starting_after=", "starting_after=%21", "starting_after=abcde"):
             await problem(await setup.client.get(f"/things?{wrong}"), 400, "invalid_parameter")
         # A forged cursor only leads to another place in the same list.
-        page = await (await setup.client.get(f"/things?starting_after={cursor_of(b'zz')}")).json()
+        page = await (await setup.client.get(f"/things?starting_after={encode_cursor(b'zz')}")).json()
         assert page == {"data": [], "has_more": False, "next_cursor": None}
 
 

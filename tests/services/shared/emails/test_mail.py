@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from services.orders.emails.template_values import EXAMPLES as OF_ORDERS
 from services.shared.emails import smtp
 from services.shared.emails.mailers import EmailMessage, NotSent
-from services.shared.emails.options import open_email
+from services.shared.emails.options import configure_email
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.emails.writing import Templates
 from services.shared.serving.serve import CannotServe
@@ -151,15 +151,15 @@ def test_the_name_of_the_sender_may_contain_an_ampersand(query: str, name: str) 
 
 def test_an_address_of_the_shop_that_makes_no_link_is_refused() -> None:
     with pytest.raises(CannotServe, match="SHOP_URL must be"):
-        open_email({"shop_url": "lamps.example", "email_directory": "", "overlay": ""}, {})
+        configure_email({"shop_url": "lamps.example", "email_directory": "", "overlay": ""}, {})
 
 
 def test_a_service_does_not_start_if_it_cannot_write_its_emails(tmp_path: Path) -> None:
     options = {"shop_url": "", "overlay": ""}
-    assert open_email(options | {"email_directory": str(tmp_path / "data/mail")}, {})[0]
+    assert configure_email(options | {"email_directory": str(tmp_path / "data/mail")}, {})[0]
     (tmp_path / "data").touch()  # permissions would not stop root
     with pytest.raises(CannotServe, match=r"emails cannot be written to .*: set MAIL_URL"):
-        open_email(options | {"email_directory": str(tmp_path / "data/mail")}, {})
+        configure_email(options | {"email_directory": str(tmp_path / "data/mail")}, {})
 
 
 @pytest.mark.parametrize("kind", EXAMPLES)

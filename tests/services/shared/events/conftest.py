@@ -16,7 +16,7 @@ from services.orders.records.public_events import EVENT_LOG
 from services.shared.events import delivery
 from services.shared.events.delivery import Delivery
 from services.shared.events.records import SubscriberKeys, decode_progress
-from services.shared.events.rounds import OpenTexts
+from services.shared.events.rounds import DecryptStrings
 from services.shared.store.owners import Service
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -96,8 +96,10 @@ async def publisher(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> A
     clock, made = Clock(), []
     clock.stop()
 
-    def with_clock(own: kvstore.Client, *_: object, open_texts: OpenTexts, **__: object) -> Delivery:
-        made.append(Delivery(own, EVENT_LOG, (), [ip_network("127.0.0.1")], clock.now_ms, open_texts=open_texts))
+    def with_clock(own: kvstore.Client, *_: object, decrypt_strings: DecryptStrings, **__: object) -> Delivery:
+        made.append(
+            Delivery(own, EVENT_LOG, (), [ip_network("127.0.0.1")], clock.now_ms, decrypt_strings=decrypt_strings)
+        )
         return made[0]
 
     monkeypatch.setattr("services.orders.app.Delivery", with_clock)

@@ -20,10 +20,10 @@ from services.orders.records.public_events import EVENT_LOG
 from services.shared.events import delivery, rounds, sending
 from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import Event
-from services.shared.events.log import KEPT_S
+from services.shared.events.log import RETENTION_S
 from services.shared.events.records import Progress, SubscriberKeys
-from services.shared.events.rounds import RETRIES_S, Subscriber
-from services.shared.events.sending import EVERYWHERE, is_allowed, send, webhook_session, why_refused
+from services.shared.events.rounds import RETRY_PERIOD_S, Subscriber
+from services.shared.events.sending import ALL_NETWORKS, is_allowed, send, webhook_session, webhook_url_error
 from services.shared.events.signatures import new_secret
 from services.shared.serving.app import METRICS
 from services.shared.store.owners import Service
@@ -68,15 +68,15 @@ async def test_a_refused_event_holds_only_its_subject_until_it_is_given_up_and_c
     await publisher.emit((1, 1), (1, 2), (1, 3), (2, 4))
     await publisher.settled(number)
     await publisher.emit((1, 5), (2, 6))
-    publisher.clock.ahead_s = RETRIES_S - 1
+    publisher.clock.ahead_s = RETRY_PERIOD_S - 1
     await publisher.settled(number)
     assert sorted(receiver.got) == [1, 4, 6]
     shown = await publisher.did("GET", f"/{number}")
     assert shown["failure"] == "http_500"
-    assert shown["lag_s"] > RETRIES_S - 2 * PATIENCE_S
+    assert shown["lag_s"] > RETRY_PERIOD_S - 2 * PATIENCE_S
     assert (await publisher.did("GET", f"/{number}/given-up"))["data"] == []
 
-    publisher.clock.ahead_s = RETRIES_S + 3600
+    publisher.clock.ahead_s = RETRY_PERIOD_S + 3600
     await publisher.settled(number)
     assert receiver.got[3:] == [3, 5]
     [given_up] = (await publisher.did("GET", f"/{number}/given-up"))["data"]
@@ -124,7 +124,7 @@ async def test_large_events_are_held_and_given_up_though_one_transaction_cannot_
         event = ("shipment.shipped", f"orders/{n % subjects}", {"n": n, "lines": "x" * 24_000})
         await publisher.shop.store.txn(success=[EVENT_LOG.append(event)])
     await publisher.settled(number)
-    publisher.clock.ahead_s = RETRIES_S + 3600
+    publisher.clock.ahead_s = RETRY_PERIOD_S + 3600
     await publisher.settled(number)
     given_up = await publisher.shop.store.range(prefix=SubscriberKeys(Service.ORDERS, number).given_up, keys_only=True)
     assert given_up.count == 80
@@ -152,11 +152,11 @@ async def test_all_events_for_a_dead_receiver_are_given_up_though_few_get_their_
     await publisher.settled(number)
     ticks = iter(range(10**6))
     monkeypatch.setattr(rounds, "time", type("Time", (), {"monotonic": ticks.__next__}))  # four requests in a round
-    publisher.clock.ahead_s = RETRIES_S
+    publisher.clock.ahead_s = RETRY_PERIOD_S
     await publisher.settled(number)
     assert len((await publisher.did("GET", f"/{number}/given-up"))["data"]) == 20
     assert len(receiver.tried) == 24
-    publisher.clock.ahead_s = KEPT_S + 3600
+    publisher.clock.ahead_s = RETENTION_S + 3600
     await publisher.delivery.sweep()
     assert (await publisher.did("GET", f"/{number}/given-up"))["data"] == []
 
@@ -229,7 +229,7 @@ async def test_a_flood_of_answers_ends_its_connection(status: int, failure: str)
             await reader.read()
         is_cut_off.set()
 
-    async with await asyncio.start_server(flood, "127.0.0.1") as server, webhook_session(EVERYWHERE) as session:
+    async with await asyncio.start_server(flood, "127.0.0.1") as server, webhook_session(ALL_NETWORKS) as session:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
         sent = asyncio.ensure_future(send(session, url, [new_secret()], EVENT, {}))
         assert (await sent).failure == failure
@@ -241,10 +241,10 @@ async def test_a_subscription_shows_that_the_sweep_has_passed_it(publisher: Publ
     key = SubscriberKeys(Service.ORDERS, number).progress
     store, now = publisher.shop.store, publisher.clock.now_ms()
     cursor = await publisher.delivery.cursor(str(number))
-    await store.put(key, encode(Progress(cursor, paused_until_ms=now + KEPT_S * 1000 + 7_200_000)))
+    await store.put(key, encode(Progress(cursor, paused_until_ms=now + RETENTION_S * 1000 + 7_200_000)))
     await publisher.emit((1, 1))
     [missed] = (await EVENT_LOG.read(store, "", 9)).events
-    publisher.clock.ahead_s = KEPT_S + 3600
+    publisher.clock.ahead_s = RETENTION_S + 3600
     await publisher.delivery.sweep()
     await publisher.emit((1, 2))
     publisher.clock.ahead_s += 3600
@@ -278,21 +278,21 @@ async def test_damaged_and_stray_records_stop_nothing(publisher: Publisher, rece
         await EVENT_LOG.read(store, "", 1)
     assert [event.type for event in (await EVENT_LOG.read(store, "", 1)).events] == ["event.unreadable"]
     assert len((await store.range(prefix=b"orders/event-stray/")).records) == len(strays)
-    await EVENT_LOG.sweep(store, publisher.clock.now_ms() + 2 * KEPT_S * 1000)
+    await EVENT_LOG.sweep(store, publisher.clock.now_ms() + 2 * RETENTION_S * 1000)
     assert not (await store.range(prefix=EVENT_LOG.prefix)).records
 
 
 async def test_a_backlog_of_large_records_can_be_read_for_a_configured_subscriber(store: kvstore.Client) -> None:
     for _ in range(4):  # 500 records that end 20 sessions each are as large
         await store.txn(success=[EVENT_LOG.append(("a.b", "things/1", {"n": "x" * 300_000}))])
-    first = await EVENT_LOG.read_lasting_too(store, "", 9, ())
-    rest = await EVENT_LOG.read_lasting_too(store, first.events[-1].sequence, 9, ())
+    first = await EVENT_LOG.read_with_archive(store, "", 9, ())
+    rest = await EVENT_LOG.read_with_archive(store, first.events[-1].sequence, 9, ())
     assert len(first.events) + len(rest.events) == 4
 
 
 async def test_three_processes_send_each_event_once_and_in_order(publisher: Publisher, receiver: Receiver) -> None:
     number = (await publisher.subscribe(url=receiver.url))["id"]
-    one, other = (Delivery(publisher.shop.store, EVENT_LOG, (), EVERYWHERE) for _ in range(2))
+    one, other = (Delivery(publisher.shop.store, EVENT_LOG, (), ALL_NETWORKS) for _ in range(2))
     async with running(one), running(other):
         for n in range(30):
             await publisher.emit((n % 3, n))
@@ -307,9 +307,9 @@ async def test_no_spelling_of_an_internal_address_is_reached(
 ) -> None:
     hosts = ("127.0.0.1", "127.1", "2130706433", "0x7f.1", "0177.0.0.1", "0", "localhost", "[::ffff:127.0.0.1]")
     for host in (*hosts, "[::1]", "169.254.169.254", "LOCALHOST.", "user@example.com", "", "[", "a..b"):
-        assert why_refused(f"https://{host}/", ()), host
-    assert why_refused("http://example.com/", ())
-    assert not why_refused("https://turns.example.com/", ())  # its name server will say 127.0.0.1
+        assert webhook_url_error(f"https://{host}/", ()), host
+    assert webhook_url_error("http://example.com/", ())
+    assert not webhook_url_error("https://turns.example.com/", ())  # its name server will say 127.0.0.1
     ask = socket.getaddrinfo
     monkeypatch.setattr(socket, "getaddrinfo", lambda host, *rest: ask(host.replace("turns.example.com", "0"), *rest))
     async with webhook_session(()) as session:

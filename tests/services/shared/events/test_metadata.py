@@ -12,7 +12,7 @@ from aiohttp import web
 
 import kvstore
 from services.orders.records.orders import order_key
-from services.shared.events.rounds import RETRIES_S
+from services.shared.events.rounds import RETRY_PERIOD_S
 from tests.services.shared.events.conftest import Publisher, Receiver
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.paid_shop import ADDRESS
@@ -49,7 +49,7 @@ async def test_subscribers_get_metadata_only_while_the_order_has_its_key(
     placed = await (await shop.orders.post("/v1/guest-orders", json=body | {"metadata": GIFT}, headers=key)).json()
     await publisher.settled(number)
     assert not await is_in_clear()  # the event is held
-    publisher.clock.ahead_s = RETRIES_S
+    publisher.clock.ahead_s = RETRY_PERIOD_S
     assert await copies() == [GIFT] * 3
     assert not await is_in_clear()  # it is a dead letter
 

@@ -13,7 +13,7 @@ import kvstore
 from kvstore.cli.main import run
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.events import api, subscriptions
-from services.shared.events.log import KEPT_S, EventLog
+from services.shared.events.log import RETENTION_S, EventLog
 from services.shared.http import streams
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
@@ -59,10 +59,10 @@ async def test_pages_of_any_size_have_each_event_once_and_a_token_sees_only_its_
 async def test_a_sweep_deletes_thousands_of_events_in_a_step_and_archives_all_lasting_ones(
     store: kvstore.Client,
 ) -> None:
-    log = EventLog(Service.USERS, lasting=["kept"])
+    log = EventLog(Service.USERS, permanent=["kept"])
     for type_ in ("gone", "gone", "gone", "kept", "kept"):
         written = await store.txn(success=[log.append((type_, "", {}))] * 600)
-    await log.sweep(store, now_ms() + 2 * KEPT_S * 1000)
+    await log.sweep(store, now_ms() + 2 * RETENTION_S * 1000)
     left = await store.range(prefix=log.prefix)
     assert (left.count, left.revision - written.revision) == (0, 3)
     assert (await store.range(prefix=b"users/event-lasting/", count_only=True)).count == 1200
@@ -72,10 +72,10 @@ async def test_a_cursor_that_is_too_old_or_lost_in_a_restore_is_refused(publishe
     token, store = publisher.admin.token, publisher.shop.store
     await publisher.emit((1, 1), (1, 2))
     first, second = (event["id"] for event in (await page(publisher, token))["data"])
-    publisher.clock.ahead_s = KEPT_S - 3600
+    publisher.clock.ahead_s = RETENTION_S - 3600
     await publisher.delivery.sweep()
     assert numbers(await page(publisher, token)) == [1, 2]
-    publisher.clock.ahead_s = KEPT_S + 3600
+    publisher.clock.ahead_s = RETENTION_S + 3600
     await publisher.delivery.sweep()
     await publisher.emit((1, 3))
     await problem(await ask(publisher, token, f"?starting_after={first}"), 410, "cursor_expired")
@@ -95,7 +95,7 @@ async def test_a_cursor_that_is_too_old_or_lost_in_a_restore_is_refused(publishe
 async def test_cursors_after_two_real_restores_of_one_backup(tmp_path: Path) -> None:
     async def emit(store: kvstore.Client, n: int) -> str:
         result = await store.txn(success=[EVENT_LOG.append(("a.b", "things/1", {"n": n})), EVENT_LOG.newest])
-        last = EVENT_LOG.last_of(result.ranges[0])
+        last = EVENT_LOG.last_event(result.ranges[0])
         assert last is not None
         return last.id
 

@@ -7,11 +7,11 @@ from datetime import UTC, datetime
 import pytest
 from standardwebhooks import Webhook
 
-from services.shared.events.signatures import SIGNATURES_MAX, TOLERANCE_S, BadSignature, secret_of, sign, verify
+from services.shared.events.signatures import SIGNATURES_MAX, TOLERANCE_S, BadSignature, encode_secret, sign, verify
 
 NOW_S = 1_800_000_000
 BODY = b'{"id":"evt_1"}'
-NEW, OLD = secret_of(b"n" * 24), secret_of(b"o" * 24)
+NEW, OLD = encode_secret(b"n" * 24), encode_secret(b"o" * 24)
 GOOD = sign([NEW], "evt_1", BODY, NOW_S)
 
 

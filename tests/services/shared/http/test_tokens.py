@@ -120,12 +120,12 @@ async def test_a_dropped_key_is_noticed_within_a_minute_also_by_its_known_tokens
     await rotate(store, drop_old=True)
     await tokens.verify(token)
     now_s += VERIFIES_S + 1
-    assert tokens.known(token) is None
+    assert tokens.cached_caller(token) is None
     assert await is_refused(tokens, token)
 
 
 async def test_orders_follows_rotations_and_starts_without_users(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(public_keys, "FETCH_PAUSE_S", 0.0)
+    monkeypatch.setattr(public_keys, "FETCH_INTERVAL_MIN_S", 0.0)
     url, signer = str(shop.users.make_url("")), SigningKeys(shop.store)
 
     def fetches() -> int:
@@ -161,7 +161,7 @@ async def test_forged_key_ids_cause_one_fetch_a_second(shop: Shop, monkeypatch: 
     began_s = time.monotonic()
     await keys.reload()
     *waited, refused = await asyncio.gather(*map(keys.find, "abc"), return_exceptions=True)
-    assert time.monotonic() - began_s >= public_keys.FETCH_PAUSE_S - 0.01
+    assert time.monotonic() - began_s >= public_keys.FETCH_INTERVAL_MIN_S - 0.01
     assert waited == [None, None]
     assert isinstance(refused, Problem)
 

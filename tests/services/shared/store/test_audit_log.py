@@ -13,7 +13,7 @@ import pytest
 import kvstore
 from services.admin.audit.recorded_changes import Present, Trail
 from services.orders.records.products import Item
-from services.shared.api.paging import after_cursor
+from services.shared.api.paging import key_after_cursor
 from services.shared.auth.tokens import Role
 from services.shared.store.audit_log import (
     TEXT_CHARS_MAX,
@@ -41,7 +41,7 @@ async def log(shop: Shop, admin: Person, **query: Any) -> list[Any]:
         response = await service.get("/v1/audit", params={"limit": 100, **query}, headers=headers)
         assert response.status == 200, await response.text()
         entries += [entry for entry in (await response.json())["data"] if entry["action"] != "read_audit"]
-    return sorted(entries, key=lambda entry: after_cursor(entry["cursor"]), reverse=True)
+    return sorted(entries, key=lambda entry: key_after_cursor(entry["cursor"]), reverse=True)
 
 
 async def put_cup(shop: Shop, staff: Person, **fields: Any) -> None:
