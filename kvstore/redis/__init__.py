@@ -33,7 +33,7 @@ All records are stored under the request's `root`, which defaults to `redis/`:
 **Invariants**
 
 1. Any change to a key, even to a single member, rewrites the key's own record. WATCH and scripts rely on this to detect
-   changes from one revision.
+   changes by comparing a single revision.
 2. A command raises `CommandError` before its first write, so a failed command changes nothing.
 3. Commands are deterministic. Random numbers come only from `SharedState.random`, which is the same on all replicas.
 4. All work is metered (`kvstore/work.py`). This is automatic for loops over keys, members, records or arguments. Any

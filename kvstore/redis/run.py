@@ -78,7 +78,7 @@ def run_one(shared: SharedState, args: Args) -> Reply:
             work.spend(_COMMAND_US)
             command = find_command(args)
             if command.writes and not shared.writes:
-                raise RequestRefused(f"ERR {command.name} writes, and this is a read")
+                raise RequestRefused(f"ERR {command.name} is not allowed in a read-only request")
             reply = command.run(database, meter_args(args[1:], work))
     except CommandError as error:
         reply = error

@@ -8,7 +8,7 @@ from functools import lru_cache
 
 from kvstore.redis.storage.view import View
 
-# In the worst case, every byte of a pattern is compared with every byte of a name. See `View.spend` for steps.
+# In the worst case, every byte of a pattern is compared with every byte of a name. Charged through `View.spend`.
 _COMPARISONS_PER_STEP = 8192
 # Compiling and matching cannot yield, which limits a pattern to about 6,000 bytes, or fewer for a very long name.
 _COMPILE_US_PER_BYTE, _COMPARISONS_PER_US = 8, 1024

@@ -19,7 +19,7 @@ from kvstore.work import paced
 
 # How many values follow each option.
 _OPTION_ARITY = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
-# See `View.spend` for steps.
+# How many GET lookups cost one step (`View.spend`).
 _GETS_PER_STEP = 2
 # Charged per element, because many elements may share one long weight, which is parsed or compared each time.
 _DIGITS_PER_US = 128

@@ -115,7 +115,7 @@ def _increment_score(db: Database, name: bytes, member: bytes, increment: float,
     return score
 
 
-# Removing the lowest member costs a seek for its successor, so a ZREM of more members than this removes it last.
+# Removing the lowest member costs a seek for its successor. Above this many members, ZREM removes the lowest last.
 _ZREM_IN_ORDER_MAX = 256
 
 

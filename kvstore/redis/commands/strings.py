@@ -276,7 +276,7 @@ def incrbyfloat(db: Database, args: Args) -> Reply:
 
 # Redis's limit, at which our table takes 16 MiB.
 _CELLS_MAX = 1 << 27
-# See `View.spend` for steps.
+# How many input bytes or table cells cost one step (`View.spend`).
 _BYTES_PER_STEP, _CELLS_PER_STEP = 8, 10_000
 
 

@@ -57,7 +57,7 @@ class Server:
             retry=Retry(NoBackoff(), 0),  # `Transfer` decides what is safe to retry
             socket_timeout=_REPLY_TIMEOUT_S,
         )
-        # The callbacks would lose score precision, and duplicate fields in stream entries.
+        # The callbacks would lose score precision and drop repeated fields from stream entries.
         self._client.response_callbacks.clear()
 
     def execute_many(self, *commands: Command) -> list[Any]:

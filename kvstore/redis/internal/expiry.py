@@ -80,7 +80,7 @@ def sweep(db: Database, args: Args) -> Reply:
         for keys, read_bytes in batch:
             size_bytes += read_bytes
             changes.update(dict.fromkeys(keys))
-        # Resume at an existing record. This avoids skipping tombstones, and `cuts.py` relies on it.
+        # Resume at an existing record, so that the next step scans no tombstones. `cuts.py` also relies on this.
         next_record = next(records, None)
         changes[garbage_key] = next_record and encode_garbage(replace(garbage, start=next_record[0][len(prefix) :]))
         if len(changes) >= _STEP_RECORDS_MAX or size_bytes >= _STEP_BYTES_MAX:

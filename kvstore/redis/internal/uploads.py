@@ -112,7 +112,7 @@ def _iter_chunks(block: Block) -> Iterator[bytes]:
 
 def argument_too_long(size_bytes: int) -> str:
     """Return the error message for an argument that is too large to store."""
-    return f"ERR an argument of {size_bytes} bytes is too large: a value or a member may have 1 MiB; split it"
+    return f"ERR an argument of {size_bytes} bytes is too large: values and members are limited to 1 MiB; split it"
 
 
 def _iter_frames(block: Block) -> Iterator[list[_Item]]:

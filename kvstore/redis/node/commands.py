@@ -45,7 +45,7 @@ from kvstore.state.storage.layout import HEADER_BYTES, unpack_mod_revision
 from kvstore.state.txn import count_read, count_replaced, next_record
 from kvstore.work import WORK_US_MAX, TooMuchWork, Work, pace, paced
 
-# Up to a transaction's worth of written records is not charged to the budget, unless the records are large.
+# A block that writes no more records than a transaction can is charged only for the large records that it replaces.
 _UNCHARGED_RECORDS_MAX = model.TXN_OPERATIONS_MAX
 # A script must be able to fetch the largest record along with its key and revision, which take less than 8 KiB.
 _REPLY_BYTES_MAX = model.RESULT_BYTES_MAX + 8 * 1024
@@ -67,7 +67,7 @@ _TOO_MANY_RECORDS = (
     "changed; ask for less at a time [range_too_large]"
 )
 _BAD_INTERNAL_COMMAND = "ERR this command of the gateway has wrong arguments, or is in the wrong kind of request"
-_COMPACTED = "ERR the store has compacted its history during this long read; send it again"
+_COMPACTED = "ERR the store compacted its history during this long read; retry the command"
 # Internal commands that apply to a whole block rather than to keys.
 _MULTIPART_COMMANDS = frozenset({model.AT, registry.UPLOAD, registry.UPLOADED})
 # The fixed cost of a block, and the cost of reading or writing one record.
@@ -149,7 +149,7 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, env: Enviro
             reply = block_replies.NEEDS_LOG
         except ReplyTooLarge:
             reply = block_replies.TOO_LARGE
-            size_bytes += _REPLY_BYTES_MAX  # the work was done
+            size_bytes += _REPLY_BYTES_MAX  # count the work of building the discarded reply
         except TooMuchWork:
             reply = _OVER_WORK_LIMIT
             if not isinstance(view.budget.too_much_work(), Refused):
@@ -319,7 +319,7 @@ def _check_permissions(rights: Rights, root: bytes, block: Block, work: Work, *,
 
 
 def _is_listing_unchanged(shared: SharedState, args: tuple[bytes, ...], rights: Rights) -> bool:
-    """Return whether the condition of a `listings.LISTED` holds. Raises `RequestRefused`."""
+    """Return whether the range in a `_LISTED` command still matches its digest. Raises `RequestRefused`."""
     shared.view.work.spend(_BLOCK_US)
     if len(args) != 6 or not (args[1].isdigit() and len(args[1]) <= 2 and int(args[1]) < model.DATABASES):
         raise RequestRefused(_BAD_INTERNAL_COMMAND)
@@ -464,7 +464,7 @@ class _BlockView:
             yield key, packed[HEADER_BYTES:]
 
     def _scan_merged(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the packed records in a range, merged with buffered writes. Writes outside the range are not scanned."""
+        """Yield the packed records in a range, merging in only the buffered writes that fall within it."""
         sorted_keys, writes = self._sorted_keys, self._writes
         new_keys = list(islice(reversed(writes), len(writes) - len(sorted_keys)))
         insert_us = 1 + len(writes) // _SHIFTED_KEYS_PER_US

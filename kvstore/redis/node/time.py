@@ -65,5 +65,5 @@ def advance(before: RedisTime | None, stamp: ClockStamp, log_time_ms: int) -> Re
         now_ms = max(stamp.low_ms, min(steady_ms, stamp.high_ms))
     leap_ms = now_ms - steady_ms
     if before.is_certain:
-        leap_ms = min(leap_ms, before.doubt_ms) if leap_ms > 0 else 0  # the remainder really elapsed
+        leap_ms = min(leap_ms, before.doubt_ms) if leap_ms > 0 else 0  # the rest is genuinely elapsed time
     return RedisTime(now_ms, max(0, stamp.high_ms - now_ms), before.leapt_ms + leap_ms)

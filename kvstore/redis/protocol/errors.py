@@ -1,4 +1,4 @@
-"""Command errors. The messages match Redis exactly, because applications and libraries parse them."""
+"""Command errors. Standard messages match Redis exactly, because applications and libraries parse them."""
 
 from __future__ import annotations
 

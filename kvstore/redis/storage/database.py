@@ -35,7 +35,7 @@ STRING_BYTES_MAX = VALUE_BYTES_MAX - 64
 # Charge for strings of at least this size, because a short command such as SETRANGE can create a large one. Smaller
 # strings add up to at most about 50 MiB per log entry.
 _CHARGED_BYTES_MIN = 512
-# Most commands copy the string that they use. See `View.spend` for steps.
+# Most commands copy the string that they use, which is charged both in steps (`View.spend`) and in microseconds.
 _COPIED_BYTES_PER_STEP = 128 * 1024
 _COPIED_BYTES_PER_US = 4096
 # A request retains its key names and messages in memory. Charging for them limits that to about 50 MiB.

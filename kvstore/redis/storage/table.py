@@ -50,7 +50,7 @@ _READS_PER_CHOICE = 10
 _RANK_SAMPLES_MAX = 100
 # A larger sample cannot fit in a result, because even an empty member takes six bytes.
 _SAMPLES_MAX = RESULT_BYTES_MAX // 6
-# See `View.spend` for steps.
+# How many random samples or in-memory names cost one step (`View.spend`).
 _SAMPLES_PER_STEP, _NAMES_PER_STEP = 8, 256
 # Bytes copied, hashed or parsed, and names compared, per microsecond of counted work (`View.work`).
 _BYTES_PER_US, _NAMES_PER_US = 128, 8
@@ -92,7 +92,7 @@ class Table:
     )
 
     def __init__(self, view: View, root: bytes, stored: dict[bytes, bytes] | LargeTable) -> None:
-        """Load a table. If `to_stored` is a dict, it is modified in place."""
+        """Load a table. If `stored` is a dict, it is modified in place."""
         self._view = view
         self._root = root
         self.is_changed = False

@@ -143,7 +143,7 @@ async def test_a_second_run_keeps_what_is_there(source: str, target: str, capsys
                 "key": "d",
                 "key_encoding": "utf8",
                 "type": "string",
-                "reason": "its value has more than 1,048,512 bytes",
+                "reason": "the value is larger than 1,048,512 bytes",
             }
         ],
     }

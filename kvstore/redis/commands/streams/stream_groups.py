@@ -185,7 +185,7 @@ class Group:
         return consumer
 
     def touch_consumer(self, name: bytes) -> Consumer:
-        """Update a consumer's last-seen time and return it, creating it if necessary."""
+        """Return the consumer, creating it if necessary, and update its last-seen time."""
         consumer = self.consumer(name)
         if consumer is None:
             return self.create_consumer(name)

@@ -65,9 +65,9 @@ async def test_a_value_that_is_too_large_gets_an_error(clients: Clients, size_by
     large = (b"SET", b"a", b"x" * size_bytes)
     replies = await redis.run((b"INCR", b"n"), large, (b"INCR", b"n"))
     assert replies[::2] == [1, 2]
-    assert "may have 1 MiB" in str(replies[1])
+    assert "limited to 1 MiB" in str(replies[1])
     replies = await redis.run((b"MULTI",), (b"INCR", b"n"), large, (b"EXEC",), (b"GET", b"n"))
-    assert "may have 1 MiB" in str(replies[2:4])
+    assert "limited to 1 MiB" in str(replies[2:4])
     assert replies[4] == b"2"
 
 
