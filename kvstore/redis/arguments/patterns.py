@@ -14,23 +14,23 @@ _COMPARISONS_PER_STEP = 8192
 _COMPILE_US_PER_BYTE, _COMPARISONS_PER_US = 8, 1024
 
 
-def build_matcher(view: View, text: bytes) -> Callable[[bytes], object]:
+def build_matcher(view: View, pattern: bytes) -> Callable[[bytes], object]:
     """Return a predicate that matches names against the pattern, and charges the work to the request."""
-    view.spend(len(text))  # charged even on a cache hit, because caches differ between replicas
-    view.work.spend_atomic(len(text) * _COMPILE_US_PER_BYTE)
-    fullmatch = compile_glob(text).fullmatch
+    view.spend(len(pattern))  # charged even on a cache hit, because caches differ between replicas
+    view.work.spend_atomic(len(pattern) * _COMPILE_US_PER_BYTE)
+    fullmatch = compile_glob(pattern).fullmatch
 
     def matches(name: bytes) -> object:
-        if steps := len(text) * len(name) // _COMPARISONS_PER_STEP:
+        if steps := len(pattern) * len(name) // _COMPARISONS_PER_STEP:
             view.spend(steps)
-        view.work.spend_atomic(1 + len(name) * (len(text) + 16) // _COMPARISONS_PER_US)
+        view.work.spend_atomic(1 + len(name) * (len(pattern) + 16) // _COMPARISONS_PER_US)
         return fullmatch(name)
 
     return matches
 
 
 @lru_cache(maxsize=1024)  # applications tend to reuse a few patterns
-def compile_glob(text: bytes) -> re.Pattern[bytes]:
+def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
     """Compile a glob pattern to a regular expression for use with `fullmatch`.
 
     `*` matches any sequence of bytes, `?` a single byte, `[abc]` and `[a-c]` a byte in the class, and `[^a]` a byte
@@ -38,19 +38,19 @@ def compile_glob(text: bytes) -> re.Pattern[bytes]:
     """
     segments = [b""]  # the pattern, split at each `*`
     pos = 0
-    while pos < len(text):
-        byte = text[pos : pos + 1]
+    while pos < len(pattern):
+        byte = pattern[pos : pos + 1]
         pos += 1
         if byte == b"*":
             segments.append(b"")
         elif byte == b"?":
             segments[-1] += b"."
         elif byte == b"[":
-            part, pos = _translate_class(text, pos)
+            part, pos = _translate_class(pattern, pos)
             segments[-1] += part
         else:
-            if byte == b"\\" and pos < len(text):
-                byte = text[pos : pos + 1]
+            if byte == b"\\" and pos < len(pattern):
+                byte = pattern[pos : pos + 1]
                 pos += 1
             segments[-1] += re.escape(byte)
     regex, *rest = segments
@@ -62,26 +62,26 @@ def compile_glob(text: bytes) -> re.Pattern[bytes]:
     return re.compile(regex, re.DOTALL)
 
 
-def literal_prefix(text: bytes) -> bytes:
+def literal_prefix(pattern: bytes) -> bytes:
     """Return the part of the pattern before its first special character."""
-    match = re.match(rb"[^*?\[\\]*", text)
+    match = re.match(rb"[^*?\[\\]*", pattern)
     return match[0] if match else b""
 
 
-def _translate_class(text: bytes, pos: int) -> tuple[bytes, int]:
+def _translate_class(pattern: bytes, pos: int) -> tuple[bytes, int]:
     """Translate the character class whose contents start at `pos`. Return its regex and the position after it."""
-    negated = text[pos : pos + 1] == b"^"
+    negated = pattern[pos : pos + 1] == b"^"
     pos += negated
     ranges = b""
-    while pos < len(text) and text[pos : pos + 1] != b"]":
-        if text[pos : pos + 1] == b"\\" and pos + 1 < len(text):
+    while pos < len(pattern) and pattern[pos : pos + 1] != b"]":
+        if pattern[pos : pos + 1] == b"\\" and pos + 1 < len(pattern):
             pos += 1
-            low = high = text[pos]
-        elif text[pos + 1 : pos + 2] == b"-" and pos + 2 < len(text):
-            low, high = sorted((text[pos], text[pos + 2]))
+            low = high = pattern[pos]
+        elif pattern[pos + 1 : pos + 2] == b"-" and pos + 2 < len(pattern):
+            low, high = sorted((pattern[pos], pattern[pos + 2]))
             pos += 2
         else:
-            low = high = text[pos]
+            low = high = pattern[pos]
         ranges += b"\\x%02x-\\x%02x" % (low, high)
         pos += 1
     if not ranges:

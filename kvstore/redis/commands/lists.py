@@ -77,12 +77,10 @@ def _pop_many(db: Database, key: Key, count: int, *, is_left: bool) -> list[byte
         return [_pop(db, key, is_left=is_left)]
     size = key.table.count
     count = min(count, size)
-    popped_range, remaining_range = (
-        ((0, count), (count, size)) if is_left else ((size - count, size), (0, size - count))
-    )
-    elements = [element for _, element in slice_members(key, *popped_range)]
+    popped, remaining = ((0, count), (count, size)) if is_left else ((size - count, size), (0, size - count))
+    elements = [element for _, element in slice_members(key, *popped)]
     db.notify("l", "lpop" if is_left else "rpop", key.name)
-    trim(db, key, *remaining_range)
+    trim(db, key, *remaining)
     return elements if is_left else elements[::-1]
 
 

@@ -253,7 +253,7 @@ _ALL_MEMBERS = _parse_lex_range(b"-", b"+")
 
 
 def _parse_selector(
-    args: Args, by: bytes, *, reverse: bool, is_generic: bool, stores: bool = False
+    args: Args, by: bytes, *, reverse: bool, is_generic: bool, is_store: bool = False
 ) -> tuple[_Selector, bool]:
     """Parse range bounds and options. Return a function that selects the members, and the WITHSCORES flag.
 
@@ -263,7 +263,7 @@ def _parse_selector(
     options = iter(args[2:])
     for argument in options:
         option = argument.upper()
-        if option == b"WITHSCORES" and not stores:
+        if option == b"WITHSCORES" and not is_store:
             with_scores = True
         elif option == b"LIMIT" and len(numbers := list(islice(options, 2))) == 2:
             offset, limit = parse_int(numbers[0]), parse_int(numbers[1])
@@ -351,7 +351,7 @@ def zrevrangebylex(db: Database, args: Args) -> Reply:
 
 @command("ZRANGESTORE", -5, TWO_KEYS, writes=True)
 def zrangestore(db: Database, args: Args) -> Reply:
-    select, _ = _parse_selector(args[2:], _RANK, reverse=False, is_generic=True, stores=True)
+    select, _ = _parse_selector(args[2:], _RANK, reverse=False, is_generic=True, is_store=True)
     key = db.find(args[1], Kind.SORTED_SET)
     return store(db, args[0], [] if key is None else list(select(key)), "zrangestore")
 

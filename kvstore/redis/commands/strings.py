@@ -81,31 +81,31 @@ def set_(db: Database, args: Args) -> Reply:
         _set(db, name, value)
         return "OK"
     condition = time_option = time = b""
-    keeps_ttl = returns_old = False
+    keep_ttl = return_old = False
     options = iter(args[2:])
     for argument in options:
         option = argument.upper()
         if option in (b"NX", b"XX") and condition in (b"", option):
             condition = option
         elif option == b"GET":
-            returns_old = True
+            return_old = True
         elif option == b"KEEPTTL" and not time_option:
-            keeps_ttl = True
-        elif is_expiry_option(option) and not time_option and not keeps_ttl:
+            keep_ttl = True
+        elif is_expiry_option(option) and not time_option and not keep_ttl:
             time_option, time = option, next(options, b"")
             if not time:
                 raise syntax_error()
         else:
             raise syntax_error()
     deadline_ms = parse_deadline(db, "set", time_option, time) if time_option else 0
-    old = db.find(name, Kind.STRING if returns_old else 0)
-    old_value = old.value if old is not None and returns_old else None
+    old = db.find(name, Kind.STRING if return_old else 0)
+    old_value = old.value if old is not None and return_old else None
     if (condition == b"NX" and old is not None) or (condition == b"XX" and old is None):
         return old_value
-    if keeps_ttl and old is not None:
+    if keep_ttl and old is not None:
         deadline_ms = old.deadline_ms
     _set(db, name, value, deadline_ms)
-    return old_value if returns_old else "OK"
+    return old_value if return_old else "OK"
 
 
 @command("SETNX", 3, writes=True)

@@ -198,9 +198,9 @@ class CountIndex:
 
     def _find_bucket(self, name: bytes) -> _Bucket:
         self._apply_pending()
-        return self._scan_bucket(self._find_path(name))
+        return self._bucket_at(self._find_path(name))
 
-    def _scan_bucket(self, path: _Path) -> _Bucket:
+    def _bucket_at(self, path: _Path) -> _Bucket:
         end, rank = self.end, 0
         for _, node, index in path:
             rank += sum(node.counts[:index])
@@ -334,7 +334,7 @@ class CountIndex:
     def _split(self, name: bytes, split_budget: SplitBudget, scan: Scan) -> _Bucket:
         """Split the bucket that covers `name` as far as the budget allows, and return the last resulting bucket."""
         path = self._find_path(name)
-        bucket = self._scan_bucket(path)
+        bucket = self._bucket_at(path)
         if min(bucket.count, split_budget.remaining) <= 2 * BUCKET_NAMES:
             return bucket
         names = []
@@ -347,7 +347,7 @@ class CountIndex:
                 break
         split_budget.read += len(names)
         self._divide(path, len(names), names.__getitem__)
-        return self._scan_bucket(self._find_path(names[-1]))
+        return self._bucket_at(self._find_path(names[-1]))
 
     def _divide(self, path: _Path, known_count: int, name_at: Callable[[int], bytes]) -> None:
         """Divide the bucket at `path`. `name_at` maps each offset below `known_count` to its name."""

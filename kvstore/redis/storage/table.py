@@ -266,19 +266,15 @@ class Table:
             return members[int(fraction * len(members))]
         first, last = next(self.scan(start, end)), next(self.scan(start, end, reverse=True))
         self._view.work.spend(min(len(first[0]), len(last[0])) // 4)
-        prefix_length = 0
-        while first[0][prefix_length : prefix_length + 1] == last[0][
-            prefix_length : prefix_length + 1
-        ] and prefix_length < len(first[0]):
-            prefix_length += 1
+        pos = 0
+        while first[0][pos : pos + 1] == last[0][pos : pos + 1] and pos < len(first[0]):
+            pos += 1
             pace(1)
         low, high = (
-            int.from_bytes(
-                name[prefix_length : prefix_length + _INTERPOLATED_BYTES].ljust(_INTERPOLATED_BYTES, b"\0"), "big"
-            )
+            int.from_bytes(name[pos : pos + _INTERPOLATED_BYTES].ljust(_INTERPOLATED_BYTES, b"\0"), "big")
             for name in (first[0], last[0])
         )
-        pivot = first[0][:prefix_length] + int(low + fraction * (high - low)).to_bytes(_INTERPOLATED_BYTES, "big")
+        pivot = first[0][:pos] + int(low + fraction * (high - low)).to_bytes(_INTERPOLATED_BYTES, "big")
         return next(self.scan(max(start, pivot), end), last)
 
     def choose_many(
