@@ -286,9 +286,9 @@ class _Search(Struct):
         matches = matches[: self.count]
         if self.target is None:
             return [self._format_match(match) for match in paced(matches, 4)]
-        paced_matches = paced(matches, 1)
         members = [
-            (match.member, pack(match.distance if self.stores_distances else match.score)) for match in paced_matches
+            (match.member, pack(match.distance if self.stores_distances else match.score))
+            for match in paced(matches, 1)
         ]
         return store(db, self.target, members, event)
 

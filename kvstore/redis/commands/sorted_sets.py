@@ -212,9 +212,11 @@ def _parse_score_range(low: bytes, high: bytes) -> _Bounds:
     A `(` prefix makes a bound exclusive.
     """
     start, end = _parse_score_bound(low), _parse_score_bound(high)
-    return SCORE + (_next_score(start) if low[:1] == b"(" else start), SCORE + (
-        end if high[:1] == b"(" else _next_score(end)
-    )
+    if low[:1] == b"(":
+        start = _next_score(start)
+    if high[:1] != b"(":
+        end = _next_score(end)
+    return SCORE + start, SCORE + end
 
 
 def _parse_score_bound(text: bytes) -> bytes:
@@ -659,11 +661,9 @@ def _difference(db: Database, query: _Query) -> dict[bytes, float]:
 
 def _build_reply(db: Database, query: _Query, scores: dict[bytes, float]) -> Reply:
     ordered = db.shared.view.work.sorted([(score, member) for member, score in scores.items()])
-    return (
-        Pairs([(member, score) for score, member in ordered])
-        if query.with_scores
-        else [member for _, member in ordered]
-    )
+    if query.with_scores:
+        return Pairs([(member, score) for score, member in ordered])
+    return [member for _, member in ordered]
 
 
 def _store(db: Database, name: bytes, scores: dict[bytes, float], event: str) -> int:

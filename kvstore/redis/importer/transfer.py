@@ -177,9 +177,8 @@ class Transfer:
         while True:
             try:
                 for server in (self._source, self._target):
-                    server.execute_many(
-                        ("EXISTS", STAGING_SUFFIX)
-                    )  # unlike PING, this reaches the cluster behind a gateway
+                    # Unlike PING, this reaches the cluster behind a gateway.
+                    server.execute_many(("EXISTS", STAGING_SUFFIX))
                 return
             except (redis.ConnectionError, redis.TimeoutError):
                 if time.monotonic() > deadline:
@@ -241,12 +240,10 @@ class Transfer:
     def _copy_large(self, key: Key) -> None:
         """Copy a key one page at a time."""
         staging_name, read = key.staging_name, self._source.execute_one
-        is_stream = key.kind == "stream"
-        pages = (
-            stream_commands(key.name, staging_name, read)
-            if is_stream
-            else collection_commands(key.kind, key.name, staging_name, read)
-        )
+        if key.kind == "stream":
+            pages = stream_commands(key.name, staging_name, read)
+        else:
+            pages = collection_commands(key.kind, key.name, staging_name, read)
         try:
             self._target.execute_one(("DEL", staging_name))
             for commands in pages:
@@ -267,7 +264,9 @@ class Transfer:
         errors = [reply for reply in replies if isinstance(reply, Exception)]
         if not errors:
             # Only the reply to SET or RENAMENX shows whether the key already existed.
-            (self.copied if replies[0 if len(replies) == 1 else -2] else self.skipped)[key.kind] += 1
+            was_written = replies[0] if len(replies) == 1 else replies[-2]
+            counter = self.copied if was_written else self.skipped
+            counter[key.kind] += 1
         elif str(errors[0]) != "no such key":  # "no such key" means it expired during the copy
             self._record_failure(key, errors[0])
 

@@ -308,10 +308,9 @@ def _check_permissions(rights: Rights, root: bytes, block: Block, work: Work, *,
     commands = (args if len(args) <= SHORT_ARGS_MAX else meter_args(args, work) for args in paced(block.commands, 1))
     for record in touched_records(root, block.database, commands):
         work.spend(2)
-        is_write_allowed = (
-            rights.writes.contains(record.start, record.end) if record.is_written or needs_write_access else True
-        )
-        if not (is_write_allowed and rights.reads.contains(record.start, record.end)):
+        if (record.is_written or needs_write_access) and not rights.writes.contains(record.start, record.end):
+            raise RequestRefused(NO_PERMISSION)
+        if not rights.reads.contains(record.start, record.end):
             raise RequestRefused(NO_PERMISSION)
     for watched in work.each(block.watched, 2):
         if not rights.reads.contains(root + b"%d/%b" % (watched.database, watched.key), None):
@@ -485,11 +484,10 @@ class _BlockView:
     def _scan_writes(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes | None]]:
         """Yield the buffered writes in a range. Each step bisects again, because other scans may insert keys."""
         sorted_keys = self._sorted_keys
-        index = (
-            (bisect_left(sorted_keys, end) if end else len(sorted_keys)) - 1
-            if reverse
-            else bisect_left(sorted_keys, start)
-        )
+        if reverse:
+            index = (bisect_left(sorted_keys, end) if end else len(sorted_keys)) - 1
+        else:
+            index = bisect_left(sorted_keys, start)
         while 0 <= index < len(sorted_keys) and start <= (key := sorted_keys[index]) and (not end or key < end):
             yield key, self._writes[key]
             index = bisect_left(sorted_keys, key) + (-1 if reverse else 1)

@@ -52,9 +52,8 @@ class RedisExtension:
         return run_writes(view, request, Environment(now.now_ms, now, before.command_counts, writes=True))
 
     def read(self, view: ReadView, request: RunCommands, rights: Rights, at: Position, context: ReadContext) -> bytes:
-        if not get_redis_access(
-            rights
-        ).has_any:  # even for keyless commands, which gateways use to check who may run scripts
+        # This applies even to keyless commands, which gateways use to check who may run scripts.
+        if not get_redis_access(rights).has_any:
             return _FORBIDDEN
         committed = at.command_time or time.from_log_time(at.log_time_ms)
         now_ms = None if context.now_ms is None else max(context.now_ms, committed.now_ms)

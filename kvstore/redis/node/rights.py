@@ -31,11 +31,9 @@ class RedisAccess(NamedTuple):
 
 @lru_cache(maxsize=ACCESS_KEYS_MAX)  # permissions are immutable
 def get_redis_access(rights: Rights) -> RedisAccess:
-    reads_all, writes_all, writes = (
-        rights.reads.contains(*_ROOT_RANGE),
-        rights.writes.contains(*_ROOT_RANGE),
-        rights.writes.overlaps(*_ROOT_RANGE),
-    )
+    reads_all = rights.reads.contains(*_ROOT_RANGE)
+    writes_all = rights.writes.contains(*_ROOT_RANGE)
+    writes = rights.writes.overlaps(*_ROOT_RANGE)
     return RedisAccess(
         has_any=writes or rights.reads.overlaps(*_ROOT_RANGE),
         writes=writes,

@@ -179,11 +179,8 @@ def slice_by_rank(key: Key, start: int, stop: int, *, reverse: bool = False) -> 
     size = count(key)
     if start >= stop:
         return []
-    indexed = (
-        key.table.slice_by_rank(size - stop, size - start, size)
-        if reverse
-        else key.table.slice_by_rank(start, stop, size)
-    )
+    low, high = (size - stop, size - start) if reverse else (start, stop)
+    indexed = key.table.slice_by_rank(low, high, size)
     if indexed is not None:
         members = [(name[_MEMBER_OFFSET:], name[1:_MEMBER_OFFSET]) for name, _ in indexed]
         return reversed(members) if reverse else members
@@ -243,11 +240,10 @@ def remove_between(db: Database, key: Key, start: bytes, end: bytes, event: str)
                 _set_upper_bound(key, SCORE + members[0][1] + members[0][0])
         return len(members)
     db.notify("z", event, key.name)
-    size = (
-        count_between(key, start, end)
-        if table.should_use_index(EAGER_DELETE_MAX)
-        else _count_smaller_side(key, start, end)
-    )
+    if table.should_use_index(EAGER_DELETE_MAX):
+        size = count_between(key, start, end)
+    else:
+        size = _count_smaller_side(key, start, end)
     if size == count(key):
         _delete(db, key.name)
         return size

@@ -385,9 +385,8 @@ class Table:
     def should_cut(self, count: int) -> bool:
         """Return whether `count` members should be left to the sweep rather than deleted individually."""
         parts = 0 if self._cuts is None else len(self._cuts.parts.starts)
-        return self._members is None and count > EAGER_DELETE_MAX * min(
-            1 + parts // PARTS_SOFT_MAX, _EAGER_DELETE_FACTOR_MAX
-        )
+        factor = min(1 + parts // PARTS_SOFT_MAX, _EAGER_DELETE_FACTOR_MAX)
+        return self._members is None and count > EAGER_DELETE_MAX * factor
 
     def collect_if_few(self, members: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]] | None:
         """Return the members as a list, or None as soon as they are too many or too large to delete individually."""

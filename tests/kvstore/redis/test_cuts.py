@@ -36,7 +36,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
         (sorted_sets, "SAFE_DELETE_COUNT", 1),
         (cuts, "PARTS_SOFT_MAX", 2),
         (counts, "BUCKET_NAMES", 2),
-        (expiry, "_SWEPT_MAX", 2),
+        (expiry, "_SWEEP_BATCH_MAX", 2),
         (expiry, "_RANGES_MAX", 2),
         (stream_blocks, "ENTRIES_MAX", 3),
         (stream_groups, "_ORPHANS_MAX", 2),

@@ -55,7 +55,7 @@ def test_taking_from_the_front_does_not_meet_what_was_taken_before() -> None:
     table = database(view).get_or_create(b"h", Kind.HASH).table
     for number in range(200):
         table.put(b"%03d" % number, b"")
-    table.stored(SplitBudget())
+    table.to_stored(SplitBudget())
     assert [name for name, _ in table.take_first(2)] == [b"000", b"001"]
     assert [name for name, _ in table.take_first(5, end=b"004")] == [b"002", b"003"]
     table.put(b"001", b"new")

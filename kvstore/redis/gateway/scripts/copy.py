@@ -107,7 +107,7 @@ class _Owner(NamedTuple):
 class RecordCache:
     """The records fetched from the store so far. A cached record never changes during a batch.
 
-    `now_ms` is the store's time at the first request. For `leapt_ms`, see `Shared`.
+    `now_ms` is the store's time at the first request. For `leapt_ms`, see `SharedState`.
     """
 
     def __init__(self, read_store: ReadStore, root: bytes) -> None:

@@ -301,7 +301,7 @@ def test_random_commands_leave_the_same_records_as_on_a_node(
         monkeypatch.setattr(tables, "SMALL_MEMBERS_MAX", seed)
         monkeypatch.setattr(counts, "CHILDREN_MAX", 4)
         if kind == "all":  # these commands leave hundreds of records at a time
-            monkeypatch.setattr("kvstore.redis.internal.expiry._SWEPT_MAX", 500)
+            monkeypatch.setattr("kvstore.redis.internal.expiry._SWEEP_BATCH_MAX", 500)
         monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGE_MIN", 2)
         monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGES_BEFORE_GUESSING", seed)
         monkeypatch.setattr("kvstore.redis.gateway.scripts.mirror._TRUSTED_AFTER", seed)
