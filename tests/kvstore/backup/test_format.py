@@ -291,7 +291,7 @@ async def test_a_page_of_a_digest_is_bounded_by_its_bytes(tmp_path: Path, monkey
             start = key_after(page.last) if page.last else b""
         assert counts == [21, 0], "the last is larger than a page by itself"
         for limit_bytes in (0, 4 * 1024 * 1024 + 1):
-            with pytest.raises(Refused, match="1 to 4194304 bytes"):
+            with pytest.raises(Refused, match="from 1 to 4194304"):
                 await kv.digest(revision=61, limit_bytes=limit_bytes)
     made = await backed_up(tmp_path / "store", tmp_path / "file")
     assert made.digest == whole.digest()
@@ -524,14 +524,14 @@ async def test_a_lost_state_is_reported_as_damage(tmp_path: Path, lost: tuple[st
     for part in lost:
         subprocess.run(["rm", "-r", store / part], check=True)
     before = contents(store)
-    with pytest.raises(StartupError, match="ends at entry 0, and the log begins at 10000000077") as refused:
+    with pytest.raises(StartupError, match="ends at entry 0, but the log starts at 10000000077") as refused:
         offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(store), EMBEDDED_NODE)
     assert refused.value.code == "state_damaged"
-    with pytest.raises(StartupError, match="ends at entry 0, and the log begins at 10000000077") as refused:
+    with pytest.raises(StartupError, match="ends at entry 0, but the log starts at 10000000077") as refused:
         offline.inspect(SystemFiles(), RocksStorage, str(store))
     assert refused.value.code == "state_damaged"
     assert contents(store) == before
-    with pytest.raises(StartupError, match="ends at entry 0, and the log begins at 10000000077"):
+    with pytest.raises(StartupError, match="ends at entry 0, but the log starts at 10000000077"):
         await kvstore.open_embedded(store).__aenter__()
 
 
