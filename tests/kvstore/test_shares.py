@@ -174,7 +174,7 @@ async def test_the_queues_of_a_node_have_shares(
             await ops.access_add(name, read=[b""], write=[b""])
         monkeypatch.setattr(reads, "WAITING_MAX", 16)
         monkeypatch.setattr(watch, "WATCHES_MAX", 16)
-        monkeypatch.setattr(admission_control, "IN_FLIGHT_BYTES_MAX", 16 * 512)
+        monkeypatch.setattr(admission_control, "PENDING_BYTES_MAX", 16 * 512)
         for _ in range(2):  # the second round shows that everything was given back
             askers = [ask(cluster, name, frame, 20) for name in ("first", "second", "ops")]
             await until(lambda askers=askers: all(len(asker.sent) >= 20 for asker in askers))  # type: ignore[misc]

@@ -75,7 +75,7 @@ async def test_the_follower_begins_a_new_chain_and_keeps_the_old_one(machine: Ma
         machine.restore(chain=1)[0].digest == machine.restore(at_ms=machine.reader().spans[0].last_ms)[0].digest == lost
     )
     if len(transfers) < 3:
-        assert machine.authorize_read(revision=1 + len(transfers)) == "backup_revision_unclear"
+        assert machine.refusal(revision=1 + len(transfers)) == "backup_revision_unclear"
         assert machine.restore(revision=3, chain=1)[0].digest == lost
     assert run(["backup", "--check", str(machine.backups)]) == 1
 
