@@ -133,7 +133,7 @@ def test_a_missing_state_is_not_replaced_by_an_empty_one() -> None:
     write(files, directory.current(), b"")
     write(files, directory.new_state(), b"")
     files.remove_tree("data/state/state-0")
-    with pytest.raises(StartupError, match="state-0, but there is only"):
+    with pytest.raises(StartupError, match="state-0, but the directory only contains"):
         StateDirectory(files, "data/state").sweep()
     assert files.is_dir("data/state/state-1")
 
@@ -147,7 +147,7 @@ def test_a_missing_pointer_is_not_replaced_if_there_is_another_state() -> None:
     directory.sweep()
     files.remove("data/state/CURRENT")
     for look in (StateDirectory.current, StateDirectory.existing_path):
-        with pytest.raises(StartupError, match="state-0, but there is only"):
+        with pytest.raises(StartupError, match="state-0, but the directory only contains"):
             look(StateDirectory(files, "data/state"))
     assert files.list_dir("data/state") == ["state-1"]
 

@@ -334,7 +334,7 @@ def test_a_peer_with_another_protocol_version_is_refused(world: World, monkeypat
     monkeypatch.setattr(connection_module, "PROTOCOL_VERSION", 2)
     world.time.run_until(lambda: first.transport.refused)
     assert first.transport.refused == second.transport.refused == Counter(version_mismatch=1)
-    assert any("protocols 3 and 2 met" in fields["message"] for _, fields in first.lines)
+    assert any("incompatible peer protocols 3 and 2" in fields["message"] for _, fields in first.lines)
 
 
 class Stranger(asyncio.Protocol):
