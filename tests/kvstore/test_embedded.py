@@ -242,7 +242,7 @@ async def test_blocking_code_with_an_asyncio_client_is_told_what_to_write(tmp_pa
         for block in (kv.lock("a"), kv.lease(5), kv.transaction(), kv.watch(b"a")):
             with pytest.raises(TypeError, match="write `async with`"), block:  # type: ignore[attr-defined]
                 pass
-        with pytest.raises(TypeError, match="write `async def`"):
+        with pytest.raises(TypeError, match="use `async def`"):
             await kv.run_transaction(lambda txn: txn.put(b"a", b"1"))  # type: ignore[arg-type, return-value]
         assert await kv.get(b"a") is None
 

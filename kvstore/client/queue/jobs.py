@@ -182,7 +182,7 @@ class Queue:
         """Return the operation that stores `job` unchanged. Raises `ValueError` like `put`."""
         if not (job.kind and job.subject) or "/" in job.kind:
             raise ValueError(
-                f"a job needs a subject and a kind without slashes, got kind {job.kind!r} and subject {job.subject!r}"
+                f"kind and subject must not be empty, and kind must not contain '/': got {job.kind!r}, {job.subject!r}"
             )
         if not 0 <= job.due_ms < _DUE_MS_END:
             raise ValueError(f"due_ms must be in milliseconds since 1970, not {job.due_ms}")

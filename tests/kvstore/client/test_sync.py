@@ -149,7 +149,7 @@ def test_a_blocking_client_refuses_an_async_function(kv: SyncClient) -> None:
     async def body(txn: SyncTransaction) -> None:
         txn.put(b"a", b"1")
 
-    with pytest.raises(TypeError, match="write `def`, not `async def`"):
+    with pytest.raises(TypeError, match="use `def`, not `async def`"):
         kv.run_transaction(body)
     assert kv.get(b"a") is None
 

@@ -223,7 +223,7 @@ async def test_a_revision_beyond_its_limit_ends_the_watch(monkeypatch: pytest.Mo
     assert isinstance(setup.links[0].heard[-1], codec.WatchCancel)
     watch = Watch(setup.stream, False)
     assert [await anext(watch), await anext(watch)] == [event(1), event(1)]
-    with pytest.raises(Refused, match="watch from revision 3 on") as caught:
+    with pytest.raises(Refused, match="watch from revision 3;") as caught:
         await anext(watch)
     assert caught.value.code == "result_too_large"
     assert watch.next_revision == 2
