@@ -42,7 +42,7 @@ async def test_an_empty_majority_waits_and_the_survivor_keeps_the_data(tmp_path:
         cluster.start("n2")
         cluster.start("n3")
         for name in ("n2", "n3"):
-            await until_it_says(cluster, name, "waits for n1:")
+            await until_it_says(cluster, name, "waiting for n1:")
         cluster.start("n1")
         await until_it_says(cluster, "n2", f"n1 belongs to cluster {first}")
         assert cluster.stop("n2") == 0, "a signal ends a node that waits"
