@@ -204,7 +204,7 @@ async def test_a_wrong_address_is_an_error(source: str, target: str, monkeypatch
 async def test_a_missing_password_is_explained(source: str, target: str, capsys: pytest.CaptureFixture[str]) -> None:
     await asyncio.to_thread(Server(source).execute_one, ("CONFIG", "SET", "requirepass", "a-password"))
     assert await command(source, "--to", target) == 1
-    assert "into REDIS_URL" in capsys.readouterr().err
+    assert "Set REDIS_URL" in capsys.readouterr().err
 
 
 async def test_libraries_are_copied_like_keys(source: str, target: str) -> None:

@@ -56,10 +56,10 @@ def test_taking_from_the_front_does_not_meet_what_was_taken_before() -> None:
     for number in range(200):
         table.put(b"%03d" % number, b"")
     table.to_stored(SplitBudget())
-    assert [name for name, _ in table.take_first(2)] == [b"000", b"001"]
-    assert [name for name, _ in table.take_first(5, end=b"004")] == [b"002", b"003"]
+    assert [name for name, _ in table.pop_first(2)] == [b"000", b"001"]
+    assert [name for name, _ in table.pop_first(5, end=b"004")] == [b"002", b"003"]
     table.put(b"001", b"new")
-    assert table.take_first(2) == [(b"001", b"new"), (b"004", b"")]
+    assert table.pop_first(2) == [(b"001", b"new"), (b"004", b"")]
 
 
 def test_an_emptied_key_goes_with_its_time() -> None:

@@ -173,7 +173,7 @@ def test_a_read_hides_a_key_only_when_the_log_has_its_time() -> None:
 def test_a_read_cannot_write() -> None:
     node = Node()
     (response,) = node.look(block("GET a", "SET a 1"))
-    assert response == block_replies.REFUSED + b"ERR SET writes, and this is a read"
+    assert response == block_replies.REFUSED + b"ERR SET is not allowed in a read-only request"
     assert node.look(block("EXISTS a")) == [b":0\r\n"]
     assert node.machine.revision == 0
 
