@@ -234,7 +234,7 @@ async def test_the_response_of_a_new_node_with_a_members_name_does_not_count() -
 async def test_a_member_with_an_invalid_address_is_named() -> None:
     async with kvstore.connect("127.0.0.1:1") as client:
         for address in ("nonsense", "127.0.0.1:0"):
-            with pytest.raises(Refused, match=f"n1 cannot be asked: '{address}' is not host:port"):
+            with pytest.raises(Refused, match=f"cannot query n1: '{address}' is not host:port"):
                 await member_status(client, Member("n1", "", address, "", True))
 
 
