@@ -920,7 +920,7 @@ class RaftNode:
             self._refresh_roster()
             self._env.scheduler.call_soon(self._set_peers)  # after this iteration's responses are sent
             # Only the state records that this entry is committed, so flush it to survive a restart.
-            self._flush.is_requested = bool(self._members.number)
+            self._flush.is_requested |= bool(self._members.number)
         if not was_member or self._guard.was_member or self._members.has_member(self.config.name, self.node_id):
             return True
         self._on_removed()

@@ -102,6 +102,14 @@ def to_int64(number: float) -> int:
     return int(number) if INT64_MIN <= number <= INT64_MAX else INT64_MIN
 
 
+class _MapKey(dict[Any, Any]):
+    """A map that is a key of another map. Like a Lua table, it is hashed by identity."""
+
+    __hash__ = object.__hash__  # type: ignore[assignment]
+
+
 def _to_hashable(reply: Reply) -> Any:
-    """Convert lists to tuples, so that the reply can be used as a dict key."""
+    """Return an equivalent reply that can be used as a dict key."""
+    if isinstance(reply, dict):
+        return _MapKey(reply)
     return tuple(map(_to_hashable, reply)) if isinstance(reply, list) else reply

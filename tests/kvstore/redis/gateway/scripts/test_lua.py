@@ -20,6 +20,7 @@ VALUES = r"""
 1 | 'a' | nil | true | false | 3.99 | -3.99 | 1e300 | 0/0 | {} | {1, 2, nil, 4} | {1, {2, {'a', false, true}}} | 2^53
 KEYS | ARGV | KEYS[5] | {ok = 'a\r\nb'} | {err = 'FOO bar'} | {err = 'a', ok = 'b'} | {ok = 5} | {double = 0.1}
 {double = 1/0} | {map = {a = {1, 2}}} | {set = {a = true}} | {big_number = '12'} | {{err = 'X y'}, 1} | cjson.null
+{map = {[{map = {a = 1}}] = 2}}
 {verbatim_string = {format = 'txt', string = 'a'}} | {verbatim_string = {format = 't', string = 'a'}} | {1, double = 2}
 redis.error_reply('FOO bar') | redis.error_reply('foo') | redis.error_reply('-X y\r\n') | redis.error_reply(5)
 redis.status_reply('a') | redis.status_reply() | redis.sha1hex('a') | redis.sha1hex(5) | redis.sha1hex() | redis.log()
