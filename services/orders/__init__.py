@@ -1,6 +1,6 @@
-"""The order service and its worker. Begin with `checkout/placement.py`, then read `rules/draft.py`.
+"""The order service and its worker. Start with `checkout/placement.py`, then read `rules/draft.py`.
 
-| layer | what is in it |
+| layer | contents |
 |---|---|
 | assembly | `app.py` (the service), `worker.py` and `jobs.py` (the worker), `user_events.py`, `command.py` |
 | HTTP | `api/` |

@@ -1,8 +1,7 @@
-"""The order service over HTTP: products, stock, carts, orders, payments, shipments, returns. Its page `/docs` shows
-every endpoint.
+"""The order service's HTTP application. All endpoints are documented at `/docs`.
 
-If the path of a request names an unknown product, the response is 404. If the body of an order names one, the response
-is 422 with a pointer to the line.
+An unknown product results in 404 if it appears in the path, and in 422 with a pointer to the line if it appears in the
+body of an order.
 """
 
 from __future__ import annotations
@@ -89,24 +88,29 @@ from services.shared.store.owners import Service
 from services.shared.telemetry.logs import AccessLog
 from services.shared.work.api import WorkEndpoints
 
-PAY_WITHIN_S: Final = 30 * 60.0  # time enough to find a card and to confirm the payment on a bank's page
+PAY_WITHIN_S: Final = 30 * 60.0  # long enough to find a card and confirm the payment with the bank
 
 
 class Settings(Struct, frozen=True, kw_only=True):
-    """The settings of a deployment. Each process calls each of `providers` once, with its HTTP client. Without an
-    `allowance`, customers may have any amount stored. Without a `users_url`, only the public keys in the store verify
-    tokens. `users_secrets` returns the secrets that sign the events of the user service.
-    Subscriptions may have internal addresses only in `webhook_networks`. `declined_cards` is the limit of a customer
-    in an hour, or 0 for none. `language` is that of the products' texts."""
+    """Deployment settings.
+
+    - `users_url`: if empty, tokens are verified only with the public keys already in the store.
+    - `users_secrets`: returns the secrets that sign the user service's events.
+    - `providers`: factories, each called once per process with its HTTP client.
+    - `allowance`: the storage quota per customer, or None for no limit.
+    - `webhook_networks`: the only internal networks that event subscriptions may target.
+    - `declined_cards`: the maximum number of declines per customer per hour, or 0 for no limit.
+    - `language`: the language of the catalogue.
+    """
 
     users_url: str = ""
     users_secrets: Callable[[], Sequence[str]] = tuple
     providers: Sequence[OpenProvider] = ()
-    return_origins: Sequence[str] = ()  # where a `return_url` may lead, besides the shop's own pages
-    cors_origins: Sequence[str] = ()  # a `return_url` may lead there too
+    return_origins: Sequence[str] = ()  # allowed origins for `return_url`, in addition to the storefront
+    cors_origins: Sequence[str] = ()  # also allowed for `return_url`
     pay_within_s: float = PAY_WITHIN_S
     limits: Limits = Limits()
-    mailer: Mailer | None = None  # without one, new orders get no emails
+    mailer: Mailer | None = None  # if None, no emails are sent for new orders
     templates: Templates = Templates()
     allowance: Allowance | None = None
     webhook_networks: Networks = ()
@@ -173,16 +177,16 @@ def create_app(
     api.add(WithdrawalEndpoints(store, orders, known), tag="Shipments and returns")
     compliance = ComplianceApi(store, catalogue, search)
     shop = ShopApi(store, known, methods, survey, settings.mailer, settings.templates, compliance.duties)
-    api.add(shop, tag="The shop")
-    api.add(HomeApi(store, search, images), tag="The shop")
+    api.add(shop, tag="Shop settings")
+    api.add(HomeApi(store, search, images), tag="Shop settings")
     api.add(compliance, tag="EU consumer law")
     api.add(WebhookEndpoints(store, methods), tag="Webhooks")
     api.add(UserEventEndpoints(store, tokens.ended, settings.users_secrets), tag="Webhooks")
-    api.add(DeskEndpoints(store, orders, order_search, audit), tag="Work of staff")
-    api.add(RestoreEndpoints(store), tag="Work of staff")
-    api.add(NoteEndpoints(OrderNotes(store)), tag="Work of staff")
-    api.add(AuditEndpoints(store, Service.ORDERS, audit), tag="Work of staff")
-    api.add(WorkEndpoints(store, Service.ORDERS), tag="Work of staff")
+    api.add(DeskEndpoints(store, orders, order_search, audit), tag="Back office")
+    api.add(RestoreEndpoints(store), tag="Back office")
+    api.add(NoteEndpoints(OrderNotes(store)), tag="Back office")
+    api.add(AuditEndpoints(store, Service.ORDERS, audit), tag="Back office")
+    api.add(WorkEndpoints(store, Service.ORDERS), tag="Back office")
     api.add(ApiKeyEndpoints(api_keys), tag="API keys")
     add_event_endpoints(api, store, delivery, ORDER_TYPES, tokens, streams)
     app = new_app(store, api, access_log)

@@ -38,8 +38,8 @@ def provider_options(command: F) -> F:
         "providers",
         envvar="PAYMENT_PROVIDERS",
         multiple=True,
-        help="A payment provider: its name (see docs/shop/payments.md), or module:function that returns your own. May "
-        "be repeated. The service and its workers need the same ones. Default: bank_transfer, if "
+        help="A built-in payment provider (see docs/shop/payments.md), or module:function for a custom one. May "
+        "be repeated. The service and its workers must use the same providers. Default: bank_transfer, if "
         "BANK_TRANSFER_INSTRUCTIONS is set.",
     )(command)
 
@@ -53,24 +53,23 @@ def provider_options(command: F) -> F:
 @email_options("")
 @click.option(
     "--users-url", default=USERS_URL, show_default=True,
-    help="Address of the user service, which publishes the keys that verify tokens.",
+    help="URL of the user service, which publishes the keys for verifying tokens.",
 )  # fmt: skip
 @click.option(
     "--language", envvar="SHOP_LANGUAGE", default="en", show_default=True,
-    help="The language for search, such as de or zh. Only SHOP_LANGUAGE also applies to emails.",
+    help="The search language, such as de or zh. Set SHOP_LANGUAGE instead to apply it to emails too.",
 )  # fmt: skip
 @provider_options
 @click.option(
     "--return-origin", "return_origins", envvar="RETURN_ORIGINS", multiple=True,
-    help="A site such as https://app.example, to which customers may return after a payment. Those of --shop-url and "
-    "--cors-origin are always allowed. May be repeated.",
+    help="An origin, such as https://app.example, that customers may return to after paying. --shop-url and " "--cors-origin are always allowed. May be repeated.",
 )  # fmt: skip
 @click.option(
     "--pay-within-minutes",
     type=click.FloatRange(0.01, 7 * 24 * 60),
     default=30.0,
     show_default=True,
-    help="Time to pay an order. After that the order expires, and its goods can be sold to others.",
+    help="Time allowed for payment, after which the order expires and its stock is released.",
 )
 @click.option(
     "--order-units",
@@ -81,8 +80,7 @@ def provider_options(command: F) -> F:
 )
 @click.option(
     "--declined-cards", type=click.IntRange(0), default=DECLINED_CARDS, show_default=True,
-    help="The maximum number of declined cards per customer and hour. The limit per IP address is five times as high. "
-    "0: no limit.",
+    help="The maximum number of declined cards per customer per hour, or 0 for no limit. The limit per IP address " "is five times as high.",
 )  # fmt: skip
 def main(
     users_url: str,
@@ -105,14 +103,14 @@ def main(
 
     \b
     Variables:
-      KVSTORE_URL                  the store of this service
-      KVSTORE_CLUSTER_FILE         a file that records that store's cluster id
+      KVSTORE_URL                  this service's store
+      KVSTORE_CLUSTER_FILE         a file that records the store's cluster id
       MAIL_URL                     the SMTP server and the sender: see docs/shop/emails.md
       ORDERS_MASTER_KEY            protects personal data. Default: a new file in data/secrets
-      ORDERS_KEY_SERVICE           module:function of a key management service, instead
-      USERS_EVENTS_SECRET          verifies the events of the user service. Default: a file in data/secrets
+      ORDERS_KEY_SERVICE           module:function of a key management service to use instead
+      USERS_EVENTS_SECRET          verifies the user service's events. Default: a file in data/secrets
       SHOP_TIME_ZONE               such as Europe/Berlin, the same for all processes. Default: UTC
-      PAYMENT_PROVIDERS            instead of --provider, with spaces between the names
+      PAYMENT_PROVIDERS            space-separated alternative to --provider
       BANK_TRANSFER_INSTRUCTIONS   your bank account, as shown to customers
     """
     from services.orders.app import Settings, create_app
@@ -122,7 +120,7 @@ def main(
 
     if users_url:
         check_service_url("--users-url", users_url, options["insecure"])
-    shop_zone()  # a wrong name stops the start, and not the first invoice
+    shop_zone()  # fail at startup rather than on the first invoice
     mailer, templates = configure_email(options, EXAMPLES)
     settings = Settings(
         mailer=mailer,
@@ -150,7 +148,7 @@ def main(
 @click.option(
     "--stop-seconds",
     type=click.IntRange(min=0),
-    default=20,  # two calls to a provider that take their full time. The files in deploy/ kill a process after 30 s
+    default=20,  # allows two provider calls to time out, and is below the 30 s grace period in deploy/
     show_default=True,
     help="After SIGTERM, wait this long for running jobs to finish.",
 )
@@ -162,18 +160,18 @@ def worker(
     insecure: bool,
     stop_seconds: int,
 ) -> None:
-    """Run a worker for background work.
+    """Run a background worker.
 
     Workers charge and refund payments, and expire unpaid orders. Without a worker, no order gets paid.
 
-    A worker is a part of the order service. It needs the same ORDERS_MASTER_KEY or ORDERS_KEY_SERVICE, and the same
+    A worker is part of the order service. It needs the same ORDERS_MASTER_KEY or ORDERS_KEY_SERVICE, and the same
     payment provider secrets.
     """
     from services.orders.providers.loading import default_providers, load_providers
     from services.orders.worker import Listener, run_worker
     from services.shared.telemetry.logs import configure_logs
 
-    shop_zone()  # a wrong name stops the start, and not the first invoice
+    shop_zone()  # fail at startup rather than on the first invoice
     configure_logs("worker")
     listener = Listener(metrics_host, metrics_port, insecure) if metrics_port is not None else None
     run_worker(endpoints, load_providers(providers or default_providers()), stop_seconds, listener)
@@ -197,7 +195,7 @@ def rotate_master_key(endpoints: str) -> None:
 @endpoints_option("orders")
 @subscription_options
 def subscribe(**options: Any) -> None:
-    """Let the service NAME read this service's events. Repeating the command changes nothing."""
+    """Let the service NAME read this service's events. Safe to run more than once."""
     from services.contracts.events import ORDER_TYPES
     from services.orders.migrations import MIGRATIONS
     from services.shared.subscribe import ensure_subscription

@@ -1,4 +1,4 @@
-"""All jobs of the order service: the handler of each kind, and the reasons why a job can become a dead letter."""
+"""The order service's job handlers and dead-letter reasons."""
 
 from __future__ import annotations
 
@@ -40,28 +40,30 @@ from services.orders.rules.draft import FORGET_ORDER
 from services.shared.emails.mailers import EMAIL_REFUSED, MAILER_FAILED, TEMPLATE_FAILED
 from services.shared.work.worker import Handler, Worker
 
-# The reasons for which a job may be dead-lettered, and what staff can do. `internal`, a bug, is not in the list.
+# Why a job can be dead-lettered, and what staff should do. `internal`, which indicates a bug, is not listed.
 PARK_REASONS: Final = {
-    PROVIDER_UNKNOWN: "The provider gave no usable response for hours. Retry when it works again.",
-    PROVIDER_BUSY: "The provider accepted no request for hours. It is too busy, or it does not accept the shop's API"
-    " key. The worker's log has its message. Retry when the cause is gone.",
-    PROVIDER_PENDING: "The provider has had no result for hours. Ask the provider, then retry.",
-    PROVIDER_MISSING: "No worker has the provider of this payment. Start the workers with it (`--provider`), then"
-    " retry.",
+    PROVIDER_UNKNOWN: "The provider returned no usable response for hours. Retry once it has recovered.",
+    PROVIDER_BUSY: "The provider rejected requests for hours, because it is overloaded or does not accept the shop's "
+    "API key. Check the worker's log, fix the cause, then retry.",
+    PROVIDER_PENDING: "The request has been pending at the provider for hours. Contact the provider, then retry.",
+    PROVIDER_MISSING: "No worker is configured with this payment's provider. Restart the workers with `--provider`, "
+    "then retry.",
     PAYMENT_MOVED: "The payment changed during each attempt. Retry.",
-    VOID_REFUSED: "The provider refuses to void an authorisation. Ask the provider, then retry.",
-    DOCUMENT_FAILED: "An invoice or a credit note cannot be made. The worker's log says why. Correct it, then retry.",
-    "contended": "Others kept changing the order. Retry.",
-    MAILER_FAILED: "The mail server took no email for hours. The service's log says why. Retry when it works again.",
-    EMAIL_REFUSED: "The mail server refuses this email or its recipient. If the cause is at the server, correct it,"
-    " then retry.",
-    TEMPLATE_FAILED: "The template of an email has an error. The service's log names it. Correct it, restart the"
-    " service, then retry.",
-    Worker.STORE_REFUSED: "The store refuses the change. The worker's log says why. Correct the cause, then retry.",
+    VOID_REFUSED: "The provider refused to void an authorisation. Contact the provider, then retry.",
+    DOCUMENT_FAILED: "An invoice or credit note could not be issued. Check the worker's log, fix the cause, then "
+    "retry.",
+    "contended": "There were too many concurrent updates to the order. Retry.",
+    MAILER_FAILED: "The mail server has been failing for hours. Check the service's log, and retry once the server "
+    "has recovered.",
+    EMAIL_REFUSED: "The mail server rejected this email or its recipient. If the server is at fault, fix it, then "
+    "retry.",
+    TEMPLATE_FAILED: "An email template contains an error. Check the service's log, fix the template, restart the "
+    "service, then retry.",
+    Worker.STORE_REFUSED: "The store rejected the write. Check the worker's log, fix the cause, then retry.",
     Worker.UNREADABLE: "This version cannot read the job: a newer version wrote it, or it is damaged. Upgrade all"
     " workers, then retry.",
-    Worker.UNKNOWN_KIND: "No worker knows this kind of job. Perhaps all have an older version. Upgrade them, then"
-    " retry.",
+    Worker.UNKNOWN_KIND: "No worker recognises this kind of job, possibly because they run an older version. Upgrade "
+    "them, then retry.",
 }
 
 
@@ -92,7 +94,10 @@ async def _check_correction(orders: OrderStore, run: unstable.JobRun) -> None:
 
 
 async def _import(store: kvstore.Client, imports: Imports, run: unstable.JobRun) -> None:
-    """Run an import, after the migrations. If a backup of 1.0.0 was just restored, it would otherwise find no stock,
-    and add the stock of its file a second time."""
+    """Run an import, applying any pending migrations first.
+
+    Otherwise, just after restoring a 1.0.0 backup, the import would see no stock and add the file's quantities a second
+    time.
+    """
     await MIGRATIONS.run(store)
     await imports.run(run)

@@ -1,4 +1,4 @@
-"""The migrations of the order service's records. `services/shared/store/migrations.py` runs them."""
+"""Data migrations for the order service, run by `services/shared/store/migrations.py`."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ log = structlog.get_logger("services.orders")
 
 
 def _is_of_collected_links(record: kvstore.Record) -> bool:
-    """1.0.0 collected the links to the unpaid orders of a mailbox that had got too many emails, and sent them in one.
-    This email no longer exists."""
+    """Return whether a record belongs to the obsolete digest of order links, which 1.0.0 sent to rate-limited
+    mailboxes."""
     return b"/order-links-" in record.key or b"/collected/" in record.key
 
 
@@ -43,11 +43,13 @@ def _is_old_stock(record: kvstore.Record) -> bool:
 
 
 async def _to_total(store: kvstore.Client, record: kvstore.Record) -> Conversion:
-    """1.0.0 had a counter for each figure of the stock. Replace those of one SKU by the counters of `records/stock.py`.
-    Its orders need no change: none of them is in flight, because they have no `reservation`.
+    """Replace one SKU's 1.0.0 stock counters with those of `records/stock.py`.
 
-    The new counters have other keys, and the old numbers are added to them. So a process that runs before this, after a
-    restore, finds nothing to sell, and the units that it adds are kept. Nobody writes the old keys any more."""
+    Existing orders need no change: they have no `reservation`, so none counts as in flight.
+
+    The old values are added to counters under new keys, and nothing writes the old keys any more. A process that runs
+    between a restore and this migration therefore sees no stock, and any units that it adds are preserved.
+    """
     prefix = record.key.removesuffix(b"on_hand")
     sku, keys = sku_in(prefix[len(STOCK) : -1]), (prefix + b"reserved", prefix + b"allocated")
     adjustments = adjustments_of(sku)
@@ -60,7 +62,7 @@ async def _to_total(store: kvstore.Client, record: kvstore.Record) -> Conversion
             kvstore.Add(reserved_key(sku), reserved),
             kvstore.Add(total_key(sku), on_hand + reserved + allocated),
             *map(kvstore.Delete, (record.key, *keys)),
-            # An import replaces a stock only if its own adjustment has the revision of the counter.
+            # Keep these revisions equal: an import only overwrites stock if its own adjustment was the last change.
             *(kvstore.Put(one.key, one.value) for one in newest if one.mod_revision == record.mod_revision),
         ]
     )
@@ -71,8 +73,11 @@ def _is_attended(record: kvstore.Record) -> bool:
 
 
 async def _mark_released(store: kvstore.Client, record: kvstore.Record) -> Conversion:
-    """Until 2.0.0, a release left the same event as marking an order as attended. Assume that each open order with this
-    event was released, which at worst holds it once too often. Its other fields stay as they are, in any format."""
+    """Assume that an open order with an `order.attended` event was released from a hold.
+
+    Until 2.0.0, both actions emitted the same event. At worst, a wrong guess causes one unnecessary hold. The order is
+    edited as raw JSON, because its other fields may be in any earlier format.
+    """
     stored = await store.get(order_key(decode_event(record.value).order_id))
     assert stored is not None  # orders are never deleted
     order = msgspec.json.decode(stored.value, type=dict[str, Any])
@@ -90,15 +95,18 @@ def _has_old_reservation(record: kvstore.Record) -> bool:
 
 
 async def _to_reservation(store: kvstore.Client, record: kvstore.Record) -> Conversion:
-    """2.0.0 had five kinds of reservation. Each order keeps its goods and its deadline, and those of days are counted
-    by product. Other code cannot decode an old kind, so it cannot change an order that is not counted yet."""
+    """Convert an order from the five reservation kinds of 2.0.0.
+
+    The order keeps its stock and deadline, and a multi-day reservation is added to the per-product counts. No other
+    code can decode the old kinds, so an order cannot be modified before it has been counted.
+    """
     old = _OLD_RESERVATION.search(record.value)
     assert old is not None
     order = decode_order(_OLD_RESERVATION.sub(b'"reservation":null', record.value, count=1))
     if old[1] == b"days" and len(order.units) <= LONG_LINES_MAX:
         order = replace(order, reservation=Reservation.LONG)
     counted = [kvstore.Add(key, units) for key, units in counts_of(order).items()]
-    # The comparison ends the batch: a transaction may write a count only once.
+    # Adding a comparison ends the batch, which is necessary because a transaction may write each counter only once.
     alone = [kvstore.unchanged(record.key, record.mod_revision)] if counted else []
     return Conversion([kvstore.Put(record.key, encode(order)), *counted], alone)
 
@@ -108,14 +116,16 @@ def _has_grants_or_returns(record: kvstore.Record) -> bool:
 
 
 async def _review_refunds(store: kvstore.Client, record: kvstore.Record) -> Conversion:
-    """Until 3.0.0, the shop guessed which units an earlier refund covered. Refer open orders to staff, and accept the
-    balance of closed ones."""
+    """Flag open orders that may be under-refunded, and accept the balance of closed ones.
+
+    Until 3.0.0, the shop guessed which units an earlier refund covered.
+    """
     stored = await OrderStore(store).read(decode_order(record.value).id)
     assert stored is not None  # orders are never deleted
     draft = Draft(stored, now_ms())
     order, granted = draft.order, refund_rules.granted_of(draft)
     if order.is_unmigrated:
-        raise LookupError("the refunds of the order are not migrated")
+        raise LookupError("the order's refunds have not been migrated")
     is_open = order.state in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED, OrderState.CANCELLING)
     if is_open or order.owes_refund or any(line.returning for line in order.lines):
         refund_rules.flag_if_underpaid(draft)
@@ -132,7 +142,10 @@ def _is_confirmed(record: kvstore.Record) -> bool:
 
 
 async def _doubt_handover(store: kvstore.Client, record: kvstore.Record) -> Conversion:
-    """Until 3.0.0, handovers were not recorded. `is_handed_over` would suggest that the order needs no packing."""
+    """Mark an order as possibly handed over, because handovers were not recorded until 3.0.0.
+
+    Setting `is_handed_over` instead would suggest that the order needs no packing.
+    """
     order = replace(decode_order(record.value), is_handover_unknown=True)
     return Conversion([kvstore.Put(record.key, encode(order))] if order.may_have_left else [])
 
@@ -140,20 +153,20 @@ async def _doubt_handover(store: kvstore.Client, record: kvstore.Record) -> Conv
 MIGRATIONS: Final = Migrations(
     Service.ORDERS,
     Migration(
-        1, "chargebacks become disputes (now part of 9)", b"orders/refund/", lambda _: False, old_refunds.to_grant
+        1, "convert chargebacks to disputes (now part of 9)", b"orders/refund/", lambda _: False, old_refunds.to_grant
     ),
     # This prefix covers the jobs in `orders/mail/` and the links in `orders/mailbox/`.
     Migration(2, "delete collected links and their jobs", b"orders/mail", _is_of_collected_links, _delete),
     Migration(3, "delete the dead letters of collected links", b"orders/parked/", _is_of_collected_links, _delete),
-    Migration(4, "the stock counts all units in place of the allocated ones", STOCK, _is_old_stock, _to_total),
-    Migration(5, "reservations are short or long", b"orders/order/", _has_old_reservation, _to_reservation),
+    Migration(4, "count total instead of allocated stock", STOCK, _is_old_stock, _to_total),
+    Migration(5, "convert reservation kinds", b"orders/order/", _has_old_reservation, _to_reservation),
     Migration(6, "delete the old counts of unpaid orders", b"orders/budget/count/", lambda _: True, _delete),
-    Migration(7, "open orders remember their release", EVENTS, _is_attended, _mark_released),
-    Migration(8, "each refund gets a grant", b"orders/refund/", old_refunds.has_no_grant, old_refunds.to_grant),
-    Migration(9, "orders record what the shop owes", b"orders/order/", old_refunds.may_owe, old_refunds.record_debts),
-    Migration(10, "staff review guessed refunds", b"orders/order/", _has_grants_or_returns, _review_refunds),
+    Migration(7, "mark released orders", EVENTS, _is_attended, _mark_released),
+    Migration(8, "add a grant to each refund", b"orders/refund/", old_refunds.has_no_grant, old_refunds.to_grant),
+    Migration(9, "record outstanding refunds", b"orders/order/", old_refunds.may_owe, old_refunds.record_debts),
+    Migration(10, "flag inferred refunds for review", b"orders/order/", _has_grants_or_returns, _review_refunds),
     Migration(11, "delete the shop-wide count of reserved units", b"orders/unpaid/count/shop", lambda _: True, _delete),
     Migration(12, "delete the index of unreserved orders", b"orders/unpaid/unreserved/", lambda _: True, _delete),
-    Migration(13, "unshipped orders may be at the warehouse", b"orders/order/", _is_confirmed, _doubt_handover),
+    Migration(13, "mark handovers as unknown", b"orders/order/", _is_confirmed, _doubt_handover),
     report=report_damage,
 )

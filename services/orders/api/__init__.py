@@ -1,3 +1,1 @@
-"""The HTTP endpoints of the order service, one file for each resource. They call the features and the rules. Begin with
-`orders.py`.
-"""
+"""The HTTP endpoints of the order service, with one module per resource. Start with `orders.py`."""

@@ -1,7 +1,7 @@
-"""The order in which the API serves customers under overload. It is that of the pages (`shared/http/admission.py`).
+"""Admission control for the API, with the same priorities as the storefront (`shared/http/admission.py`).
 
-Calls of the pages are never refused here, because their visitors have already waited there. While the pages have a
-queue, a direct order waits as long as a new visitor does, so the API is no way around it.
+Calls from the storefront are always admitted, because its visitors have already queued there. While the storefront has
+a backlog, an order sent directly to the API waits as long as a new visitor, so that it cannot jump the queue.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from services.shared.http.client_addresses import client_of
 
 SLOTS: Final = 128  # concurrent orders share the store's log entries, so fewer would lower the throughput
 _ORDERS: Final = ("/v1/orders", "/v1/guest-orders")
-_REFUSED_MAX: Final = 50_000  # some 15 MB. With more, the oldest ones lose their position
+_REFUSED_MAX: Final = 50_000  # about 15 MB. Beyond this, the oldest requests lose their position
 
 
 class OrderAdmission:
-    """Make one per process."""
+    """The admission policy of one process."""
 
     def __init__(self) -> None:
-        # When a rejected request first arrived, and its retry interval, by the hash of its path and idempotency key.
+        # Maps the hash of a rejected request's path and idempotency key to (first arrival time, retry interval).
         self._arrivals: TLRUCache[int, tuple[float, int]] = TLRUCache(
             _REFUSED_MAX, lambda _, position, now_s: now_s + position[1] + LATE_S
         )
-        self._backlog_s = self._backlog_until_s = 0.0  # of the pages
+        self._backlog_s = self._backlog_until_s = 0.0  # as reported by the storefront
 
     def stage_of(self, declared: Endpoint) -> Stage:
-        """Return how far a customer who calls an endpoint has come."""
+        """Return the stage of a purchase that an endpoint belongs to."""
         path, is_read = declared.path, declared.method == "GET"
         if path.startswith("/v1/orders/{id}"):
             return Stage.CONFIRMATION if is_read and "/documents" not in path else Stage.ORDER

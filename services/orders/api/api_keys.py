@@ -1,4 +1,4 @@
-"""Endpoints with which admins manage the API keys of programs."""
+"""Admin endpoints for managing API keys."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from services.shared.store.records import encode
 
 
 class ApiKeyInput(RequestBody, frozen=True):
-    """A new API key. `name` is that of the program, and stays in the audit log."""
+    """A new API key. `name` identifies the integration that uses it, and is recorded in the audit log."""
 
     name: Name
     scopes: Annotated[tuple[Scope, ...], Meta(min_length=1, max_length=len(Scope))]
@@ -38,21 +38,22 @@ class ApiKeyEndpoints:
         problems=("too_many_api_keys",),
     )
     async def create_api_key(self, call: Call, body: ApiKeyInput) -> Response:
-        """Create an API key for a program
+        """Create an API key
 
-        Only the first response has the `secret`. If that response is lost, revoke the key and create another.
+        Only the first response contains the `secret`. If that response is lost, revoke the key and create another.
         """
         return await self._keys.create(call.command, call.caller.user_id, body.name, body.scopes)
 
     @get("/v1/api-keys", {200: list[ApiKeyBody]}, access=Access.ADMIN)
     async def list_api_keys(self, call: Call) -> web.Response:
-        """List the API keys, the oldest first"""
+        """List API keys, oldest first"""
         return json_response(encode(await self._keys.read_all()))
 
     @post("/v1/api-keys/{id}/revoke", {200: ApiKeyBody}, access=Access.ADMIN, idempotent=True)
     async def revoke_api_key(self, call: Call, id: Id) -> Response:
         """Revoke an API key
 
-        It is refused at once, and its streams end within ten seconds. The response shows the key as it was.
+        The key stops working immediately, and its streams close within ten seconds. The response shows the key as it
+        was before revocation.
         """
         return await self._keys.revoke(call.command, id)

@@ -1,5 +1,4 @@
-"""Endpoints of carts. A customer sees only their own carts; for others the response is 404. Staff may read every
-cart."""
+"""Cart endpoints. Staff can read any cart, whereas customers get 404 for carts that are not theirs."""
 
 from __future__ import annotations
 
@@ -31,8 +30,8 @@ from services.shared.store.records import encode
 
 
 class QuoteInput(RequestBody, frozen=True):
-    """The goods to price. A SKU has the capitals of the list of products. The quantities of the same SKU are added.
-    Without a `country`, the goods go to the shop's own."""
+    """The items to price. SKUs are case-sensitive, and quantities of the same SKU are summed. `country` defaults to the
+    shop's home country."""
 
     lines: Annotated[tuple[LineItemInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
     country: Country | None = None
@@ -54,8 +53,8 @@ class CartLineInput(RequestBody, frozen=True):
 
 
 class CartLinesInput(RequestBody, frozen=True):
-    """The lines to change. If a product is named twice, the later quantity counts. If one line is refused, nothing
-    changes. With `skip_refused`, the other lines change."""
+    """The lines to change. If a product appears twice, the last quantity wins. One rejected line fails the whole
+    request, unless `skip_refused` is set."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
@@ -80,10 +79,10 @@ class CartApi:
 
     @post("/v1/quote", {200: QuoteBody}, reads_token=False)
     async def read_quote(self, call: Call, body: QuoteInput) -> web.Response:
-        """Price goods without a cart
+        """Price items without a cart
 
-        This is for a guest, whose cart the client keeps. Nothing is stored, and nothing is reserved. If a line could
-        not be ordered, its `problem` says why.
+        Use this for guests, whose carts are stored on the client. Nothing is saved or reserved. If a line cannot be
+        ordered, its `problem` gives the reason.
         """
         wanted = added(tuple(LineItem(line.sku, line.quantity) for line in body.lines))
         lines = [CartLine(one.sku, one.quantity) for one in wanted]
@@ -105,26 +104,25 @@ class CartApi:
     async def list_carts(self, call: Call, query: PageQuery) -> web.Response:
         """List your carts
 
-        Newest first. The list also has the carts that were ordered, until 30 days after their last change.
+        Newest first. Carts that have been ordered are included until 30 days after their last change.
         """
         page = await self._carts.page(call.caller.user_id, query)
         return json_response(encode(page.with_items(map(cart_item, page.data))))
 
     @get("/v1/carts/newest", {200: CartBody}, access=Access.SIGNED_IN, problems=("not_found",))
     async def read_newest_cart(self, call: Call, query: CartQuery) -> web.Response:
-        """Read your newest cart, which may be ordered already"""
+        """Read your newest cart, even if it has already been ordered"""
         return await self.read_cart(call, await self._carts.newest_id(call.caller.user_id), query)
 
     @get("/v1/carts/{id}", {200: CartBody}, access=Access.SIGNED_IN)
     async def read_cart(self, call: Call, id: Id, query: CartQuery) -> web.Response:
         """Read a cart
 
-        Prices and stock are those of this moment. If a line cannot be ordered, its `problem` says why. Use the ETag
-        with `If-Match` when you change the cart. The ETag does not change with prices and stock, so `If-None-Match` has
-        no effect here.
+        Prices and stock are current. If a line cannot be ordered, its `problem` gives the reason. Send the ETag as
+        `If-Match` when you change the cart. The ETag does not cover prices or stock, so `If-None-Match` is ignored.
 
-        The total is that for `country`, or for the shop's own, with `coupon` and `shipping_method`. The cart stores
-        none of them.
+        The total is calculated from `country` (by default the shop's home country), `coupon` and `shipping_method`,
+        none of which is saved in the cart.
         """
         owner = None if call.caller.is_staff else call.caller.user_id
         shopper = Shopper(call.caller.user_id, client_address(call.request))
@@ -138,10 +136,10 @@ class CartApi:
         problems=("cart_ordered", "product_unavailable", "mixed_currencies", "too_many_lines", "too_many_carts"),
     )
     async def change_cart_lines(self, call: Call, id: Id, body: CartLinesInput) -> web.Response:
-        """Set the quantities of many products in a cart
+        """Set the quantities of several products in a cart
 
-        The rules are those for one product. Products that you do not name stay in the cart. To move the goods of a
-        guest into a cart, send `skip_refused`, and look in the response for those that are missing.
+        The same rules apply as for a single product, and other lines are left unchanged. To merge a guest's items into
+        a cart, set `skip_refused` and check the response for missing lines.
         """
         skus = await self._catalogue.canonical_skus([line.sku for line in body.lines])
         quantities = {sku: line.quantity for sku, line in zip(skus, body.lines, strict=True)}
@@ -160,9 +158,9 @@ class CartApi:
     async def put_cart_line(self, call: Call, id: Id, sku: Sku, body: QuantityInput) -> web.Response:
         """Set the quantity of a product in a cart
 
-        The product is added if it is not in the cart. All products of a cart must have the same currency. A cart
-        reserves no stock, so the quantity may be larger than the stock. If the cart's order has expired or was
-        cancelled, this makes the cart active again.
+        The product is added if necessary. All products in a cart must have the same currency. Carts do not reserve
+        stock, so the quantity may exceed what is available. If the cart's order has expired or been cancelled, the cart
+        is reactivated.
         """
         check = partial(check_match, call.request)
         sku = await self._catalogue.canonical_sku(sku)

@@ -1,6 +1,6 @@
-"""Endpoints for the duties of a shop in the EU: manufacturers, prior prices, and the notice of the legal guarantee.
+"""Endpoints for EU consumer law: manufacturer details, prior prices and the legal guarantee notice.
 
-The search index knows which products lack something, so no request scans the catalogue.
+The search index tracks which products are missing information, so no request has to scan the catalogue.
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_values
 
 _WEBP: Final = "image/webp"
-_BRANDS_LISTED: Final = 200  # nobody reads a longer list, and the others move up as these get their manufacturers
-_PRICES_LISTED: Final = 20  # products. Each may have 400 KB and 250 variants
-_CONFIRMED_AT_ONCE: Final = 50  # products. Each takes a transaction, and the request should end within a few seconds
+_BRANDS_LISTED: Final = 200  # enough to work through; further brands appear as these are completed
+_PRICES_LISTED: Final = 20  # each can take up 400 KB and have 250 variants
+_CONFIRMED_AT_ONCE: Final = 50  # one transaction per product, and a request should take only a few seconds
 
 Language = Annotated[str, Meta(pattern=r"\A[a-z]{2}\Z", description="A language code (ISO 639-1).", examples=["de"])]
 
@@ -76,12 +76,12 @@ class ManufacturerInput(BusinessInput, frozen=True):
 
 
 class BrandQuery(Query, frozen=True):
-    brand: Annotated[Line, Meta(description="Capitals do not matter. Leave it out for products without a brand.")] = ""
+    brand: Annotated[Line, Meta(description="Case-insensitive. Omit it for products without a brand.")] = ""
 
 
 class PriceConfirmationInput(RequestBody, frozen=True):
-    """Products that have changed since `revision` are left out, because you have not seen their prices. With
-    `product_id` only that product is confirmed, and otherwise those with an id above `after`."""
+    """The products to confirm: either `product_id`, or those with an id greater than `after`. Products modified since
+    `revision` are skipped, because you have not seen their current prices."""
 
     revision: Annotated[int, Meta(ge=0, le=ID_MAX)]
     product_id: Id | None = None
@@ -94,10 +94,10 @@ class ComplianceApi:
         self._catalogue = catalogue
         self._search = search
         self._audit = AuditLog(store, Service.ORDERS)
-        self._resizing = asyncio.Lock()  # one image at a time: it may need some hundred MB
+        self._resizing = asyncio.Lock()  # resizing one image can take several hundred MB
 
     async def duties(self) -> EuDuties | None:
-        """Return what the shop still lacks, or None if it is not in the EU. Raises `KvError`."""
+        """Return the shop's compliance status, or None if it is outside the EU. Raises `KvError`."""
         shop = await read_shop(self._store)
         if not shop.is_in_eu:
             return None
@@ -115,9 +115,9 @@ class ComplianceApi:
 
     @get("/v1/catalogue/brands", {200: list[BrandBody]}, access=Access.STAFF, problems=("search_not_ready",))
     async def list_brands(self, call: Call) -> web.Response:
-        """List the brands of the goods for sale
+        """List the brands of products for sale
 
-        At most 200 are listed: first those without a manufacturer, and of these the ones with the most products.
+        Returns at most 200 brands. Those without a manufacturer come first, in descending order of product count.
         """
         known, index = set(await self._names_below(MANUFACTURERS)), await self._search.fresh_index()
         counts = ((code in known, -count, code) for code, count in index.brands.counts())
@@ -136,13 +136,13 @@ class ComplianceApi:
     async def put_manufacturer(self, call: Call, query: BrandQuery, body: ManufacturerInput) -> web.Response:
         """Set the manufacturer of a brand
 
-        All products of the brand show it. A manufacturer outside the EU needs a responsible person inside it.
+        It is shown on all of the brand's products. A manufacturer outside the EU needs a responsible person in the EU.
         """
         person = body.responsible_person
         if body.country not in COUNTRIES:
-            raise field_problem("/country", "invalid_value", "Give the country's code from ISO 3166-1, such as DE")
+            raise field_problem("/country", "invalid_value", "Use an ISO 3166-1 country code, such as DE")
         if (person or body).country not in EU_COUNTRIES:
-            detail = "Name a responsible person in the EU, unless the manufacturer is there"
+            detail = "A responsible person must be based in the EU, and is required if the manufacturer is not"
             raise field_problem("/responsible_person/country", "needs_responsible_person", detail)
         await self._change_manufacturer(call, query.brand, convert(to_builtins(body), StoredManufacturer))
         return json_response(encode(body))
@@ -155,9 +155,9 @@ class ComplianceApi:
 
     @get("/v1/catalogue/prior-prices", {200: UnconfirmedPrices}, access=Access.STAFF, problems=("search_not_ready",))
     async def list_unconfirmed_prices(self, call: Call) -> web.Response:
-        """List the prior prices that need a confirmation
+        """List prior prices awaiting confirmation
 
-        The list has the variants of the first 20 products.
+        Returns the variants of the first 20 affected products.
         """
         revision = (await self._store.range(PRODUCTS_CHANGED)).revision
         ids = (await self._search.fresh_index()).unconfirmed
@@ -174,8 +174,8 @@ class ComplianceApi:
     async def confirm_prices(self, call: Call, body: PriceConfirmationInput) -> web.Response:
         """Confirm prior prices
 
-        You state that each was the lowest price of the 30 days before the reduction. A request confirms at most 50
-        products, and is safe to repeat.
+        By confirming, you declare that each was the lowest price in the 30 days before the reduction. A request
+        confirms at most 50 products, and is safe to repeat.
         """
         ids = [body.product_id] if body.product_id else (await self._search.fresh_index()).unconfirmed
         start = bisect_right(ids, body.after)
@@ -191,7 +191,7 @@ class ComplianceApi:
 
     @get("/v1/shop/guarantee-notices", {200: list[str]}, reads_token=False)
     async def list_guarantee_notices(self, call: Call) -> web.Response:
-        """List the languages in which the shop has the notice of the legal guarantee"""
+        """List the languages in which the legal guarantee notice is available"""
         return json_response(encode(await self._names_below(GUARANTEE_NOTICES)))
 
     @get("/v1/shop/guarantee-notices/{language}", {200: Media(_WEBP)}, reads_token=False)

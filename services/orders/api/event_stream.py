@@ -1,16 +1,16 @@
-"""Streams of an order's events, live: server-sent events (WHATWG).
+"""Streams an order's events as server-sent events (WHATWG).
 
-**Clients.** A browser's `EventSource` cannot read a stream, because it sends no Authorization header. (A token in the
-address would end up in logs.) Clients use `fetch` and read the body as it comes (`response.body.getReader()`), or a
-library that does this. When a stream ends, the client opens a new one. It sends the id of its last event as
-`Last-Event-ID`, and a new token if the old one was refused.
+**Clients.** The browser's `EventSource` cannot be used, because it sends no Authorization header, and a token in the
+URL would end up in logs. Clients use `fetch` and read the body incrementally (`response.body.getReader()`). When a
+stream ends, they reconnect with the last event's id as `Last-Event-ID`, and with a new token if the old one was
+rejected.
 
-**No event is lost or sent twice.** The events of an order are numbered, and the number is the event's id. A stream
-first reads the events after `Last-Event-ID`, and then watches the store from the next revision. The server remembers
-nothing about a client. If the order has no event with the given id, the request is refused.
+**No event is lost or sent twice.** An event's id is its sequence number within the order. A stream reads the events
+after `Last-Event-ID`, then watches the store from the next revision, so the server keeps no state between connections.
+An unknown id is rejected.
 
-**A stream ends** when its token expires or the order's link is revoked, and soon after the user's session ends.
-`shared/http/streams.py` has the other reasons.
+**A stream ends** when its token expires or the order's link is revoked, and shortly after the user's session ends. See
+`shared/http/streams.py` for other causes.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _PAGE: Final = 500
 
 
 class EventFeed:
-    """Serves the streams. One per process."""
+    """Serves the order event streams of one process."""
 
     def __init__(self, store: kvstore.Client, tokens: Tokens, streams: Streams) -> None:
         self._store = store
@@ -51,15 +51,17 @@ class EventFeed:
         self._streams = streams
 
     async def stream(self, request: web.Request, caller: Caller, order: Order) -> web.StreamResponse:
-        """Serve a stream until the client leaves or may no longer read it, or until the process stops. Raises
-        `Problem`: `overloaded`, `too_many_streams`, `malformed_request`."""
+        """Stream events until the client disconnects or loses access, or the process stops.
+
+        Raises `Problem`: `overloaded`, `too_many_streams`, `malformed_request`.
+        """
         frames = self._frames(caller, order, _last_event_id(request))
         may_go_on = partial(self._tokens.is_still_valid, caller)
         return await self._streams.serve(request, f"users/{caller.user_id}", frames, may_go_on)
 
     async def _frames(self, caller: Caller, order: Order, after: int) -> Frames:
         if after > order.events:
-            raise Problem("malformed_request", f"The order has no event {after}, which Last-Event-ID names")
+            raise Problem("malformed_request", f"Invalid Last-Event-ID: the order has no event {after}")
         opened_at = order.events
 
         def checked_frame(event: EventRecord) -> bytes:
@@ -77,7 +79,7 @@ class EventFeed:
             found = await self._store.range(start, kvstore.prefix_end(prefix), limit=_PAGE, level="local")
             events += [decode_event(record.value) for record in found.records]
             yield await decrypt_strings(self._store, b"".join(map(checked_frame, events)))
-            if not found.more:  # the length of a page does not tell: large events make it shorter
+            if not found.more:  # a short page is not necessarily the last, because pages are also limited in bytes
                 break
             after, events = events[-1].seq, []
         async with self._store.watch(
@@ -88,7 +90,10 @@ class EventFeed:
                 yield await decrypt_strings(self._store, checked_frame(decode_event(change.record.value)))
 
     async def _after_first_paying(self, order_id: int) -> Order:
-        """Return the order when something has happened to it. Its next events may have no records (`first_events`)."""
+        """Wait until the order is no longer `is_first_paying`, and return it.
+
+        This watches the order itself, because its next events may be derived rather than stored (`first_events`).
+        """
         async with self._store.watch(order_key(order_id), deletes=False) as changes:
             record = await self._store.get(order_key(order_id))
             while True:

@@ -1,4 +1,4 @@
-"""Endpoints of shipments and returns."""
+"""Endpoints for shipments and returns."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from services.shared.store.idempotency import Attempt, Response
 from services.shared.store.ids import Id
 from services.shared.store.records import encode, revision_of
 
-_RESTORED: Final = "The shop was restored from a backup: an admin has to confirm that first"
+_RESTORED: Final = "The shop was restored from a backup: an admin must confirm the restore first"
 
 
 class HandoverBody(Struct, frozen=True):
@@ -44,16 +44,15 @@ class HandoverBody(Struct, frozen=True):
 
 
 class TrackingInput(RequestBody, frozen=True):
-    """The carrier of a parcel, and the carrier's tracking number. Leave out what is not known."""
+    """A parcel's carrier and tracking number. Both are optional."""
 
     carrier: Name | None = None
     tracking: Name | None = None
 
 
 class ShipmentInput(TrackingInput, frozen=True):
-    """The units in a parcel, its carrier, and the carrier's tracking number. Without `lines`, the parcel has all
-    units that are still to be shipped. With `has_left`, an admin records a parcel that a restore has made the shop
-    forget."""
+    """A parcel's contents, carrier and tracking number. `lines` defaults to all unshipped units. An admin can set
+    `has_left` to re-enter a shipment whose record was lost in a restore."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
@@ -62,7 +61,7 @@ class ShipmentInput(TrackingInput, frozen=True):
 
 
 class ReplacementInput(TrackingInput, frozen=True, kw_only=True):
-    """The delivered units to replace, the carrier, and the carrier's tracking number."""
+    """The delivered units to replace, and the new parcel's carrier and tracking number."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
@@ -79,7 +78,7 @@ class ReturnInput(RequestBody, frozen=True):
 
 
 class LossInput(RequestBody, frozen=True):
-    """A loss. `lines` are the missing units. Without `lines`, the whole shipment is lost."""
+    """A lost shipment. `lines` lists the missing units, and defaults to the whole shipment."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
@@ -88,7 +87,7 @@ class LossInput(RequestBody, frozen=True):
 
 
 class TakeBackInput(RequestBody, frozen=True):
-    """A shipment that came back. `restocked` are the units that can be sold again; the others are scrapped."""
+    """A shipment returned to sender. `restocked` lists the units that can be resold; the rest are scrapped."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
@@ -103,12 +102,16 @@ class DecisionInput(RequestBody, frozen=True):
 
 
 class ReceiptInput(RequestBody, frozen=True):
-    """Returned goods that arrived. `received` are the units that arrived now; without it, all announced units
-    arrived. The others can be received later. `restocked` are those of them that can be sold again; the others are
-    scrapped. `refund_amount` is the amount to refund, or 0 for nothing. Without it, the price of the units is
-    refunded. It is required if staff have refunded these products before. `to_credit` refunds to store credit."""
+    """A receipt of returned goods.
 
-    bytes_max: ClassVar[int] = 2 * LINES_BYTES_MAX  # it names each line twice
+    - `received`: the units that have just arrived, by default all that are expected. The rest can be received later.
+    - `restocked`: the received units that can be resold. The rest are scrapped.
+    - `refund_amount`: defaults to the price of the units, and may be 0. Required if staff have already issued a refund
+      for these products.
+    - `to_credit`: refund as store credit.
+    """
+
+    bytes_max: ClassVar[int] = 2 * LINES_BYTES_MAX  # each line can appear twice
 
     note: Text | None = None
     received: LineItems | None = None
@@ -132,10 +135,10 @@ class FulfilmentEndpoints:
         problems=("order_state", "not_in_order", "not_paid", "order_held", "no_delivery_address", "insufficient_stock"),
     )
     async def ship_order(self, call: Call, id: Id, body: ShipmentInput) -> Response:
-        """Ship lines of an order, or parts of them
+        """Ship all or part of an order
 
-        The order needs a delivery address. Use this also to replace the goods of a lost parcel: the new units are
-        taken from the stock on hand.
+        The order must have a delivery address. This can also reship the contents of a lost parcel, in which case the
+        new units are taken from the stock on hand.
         """
         restore = await read_restore(self._store)
 
@@ -145,7 +148,7 @@ class FulfilmentEndpoints:
             rest = tuple(LineItem(line.sku, line.open) for line in draft.order.lines if line.open)
             items = rest if body.lines is None else line_items(draft, body.lines)
             if not items:
-                raise Problem("order_state", "Nothing of this order is left to ship")
+                raise Problem("order_state", "This order has nothing left to ship")
             return fulfilment_rules.ship(draft, items, body.carrier or "", body.tracking or "", restore.is_open)
 
         return await self._orders.change(call.command, call.caller, id, ship)
@@ -160,16 +163,17 @@ class FulfilmentEndpoints:
         problems=("order_state",),
     )
     async def hand_over_order(self, call: Call, id: Id) -> Response:
-        """Record that the warehouse has an order
+        """Hand an order over to the warehouse
 
-        Call this before packing. Afterwards, a customer's cancellation or withdrawal waits for staff, because the
-        parcel may have left. Packing slips and the shipping export record the same.
+        Call this before packing. From then on, staff must review any cancellation or withdrawal by the customer,
+        because the parcel may already have been dispatched. Fetching a packing slip or the shipping export has the same
+        effect.
         """
         restore = await read_restore(self._store)
 
         def hand_over(draft: Draft) -> Response:
             if not (lines := to_pack(draft.before, draft.now_ms, restore)):
-                raise Problem("order_state", "Nothing of this order can be shipped now: do not pack it")
+                raise Problem("order_state", "This order cannot be shipped at the moment: do not pack it")
             fulfilment_rules.hand_over(draft)
             return Response(200, encode(HandoverBody(lines)))
 
@@ -186,7 +190,7 @@ class FulfilmentEndpoints:
     async def send_replacement(self, call: Call, id: Id, body: ReplacementInput) -> Response:
         """Send a free replacement for delivered units
 
-        It is taken from the stock on hand. The order's lines, money and invoice do not change.
+        The units are taken from the stock on hand. The order's lines, amounts and invoice are unchanged.
         """
         restore = await read_restore(self._store)
 
@@ -209,7 +213,8 @@ class FulfilmentEndpoints:
     async def hold_order(self, call: Call, id: Id) -> Response:
         """Put an order on hold
 
-        It leaves the packing list, and cannot be shipped until it is released. The customer is not told.
+        The order is removed from the packing list, and cannot be shipped until it is released. The customer is not
+        notified.
         """
         return await self._orders.change(call.command, call.caller, id, fulfilment_rules.hold_by_hand)
 
@@ -224,8 +229,8 @@ class FulfilmentEndpoints:
     async def release_order(self, call: Call, id: Id) -> Response:
         """Release an order that is on hold
 
-        This ends the hold for all its reasons. Only admins may release their own order. Unreserved cash on delivery
-        takes its goods now. If they are gone, nothing changes.
+        This clears every hold reason. Only admins may release their own orders. An unreserved cash-on-delivery order is
+        allocated its stock now, and the request fails if there is not enough.
         """
         return await self._orders.change(call.command, call.caller, id, fulfilment_rules.release)
 
@@ -233,9 +238,9 @@ class FulfilmentEndpoints:
         "/v1/orders/{id}/block-email", {200: OrderBody}, access=Access.ADMIN, idempotent=True, problems=("order_state",)
     )
     async def block_email(self, call: Call, id: Id) -> Response:
-        """Block the email of an order
+        """Block an order's email address
 
-        This is how a guest is blocked. All open and future orders with this mailbox are put on hold.
+        Use this to block a guest. All open and future orders from the same mailbox are put on hold.
         """
         return await self._change_block(call, id, is_blocked=True)
 
@@ -247,9 +252,10 @@ class FulfilmentEndpoints:
         problems=("order_state",),
     )
     async def unblock_email(self, call: Call, id: Id) -> Response:
-        """Unblock the email of an order
+        """Unblock an order's email address
 
-        New orders with this mailbox are no longer put on hold, also if a blocked account has it. Holds stay.
+        New orders from this mailbox are no longer put on hold, even if it belongs to a blocked account. Existing holds
+        remain.
         """
         return await self._change_block(call, id, is_blocked=False)
 
@@ -258,7 +264,7 @@ class FulfilmentEndpoints:
             order = (await self._orders.read_for(call.caller, order_id)).order
             keys = await block_keys(self._store, await read_ship_to(self._store, order_id))
             if not keys:
-                raise Problem("order_state", "The order has no email")
+                raise Problem("order_state", "The order has no email address")
             stored = await self._store.get(keys[0])
             writes: Sequence[kvstore.Operation] = block(keys[0], stored) if is_blocked else [kvstore.Delete(keys[0])]
             unchanged = kvstore.unchanged(keys[0], revision_of(stored))
@@ -276,10 +282,10 @@ class FulfilmentEndpoints:
         problems=("customer_erased",),
     )
     async def change_tracking(self, call: Call, id: Id, number: Number, body: TrackingInput) -> Response:
-        """Set or correct the carrier and the tracking number of a shipment
+        """Set or correct a shipment's carrier and tracking number
 
-        Both are replaced. If that changes a parcel that is on its way and has a number, the customer gets its email
-        again.
+        Both values are replaced. If they change for a parcel that is in transit and has a tracking number, the customer
+        is emailed again.
         """
         rule = fulfilment_rules.change_tracking
         return await self._orders.change(
@@ -288,7 +294,7 @@ class FulfilmentEndpoints:
 
     @get("/v1/orders/{id}/shipments", {200: list[ShipmentBody]}, access=Access.SIGNED_IN, scope=Scope.READ_ORDERS)
     async def list_shipments(self, call: Call, id: Id) -> web.Response:
-        """List an order's shipments, the oldest first"""
+        """List an order's shipments, oldest first"""
         found = await self._orders.read_for(call.caller, id)
         shown = (visible(one, is_staff=call.caller.is_staff) for one in found.shipments.values())
         return json_response(encode(list(map(part_body, shown))))
@@ -325,9 +331,9 @@ class FulfilmentEndpoints:
         problems=("order_state", "not_in_order"),
     )
     async def lose_shipment(self, call: Call, id: Id, number: Number, body: LossInput) -> Response:
-        """Mark a shipment as lost, or a part of it
+        """Mark all or part of a shipment as lost
 
-        The lost goods are written off. Then ship the order's lines again, or cancel them to refund their price.
+        The lost goods are written off. You can then reship the affected lines, or cancel them for a refund.
         """
 
         def lose(draft: Draft) -> Shipment:
@@ -345,9 +351,9 @@ class FulfilmentEndpoints:
         problems=("order_state", "not_in_order"),
     )
     async def take_back_shipment(self, call: Call, id: Id, number: Number, body: TakeBackInput) -> Response:
-        """Receive a shipment that came back undelivered
+        """Receive a shipment that was returned to sender
 
-        Then ship the order's lines again, perhaps to another address, or cancel them to refund their price.
+        You can then reship the affected lines, possibly to another address, or cancel them for a refund.
         """
 
         def take_back(draft: Draft) -> Shipment:
@@ -366,7 +372,7 @@ class FulfilmentEndpoints:
     async def request_return(self, call: Call, id: Id, body: ReturnInput) -> Response:
         """Request a return of shipped goods
 
-        Their parcel need not be marked as delivered. That happens when the goods are received.
+        The shipment does not have to be marked as delivered first. Receiving the return does that automatically.
         """
 
         def request(draft: Draft) -> Return:
@@ -376,7 +382,7 @@ class FulfilmentEndpoints:
 
     @get("/v1/orders/{id}/returns", {200: list[ReturnBody]}, access=Access.SIGNED_IN)
     async def list_returns(self, call: Call, id: Id) -> web.Response:
-        """List an order's returns, the oldest first"""
+        """List an order's returns, oldest first"""
         found = await self._orders.read_for(call.caller, id)
         shown = (visible(one, is_staff=call.caller.is_staff) for one in found.returns.values())
         return json_response(encode(list(map(part_body, shown))))
@@ -397,7 +403,7 @@ class FulfilmentEndpoints:
     async def approve_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Response:
         """Approve a return
 
-        The customer may send the goods then.
+        The customer can then send the goods back.
         """
         return await self._orders.change(
             call.command, call.caller, id, fulfilment_rules.approve_return, number, body.note
@@ -434,9 +440,9 @@ class FulfilmentEndpoints:
         ),
     )
     async def receive_return(self, call: Call, id: Id, number: Number, body: ReceiptInput) -> Response:
-        """Receive returned goods, and refund them
+        """Receive and refund returned goods
 
-        If only some of the goods have arrived, the return stays open for the others.
+        If only some of the goods have arrived, the return stays open for the rest.
         """
 
         def receive(draft: Draft) -> Return:
@@ -457,9 +463,9 @@ class FulfilmentEndpoints:
         problems=("order_state",),
     )
     async def close_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Response:
-        """Close a return of which goods never arrived
+        """Close a return with goods still outstanding
 
-        The missing units are not refunded. The customer may request another return of them.
+        The missing units are not refunded. The customer may request a new return for them.
         """
         return await self._orders.change(
             call.command, call.caller, id, fulfilment_rules.close_return, number, body.note

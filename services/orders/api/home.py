@@ -1,4 +1,4 @@
-"""Endpoints of the home page. Only admins change it, and each change is in the audit log."""
+"""Home page endpoints. Only admins can make changes, and every change is audited."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _WEBP: Final = "image/webp"
 
 
 class HomeInput(RequestBody, frozen=True):
-    """The texts of the home page, and its featured products and categories in the order in which they are shown."""
+    """The home page's text, and its featured products and categories in display order."""
 
     headline: Annotated[str, Meta(max_length=HEADLINE_CHARS_MAX, pattern=LINE_PATTERN, examples=["Good light"])] = ""
     intro: Annotated[str, Meta(max_length=INTRO_CHARS_MAX, pattern=LINE_PATTERN)] = ""
@@ -49,7 +49,7 @@ class HomeApi:
     async def read_home(self, call: Call) -> web.Response:
         """Read the home page
 
-        The ETag is that of its `settings`.
+        The ETag covers only `settings`.
         """
         record = await self._store.get(HOME_KEY)
         settings, is_anonymous = home_in(record), hdrs.AUTHORIZATION not in call.request.headers
@@ -58,19 +58,19 @@ class HomeApi:
 
     @put("/v1/shop/home", {200: HomeSettings}, access=Access.ADMIN, condition=Condition.OFFERED)
     async def put_home(self, call: Call, body: HomeInput) -> web.Response:
-        """Set the texts and the featured items of the home page
+        """Set the home page's text and featured items
 
-        The banner stays. Products and categories that do not exist are not shown.
+        The banner is unchanged. Unknown products and categories are not shown.
         """
         ids = {name: tuple(dict.fromkeys(getattr(body, name))) for name in ("product_ids", "category_ids")}
         return await self._change(call, [], **asdict(body) | ids)
 
     @get("/v1/shop/banner", {200: Media(_WEBP)}, reads_token=False, problems=("not_found",))
     async def read_banner(self, call: Call) -> web.Response:
-        """Read the image of the home page"""
+        """Read the home page banner"""
         record = await self._store.get(BANNER_KEY)
         if record is None:
-            raise Problem("not_found", "The home page has no image")
+            raise Problem("not_found", "The home page has no banner")
         return web.Response(body=record.value, content_type=_WEBP)
 
     @put(
@@ -81,16 +81,16 @@ class HomeApi:
         problems=("invalid_picture",),
     )
     async def put_banner(self, call: Call, body: bytes) -> web.Response:
-        """Set the image of the home page
+        """Set the home page banner
 
-        The body is a JPEG, PNG or WebP file. The shop keeps only its pixels, at most 1000 × 1000.
+        The body is a JPEG, PNG or WebP file. It is stripped of metadata, and scaled down to fit 1000 × 1000 pixels.
         """
         file = (await self._images.resized(body)).files["large"]
         return await self._change(call, [kvstore.Put(BANNER_KEY, file)], banner=logo_hash(file))
 
     @delete("/v1/shop/banner", {200: HomeSettings}, access=Access.ADMIN)
     async def delete_banner(self, call: Call) -> web.Response:
-        """Remove the image of the home page"""
+        """Remove the home page banner"""
         return await self._change(call, [kvstore.Delete(BANNER_KEY)], banner="")
 
     async def _change(self, call: Call, writes: list[kvstore.Operation], **fields: Any) -> web.Response:
@@ -106,5 +106,5 @@ class HomeApi:
 
 
 def _logged(fields: Fields) -> Fields:
-    """Return the fields with each list of ids as a text, because the audit log has no lists."""
+    """Join each tuple of ids into a string for the audit log."""
     return {name: " ".join(map(str, value)) if isinstance(value, tuple) else value for name, value in fields.items()}

@@ -1,4 +1,4 @@
-"""The endpoints of import and export."""
+"""Endpoints for importing and exporting the catalogue."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ from services.shared.store.records import encode
 
 _CSV: Final = "text/csv"
 _ZIP: Final = "application/zip"
-_FILES_MAX: Final = 2  # that one process makes at a time. Each is in memory until it is sent
+_FILES_MAX: Final = 2  # per process, because each file is held in memory until it is sent
 
 
 class ImportQuery(Query, frozen=True):
-    """`currency` is that of the prices, unless the file names one. A dry run only reports what would happen."""
+    """`currency` applies unless the file specifies its own. A dry run only reports what would happen."""
 
     currency: KnownCurrency
     dry_run: bool = False
 
 
 class CatalogueExportQuery(Query, frozen=True):
-    """With `shop_url`, the file names each image by its address at these pages. Otherwise it has file names."""
+    """Images are exported as URLs under `shop_url` if it is set, and otherwise as file names."""
 
     shop_url: Annotated[str, Meta(max_length=200, pattern=r"\A(https?://[!-~]+)?\Z")] = ""
 
@@ -59,54 +59,59 @@ class TransferApi:
         problems=("invalid_file", "import_running"),
     )
     async def create_import(self, call: Call, query: ImportQuery, body: bytes) -> web.Response:
-        """Import products from a CSV file of Shopify, of WooCommerce, or of this shop.
+        """Import products from a CSV file exported by Shopify, WooCommerce or this shop
 
-        A worker does it, while your session lasts. A shop has one import at a time. To import the same file again
-        creates no duplicates. Send a large file in a ZIP archive."""
+        The import runs in the background for as long as your session is valid, and only one can run at a time.
+        Importing the same file again creates no duplicates. Send large files as ZIP archives.
+        """
         if query.currency not in MINOR_DIGITS:
-            raise parameter_problem("currency", "invalid_value", f"ISO 4217 has no currency {query.currency} today")
+            raise parameter_problem("currency", "invalid_value", f"{query.currency} is not an active ISO 4217 currency")
         return _response(await self._imports.create(body, query.currency, call.staff, is_dry_run=query.dry_run), 202)
 
     @get("/v1/imports/latest", {200: ImportBody}, access=Access.STAFF, problems=("not_found",))
     async def read_latest_import(self, call: Call) -> web.Response:
-        """Read the progress or the result of the latest import."""
+        """Read the progress or result of the latest import"""
         latest, _ = await self._imports.latest()
         if latest is None:
-            raise Problem("not_found", "Nobody has sent a file to import yet")
+            raise Problem("not_found", "No import file has been uploaded yet")
         return _response(latest)
 
     @post("/v1/imports/{id}/start", {200: ImportBody}, access=Access.STAFF)
     async def start_import(self, call: Call, id: Id) -> web.Response:
-        """Import the file of a finished dry run, or continue a stopped import.
+        """Start an import after its dry run, or resume a stopped import
 
-        Any other import stays as it is."""
+        This has no effect on an import in any other state.
+        """
         return _response(await self._imports.start(id, call.staff))
 
     @post("/v1/imports/{id}/stop", {200: ImportBody}, access=Access.STAFF)
     async def stop_import(self, call: Call, id: Id) -> web.Response:
-        """Stop an import.
+        """Stop an import
 
-        It ends within seconds. The products that it has written stay, and each of them is whole."""
+        The import stops within seconds. Products that were already imported are kept, and none is left half-written.
+        """
         return _response(await self._imports.stop(id, call.staff))
 
     @get("/v1/imports/{id}/remarks", {200: Media(_CSV)}, access=Access.STAFF)
     async def read_import_remarks(self, call: Call, id: Id) -> web.Response:
-        """Read all refusals and warnings of an import, and its changes, as a CSV file."""
+        """Download an import's errors, warnings and changes as CSV"""
         await self._imports.read(id)
         return await self._file((remark_lines(part) async for part in self._imports.remarks(id)), REMARKS_HEADER)
 
     @get("/v1/catalogue/export", {200: Media(_CSV)}, access=Access.STAFF)
     async def export_catalogue(self, call: Call, query: CatalogueExportQuery) -> web.Response:
-        """Export all products as a CSV file, which an import can read.
+        """Export all products as an importable CSV file
 
-        The file is made in memory before it is sent. For a large catalogue, ask for the ZIP archive."""
+        The file is built in memory before it is sent, so use the ZIP export for large catalogues.
+        """
         return await self._file(self._export(query))
 
     @get("/v1/catalogue/export.zip", {200: Media(_ZIP)}, access=Access.STAFF)
     async def export_catalogue_as_zip(self, call: Call, query: CatalogueExportQuery) -> web.Response:
-        """Stream the export as a ZIP archive, which an import can read.
+        """Stream all products as an importable ZIP archive
 
-        After a failure, the archive lacks its directory and cannot be opened."""
+        If the export fails partway, the archive has no central directory and cannot be opened.
+        """
         return web.Response(body=self._zipped(self._export(query)), content_type=_ZIP)
 
     def _export(self, query: CatalogueExportQuery) -> AsyncIterator[bytes]:
@@ -117,9 +122,12 @@ class TransferApi:
         return export(self._store, name_image)
 
     async def _file(self, parts: AsyncIterator[bytes], header: bytes = b"") -> web.Response:
-        """Respond with a whole file. Some proxies end a broken stream normally, so it would look like a shorter one."""
+        """Buffer a CSV file and return it as a response.
+
+        It is not streamed, because some proxies close a broken stream cleanly, which would hide the truncation.
+        """
         if self._files >= _FILES_MAX:
-            raise Problem("overloaded", "Other files are being made; try again in a moment")
+            raise Problem("overloaded", "Too many exports are in progress; try again in a moment")
         self._files += 1
         try:
             content = bytearray(header)
@@ -135,7 +143,7 @@ class TransferApi:
         target = cast(BinaryIO, SimpleNamespace(write=written.write, flush=written.flush))
         with ZipFile(target, "w", ZIP_DEFLATED) as archive, archive.open("products.csv", "w", force_zip64=True) as file:
             while True:
-                async with self._making:  # one part at a time, so that downloads cannot crowd out customers
+                async with self._making:  # one chunk at a time, so that downloads cannot starve customer requests
                     if (part := await anext(parts, None)) is None:
                         break
                 file.write(part)

@@ -1,4 +1,4 @@
-"""Endpoints of invoices and credit notes, of their settings, and of the export."""
+"""Endpoints for invoices and credit notes, including their settings and export."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ from services.shared.store.records import body_of, encode, revision_of
 
 _XML: Final = "application/xml"
 _CSV: Final = "text/csv"
-_VAT_COUNTRIES: Final = COUNTRIES | {"EL", "XI"}  # Greece and Northern Ireland have other prefixes
+_VAT_COUNTRIES: Final = COUNTRIES | {"EL", "XI"}  # the VAT prefixes of Greece and Northern Ireland
 DocumentNumber = Annotated[int, Meta(ge=1, le=ID_MAX)]
 
 
@@ -72,8 +72,8 @@ class InvoicingInput(RequestBody, frozen=True):
 
 
 class PeriodQuery(Query, frozen=True):
-    issued_from: Annotated[Moment, Meta(description="The period begins here. Send the + of an offset as %2B.")]
-    issued_to: Annotated[Moment, Meta(description="The period ends before this moment.")]
+    issued_from: Annotated[Moment, Meta(description="Start of the period, inclusive. Encode + as %2B.")]
+    issued_to: Annotated[Moment, Meta(description="End of the period, exclusive.")]
 
 
 class InvoiceApi:
@@ -85,13 +85,13 @@ class InvoiceApi:
 
     @get("/v1/invoicing", {200: Invoicing, 304: None}, reads_token=False, problems=("not_found",))
     async def read_invoicing(self, call: Call) -> web.Response:
-        """Read the seller's details, and how long invoices are kept
+        """Read the invoicing settings
 
-        If the shop has never had invoices, the response is 404.
+        Returns 404 if invoicing has never been configured.
         """
         record = await self._store.get(SETTINGS_KEY)
         if record is None:
-            raise Problem("not_found", "The shop writes no invoices. An admin switches them on with PUT /v1/invoicing")
+            raise Problem("not_found", "Invoicing is not configured. An admin can enable it with PUT /v1/invoicing")
         return etag_response(call.request, _shown(decode_settings(record.value)), record.mod_revision)
 
     @put(
@@ -102,10 +102,10 @@ class InvoiceApi:
         problems=("unusable_value",),
     )
     async def put_invoicing(self, call: Call, body: InvoicingInput) -> web.Response:
-        """Set the seller's details, and switch invoices on or off
+        """Set the seller's details, and enable or disable invoicing
 
-        `is_on` holds for each order that is placed after the response. An order that was placed while it was true gets
-        all its documents. Existing documents never change.
+        `is_on` applies to orders placed after the response. Orders placed while invoicing was enabled still get all
+        their documents. Existing documents never change.
         """
         settings = checked_invoicing(body)
         new = _flat(settings)
@@ -121,16 +121,17 @@ class InvoiceApi:
 
     @get("/v1/documents", {200: Page[Summary]}, access=Access.STAFF)
     async def list_documents(self, call: Call, query: PageQuery) -> web.Response:
-        """List all invoices and credit notes, the newest first"""
+        """List all invoices and credit notes, newest first"""
         page = await read_page(self._store, SUMMARIES, query, reverse=True)
         found = await readable(self._store, page.data, decode_summary)
         return json_response(encode(page.with_items(Summary(*astuple(one)) for one in found)))
 
     @get("/v1/document-export", {200: Media(_CSV)}, access=Access.STAFF, problems=("documents_waiting",))
     async def export_documents(self, call: Call, query: PeriodQuery) -> web.Response:
-        """Export the documents of a period as CSV
+        """Export a period's documents as CSV
 
-        A document has a row for each tax rate. Money that went back is negative. A file has at most 100,000 documents.
+        There is one row per document and tax rate, and credited amounts are negative. A file contains at most 100,000
+        documents.
         """
         period = (
             parse_time_parameter("issued_from", query.issued_from) or 0,
@@ -140,10 +141,10 @@ class InvoiceApi:
 
     @get("/v1/orders/{id}/documents", {200: list[Summary]}, access=Access.SIGNED_IN)
     async def list_order_documents(self, call: Call, id: Id) -> web.Response:
-        """List an order's invoices and credit notes, the oldest first"""
+        """List an order's invoices and credit notes, oldest first"""
         order = (await self._orders.read_for(call.caller, id)).order
         found = (await summaries_of(self._store, [id]))[id]
-        if len(found) < order.documents:  # the customer has paid a moment ago, and is faster than the job
+        if len(found) < order.documents:  # the job that issues documents has not caught up yet
             async with self._issuing:
                 found = (await summaries_of(self._store, [id]))[id]
                 if len(found) < order.documents:
@@ -160,10 +161,10 @@ class InvoiceApi:
         problems=("order_state", "customer_erased", "too_many_reissues", "unusable_value"),
     )
     async def reissue_invoice(self, call: Call, id: Id, body: AddressInput) -> Response:
-        """Cancel an order's invoice, and issue it again with this name and address
+        """Cancel an order's invoice, and reissue it with a new name and address
 
-        Its credit notes are issued again too. The new documents have the same figures, and the seller's present
-        details. No money moves, and the order's own addresses stay. This is possible five times.
+        Its credit notes are reissued too. The new documents show the same amounts and the seller's current details.
+        Payments and the order's own addresses are unaffected. An invoice can be reissued up to five times.
         """
         buyer = body_of(Buyer, checked_address(body, is_for_invoice=True), phone="")
         stored = await personal_data(self._store, Service.ORDERS).encode(buyer, SHOP)
@@ -199,15 +200,15 @@ class InvoiceApi:
 
 
 def checked_invoicing(given: InvoicingInput) -> StoredInvoicing:
-    """Return the settings as they are stored. Raises `Problem`: `invalid_body`, `unusable_value`."""
+    """Validate the settings and return their stored form. Raises `Problem`: `invalid_body`, `unusable_value`."""
     if not (given.vat_id or given.tax_number):
         raise field_problem("/vat_id", "needs_tax_id", "An invoice needs the seller's VAT id or tax number")
     if given.vat_id and given.vat_id[:2] not in _VAT_COUNTRIES:
-        raise unusable_value("/vat_id", "invalid_value", "A VAT id begins with the code of its country")
+        raise unusable_value("/vat_id", "invalid_value", "A VAT id must start with a country code")
     try:
         ZoneInfo(given.time_zone)
     except (ZoneInfoNotFoundError, ValueError, OSError):
-        raise unusable_value("/time_zone", "invalid_value", "Give a time zone like Europe/Berlin") from None
+        raise unusable_value("/time_zone", "invalid_value", "Use a time zone such as Europe/Berlin") from None
     address = body_of(PostalAddress, checked_address(given.address, "/address", is_for_invoice=True))
     seller = Seller(address, given.vat_id or "", given.tax_number or "", given.exemption or "", given.footer or "")
     return StoredInvoicing(seller, given.is_on, given.time_zone, given.keep_years)
@@ -218,7 +219,7 @@ def _shown(settings: StoredInvoicing) -> bytes:
 
 
 def _flat(settings: Invoicing) -> SimpleNamespace:
-    """Return all fields, also those of the seller, for the audit log."""
+    """Flatten the nested settings for the audit log."""
     fields: dict[str, Any] = msgspec.to_builtins(settings)
     fields |= fields.pop("seller")
     fields |= fields.pop("address")

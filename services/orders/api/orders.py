@@ -1,5 +1,4 @@
-"""Endpoints of orders: place, read, search, count and cancel them, follow their events, and clear their attention
-codes."""
+"""Endpoints for placing, reading and managing orders."""
 
 from __future__ import annotations
 
@@ -105,8 +104,8 @@ _OF_PLACING: Final = (
 
 
 class CancelInput(RequestBody, frozen=True):
-    """Why the order is cancelled. Its units can be sold again, except those that staff name in `written_off`. With
-    `if_unpaid`, it is refused if the order was paid meanwhile, and staff need no `If-Match`."""
+    """A cancellation. All units are restocked, except those that staff list in `written_off`. With `if_unpaid`, the
+    request fails if the order has since been paid, and staff do not need to send `If-Match`."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
@@ -126,16 +125,17 @@ class OrderEmailInput(RequestBody, frozen=True):
 
 
 class WriteOffInput(RequestBody, frozen=True):
-    """Why the cash will not come. The customer sees it."""
+    """The reason for the write-off, which is shown to the customer."""
 
     reason: Text
 
 
 class CancelLinesInput(RequestBody, frozen=True):
-    """The units to cancel, and why. `restocked` are those of them that can be sold again; the others are written
-    off. `refund_amount` replaces their price. After a lost parcel, it is required if staff have refunded the line."""
+    """The units to cancel, and why. `restocked` lists those that can be resold; the rest are written off.
+    `refund_amount` defaults to their price, and is required after a lost parcel if staff have already refunded the
+    line."""
 
-    bytes_max: ClassVar[int] = 2 * LINES_BYTES_MAX  # it names each line twice
+    bytes_max: ClassVar[int] = 2 * LINES_BYTES_MAX  # each line can appear twice
 
     lines: LineItems
     reason: Text
@@ -144,8 +144,7 @@ class CancelLinesInput(RequestBody, frozen=True):
 
 
 def line_items(draft: Draft, lines: tuple[LineItemInput, ...]) -> tuple[LineItem, ...]:
-    """Return the lines with their SKUs as the order has them. If the order does not have a SKU, it stays as it was
-    typed."""
+    """Convert input lines to line items, using the order's spelling of each SKU. Unknown SKUs are left unchanged."""
     found = ((draft.line(line.sku), line) for line in lines)
     return tuple(LineItem(line.sku if ordered is None else ordered.sku, line.quantity) for ordered, line in found)
 
@@ -183,14 +182,15 @@ class OrderEndpoints:
     async def place_order(self, call: Call, body: OrderInput, query: WaitQuery) -> Response:
         """Place an order
 
-        If there is too little stock of one product, nothing is ordered. Pay the order before `expires_at`; after that
-        it expires, and its goods are sold to others. An order that costs nothing is confirmed at once.
+        If any product has insufficient stock, nothing is ordered. The order must be paid before `expires_at`, or it
+        expires and its stock is released. A free order is confirmed immediately, without a payment.
 
-        With `payment`, the same request starts the payment, as attempt 1. An order that costs nothing gets no payment.
+        With `payment`, the request also starts payment attempt 1.
 
-        With `payment` and `wait`, the response comes when the payment has a result, and shows the order as it is then.
-        A retry shows the order's current state. If the order is still `pending_payment`, read the payment: it has
-        failed, needs the customer, or takes longer. The order stays, and can be paid with another card.
+        If `wait` is set too, the response is delayed until the payment has a result, and shows the order at that point.
+        A retry shows the order's current state. If that is still `pending_payment`, read the payment to see whether it
+        has failed, requires customer action or is still processing. The order remains open, and can be paid with
+        another card.
         """
         return await self._place(call, call.caller.user_id, body, query.wait)
 
@@ -198,16 +198,16 @@ class OrderEndpoints:
     async def place_guest_order(self, call: Call, body: GuestOrderInput, query: WaitQuery) -> Response:
         """Place an order without an account
 
-        This works like `POST /v1/orders`. The `token` of the response is a bearer token for this one order. With it the
-        guest can do all that a customer can do under `/v1/orders/{id}`, for two years. Keep it secret, and also the
-        Idempotency-Key: it must have at least 16 random characters.
+        This works like `POST /v1/orders`. The response includes a bearer `token`, which gives the guest a customer's
+        access to `/v1/orders/{id}` for two years. Keep both the token and the Idempotency-Key secret. The key must
+        contain at least 16 random characters.
 
-        All guests at one IP address share the limits of one customer. Guests cannot pay cash on delivery or with store
-        credit, and cannot use a coupon that has a limit for each customer.
+        Guests at the same IP address share one customer's limits. Guests cannot use cash on delivery, store credit, or
+        coupons with a per-customer limit.
         """
         email = body.checked_contact().email
         user_id = await network_number(self._personal, client_address(call.request))
-        # A loopback address may be that of a proxy. Then all guests of the shop would count as one.
+        # Fall back to the mailbox for a loopback address, which may be a proxy shared by all guests.
         user_id = user_id or await guest_number(self._personal, mailbox_of(email))
         call.charge_write(user_id, Role.CUSTOMER)
         response = await self._place(call, user_id, body, query.wait)
@@ -221,7 +221,7 @@ class OrderEndpoints:
         how = body.payment
         flow = None if how is UNSET else self._methods.flow_of(how.provider)
         has_card = flow is not None and flow.takes_cards
-        # Parsing the IP address costs CPU time, so it is read only if a limit needs it.
+        # Parsing the IP address is expensive, so skip it unless a limit needs it.
         address = client_address(call.request) if has_card or body.coupon is not UNSET else ""
         buyer = Shopper(user_id, address, await network_number(self._personal, address) if has_card else 0)
         place = partial(self._placement.place, call.command, buyer, body, call.caller_if_any)
@@ -241,7 +241,7 @@ class OrderEndpoints:
             if shown is None and (record := await self._store.get(order_key(placed.id))) is not None:
                 order = decode_order(record.value)
                 shown = None if order.withdrawn_links else order_body(order)  # a replay must not bypass a revocation
-        except kvstore.KvError:  # an error would tell the client that nothing has changed, and it might pay again
+        except kvstore.KvError:  # an error would suggest that no order was placed, and the client might pay twice
             return response
         return replace(response, body=shown or response.body)
 
@@ -251,18 +251,17 @@ class OrderEndpoints:
     async def list_orders(self, call: Call, query: OrderQuery) -> web.Response:
         """List and search orders
 
-        The newest comes first. Customers see their own orders, and staff see all. A page may have fewer orders than
-        `limit`, or none, though more follow: the search reads a limited number of orders for each page. Continue while
-        there is a `next_cursor`.
+        Newest first. Customers see their own orders, and staff see all. Each request scans a limited number of orders,
+        so a page may be short or empty even when there are more results. Continue until there is no `next_cursor`.
         """
         return json_response(encode(await self._search.page(call.caller, query, call.staff_if_any)))
 
     @get("/v1/order-statistics", {200: StatisticsBody}, access=Access.STAFF)
     async def read_order_statistics(self, call: Call, query: StatisticsQuery) -> web.Response:
-        """Count the orders of a period, by intervals
+        """Read order statistics for a period
 
-        A period has at most 200 intervals, and each is in the response, also an empty one. At most 20,000 orders are
-        counted, the newest first. If the period has more, `is_complete` is false.
+        The period is divided into at most 200 intervals, and empty ones are included. Only the newest 20,000 orders are
+        counted. If there are more, `is_complete` is false.
         """
         return json_response(encode(await read_statistics(self._store, query)))
 
@@ -277,19 +276,18 @@ class OrderEndpoints:
 
     @get("/v1/orders/{id}/overview", {200: OverviewBody}, access=Access.SIGNED_IN)
     async def read_order_overview(self, call: Call, id: Id) -> web.Response:
-        """Read an order with its parts, and the actions that it allows
+        """Read an order with its related records and available actions
 
-        A client can offer exactly these actions, and need not know the rules. Customers get their own actions, and
-        staff get all. Send `version` as `If-Match` with the command. Then it is refused if somebody has changed the
-        order meanwhile.
+        Clients can offer these actions without knowing the business rules. Customers get only their own actions, and
+        staff get all. Send `version` as `If-Match` with an action, so that it fails if the order has since changed.
         """
         return json_response(encode(await self._overview(call, await self._orders.read_for(call.caller, id))))
 
     @get("/v1/orders/{id}/page", {200: OrderPageBody}, access=Access.SIGNED_IN)
     async def read_order_page(self, call: Call, id: Id, query: PageQuery) -> web.Response:
-        """Read all that the page of an order shows
+        """Read everything needed to render an order page
 
-        This is the overview with the contact, documents and images, and with one page of the events.
+        Returns the overview, the contact details, documents, images and one page of events.
         """
         found = await self._orders.read_for(call.caller, id)
         order = found.order
@@ -317,10 +315,11 @@ class OrderEndpoints:
     async def _overview(self, call: Call, found: FullOrder) -> OverviewBody:
         needs_colleague = call.caller.role is Role.STAFF and await self._orders.is_own(call.caller, found)
         order, is_staff = found.order, call.caller.is_staff
-        if order.withdrawals and order.user_id != call.caller.user_id:  # they have a name and an email
+        if order.withdrawals and order.user_id != call.caller.user_id:  # withdrawals contain personal data
             await self._audit.record_view(call.staff, order.user_id)
         is_unpaid = order.state is OrderState.PENDING_PAYMENT and not order.is_first_paying
-        restore = await read_restore(self._store) if is_staff or is_unpaid else Restore()  # a typical sale saves a read
+        # Saves a read in a typical sale.
+        restore = await read_restore(self._store) if is_staff or is_unpaid else Restore()
         return overview_of(found, now_ms(), restore, is_staff=is_staff, needs_colleague=needs_colleague)
 
     @get("/order/{id}", {200: OrderTotalBody, 304: None}, access=Access.SIGNED_IN)
@@ -332,9 +331,9 @@ class OrderEndpoints:
 
     @get("/v1/orders/{id}/details", {200: StaffOrderBody, 304: None}, access=Access.STAFF)
     async def read_order_details(self, call: Call, id: Id) -> web.Response:
-        """Read an order with its details for staff
+        """Read an order with staff-only details
 
-        These are the addresses, the email, and the codes for which staff have to look at the order.
+        Includes the postal addresses, the email address and the attention codes.
         """
         record, address = await self._store.get_many((order_key(id), address_key(id)))
         if record is None:
@@ -347,7 +346,7 @@ class OrderEndpoints:
         newest = codes[-1] if codes else None
         body = encode(StaffOrderBody(order_of(order), newest, codes, _shown(ship_to), contact, blocked is not None))
         await self._audit.record_view(call.staff, order.user_id)
-        # The address and the block are records of their own, so the ETag has their revisions too.
+        # The address and the email block are separate records, so the ETag must cover their revisions too.
         return etag_response(call.request, body, record.mod_revision, revision_of(address) + revision_of(blocked))
 
     @post(
@@ -361,24 +360,25 @@ class OrderEndpoints:
     async def cancel_order(self, call: Call, id: Id, body: CancelInput) -> Response:
         """Cancel an order
 
-        This is possible until something is shipped. The payment is voided or refunded. Until that is done, the order is
-        `cancelling`. With unpaid cash on delivery, it is possible again after all shipped goods were returned.
+        An order can be cancelled until something is shipped. It stays `cancelling` until the payment has been voided or
+        refunded. An unpaid cash-on-delivery order can also be cancelled once all shipped goods have been returned.
 
-        If the order `may_have_left`, a customer gets 202: the request is recorded as an open withdrawal, and staff
-        check whether the parcel can be stopped.
+        If `may_have_left` is true, a customer gets 202: the request is recorded as an open withdrawal, and staff check
+        whether the parcel can be stopped.
 
-        Staff have to send `If-Match` to cancel the order of somebody else. Then its coupon can be used again.
+        Staff must send `If-Match` to cancel someone else's order. Doing so also releases its coupon.
         """
         if body.written_off and not call.caller.is_staff:
             raise Problem("forbidden", "Only staff may write goods off")
         is_in_doubt = not call.caller.is_staff and (await read_restore(self._store)).doubts(id)
 
         def cancel(draft: Draft) -> Response | None:
-            if is_in_doubt:  # the parcel may have left, and the customer would have both the goods and the money
+            # If the parcel was already dispatched, the customer would keep both the goods and the money.
+            if is_in_doubt:
                 raise Problem("order_in_doubt", "Try again later, or ask the shop to cancel it")
             order = draft.order
             if body.if_unpaid and (not order.is_unpaid or order.waits_for_stock or order.may_have_left):
-                raise Problem("order_state", "This order is paid or being packed: open it, and decide again")
+                raise Problem("order_state", "This order is already paid or being packed: review it before cancelling")
             if draft.order.user_id != call.caller.user_id:
                 if not body.if_unpaid:
                     require_match(call.request)
@@ -400,9 +400,9 @@ class OrderEndpoints:
         problems=("order_state", "not_in_order", "too_many_refunds", "refund_amount_required", "amount_too_large"),
     )
     async def cancel_lines(self, call: Call, id: Id, body: CancelLinesInput) -> Response:
-        """Cancel lines of an order, or parts of them
+        """Cancel part of an order
 
-        For units of a confirmed order that cannot be shipped. Their price is refunded.
+        Use this when some units of a confirmed order cannot be shipped. Their price is refunded.
         """
 
         def cancel(draft: Draft) -> None:
@@ -422,7 +422,7 @@ class OrderEndpoints:
         problems=("order_state",),
     )
     async def write_off_order(self, call: Call, id: Id, body: WriteOffInput) -> Response:
-        """Write off cash on delivery that will never come
+        """Write off an uncollectable cash-on-delivery payment
 
         The order is cancelled, and the customer keeps the delivered goods. This cannot be undone.
         """
@@ -439,7 +439,7 @@ class OrderEndpoints:
     async def withdraw_link(self, call: Call, id: Id) -> Response:
         """Revoke the link to a guest's order
 
-        All tokens of the order stop working. The guest gets a new link by email.
+        All of the order's tokens stop working, and the guest is emailed a new link.
         """
         return await self._orders.change(call.command, call.caller, id, contact_rules.revoke_link)
 
@@ -454,8 +454,9 @@ class OrderEndpoints:
     async def correct_email(self, call: Call, id: Id, body: OrderEmailInput) -> Response:
         """Correct the email address of a guest's order
 
-        This revokes the old link, and sends the confirmation and a new link to the new address, which is unverified.
-        Holds stay. A blocked address cannot be corrected, and a blocked new address puts the order on hold.
+        This revokes the old link, and sends the confirmation and a new link to the new address, which starts out
+        unverified. Existing holds remain. The request fails if the old address is blocked, and the order is put on hold
+        if the new one is.
         """
         email, (read, before) = checked_email(body.email), await self._read_contact(id)
         after = before and replace(before, email=email)
@@ -468,7 +469,7 @@ class OrderEndpoints:
             if is_own and call.caller.role is not Role.ADMIN:
                 raise Problem("forbidden", "This is your own email address: ask an admin or a colleague to do this")
             if was_blocked:
-                raise Problem("order_state", "This email address is blocked: an admin has to unblock it first")
+                raise Problem("order_state", "This email address is blocked: an admin must unblock it first")
             draft.check_contact(read)
             contact_rules.correct_email(draft, stored, is_blocked=is_blocked)
 
@@ -488,7 +489,7 @@ class OrderEndpoints:
 
         def change(draft: Draft) -> Response:
             draft.change_metadata(body.metadata)
-            # The response is not the order, because an API key may lack `orders:read`.
+            # Return only the metadata, because an API key may lack `orders:read`.
             return Response(200, encode(MetadataBody(draft.order.metadata)))
 
         return await self._orders.change(call.command, call.caller, id, change)
@@ -516,8 +517,8 @@ class OrderEndpoints:
     async def change_ship_to(self, call: Call, id: Id, body: AddressInput) -> Response:
         """Set the delivery address of an order
 
-        This is possible until something is shipped, and again if a parcel was lost or came back. If the order's quote
-        has a country, the address must be in it: tax and shipping were calculated for it.
+        The address can be changed until something is shipped, or after a parcel is lost or returned to sender. If tax
+        and shipping were quoted for a country, the address must be in that country.
         """
         address = asdict(checked_address(body))
         await self._keep_buyer(call, id)
@@ -530,24 +531,24 @@ class OrderEndpoints:
             fulfilment_rules.change_address(draft, stored, is_staff=call.caller.is_staff)
             draft.change_buyer(buyer)
             if (country := draft.order.quote.country) not in ("", ship_to.country):
-                detail = f"Tax and shipping are those for {country}. For another country, cancel and order again"
+                detail = f"Tax and shipping were calculated for {country}. To ship elsewhere, cancel and order again"
                 raise field_problem("/country", "country_fixed", detail, problem="country_fixed")
-            return Response(200, b"{}")  # a stored address would outlive an erasure. A retry sends it again
+            return Response(200, b"{}")  # responses are stored for replay, so an address here would survive erasure
 
         response = await self._orders.change(call.command, call.caller, id, change)
         return replace(response, body=encode(_shown(ship_to))) if response.status == 200 else response
 
     @get("/v1/orders/{id}/contact", {200: ContactBody}, access=Access.SIGNED_IN, scope=Scope.READ_ORDERS)
     async def read_contact(self, call: Call, id: Id) -> web.Response:
-        """Read the email and the addresses of an order
+        """Read an order's contact details
 
-        This is all personal data that the customer gave with the order. If the order has none, or if it was erased,
-        the response is 404.
+        Returns all personal data that the customer provided with the order, or 404 if there is none or it has been
+        erased.
         """
         order, _ = await self._order(call, id)
         found = await read_ship_to(self._store, id)
         if found is None:
-            raise Problem("not_found", "The order has no address and no contact")
+            raise Problem("not_found", "The order has no contact details")
         if order.user_id != call.caller.user_id:
             await self._audit.record_view(call.staff, order.user_id)
         return json_response(encode(contact_body(id, found)))
@@ -561,23 +562,23 @@ class OrderEndpoints:
         problems=("order_state",),
     )
     async def erase_contact(self, call: Call, id: Id) -> Response:
-        """Erase the email and the addresses of a guest's order
+        """Erase the contact details of a guest's order
 
-        This is possible when the order is completed, cancelled or expired, and owes no refund. The notes of staff and
-        all free texts go too, and it gets no more emails. The orders of an account are erased with the account.
+        The order must be completed, cancelled or expired, with no refund outstanding. Staff notes and all free text are
+        erased too, and no further emails are sent. Orders that belong to an account are erased with the account.
 
-        A paid order keeps a hidden proof until `proof_kept_until`. Invoices keep the buyer for as long as
-        `GET /v1/invoicing` says. A restore does not undo the erasure.
+        For a paid order, a hidden proof of purchase is retained until `proof_kept_until`. Invoices retain the buyer's
+        details for the period given by `GET /v1/invoicing`. Restoring a backup does not undo the erasure.
         """
         await self._keep_buyer(call, id)
         response = await self._orders.change(call.command, call.caller, id, forget_guest)
-        if response.status == 200:  # also for a retry, whose first attempt may have stopped here
+        if response.status == 200:  # including on a retry, because the first attempt may have crashed here
             await forget_notes(self._store, [id])
             await self._reports.send([unreported_key(id)])
         return response
 
     async def _read_contact(self, order_id: int) -> tuple[bytes, ShipTo | None]:
-        """Return an order's `ShipTo` as it is stored, and decrypted."""
+        """Return an order's `ShipTo` as `(stored bytes, decrypted value)`."""
         record = await self._store.get(address_key(order_id))
         return (record.value, await self._personal.decode(ShipTo, record.value)) if record else (b"", None)
 
@@ -587,14 +588,14 @@ class OrderEndpoints:
 
     @get("/v1/orders/{id}/proof", {200: ProofBody}, access=Access.ADMIN)
     async def read_proof(self, call: Call, id: Id) -> web.Response:
-        """Read the hidden proof of an erased customer's order
+        """Read the retained proof of purchase for an erased customer's order
 
-        Use it only to answer a dispute or another claim. The audit log records the read. If the order has no
-        `proof_kept_until`, the response is 404.
+        Use it only to respond to a dispute or other claim. Access is recorded in the audit log. Returns 404 if the
+        order has no `proof_kept_until`.
         """
         found, record = await self._orders.read_for(call.caller, id), await self._store.get(proof_key(id))
         if record is None:
-            raise Problem("not_found", "The order has no hidden proof")
+            raise Problem("not_found", "No proof of purchase is retained for this order")
         await self._audit.record_view(call.staff, found.order.user_id)
         proof = decode_proof(record.value)
         contact = contact_body(id, await self._personal.decode(ShipTo, proof.ship_to))
@@ -606,11 +607,11 @@ class OrderEndpoints:
         "/v1/orders/{id}/attended", {200: OrderBody}, access=Access.STAFF, idempotent=True, condition=Condition.OFFERED
     )
     async def attend_order(self, call: Call, id: Id) -> Response:
-        """Mark an order as attended
+        """Clear an order's attention codes
 
-        This clears all attention codes of the order, also one that was added a moment ago. A hold stays until the order
-        is released, and `refund_by_hand` until the refund is marked as paid. `refund_incomplete` and
-        `paid_without_stock` can only be cleared by name.
+        This includes codes added since you read the order. A hold remains until the order is released, and
+        `refund_by_hand` until the refund is marked as paid. `refund_incomplete` and `paid_without_stock` must be
+        cleared individually.
         """
         return await self._orders.change(call.command, call.caller, id, attend)
 
@@ -623,21 +624,21 @@ class OrderEndpoints:
         problems=("order_state",),
     )
     async def attend_order_code(self, call: Call, id: Id, code: AttentionCode) -> Response:
-        """Remove one code for which an order needs attention
+        """Clear one attention code
 
-        The other codes stay. If the order does not have this code, nothing changes.
+        This has no effect if the order does not have the code.
         """
         return await self._orders.change(call.command, call.caller, id, attend, code)
 
     @get("/v1/orders/{id}/events", {200: Page[EventBody]}, access=Access.SIGNED_IN)
     async def list_events(self, call: Call, id: Id, query: PageQuery) -> web.Response:
-        """List the events of an order, the newest first"""
+        """List an order's events, newest first"""
         order, _ = await self._order(call, id)
         return json_response(encode(await self._events(call, order, query)))
 
     async def _events(self, call: Call, order: Order, query: PageQuery) -> Page[EventBody]:
         page = await self._page_of_events(order, query)
-        # A stored event means that the order has changed since it was read. Its record may then imply more events.
+        # A stored event means that the order has changed since we read it, so it may have more derived events too.
         if order.is_first_paying and any(record.mod_revision for record in page.data):
             page = await self._page_of_events((await self._order(call, order.id))[0], query)
         return page.with_items(
@@ -651,13 +652,13 @@ class OrderEndpoints:
         problems=("malformed_request", "too_many_streams"),
     )
     async def stream_events(self, call: Call, id: Id) -> web.StreamResponse:
-        """Follow the events of an order
+        """Stream an order's events
 
-        The response is a stream of server-sent events. Each has its `seq` as the id, its type as the event, and an
-        `EventBody` as the data. The stream begins with the first event. To continue an earlier stream, send the id of
-        its last event as `Last-Event-ID`.
+        The response is a stream of server-sent events, each with its `seq` as the id, its type as the event name, and
+        an `EventBody` as the data. It starts at the first event. To resume, send the last id that you received as
+        `Last-Event-ID`.
 
-        The stream ends when the token expires or the session is revoked. Then open a new one with a new token.
+        The stream ends when the token expires or the session is revoked. Reconnect with a new token.
         """
         order, _ = await self._order(call, id)
         return await self._feed.stream(call.request, call.caller, order)
@@ -671,7 +672,7 @@ class OrderEndpoints:
         level: kvstore.Level = "local" if is_guest(call.caller.user_id) else "linearizable"
         record = await self._store.get(order_key(order_id), level=level)
         order = decode_order(record.value) if record is not None else None
-        # The response must not tell whether another user has an order with this id.
+        # Do not reveal whether another user has an order with this id.
         if record is None or order is None or not may_see(call.caller, order):
             raise no_order()
         return order, record.mod_revision

@@ -1,12 +1,12 @@
-"""Endpoints of payments and refunds, and of the provider's webhooks.
+"""Endpoints for payments, refunds and provider webhooks.
 
-No endpoint calls the provider. It enqueues a job and responds, and a worker runs the job. Clients wait for the result
-(`payments/waiting_requests.py`), or follow the order's events. A webhook, and a customer who comes back from the bank,
-have the same effect: a worker asks the provider about the payment now.
+Endpoints do not send payment requests themselves. They enqueue a job for a worker, and clients long-poll for the result
+(`payments/waiting_requests.py`) or stream the order's events. A webhook and a customer returning from their bank have
+the same effect: a worker looks up the payment immediately.
 
-Most webhooks only repeat the provider's response to one of our requests. They are acknowledged without even a read.
-That is safe even if the webhook arrives first, because the job that sent the request is retried until the response is
-stored.
+Most webhooks merely echo the provider's response to one of our requests, and are acknowledged without touching the
+store. This is safe even if the webhook arrives first, because the job that sent the request is retried until the
+response is stored.
 """
 
 from __future__ import annotations
@@ -66,8 +66,8 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode
 
-# If a webhook that repeats a response is older than this, the provider or the shop was unavailable. Then the request's
-# job may be in a long pause, or dead-lettered.
+# A webhook that echoes a response is ignored only up to this age. An older one indicates an outage, so the request's
+# job may be in a long backoff or dead-lettered.
 _RESPONSE_FRESH_MS: Final = 30_000
 
 Number = Annotated[int, Meta(ge=1, le=999_999)]
@@ -75,7 +75,7 @@ Amount = Annotated[int, Meta(ge=1, le=AMOUNT_MAX)]
 
 
 class EmailConfirmationInput(RequestBody, frozen=True):
-    """`code` is the parameter `confirm` of the link in the order's first email."""
+    """`code` is the `confirm` parameter of the link in the order's first email."""
 
     code: Annotated[str, Meta(max_length=100, pattern=r"\A[0-9a-f]*\Z")] = ""
 
@@ -87,31 +87,32 @@ class MethodsQuery(Query, frozen=True):
 
 class WaitQuery(Query, frozen=True):
     wait: Annotated[
-        int, Meta(ge=0, le=WAIT_MAX_S, description="How many seconds to wait for the payment's result, at most.")
+        int, Meta(ge=0, le=WAIT_MAX_S, description="The maximum number of seconds to wait for the payment result.")
     ] = 0
 
 
 class CaptureInput(RequestBody, frozen=True):
-    """A capture. It has no fields."""
+    """The empty body of a capture request."""
 
 
 class PaidInput(RequestBody, frozen=True):
-    """Money that has come by bank transfer or in cash. `amount` is in minor units. `reference` names the proof, such as
-    the number of the bank statement. The customer sees it. Write no name and no bank account: it is never erased."""
+    """A payment received by bank transfer or in cash. `amount` is in minor units. `reference` identifies the evidence,
+    such as a bank statement number. It is shown to the customer and never erased, so do not include names or account
+    numbers."""
 
     amount: Amount
     reference: Text
 
 
 class MarkPaidInput(PaidInput, frozen=True):
-    """Money that has arrived, and what to do if the order is unreserved and its goods are gone."""
+    """A received payment. `if_sold_out` applies if the order is unreserved and its items have sold out."""
 
     if_sold_out: payment_rules.IfSoldOut = "reject"
 
 
 class RefundLineInput(RequestBody, frozen=True):
-    """A line to refund. Give either `quantity`, a number of shipped units, or `amount`, which reduces the price of the
-    line. If units of the line are returned later, this money is not refunded again."""
+    """A line to refund. Specify either `quantity`, a number of shipped units, or `amount`, a price reduction. The money
+    is not refunded a second time if the units are later returned."""
 
     sku: Sku
     quantity: Annotated[int, Meta(ge=1, le=QUANTITY_MAX)] | None = None
@@ -119,7 +120,7 @@ class RefundLineInput(RequestBody, frozen=True):
 
 
 def _given(name: str) -> dict[str, Any]:
-    """Return the JSON Schema of an object in which this number is neither missing nor null."""
+    """Return a JSON Schema that requires the property `name` to be an integer."""
     return {"required": [name], "properties": {name: {"type": "integer"}}}
 
 
@@ -127,12 +128,13 @@ _RefundLine = Annotated[RefundLineInput, Meta(extra_json_schema={"oneOf": [_give
 
 
 class RefundInput(RequestBody, frozen=True):
-    """A refund. It names `lines`, an amount of the `shipping` costs, or both. Or it has only an `amount`. That is
-    goodwill, for example for a parcel that came late: the customer keeps it even if goods are returned. Without any of
-    them, all money goes back that was not refunded yet. Amounts are in minor units, with tax.
+    """A refund of `lines`, `shipping` costs or both. Alternatively, `amount` on its own is a goodwill refund, for
+    example for late delivery, which the customer keeps even after a return. If all three are omitted, the entire
+    remaining balance is refunded. Amounts are in minor units, including tax.
 
-    With `to_credit` the customer gets store credit. For a bank transfer or cash, that needs an admin. While the shop
-    owes an earlier grant, `in_addition` confirms that this is not meant to pay that one."""
+    `to_credit` refunds as store credit, which requires an admin for orders paid by bank transfer or in cash. If an
+    earlier grant is still unpaid, set `in_addition` to confirm that this is a separate refund.
+    """
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
@@ -152,20 +154,20 @@ class RefundInput(RequestBody, frozen=True):
 
 
 class PayoutInput(RequestBody, frozen=True):
-    """How to pay a grant. With `outside`, staff have sent the money already, and `note` says how."""
+    """How to pay a grant. `outside` means that staff have already sent the money, as described in `note`."""
 
     via: Payout
     note: Text | None = None
 
 
 class WithdrawalInput(RequestBody, frozen=True):
-    """Why the shop does not owe the money. The customer sees it."""
+    """The reason for withdrawing the grant, which is shown to the customer."""
 
     note: Text
 
 
 class FailureInput(RequestBody, frozen=True):
-    """Why the money came back."""
+    """The reason why the refund failed."""
 
     note: Text
 
@@ -188,10 +190,9 @@ class PaymentEndpoints:
 
     @get("/v1/payment-methods", {200: list[PaymentMethodBody]}, reads_token=False)
     async def list_payment_methods(self, call: Call, query: MethodsQuery) -> web.Response:
-        """List the payment methods an amount
+        """List the payment methods available for an amount
 
-        A provider is left out if it does not take the currency, or if the amount is too small or too large for it. So
-        the list may be empty.
+        Providers that do not accept the currency or the amount are omitted, so the list may be empty.
         """
         return json_response(encode(self._methods.offered(query.amount, query.currency)))
 
@@ -215,20 +216,20 @@ class PaymentEndpoints:
         ),
     )
     async def pay_order(self, call: Call, id: Id, body: PaymentInput) -> Response:
-        """Pay an order
+        """Pay for an order
 
-        This begins an attempt to pay the whole order. To learn the result, read the payment with `wait`, or follow the
-        order's events. The request that places an order can also begin to pay it.
+        This starts a payment attempt for the full amount. To get the result, read the payment with `wait`, or stream
+        the order's events. A payment can also be started when the order is placed.
 
-        The customer may try another card at any time until the order is paid. The earlier attempt is voided, and the
-        new one is sent after that. If the earlier one has taken the money by then, it pays the order, and the new one
-        fails as `withdrawn`. So the customer is never charged twice. While a card is being charged, the same card is
-        refused (`payment_in_progress`).
+        The customer may try another card at any time until the order is paid. The earlier attempt is voided before the
+        new one is sent. If it has already been captured, it pays for the order and the new attempt fails as
+        `withdrawn`, so the customer is never charged twice. Resubmitting a card while it is being charged fails with
+        `payment_in_progress`.
 
-        Another payment method may change `is_unreserved` and `expires_at` of the order, so read it again.
+        Switching payment method may change the order's `is_unreserved` and `expires_at`, so read the order again.
 
-        With `capture` `manual`, which is for staff, the money is only authorised. Staff capture it later. Only the
-        customer can pay with the customer's store credit.
+        Staff can set `capture` to `manual` to authorise now and capture later. Only the customer can spend their store
+        credit.
         """
         flow = self._methods.flow_of(body.provider)
         has_card = flow is not None and flow.takes_cards
@@ -243,7 +244,7 @@ class PaymentEndpoints:
             body.check_allowed(call.caller)
             method = self._methods.chosen(body.provider, body.token, body.capture, body.return_url)
             if method.flow is PaymentFlow.ACCOUNT and call.caller.user_id != draft.order.user_id:
-                raise Problem("forbidden", f"Only the customer may pay with {method.name}: pay in another way")
+                raise Problem("forbidden", f"Only the customer may pay with {method.name}: use another method")
             if is_proved:
                 payment_rules.verify_email(draft)
             if draft.order.waits_unreserved or (is_long and draft.order.reservation is not Reservation.LONG):
@@ -254,7 +255,7 @@ class PaymentEndpoints:
             return draft.put(payment, network=network)
 
         async def change() -> Response:
-            with suppress(DoesNotFit):  # a card usually needs no other reservation, and then no limits are read
+            with suppress(DoesNotFit):  # try without reading the limits, since cards rarely change the reservation
                 return await self._orders.change(call.command, call.caller, id, pay, UNSET)
             order = (await self._orders.read_for(call.caller, id)).order
             with suppress(DoesNotFit):
@@ -276,10 +277,10 @@ class PaymentEndpoints:
         problems=("order_state", "unusable_value"),
     )
     async def confirm_email(self, call: Call, id: Id, body: EmailConfirmationInput) -> Response:
-        """Confirm the email of an unpaid order
+        """Confirm the email address of an unpaid order
 
-        Until then, the order cannot be paid by cash on delivery, and gets fewer emails. This is not
-        needed if the contact is the verified email of the customer's account. Staff need no `code`.
+        Until the address is confirmed, cash on delivery is unavailable and fewer emails are sent. The verified address
+        of the customer's account needs no confirmation. Staff can omit `code`.
         """
         code = await confirmation_code(self._personal, (await self._orders.read_for(call.caller, id)).order)
         is_right = hmac.compare_digest(body.code.encode(), code.encode())
@@ -289,19 +290,18 @@ class PaymentEndpoints:
 
     @get("/v1/orders/{id}/payments", {200: list[PaymentBody]}, access=Access.SIGNED_IN)
     async def list_payments(self, call: Call, id: Id) -> web.Response:
-        """List the attempts to pay an order, the oldest first"""
+        """List an order's payment attempts, oldest first"""
         found = await self._orders.read_for(call.caller, id)
         shown = (visible(one, is_staff=call.caller.is_staff) for one in found.payments.values())
         return json_response(encode(list(map(part_body, shown))))
 
     @get("/v1/orders/{id}/payments/{attempt}", {200: PaymentBody, 304: None}, access=Access.SIGNED_IN)
     async def read_payment(self, call: Call, id: Id, attempt: Number, query: WaitQuery) -> web.Response:
-        """Read an attempt to pay an order
+        """Read a payment attempt
 
-        With `wait`, the response comes as soon as the payment has a result, or needs the customer (`requires_action`).
-        With `If-None-Match` as well, it also waits while the payment has that ETag. After `wait` seconds, the response
-        is the payment as it is. That may also happen earlier, for example if the process stops. Then ask again after a
-        second.
+        With `wait`, the request blocks until the payment has a result or needs customer action (`requires_action`). If
+        you also send `If-None-Match`, it blocks while the ETag matches. After `wait` seconds, it returns the current
+        state. It may also return early, for example during a shutdown, in which case retry after a second.
         """
         caller, request = call.caller, call.request
 
@@ -313,15 +313,15 @@ class PaymentEndpoints:
             request, caller.user_id, part_key("payment", id, attempt), query.wait, is_enough
         )
         if found is None or not may_see(caller, found[0]):
-            raise Problem("not_found", "There is no such payment, or you may not read it")
+            raise Problem("not_found", "The payment does not exist, or you do not have access to it")
         return etag_response(request, encode(part_body(visible(found[0], is_staff=caller.is_staff))), found[1])
 
     @post("/v1/orders/{id}/payments/{attempt}/complete", {200: PaymentBody}, access=Access.SIGNED_IN, idempotent=True)
     async def complete_payment(self, call: Call, id: Id, attempt: Number) -> Response:
         """Check a payment after the customer has confirmed it
 
-        Call this when the customer comes back from the provider's page. Then a worker asks the provider for the result
-        at once. Without this call it asks a little later.
+        Call this when the customer returns from the provider's page, so that a worker fetches the result immediately
+        instead of at the next poll.
         """
 
         def ask(draft: Draft) -> Payment:
@@ -341,7 +341,7 @@ class PaymentEndpoints:
     async def capture_payment(self, call: Call, id: Id, attempt: Number, body: CaptureInput) -> Response:
         """Capture an authorised payment
 
-        This takes all that is owed. To take less, cancel lines first. The provider releases the rest.
+        This captures the full amount due. To capture less, cancel lines first, and the provider releases the remainder.
         """
         return await self._orders.change(call.command, call.caller, id, payment_rules.capture, attempt)
 
@@ -356,14 +356,14 @@ class PaymentEndpoints:
     async def mark_paid(self, call: Call, id: Id, attempt: Number, body: MarkPaidInput) -> Response:
         """Mark a bank transfer or cash on delivery as paid
 
-        The amount must be the one that is due. If more has come, send the difference back. If less has come, wait for
-        the rest. Then mark the amount that is due.
+        `amount` must equal the amount due. If the customer has overpaid, send back the difference. If they have
+        underpaid, wait for the rest.
 
-        An unreserved order takes its goods and its coupon now. If they are gone, the response is 409, unless
-        `if_sold_out` is set: `refund` cancels the order, and `wait` flags it and stops its expiry until it is paid.
+        An unreserved order claims its stock and coupon now. If they are no longer available, the response is 409 unless
+        `if_sold_out` is set: `refund` cancels the order, and `wait` flags it and suspends its expiry until it is paid.
 
-        If a transfer comes after its order has ended, use `accept-late`. Or mark it all the same: then the order gets
-        an open grant, which staff have to pay.
+        If a transfer arrives after the order has expired or been cancelled, use `accept-late`. Marking it as paid
+        instead creates an open grant, which staff must pay back.
         """
         rule = payment_rules.mark_paid
         return await self._orders.change(
@@ -379,11 +379,11 @@ class PaymentEndpoints:
         problems=("order_state", "amount_not_due", "insufficient_stock", "coupon_used_up", "customer_erased"),
     )
     async def accept_late_transfer(self, call: Call, id: Id, attempt: Number, body: PaidInput) -> Response:
-        """Accept a bank transfer that came after its order had ended
+        """Accept a late bank transfer
 
-        The order must have expired, or the shop must have cancelled it. It is confirmed and paid, at its old prices,
-        and takes its goods and its coupon again. If they are gone, nothing changes. Then use `mark-paid`, and send the
-        money back.
+        The order must have expired or been cancelled by the shop. It is confirmed as paid at its original prices, and
+        reclaims its stock and coupon. If they are no longer available, the request fails. In that case, use `mark-paid`
+        and send the money back.
         """
         order = (await self._orders.read_for(call.caller, id)).order
         coupon = await self._store.get(coupon_key(order.quote.coupon)) if order.quote.coupon else None
@@ -392,7 +392,7 @@ class PaymentEndpoints:
 
         def accept(draft: Draft) -> Payment:
             payment = payment_rules.accept_late(draft, attempt, body.amount, body.reference, limit)
-            if is_blocked:  # a block does not hold the orders that have ended
+            if is_blocked:  # blocking a customer only puts open orders on hold
                 draft.hold(HoldReason.CUSTOMER_BLOCKED)
             return payment
 
@@ -415,13 +415,12 @@ class PaymentEndpoints:
         ),
     )
     async def refund_order(self, call: Call, id: Id, body: RefundInput) -> Response:
-        """Refund an order, or part of its price
+        """Refund all or part of an order
 
-        This creates a grant, which the shop pays out as soon as no dispute is open. If the order was paid by transfer
-        or in cash, the grant stays `open` until staff have paid it.
+        This creates a grant, which is paid out automatically once no dispute is open. If the order was paid by bank
+        transfer or in cash, the grant stays `open` until staff pay it.
 
-        If the whole price of a line is granted, the line cannot be shipped any more. To refund units that are not
-        shipped, cancel them.
+        A fully refunded line can no longer be shipped. To refund unshipped units, cancel them.
         """
         lines = [RefundLine(one.sku, one.quantity or 0, one.amount or 0) for one in body.lines or ()]
 
@@ -434,13 +433,13 @@ class PaymentEndpoints:
 
     def _check_credit(self, *, is_needed: bool) -> None:
         if is_needed and credit.PROVIDER not in self._methods.providers:
-            raise Problem("payment_method_unavailable", "The shop has no store credit: refund the payment instead")
+            raise Problem("payment_method_unavailable", "Store credit is not enabled: refund the payment instead")
 
     @get("/v1/orders/{id}/grants/{number}", {200: GrantBody, 304: None}, access=Access.SIGNED_IN)
     async def read_grant(self, call: Call, id: Id, number: Number) -> web.Response:
         """Read a granted refund
 
-        The order's overview lists all of them.
+        To list an order's grants, read its overview.
         """
         return etag_response(call.request, *await self._orders.read_part_for(call.caller, id, Grant, number))
 
@@ -453,7 +452,7 @@ class PaymentEndpoints:
         problems=("order_state", "too_many_refunds", "customer_erased", "payment_method_unavailable"),
     )
     async def pay_grant(self, call: Call, id: Id, number: Number, body: PayoutInput) -> Response:
-        """Pay what is outstanding of a grant
+        """Pay the outstanding amount of a grant
 
         Retry the refund, give store credit, or record that you have sent the money yourself. If the order is
         `cancelling`, this can complete the cancellation.
@@ -474,7 +473,7 @@ class PaymentEndpoints:
         problems=("order_state",),
     )
     async def withdraw_grant(self, call: Call, id: Id, number: Number, body: WithdrawalInput) -> Response:
-        """Withdraw what is outstanding of a grant
+        """Withdraw the outstanding amount of a grant
 
         A correction cancels its credit note. If a part is paid already, a new grant for that part replaces it.
         """
@@ -489,16 +488,16 @@ class PaymentEndpoints:
         problems=("order_state",),
     )
     async def mark_refund_failed(self, call: Call, id: Id, number: Number, body: FailureInput) -> Response:
-        """Mark a refund that staff have sent as failed
+        """Mark a manual refund as failed
 
-        Call this if the money of a refund that was settled outside the provider comes back, for example because the
-        customer's account is closed. Its grant is open again, and the order needs attention.
+        Call this if a refund sent outside the provider bounces, for example because the customer's account is closed.
+        The grant is reopened, and the order is flagged for attention.
         """
         return await self._orders.change(call.command, call.caller, id, refund_rules.mark_failed, number, body.note)
 
     @get("/v1/orders/{id}/refunds", {200: list[RefundBody]}, access=Access.SIGNED_IN)
     async def list_refunds(self, call: Call, id: Id) -> web.Response:
-        """List an order's refunds, the oldest first"""
+        """List an order's refunds, oldest first"""
         found = await self._orders.read_for(call.caller, id)
         shown = [one for one in found.refunds.values() if one.is_for_customer or call.caller.is_staff]
         return json_response(encode(list(map(part_body, shown))))
@@ -522,27 +521,29 @@ class WebhookEndpoints:
         problems=("invalid_webhook", "body_timeout", "provider_unavailable"),
     )
     async def take_webhook(self, call: Call, provider: Annotated[str, Meta(max_length=40)]) -> web.Response:
-        """Receive a webhook of a payment provider
+        """Receive a webhook from a payment provider
 
-        Only for the provider: the request must have its signature. If an event comes twice, the second one has no
-        effect. The response is the one that the provider expects.
+        The request must be signed by the provider. Duplicate events are ignored. The response format depends on the
+        provider.
         """
         found = self._methods.providers.get(provider)
         if found is None:
-            raise Problem("not_found", "There is no provider of this name")
+            raise Problem("not_found", "Unknown payment provider")
         body = await read_body(call.request)
         try:
             webhook = await found.verify(call.request.headers, body, time.time())
         except InvalidWebhook as error:
             raise Problem("invalid_webhook", str(error)) from None
         except ProviderUnknown:
-            raise Problem("provider_unavailable", "The event could not be checked now: send it again") from None
+            raise Problem(
+                "provider_unavailable", "The event cannot be verified at the moment: resend it later"
+            ) from None
         for event in webhook.events:
             if not (event.news is News.ANSWER and now_ms() - event.created_ms < _RESPONSE_FRESH_MS):
                 try:
                     await self._inbox.take(provider, event)
                 except kvstore.Again:
-                    raise Problem("contended", "Others kept changing the order: send the event again") from None
+                    raise Problem("contended", "Too many concurrent updates to the order: resend the event") from None
         if webhook.body:
             return web.Response(status=webhook.status, body=webhook.body, content_type="text/plain")
         return web.Response(status=webhook.status)

@@ -1,7 +1,7 @@
-"""Endpoints of the tables of tax and shipping, and of coupons.
+"""Endpoints for tax rates, shipping rates and coupons.
 
-These settings decide what customers pay. A change therefore commits only if the staff session is still valid, and the
-same transaction writes it into the audit log.
+These settings determine what customers pay, so a change commits only if the staff session is still valid, and is
+audited in the same transaction.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ from services.shared.store.ids import Moment, parse_moment, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, revision_of
 
-# The 27 countries of the EU with five classes and their past rates need half as many. Each process arranges the tables
-# again after a change, so their size is also limited in bytes.
+# Twice what the 27 EU countries need for five tax classes, including past rates. The tables are also limited in bytes,
+# because every process reindexes them after a change.
 ROWS_MAX: Final = 500
-_ROWS_RECORDED: Final = 10  # of each table in one entry of the audit log, which has at most some kilobytes
+_ROWS_RECORDED: Final = 10  # per table, because an audit entry is limited to a few kilobytes
 _LAST_MS: Final = 32_503_680_000_000  # the year 3000
 
 Country = Annotated[
@@ -78,8 +78,8 @@ class TaxRateInput(RequestBody, frozen=True):
 
 
 class ShippingRateInput(RequestBody, frozen=True):
-    """A `ShippingRate`. Without `days_min`, it equals `days_max`. A pickup is only for the shop's own country, because
-    the tax of that country is due on it."""
+    """A `ShippingRate`. `days_min` defaults to `days_max`. Pickup is limited to the shop's home country, because it is
+    taxed there."""
 
     countries: _Countries
     currency: _Currency
@@ -94,8 +94,8 @@ class ShippingRateInput(RequestBody, frozen=True):
 
 
 class PriceTablesInput(RequestBody, frozen=True):
-    """`PriceTables`. If a table has a row, `home` is required. A country has either tax rates, or is one of
-    `export_countries`."""
+    """New `PriceTables`. `home` is required unless all tables are empty. A country listed in `export_countries` cannot
+    have tax rates."""
 
     bytes_max: ClassVar[int] = 256 * 1024
 
@@ -107,7 +107,7 @@ class PriceTablesInput(RequestBody, frozen=True):
 
 
 class CouponInput(RequestBody, frozen=True):
-    """A `Coupon`. Send either `percent` or `amount`. An `amount` and a `goods_min` need a `currency`."""
+    """A `Coupon`. Send either `percent` or `amount`. `amount` and `goods_min` require a `currency`."""
 
     percent: Annotated[int, Meta(ge=0, le=100, examples=[10])] = 0
     amount: Price = 0
@@ -134,23 +134,23 @@ class PriceApi:
 
     @get("/v1/shipping-and-payment", {200: ShippingAndPaymentBody}, reads_token=False)
     async def read_shipping_and_payment(self, call: Call) -> web.Response:
-        """Read the shipping rates and the payment methods, for customers"""
+        """Read the shipping rates and payment methods offered to customers"""
         tables = (await self._pricing.read()).tables
         exports, rates = tables.given.export_countries, tables.given.shipping_rates
         return json_response(encode(ShippingAndPaymentBody(tables.countries, exports, rates, self._methods.offered())))
 
     @get("/v1/price-tables", {200: PriceTables, 304: None}, access=Access.STAFF)
     async def read_price_tables(self, call: Call) -> web.Response:
-        """Read the tables of tax and shipping"""
+        """Read the tax and shipping tables"""
         record = await self._store.get(TABLES_KEY)
         return etag_response(call.request, encode(_tables_in(record)), revision_of(record))
 
     @put("/v1/price-tables", {200: PriceTables}, access=Access.STAFF, condition=Condition.OFFERED)
     async def put_price_tables(self, call: Call, body: PriceTablesInput) -> web.Response:
-        """Replace the tables of tax and shipping
+        """Replace the tax and shipping tables
 
-        They hold for each order that is placed after the response. Earlier orders keep their figures. While the ETag is
-        "0", send `If-None-Match: *` in the place of `If-Match`.
+        The new tables apply to orders placed after the response, and existing orders are unaffected. If the ETag is
+        "0", send `If-None-Match: *` instead of `If-Match`.
         """
         tables = checked_tables(body)
 
@@ -195,8 +195,8 @@ class PriceApi:
     async def put_coupon(self, call: Call, code: Code, body: CouponInput) -> web.Response:
         """Create or replace a coupon
 
-        A coupon cannot be deleted, because orders refer to it. To end it, set `is_active` to false. `customer_limit`
-        counts only the orders that were placed while the coupon had one.
+        Coupons cannot be deleted, because orders refer to them. Set `is_active` to false instead. `customer_limit` only
+        counts orders placed while the coupon had such a limit.
         """
         coupon = checked_coupon(code, body)
         key = coupon_key(coupon.code)
@@ -206,7 +206,7 @@ class PriceApi:
             before, after = difference(old and decode_coupon(old.value), coupon, Coupon.__struct_fields__)
             within = kvstore.Add(uses_key(coupon.code), 0, max=coupon.limit or None)
             writes: list[kvstore.Operation] = [within, kvstore.Put(key, encode(coupon))]
-            if old is not None:  # no process has a new coupon in its cache
+            if old is not None:  # a new coupon cannot be cached yet
                 writes.append(NEW_VERSION)
             return Change(target=f"coupons/{coupon.code}", before=before, after=after), writes
 
@@ -215,7 +215,7 @@ class PriceApi:
         except kvstore.Refused as refusal:
             if refusal.code != "out_of_range":
                 raise
-            detail = f"More than {coupon.limit} orders have the coupon already. To end it, set is_active to false"
+            detail = f"The coupon has been used more than {coupon.limit} times. To disable it, set is_active to false"
             raise field_problem("/limit", "limit_below_uses", detail, problem="limit_below_uses") from None
         is_new = previous is None
         shown = _coupon_body(coupon, await self._store.get(uses_key(coupon.code)))
@@ -224,23 +224,25 @@ class PriceApi:
 
 
 def checked_tables(given: PriceTablesInput) -> PriceTables:
-    """Return the tables as they are stored. Raises `Problem` `invalid_body`."""
+    """Validate and normalise the tables. Raises `Problem` `invalid_body`."""
     if given.home is None and (given.tax_rates or given.shipping_rates or given.export_countries):
-        raise field_problem("/home", "needs_home", "Name the shop's own country")
+        raise field_problem("/home", "needs_home", "The shop's home country is required")
     _countries([given.home] if given.home else [], "/home")
     exports = _countries(given.export_countries, "/export_countries")
     if exports and (not given.tax_rates or given.home in exports):
-        raise field_problem("/export_countries", "needs_home_tax", "An export needs tax rates in the shop's country")
+        raise field_problem("/export_countries", "needs_home_tax", "Exports require tax rates for the home country")
     tax_rates: list[TaxRate] = []
     seen: set[tuple[str, str, str | None]] = set()
     for place, tax in enumerate(given.tax_rates):
         at = f"/tax_rates/{place}"
         countries, start = _countries(tax.countries, f"{at}/countries"), _moment(tax.starts_at, f"{at}/starts_at")
         if both := set(countries).intersection(exports):
-            raise field_problem(f"{at}/countries", "taxed_export", f"{min(both)} has a tax rate, and is for export")
+            raise field_problem(
+                f"{at}/countries", "taxed_export", f"{min(both)} is an export country, so it cannot be taxed"
+            )
         own = {(country, tax.tax_class, start) for country in countries}
         if twice := own & seen:
-            detail = f"{min(twice)[0]} has another rate of this class with the same start"
+            detail = f"{min(twice)[0]} already has a rate with this tax class and start date"
             raise field_problem(f"{at}/countries", "rate_twice", detail)
         seen |= own
         tax_rates.append(TaxRate(countries, tax.tax_class, tax.rate, start))
@@ -252,35 +254,35 @@ def checked_tables(given: PriceTablesInput) -> PriceTables:
         if row.days_min > row.days_max:
             raise field_problem(f"{at}/days_max", "days_reversed", "days_max must be at least days_min")
         if row.is_pickup and countries != (given.home,):
-            raise field_problem(f"{at}/countries", "pickup_abroad", "A pickup is only for the shop's own country")
+            raise field_problem(f"{at}/countries", "pickup_abroad", "Pickup is only available in the home country")
         rate = ShippingRate(**asdict(row))
         shipping_rates.append(replace(rate, countries=countries, days_min=row.days_min or row.days_max))
     return PriceTables(given.prices, given.home, tuple(tax_rates), exports, tuple(shipping_rates))
 
 
 def checked_coupon(code: str, given: CouponInput) -> StoredCoupon:
-    """Return the coupon as it is stored. Raises `Problem` `invalid_body`."""
+    """Validate a coupon and return its stored form. Raises `Problem` `invalid_body`."""
     if bool(given.percent) is bool(given.amount):
         raise field_problem("/percent", "percent_or_amount", "Send either a percent or an amount")
     if given.currency is not None:
         _check_currency(given.currency, "/currency")
     elif given.amount or given.goods_min:
-        raise field_problem("/currency", "needs_currency", "An amount needs a currency")
+        raise field_problem("/currency", "needs_currency", "An amount requires a currency")
     starts_at, ends_at = _moment(given.starts_at, "/starts_at"), _moment(given.ends_at, "/ends_at")
     if starts_at and ends_at and ends_at <= starts_at:
-        raise field_problem("/ends_at", "ends_too_early", "The coupon would end before it begins")
+        raise field_problem("/ends_at", "ends_too_early", "ends_at must be later than starts_at")
     return replace(StoredCoupon(code.upper(), **asdict(given)), starts_at=starts_at, ends_at=ends_at)
 
 
 def _countries(codes: Iterable[str], pointer: str) -> tuple[str, ...]:
     if unknown := set(codes) - COUNTRIES:
-        raise field_problem(pointer, "invalid_countries", f"{min(unknown)} is not a country of ISO 3166-1")
+        raise field_problem(pointer, "invalid_countries", f"{min(unknown)} is not an ISO 3166-1 country code")
     return tuple(sorted(set(codes)))
 
 
 def _check_currency(currency: str, pointer: str) -> None:
     if currency not in MINOR_DIGITS:
-        raise field_problem(pointer, "invalid_value", f"ISO 4217 has no currency {currency} today")
+        raise field_problem(pointer, "invalid_value", f"{currency} is not an active ISO 4217 currency")
 
 
 def _moment(text: str | None, pointer: str) -> str | None:
@@ -288,7 +290,7 @@ def _moment(text: str | None, pointer: str) -> str | None:
         return None
     moment_ms = parse_moment(text)
     if moment_ms is None or not 0 < moment_ms < _LAST_MS:
-        raise field_problem(pointer, "invalid_moment", "Send a day of the calendar, between the years 1970 and 3000")
+        raise field_problem(pointer, "invalid_moment", "Send a valid date between the years 1970 and 3000")
     return timestamp(moment_ms)
 
 
@@ -301,7 +303,7 @@ def _coupon_body(coupon: Coupon, uses: kvstore.Record | None) -> CouponBody:
 
 
 def _change(old: PriceTables, new: PriceTables) -> Change:
-    """Return the change for the audit log: the rows that went, and those that came."""
+    """Describe the changed settings and the removed and added rows for the audit log."""
     before, after = difference(old, new, ("prices", "home", "export_countries"))
     for name in ("tax_rates", "shipping_rates"):
         was, now_is = getattr(old, name), getattr(new, name)

@@ -1,4 +1,4 @@
-"""Endpoints of products, and of their images and categories."""
+"""Endpoints for products, images and categories."""
 
 from __future__ import annotations
 
@@ -60,14 +60,14 @@ from services.shared.store.ids import ID_MAX, Id
 from services.shared.store.records import body_of, encode
 
 _WEBP: Final = "image/webp"
-_FOR_EVER: Final = "public, max-age=31536000, immutable"  # a year: caches need not keep anything longer
+_FOR_EVER: Final = "public, max-age=31536000, immutable"  # one year
 _OF_WRITES: Final = ("sku_taken", "handle_taken", "product_too_large")
 _OF_TREE: Final = ("category_taken", "too_many_categories")
 
 
 class SkuInput(RequestBody, frozen=True):
-    """A product without options. `category` is the name of a category, which is created if it is missing. With
-    `is_active` false the product is archived: it cannot be ordered any more, and only staff see it."""
+    """A product without options. `category` is a category name, and is created if necessary. Setting `is_active` to
+    false archives the product, so that it cannot be ordered and only staff can see it."""
 
     bytes_max: ClassVar[int] = ProductInput.bytes_max
 
@@ -87,7 +87,7 @@ class SkuInput(RequestBody, frozen=True):
 
 
 class CategoryInput(RequestBody, frozen=True):
-    """A category. With `parent_id` 0 it is at the top of the tree."""
+    """A category. `parent_id` is 0 for a top-level category."""
 
     name: Annotated[Label, Meta(examples=["Home & Garden"])]
     parent_id: Annotated[int, Meta(ge=0, le=ID_MAX, examples=[0])] = 0
@@ -131,7 +131,7 @@ class ProductApi:
     async def find_product(self, call: Call, handle: Handle) -> web.Response:
         """Read a product by its handle
 
-        A former handle also finds the product, unless another product has it now. The response has the present one.
+        Previous handles work too, unless another product has reused them. The response contains the current handle.
         """
         found = await self._catalogue.by_handle(handle, may_be_stale=_is_anonymous(call))
         return await self._response(call, found, handle)
@@ -146,8 +146,8 @@ class ProductApi:
     async def replace_product(self, call: Call, id: Id, body: ProductInput) -> web.Response:
         """Replace a product with its variants
 
-        A product cannot be deleted, because orders refer to it. To archive it, set `is_active` to false. If a variant
-        is left out, it is no longer sold. Its SKU keeps its stock and its orders, and any product may take the SKU.
+        Products cannot be deleted, because orders refer to them. To archive one, set `is_active` to false. An omitted
+        variant is no longer sold. Its SKU keeps its stock and orders, and can be reassigned to any product.
         """
 
         async def prepare() -> ProductWrite:
@@ -169,9 +169,9 @@ class ProductApi:
     async def add_picture(self, call: Call, id: Id, body: bytes) -> web.Response:
         """Add an image to a product
 
-        The body is a JPEG, PNG or WebP file with at most 25 million pixels. The shop keeps only its pixels, in two
-        sizes. Transparent parts become white. Of an animation, the first frame is kept. The image comes last, unless
-        the product has it already. To sort or remove images, replace the product.
+        The body is a JPEG, PNG or WebP file of at most 25 megapixels. It is stored in two sizes, without metadata.
+        Transparent areas become white, and animations are reduced to their first frame. The image is appended unless
+        the product already has it. To reorder or remove images, replace the product.
         """
         return await self._response(call, await self._images.add(id, body, call.staff), str(id))
 
@@ -179,8 +179,8 @@ class ProductApi:
     async def read_picture(self, call: Call, hash: ImageHash, size: Size) -> web.Response:
         """Read an image
 
-        `small` fits into 400 × 400 pixels, and `large` into 1000 × 1000. An image never changes, so caches may keep
-        it. Everybody who knows its hash can read it.
+        `small` fits within 400 × 400 pixels, and `large` within 1000 × 1000. Images are immutable and cacheable. Anyone
+        who knows an image's hash can read it.
         """
         file = await self._images.file(hash, size)
         if file is None:
@@ -220,8 +220,9 @@ class SearchApi:
     async def list_products(self, call: Call, query: ProductsQuery) -> web.Response:
         """List and search products
 
-        A product comes once, for all its variants. A page may have fewer products than `limit`, or none, though more
-        follow: it reads the stock of a limited number of variants. Continue while there is a `next_cursor`.
+        Each product is listed once, regardless of its variants. A request checks the stock of a limited number of
+        variants, so a page may be short or empty even when there are more results. Continue until there is no
+        `next_cursor`.
         """
         page = await self._search.page(query, is_staff=is_from_staff(call), may_be_stale=_is_anonymous(call))
         return json_response(encode(page))
@@ -230,7 +231,8 @@ class SearchApi:
     async def read_sitemap(self, call: Call, part: Id) -> web.Response:
         """List the handles of all products for sale, for a sitemap
 
-        The first part is 1. Each has up to 1,000 products, the oldest first, so new products change only the last ones.
+        Parts are numbered from 1. Each contains up to 1,000 products, oldest first, so new products only affect the
+        last parts.
         """
         return json_response(encode(await self._search.sitemap(part)))
 
@@ -249,8 +251,8 @@ class SkuApi:
     async def put_product(self, call: Call, sku: Sku, body: SkuInput) -> web.Response:
         """Create or replace a product that has no options
 
-        Fields that are left out get their default values. The product keeps its images, its brand, its tags, its
-        net quantity and its metadata. If the shop has `Mug-1`, then `mug-1` names the same product.
+        Omitted fields are reset to their defaults, but the product keeps its images, brand, tags, net quantity and
+        metadata. SKUs are case-insensitive: `mug-1` refers to an existing `Mug-1`.
         """
         is_new = False
 
@@ -277,7 +279,7 @@ class SkuApi:
     async def read_sku(self, call: Call, sku: Sku) -> web.Response:
         """Read a variant by its SKU
 
-        Only staff can read one that is not for sale.
+        Only staff can read a variant that is not for sale.
         """
         sku = await self._catalogue.canonical_sku(sku)
         stored = await self._catalogue.by_sku(sku)
@@ -287,7 +289,7 @@ class SkuApi:
         return etag_response(call.request, encode(shown), stored.revision)
 
     async def _whole(self, call: Call, sku: str, body: SkuInput, before: Product | None) -> ProductInput:
-        """Return the product `before` with the fields of `body`. Raises `Problem` `product_has_options`."""
+        """Merge `body` into the existing product, if any. Raises `Problem` `product_has_options`."""
         if before is not None and before.options:
             raise Problem("product_has_options", f"Change it at /v1/catalogue/products/{before.id}")
         held = await _categories_of(self._catalogue, before) if before else ()
@@ -329,7 +331,7 @@ class CategoryApi:
     async def list_categories(self, call: Call) -> web.Response:
         """List the categories
 
-        The whole tree is one page. It is sorted by name, and each category comes before those below it.
+        The whole tree is returned in one page, sorted by name, with each category before its subcategories.
         """
         tree = await self._categories.tree()
         return json_response(encode(Page(list(tree.bodies(list(tree.in_order()))), False, None)))
@@ -343,7 +345,7 @@ class CategoryApi:
     async def replace_category(self, call: Call, id: Id, body: CategoryInput) -> web.Response:
         """Rename or move a category
 
-        Its products, and the categories below it, go with it.
+        Its products and subcategories move with it.
         """
         category = Category(id, body.name, body.parent_id)
         tree = await self._categories.change(id, category, call.staff)
@@ -353,7 +355,7 @@ class CategoryApi:
     async def delete_category(self, call: Call, id: Id) -> web.Response:
         """Delete a category
 
-        Its products stay in the shop, and in their other categories.
+        Its products are not deleted, and keep their other categories.
         """
         await self._categories.change(id, None, call.staff)
         return web.Response(status=204)
@@ -368,9 +370,9 @@ def _is_for_sale(product: Product) -> bool:
 
 
 def _is_anonymous(call: Call) -> bool:
-    return "Authorization" not in call.request.headers  # an API key may have no caller, but must see its own writes
+    return "Authorization" not in call.request.headers  # API keys may have no caller, but must read their own writes
 
 
 def is_from_staff(call: Call) -> bool:
-    """Return whether a request that anybody may send comes from staff."""
+    """Return whether a request to a public endpoint comes from staff."""
     return call.caller_if_any is not None and call.caller_if_any.is_staff

@@ -1,4 +1,4 @@
-"""Endpoints with which an admin reviews and confirms a restore from backup (`records/restores.py`)."""
+"""Endpoints for reviewing and confirming a restore from backup (`records/restores.py`)."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class RestoreEndpoints:
 
     @get("/v1/restore", {200: RestoreBody}, access=Access.STAFF)
     async def read_last_restore(self, call: Call) -> web.Response:
-        """Read what the shop has lost in a restore
+        """Read the status of the last restore, and the periods of data loss
 
         While `is_open` is true, no order can be shipped.
         """
@@ -49,16 +49,16 @@ class RestoreEndpoints:
         "/v1/restore/confirm", {200: RestoreBody}, access=Access.ADMIN, idempotent=True, problems=("restore_changed",)
     )
     async def confirm_restore(self, call: Call, body: ConfirmationInput) -> Response:
-        """Confirm that the shop was checked after a restore
+        """Confirm that the shop has been checked after a restore
 
-        Orders can be shipped again, and unpaid ones expire again. Orders that are on hold stay so. If a customer
-        cancels an order of the backup, staff decide, because it `may_have_left`.
+        Shipping and the expiry of unpaid orders resume, but existing holds remain. Open orders from the backup are
+        marked `may_have_left`, so staff must review any cancellation by the customer.
         """
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             restore, unchanged = await read_stored_restore(self._store)
             if not restore.is_open or parse_moment(body.noticed_at) != restore.noticed_ms:
-                raise Problem("restore_changed", "This restore is confirmed, or another has followed: read it again")
+                raise Problem("restore_changed", "This restore is already confirmed, or superseded by a newer one")
             await self._doubt_handovers(restore)
             restore = replace(restore, orders=None, accounts=None, confirmed_ms=now_ms())
             return Attempt(Response(200, _body(restore)), [unchanged], [kvstore.Put(RESTORE_KEY, encode(restore))])
@@ -66,13 +66,16 @@ class RestoreEndpoints:
         return await call.command.run(self._store, prepare)
 
     async def _doubt_handovers(self, restore: Restore) -> None:
-        """Mark the backup's open orders, including unpaid ones, whose payment may have been lost too."""
+        """Mark the backup's open orders as possibly handed over to the warehouse.
+
+        This includes unpaid orders, because the restore may have lost their payment too.
+        """
 
         async def mark(key: bytes, txn: kvstore.Transaction) -> None:
             if (record := await txn.get(key)) and not (order := decode_order(record.value)).is_handover_unknown:
                 txn.put(key, encode(replace(order, is_handover_unknown=True)))
 
-        # Unpaid orders come first, so that one that is paid during the scan is not missed.
+        # Scan unpaid orders first, so that an order paid during the scan is not missed.
         for index in indexes_of((OrderState.PENDING_PAYMENT, OrderState.CONFIRMED)):
             async for entry in self._store.scan(prefix=index):
                 if restore.doubts(order_id := id_at(entry.key.removeprefix(index))):
@@ -83,10 +86,10 @@ class RestoreEndpoints:
 
     @get("/v1/unknown-payments", {200: Page[UnknownPaymentBody]}, access=Access.STAFF)
     async def list_unknown_payments(self, call: Call, query: PageQuery) -> web.Response:
-        """List the payments that a provider has, and the shop does not know
+        """List provider payments that the shop has no record of
 
-        Refund each at its provider, or ask the customer what they ordered. A payment leaves the list when it is
-        refunded, or after 120 days.
+        Refund each one through its provider, or ask the customer what they ordered. A payment is removed from the list
+        once it is refunded, or after 120 days.
         """
         return json_response(encode(await unknown_payments(self._store, query)))
 

@@ -1,6 +1,6 @@
-"""Endpoints of the shop's name, logo and legal texts, of the test email, and of the setup checklist.
+"""Endpoints for shop settings: name, logo, legal texts, emails and the setup checklist.
 
-Customers trust these as the owner's own words, so only admins change them, and each change is in the audit log.
+Customers take this content as the owner's word, so only admins can change it, and every change is audited.
 """
 
 from __future__ import annotations
@@ -88,8 +88,8 @@ from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import body_of, encode, read_ranges, revision_of
 
-_PNG: Final = "image/png"  # some email clients show no WebP
-_TEST_EMAIL_WITHIN_S: Final = 10.0  # the pages wait 15 seconds for a response
+_PNG: Final = "image/png"  # some email clients cannot display WebP
+_TEST_EMAIL_WITHIN_S: Final = 10.0  # below the storefront's 15-second timeout
 _FAILURE_CHARS_MAX: Final = 300
 
 Language = Annotated[str, Meta(pattern=r"\A[a-z]{2}\Z", description="A language code (ISO 639-1).", examples=["en"])]
@@ -104,13 +104,13 @@ PageName = Annotated[
 
 
 class LogoQuery(Query, frozen=True):
-    """With `background`, a logo that would be hard to see on it is made lighter or darker."""
+    """If `background` is set, the logo is lightened or darkened as needed for contrast."""
 
     background: Background | None = None
 
 
 class ShopInput(RequestBody, frozen=True):
-    """A field that is null or missing keeps its value."""
+    """The shop's branding. Null or omitted fields are left unchanged."""
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=PRINTABLE, examples=["Lamps"])]
     colour: Colour | None = None
@@ -129,7 +129,7 @@ class TextInput(RequestBody, frozen=True):
     """Plain text with line feeds, or HTML with headings, lists, tables and links. Other HTML is removed. A page needs a
     `title`, unless it is a legal text."""
 
-    bytes_max: ClassVar[int] = 6 * TEXT_CHARS_MAX + 1000  # JSON may write a character as six
+    bytes_max: ClassVar[int] = 6 * TEXT_CHARS_MAX + 1000  # a JSON escape takes six bytes
 
     text: Annotated[str, Meta(min_length=1, max_length=TEXT_CHARS_MAX, pattern=ANY_LINES)]
     title: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=PRINTABLE)] | None = None
@@ -143,7 +143,7 @@ class TestMailInput(RequestBody, frozen=True):
 
 
 class OwnerMailsInput(RequestBody, frozen=True):
-    """Without an `email`, the owner gets no emails."""
+    """The owner's notification settings. Set `email` to null to disable notifications."""
 
     email: Annotated[str, Meta(max_length=254, examples=["owner@example.com"], extra_json_schema=EMAIL_SCHEMA)] | None
     language: Language = field(default_factory=shop_language)
@@ -170,11 +170,11 @@ class ShopApi:
         self._templates = templates
         self._route = mailer.route if isinstance(mailer, SmtpMailer) else ""
         self._audit = AuditLog(store, Service.ORDERS)
-        self._resizing = asyncio.Lock()  # one image at a time: it may need some hundred MB
+        self._resizing = asyncio.Lock()  # resizing one image can take several hundred MB
 
     @get("/v1/shop", {200: ShopBody, 304: None}, reads_token=False)
     async def read_shop(self, call: Call) -> web.Response:
-        """Read the shop's name, and the hash of its logo"""
+        """Read the shop's name and logo hash"""
         shop, revision = await read_shop_and_revision(self._store)
         return etag_response(call.request, encode(shop), revision, int(shop.charges_vat))
 
@@ -182,7 +182,7 @@ class ShopApi:
     async def put_shop(self, call: Call, body: ShopInput) -> web.Response:
         """Set the shop's name and colour
 
-        All pages and emails have them after about ten seconds.
+        The change reaches all pages and emails within about ten seconds.
         """
         given = {name: value for name, value in asdict(body).items() if value is not None}
         return await self._change_shop(call, [], **given)
@@ -206,7 +206,8 @@ class ShopApi:
     async def put_logo(self, call: Call, body: bytes) -> web.Response:
         """Set the shop's logo
 
-        The body is a JPEG, PNG or WebP file. The shop keeps only its pixels, at most 480 × 120. Transparency is kept.
+        The body is a JPEG, PNG or WebP file. It is stripped of metadata, and scaled down to fit 480 × 120 pixels.
+        Transparency is preserved.
         """
         async with self._resizing:
             file = await asyncio.to_thread(logo_of, body)
@@ -221,7 +222,7 @@ class ShopApi:
     async def read_text(self, call: Call, name: PageName, language: Language) -> web.Response:
         """Read a legal text or another page
 
-        If the shop does not have it in this language, the response has it in another one, and its ETag is "0".
+        If the page is not available in this language, it is returned in another, with the ETag "0".
         """
         found = await read_text(self._store, name, language)
         if found is None:
@@ -238,7 +239,7 @@ class ShopApi:
     async def put_text(self, call: Call, name: PageName, language: Language, body: TextInput) -> web.Response:
         """Publish a legal text or another page in one language
 
-        The shop does not keep the text that this replaces.
+        The previous version is not kept.
         """
         is_legal, has_markup = name in tuple(TextName), is_html(body.text)
         if not (is_legal or body.title):
@@ -258,11 +259,10 @@ class ShopApi:
     async def send_test_mail(self, call: Call, body: TestMailInput) -> web.Response:
         """Send a test email
 
-        The response comes when the mail server has taken or refused the email, after at most ten seconds. An email that
-        fails is not retried.
+        The request waits up to ten seconds for the mail server to accept or reject the email. Failures are not retried.
         """
         to = checked_email(body.email)
-        # The entry in the audit log comes first. So a former admin sends nothing.
+        # Write the audit entry first, because that fails if the caller is no longer an admin.
         await self._audit.update(call.staff, TEST_EMAIL_KEY, lambda _: (Change(target="shop/test-mail"), []))
         failure = (await self._try_email(to, body.language))[:_FAILURE_CHARS_MAX]
         result = StoredTestEmail(self._route, now_ms(), failure)
@@ -271,15 +271,15 @@ class ShopApi:
 
     @get("/v1/shop/owner-mails", {200: OwnerMailsBody}, access=Access.ADMIN)
     async def read_owner_mails(self, call: Call) -> web.Response:
-        """Read which emails the owner gets, and where"""
+        """Read the owner's notification settings"""
         await self._audit.record_view(call.staff)
         return json_response(encode(body_of(OwnerMailsBody, await read_owner(self._store))))
 
     @put("/v1/shop/owner-mails", {200: OwnerMailsBody}, access=Access.ADMIN, grants_access=True)
     async def put_owner_mails(self, call: Call, body: OwnerMailsInput) -> web.Response:
-        """Choose which emails the owner gets, and where
+        """Update the owner's notification settings
 
-        The audit log gets the kinds, and not the address. If you lose the role of admin, the address is removed.
+        The audit log records `kinds`, but not the address. The address is removed if you lose the admin role.
         """
         email = "" if body.email is None else checked_email(body.email)
         new = StoredOwner(email, body.language, body.kinds, Grant(call.staff.user_id, now_ms()))
@@ -297,7 +297,7 @@ class ShopApi:
     async def put_budget(self, call: Call, body: BudgetInput) -> web.Response:
         """Set the budget for unpaid orders
 
-        It holds for the next order. Open orders stay as they are.
+        It applies to new orders only.
         """
         new = Budget(**asdict(body))
 
@@ -311,9 +311,9 @@ class ShopApi:
 
     @get("/v1/shop/setup", {200: SetupBody}, access=Access.STAFF)
     async def read_setup(self, call: Call) -> web.Response:
-        """Read what the shop still needs before it opens
+        """Read the setup checklist
 
-        Payments and emails are as the process that responds has them.
+        The payment and email entries reflect the configuration of the process that serves the request.
         """
         (identity, priced, invoicing, tested), (texts,), survey = await asyncio.gather(
             self._store.get_many((IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY, TEST_EMAIL_KEY)),
@@ -355,11 +355,11 @@ class ShopApi:
 
     @get("/v1/shop/backup", {200: BackupBody}, access=Access.STAFF)
     async def get_backup(self, call: Call) -> web.Response:
-        """Get the age and the state of the backups"""
+        """Read the age and status of the backups"""
         return json_response(encode((await read_backup(self._store))[0]))
 
     async def _try_email(self, to: str, language: str) -> str:
-        """Send the test email. Return why that has failed, or an empty text."""
+        """Send the test email. Return an error message, or an empty string on success."""
         if self._mailer is None:
             return "the order service has no MAIL_URL"
         values = (await self._known.recent()).in_emails(self._templates.shop_url)
@@ -368,7 +368,7 @@ class ShopApi:
             async with asyncio.timeout(_TEST_EMAIL_WITHIN_S):
                 await self._mailer.send(message)
         except TimeoutError:
-            return f"the mail server has not responded in {_TEST_EMAIL_WITHIN_S:g} seconds"
+            return f"the mail server did not respond within {_TEST_EMAIL_WITHIN_S:g} seconds"
         except (NotSent, OSError) as error:
             return str(error) or type(error).__name__
         return ""
@@ -395,7 +395,7 @@ class ShopApi:
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             check_match(call.request, revision_of(old))
             if is_full and old is None and isinstance(listed, kvstore.Put):
-                raise Problem("too_many_pages", f"The shop may have {PAGES_MAX} pages in all languages: remove one")
+                raise Problem("too_many_pages", f"The limit is {PAGES_MAX} pages, including translations: remove one")
             before, after = difference(old and decode_text(old.value), new, ("text", "title"))
             change = Change(target=f"shop/texts/{name}/{language}", before=before, after=after)
             return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new)), listed]
@@ -404,8 +404,11 @@ class ShopApi:
 
 
 def _sanitised(text: str) -> str:
-    """Return the clean HTML of a page. Raises `Problem` if the result breaks a limit, because closing and reopening
-    tags makes it grow, and both the pages and the editor pass it through the same checks again."""
+    """Sanitise a page's HTML. Raises `Problem` if the result exceeds a limit.
+
+    The output is validated too, because balancing tags can make it longer, and both the storefront and the editor run
+    it through the same checks again.
+    """
     clean = clean_html(text, "/text")
     if len(clean) > TEXT_CHARS_MAX or not plain_text(clean_html(clean, "/text")):
         raise unusable_value("/text", "invalid_value", f"The sanitised text must have 1 to {TEXT_CHARS_MAX} characters")

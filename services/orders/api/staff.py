@@ -1,4 +1,4 @@
-"""Endpoints for the daily work of staff: the search, packing slips, the export for a carrier, and notes on orders."""
+"""Back-office endpoints: order search, packing slips, the shipping export and order notes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _CSV: Final = "text/csv"
 
 
 class NoteInput(RequestBody, frozen=True):
-    """The text of a note. It may have line feeds, but no other control characters."""
+    """The text of a note. Line feeds are the only control characters allowed."""
 
     text: LongText
 
@@ -52,7 +52,7 @@ class SlipQuery(Query, frozen=True):
         Meta(
             max_length=17 * SLIPS_MAX,
             pattern=rf"\A[0-9]{{1,16}}(,[0-9]{{1,16}}){{0,{SLIPS_MAX - 1}}}\Z",
-            description=f"The ids of at most {SLIPS_MAX} orders, with commas between them.",
+            description=f"A comma-separated list of at most {SLIPS_MAX} order ids.",
             examples=["1,2"],
         ),
     ]
@@ -71,11 +71,11 @@ class DeskEndpoints:
 
     @get("/v1/staff-orders", {200: OrderListBody}, access=Access.STAFF, scope=Scope.READ_ORDERS)
     async def search_orders(self, call: Call, query: StaffQuery) -> web.Response:
-        """Search orders, with their customers and the counts of work
+        """Search orders, with customer details and counts of pending work
 
-        This works like `GET /v1/orders`, and also finds orders by what a customer says on the phone. For the packing
-        list, send `waits_for=shipment` and `oldest_first=true`. The audit log gets the customers that the response
-        shows, and not `q`.
+        This works like `GET /v1/orders`, but also matches details that a customer might give over the phone. For the
+        packing list, send `waits_for=shipment` and `oldest_first=true`. The audit log records which customers were
+        returned, but not `q`.
         """
         return json_response(encode(await self._search.with_contacts(query, call.staff)))
 
@@ -83,8 +83,8 @@ class DeskEndpoints:
     async def list_packing_slips(self, call: Call, query: SlipQuery) -> web.Response:
         """Read the packing slips of several orders
 
-        They come in the sequence of `orders`. An id that no order has is left out, and so is a damaged order.
-        Each order with units to pack is recorded as handed over to the warehouse.
+        Slips are returned in the requested order, skipping unknown ids and damaged orders. Each order with units to
+        pack is recorded as handed over to the warehouse.
         """
         ids = list(dict.fromkeys(map(int, query.orders.split(","))))
         restore = await read_restore(self._store)
@@ -97,10 +97,11 @@ class DeskEndpoints:
     async def export_orders_to_ship(self, call: Call, query: ShippingExportQuery) -> web.Response:
         """Export the orders to ship as CSV, with their addresses
 
-        The oldest comes first. Pickups are left out, and so are orders that are on hold, need attention, cannot be
-        shipped now, or are partly shipped with cash on delivery. A file covers at most 1,000 orders. If more follow,
-        the response has the header `Next-Cursor`: send it as `starting_after`. The audit log gets the customers.
-        The exported orders are recorded as handed over to the warehouse.
+        Oldest first. The file excludes pickups, partly shipped cash-on-delivery orders, and orders that are on hold,
+        need attention or cannot currently be shipped. It covers at most 1,000 orders. If there are more, send the
+        `Next-Cursor` response header as `starting_after`.
+
+        Exported orders are recorded as handed over to the warehouse, and their customers are listed in the audit log.
         """
         rows: list[list[str]] = []
         cursor, restore = query.starting_after, await read_restore(self._store)
@@ -108,7 +109,7 @@ class DeskEndpoints:
             wanted = StaffQuery(waits_for=WaitsFor.SHIPMENT, oldest_first=True, limit=SLIPS_MAX, starting_after=cursor)
             page = await self._search.with_contacts(wanted, call.staff)
             if not page.is_complete:
-                raise Problem("store_unavailable", "The index of orders is being built. Try again in a minute")
+                raise Problem("store_unavailable", "The order index is being built. Try again in a minute")
             orders = await self._hand_over((listed.order.id for listed in page.data), for_carrier, restore)
             rows += await parcel_rows(self._store, orders, restore)
             if (cursor := page.next_cursor) is None:
@@ -119,8 +120,10 @@ class DeskEndpoints:
     async def _hand_over(
         self, ids: Iterable[int], goods_of: Callable[[FullOrder, int, Restore], object], restore: Restore
     ) -> list[FullOrder]:
-        """Record the handover of each order for which `goods_of` returns units. Return all orders that exist and are
-        not damaged, as they were at that moment. Raises `Problem` `contended`."""
+        """Record a handover for each order for which `select_units` returns any units.
+
+        Return every readable order, in its state at that moment. Raises `Problem` `contended`.
+        """
         orders: dict[int, FullOrder | None] = dict.fromkeys(ids)
 
         def decide(draft: Draft) -> None:
@@ -132,7 +135,7 @@ class DeskEndpoints:
             try:
                 await self._orders.apply(order_id, decide)
             except kvstore.Again:
-                raise Problem("contended", "An order kept changing: try again") from None
+                raise Problem("contended", "Too many concurrent updates to an order: try again") from None
             except DAMAGED:
                 orders[order_id] = None
                 await report_damage(self._store, order_key(order_id))
@@ -155,11 +158,12 @@ class NoteEndpoints:
     async def add_note(self, call: Call, id: Id, body: NoteInput) -> Response:
         """Add a note to an order
 
-        The customer sees it only in the export of their data. It cannot be changed, and erasure deletes it.
+        Customers see notes only in their data export. Notes cannot be edited, and are deleted when the customer's data
+        is erased.
         """
         return await self._notes.add(call.command, call.caller.user_id, id, body.text)
 
     @get("/v1/orders/{id}/notes", {200: list[NoteBody]}, access=Access.STAFF)
     async def list_notes(self, call: Call, id: Id) -> web.Response:
-        """List an order's notes, the oldest first"""
+        """List an order's notes, oldest first"""
         return json_response(encode(await self._notes.read(call.staff, id)))

@@ -1,4 +1,4 @@
-"""Endpoints of stock."""
+"""Stock endpoints."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from services.shared.problems import field_problem
 from services.shared.store.idempotency import Response
 from services.shared.store.records import encode
 
-SKUS_MAX: Final = 100  # the largest page of products
+SKUS_MAX: Final = 100  # matches the maximum page size for products
 
 
 class AdjustmentInput(RequestBody, frozen=True):
@@ -34,7 +34,7 @@ class AdjustmentInput(RequestBody, frozen=True):
 
 
 class CountsInput(RequestBody, frozen=True):
-    """The units that a warehouse has counted, with each SKU once."""
+    """The result of a stock count. Each SKU may appear only once."""
 
     counts: Annotated[list[CountInput], Meta(min_length=1, max_length=SKUS_MAX)]
     reason: Text = "stock count"
@@ -45,17 +45,21 @@ class StockQuery(Query, frozen=True):
         str,
         Meta(
             pattern=rf"\A([^,]{{1,300}}(,[^,]{{1,300}}){{0,{SKUS_MAX - 1}}})?\Z",
-            description=f"At most {SKUS_MAX} SKUs with commas between them, with the capitals that the shop has. "
-            "In a SKU, write `%2C` for a comma and `%25` for a percent sign, before the whole value is encoded.",
+            description=f"A comma-separated list of at most {SKUS_MAX} case-sensitive SKUs. Within a SKU, escape a "
+            "comma as `%2C` and a percent sign as `%25` before URL-encoding the whole value.",
             examples=["mug-blue,tray"],
         ),
     ]
 
 
 class StockBody(Struct, frozen=True, omit_defaults=True):
-    """The stock of a variant, for staff. `on_hand`: units that can be sold. `reserved`: units of orders that are not
-    paid yet. `allocated`: units of paid orders that are not shipped yet. If `is_counted` is false, new orders leave
-    these numbers alone. `on_hand` is negative if a stock count found fewer units than orders hold."""
+    """A variant's stock levels, as shown to staff.
+
+    - `on_hand`: units available for sale. Negative if a stock count found fewer units than are committed to orders.
+    - `reserved`: units held for unpaid orders.
+    - `allocated`: units held for paid orders that have not been shipped.
+    - `is_counted`: if false, new orders do not affect these numbers.
+    """
 
     sku: str
     on_hand: int
@@ -84,7 +88,7 @@ class StockApi:
         If you computed `delta` from the stock that you read, send its ETag as `If-Match`.
         """
         if body.delta == 0:
-            raise field_problem("/delta", "invalid_value", "An adjustment by 0 changes nothing")
+            raise field_problem("/delta", "invalid_value", "delta must not be 0")
         sku = await self._catalogue.canonical_sku(sku)
         return await self._catalogue.adjust(call.command, sku, body.delta, body.reason, call.caller.user_id)
 
@@ -97,15 +101,15 @@ class StockApi:
         problems=("unknown_product", "stock_changed"),
     )
     async def count_stock(self, call: Call, body: CountsInput) -> Response:
-        """Report how many units are on the shelf
+        """Submit a stock count
 
-        The shop subtracts the units of orders that are not shipped yet, and sells the rest. It applies all counts or
-        none, and records each difference as an adjustment.
+        Report the units on the shelf. Units committed to unshipped orders are subtracted, and the rest are available
+        for sale. The counts are applied atomically, and each difference is recorded as an adjustment.
         """
         skus = await self._catalogue.canonical_skus([count.sku for count in body.counts])
         for at, sku in enumerate(skus):
             if sku in skus[:at]:
-                raise field_problem(f"/counts/{at}/sku", "duplicate", f"{sku} is named twice: add up its counts")
+                raise field_problem(f"/counts/{at}/sku", "duplicate", f"{sku} is listed twice: combine its counts")
         counts = [replace(count, sku=sku) for count, sku in zip(body.counts, skus, strict=True)]
         return await self._counts.apply(call.command, counts, body.reason, call.caller.user_id)
 
@@ -113,7 +117,7 @@ class StockApi:
     async def read_stock(self, call: Call, sku: Sku) -> web.Response:
         """Read the stock of a variant
 
-        Customers see how many units can be sold. Staff also see how many units orders hold, and get another ETag.
+        Customers see the available quantity. Staff also see reserved and allocated units, and get a different ETag.
         """
         is_staff = is_from_staff(call)
         sku = await self._catalogue.canonical_sku(sku)
@@ -126,8 +130,8 @@ class StockApi:
     async def list_stock(self, call: Call, query: StockQuery) -> web.Response:
         """Read the stock of several variants
 
-        The list has the order of `skus`, and each SKU once. It leaves out unknown SKUs. For customers, it also
-        leaves out those that are not for sale.
+        Results follow the order of `skus`, without duplicates or unknown SKUs. Customers only see SKUs that are for
+        sale.
         """
         is_staff = is_from_staff(call)
         skus = [unquote(sku) for sku in query.skus.split(",") if sku]
@@ -139,7 +143,7 @@ class StockApi:
     async def list_adjustments(self, call: Call, sku: Sku, query: PageQuery) -> web.Response:
         """List the stock adjustments of a variant
 
-        Newest first. The list does not have the units that orders take and give back.
+        Newest first. Stock movements caused by orders are not included.
         """
         page = await self._catalogue.adjustments(await self._catalogue.canonical_sku(sku), query)
         if page is None:

@@ -1,4 +1,4 @@
-"""Endpoints of the withdrawal function, which shops in the EU have to offer."""
+"""Endpoints for the EU right of withdrawal."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode
 from services.shared.work import jobs
 
-# From one IP address. It is enough for the customers behind a carrier's NAT, and bounds what a flood can store.
+# Per IP address. Enough for customers behind carrier-grade NAT, while bounding the storage that a flood can use.
 PER_DAY: Final = 30
 
 
 class DeclarationInput(RequestBody, frozen=True):
-    """`order` is the order number, or whatever else identifies the order. `items` names the goods in words. Without it,
-    the withdrawal is for the whole order."""
+    """A notice of withdrawal. `order` is the order number, or anything else that identifies the order. `items`
+    describes the goods in free text, and defaults to the whole order."""
 
     order: Name
     name: Name
@@ -66,14 +66,14 @@ class ContractWithdrawalInput(WithdrawnLinesInput, frozen=True, kw_only=True):
 
 
 class ClosingInput(RequestBody, frozen=True):
-    """Why the withdrawal has no effect. Staff have to give a `note`, and the customer gets it by email."""
+    """The reason for closing a withdrawal. Staff must provide a `note`, which is emailed to the customer."""
 
     note: Text | None = None
 
 
 def _check_offered(shop: ShopBody) -> None:
     if not shop.is_in_eu:
-        raise Problem("not_found", "Only shops in the EU take withdrawals: cancel the order, or request a return")
+        raise Problem("not_found", "Only shops in the EU accept withdrawals: cancel the order, or request a return")
 
 
 class WithdrawalEndpoints:
@@ -116,10 +116,10 @@ class WithdrawalEndpoints:
         problems=("not_in_order", "too_many_withdrawals"),
     )
     async def withdraw_from_order(self, call: Call, id: Id, body: ContractWithdrawalInput) -> Response:
-        """Withdraw from the contract of your order
+        """Withdraw from the contract for your order
 
-        Unshipped units are cancelled and refunded, and the return of shipped ones is approved. If staff have to decide,
-        the withdrawal is `open`.
+        Unshipped units are cancelled and refunded, and a return is approved for shipped units. If staff need to review
+        the withdrawal, it stays `open`.
         """
         shop, needs_staff = await self._known.recent(), await self._needs_staff(call, id)
 
@@ -143,8 +143,8 @@ class WithdrawalEndpoints:
     async def apply_withdrawal(self, call: Call, id: Id, number: Number, body: WithdrawnLinesInput) -> Response:
         """Apply a withdrawal
 
-        The customer confirms an `unconfirmed` one with this. Staff can also apply an `open` one, which keeps its units
-        unless they send `lines`.
+        Customers use this to confirm an `unconfirmed` withdrawal. Staff can also apply an `open` one, and can send
+        `lines` to override its units.
         """
         needs_staff = await self._needs_staff(call, id)
 
@@ -165,9 +165,9 @@ class WithdrawalEndpoints:
         problems=("order_state",),
     )
     async def close_withdrawal(self, call: Call, id: Id, number: Number, body: ClosingInput) -> Response:
-        """Close a withdrawal without a consequence
+        """Close a withdrawal without applying it
 
-        It stays on record. The customer can close an `unconfirmed` one that somebody else has sent.
+        The withdrawal stays on record. Customers can close an `unconfirmed` withdrawal that someone else submitted.
         """
         is_staff = call.caller.is_staff
         note = body.note if is_staff and body.note else ""
@@ -175,9 +175,9 @@ class WithdrawalEndpoints:
 
     @get("/v1/withdrawals", {200: Page[UnmatchedWithdrawalBody]}, access=Access.STAFF)
     async def list_unmatched_withdrawals(self, call: Call, query: PageQuery) -> web.Response:
-        """List the withdrawals that could not be added to an order
+        """List withdrawals that could not be matched to an order
 
-        The oldest comes first. Their senders have got no email. Each is deleted after 90 days.
+        Oldest first. Their senders have not been emailed. Each is deleted after 90 days.
         """
         page = await read_page(self._store, DECLARATIONS, query)
         found = await self._personal.decode_all(Declaration, [record.value for record in page.data])
@@ -191,14 +191,17 @@ class WithdrawalEndpoints:
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             if (record := await self._store.get(declaration_key(id))) is None:
-                raise Problem("not_found", "There is no such withdrawal: read the list again")
+                raise Problem("not_found", "There is no such withdrawal: reload the list")
             receipt = body_of(WithdrawalReceipt, await self._personal.decode(Declaration, record.value))
             return Attempt(Response(200, encode(receipt)), [], [kvstore.Delete(record.key)])
 
         return await call.command.run(self._store, prepare)
 
     async def _needs_staff(self, call: Call, order_id: int) -> bool:
-        """Return whether a restore may have lost a parcel, or the customer is staff and needs a colleague."""
+        """Return whether staff must review the withdrawal.
+
+        They must if a restore may have lost a shipment, or if the customer is a staff member.
+        """
         return call.caller.role is Role.STAFF or (await read_restore(self._store)).doubts(order_id)
 
     async def _change(self, call: Call, order_id: int, rule: Callable[[Draft], Withdrawal]) -> Response:
