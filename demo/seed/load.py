@@ -32,8 +32,8 @@ from demo.seed.products import SeedProduct, product
 from services.contracts import events
 from services.contracts.addresses import checked_address
 from services.contracts.shop import TextName
-from services.orders.api.invoices import InvoicingInput, checked_invoicing
-from services.orders.api.prices_and_coupons import CouponInput, PriceTablesInput, checked_coupon, checked_tables
+from services.orders.api.invoices import InvoicingInput, validate_invoicing
+from services.orders.api.prices_and_coupons import CouponInput, PriceTablesInput, validate_coupon, validate_tables
 from services.orders.catalogue.categories import Categories
 from services.orders.catalogue.inputs import PictureInput, handle_from, input_of, product_of
 from services.orders.catalogue.prior_prices import with_confirmed_prices
@@ -109,11 +109,11 @@ async def load_products(store: kvstore.Client, seed: int, count: int, loaded: Lo
 async def load_prices(store: kvstore.Client) -> None:
     """Write the tables of tax and shipping and the coupons, and switch invoices on, if the shop has never had any of
     them. Raises `KvError`."""
-    tables = StoredTables(**asdict(checked_tables(convert(prices.TABLES, PriceTablesInput))))
+    tables = StoredTables(**asdict(validate_tables(convert(prices.TABLES, PriceTablesInput))))
     writes: list[kvstore.Operation] = [kvstore.Put(TABLES_KEY, encode(tables)), NEW_VERSION]
     for code, coupon in prices.COUPONS.items():
-        writes.append(kvstore.Put(coupon_key(code), encode(checked_coupon(code, convert(coupon, CouponInput)))))
-    writes.append(kvstore.Put(SETTINGS_KEY, encode(checked_invoicing(convert(prices.INVOICING, InvoicingInput)))))
+        writes.append(kvstore.Put(coupon_key(code), encode(validate_coupon(code, convert(coupon, CouponInput)))))
+    writes.append(kvstore.Put(SETTINGS_KEY, encode(validate_invoicing(convert(prices.INVOICING, InvoicingInput)))))
     keys = (TABLES_KEY, SETTINGS_KEY, *map(coupon_key, prices.COUPONS))
     await store.txn([kvstore.absent(key) for key in keys], writes)
 

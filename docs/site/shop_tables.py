@@ -12,7 +12,7 @@ from services.__main__ import main as commands
 from services.admin.audit.findings import CODES
 from services.admin.audit.run import audit as _declares_them_all  # noqa: F401
 from services.contracts.states import MACHINES
-from services.orders.jobs import PARK_REASONS
+from services.orders.jobs import DEAD_LETTER_REASONS
 from services.shared.problems import PROBLEMS
 from tests.support.shop.openapi import documents
 
@@ -71,7 +71,7 @@ def problems() -> str:
 
 def reasons() -> str:
     lines = ["| code of a dead letter | |", "|---|---|"]
-    return "\n".join([*lines, *(f"| `{code}` | {meaning} |" for code, meaning in PARK_REASONS.items())])
+    return "\n".join([*lines, *(f"| `{code}` | {meaning} |" for code, meaning in DEAD_LETTER_REASONS.items())])
 
 
 def options(*commands_of_page: str) -> str:

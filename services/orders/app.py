@@ -23,7 +23,7 @@ from services.orders.api.compliance import ComplianceApi
 from services.orders.api.event_stream import EventFeed
 from services.orders.api.fulfilment import FulfilmentEndpoints
 from services.orders.api.home import HomeApi
-from services.orders.api.import_export import TransferApi
+from services.orders.api.import_export import ImportExportApi
 from services.orders.api.invoices import InvoiceApi
 from services.orders.api.orders import OrderEndpoints
 from services.orders.api.payments import PaymentEndpoints, WebhookEndpoints
@@ -31,7 +31,7 @@ from services.orders.api.prices_and_coupons import PriceApi
 from services.orders.api.products import CategoryApi, ProductApi, SearchApi, SkuApi
 from services.orders.api.restore import RestoreEndpoints
 from services.orders.api.settings import ShopApi
-from services.orders.api.staff import DeskEndpoints, NoteEndpoints
+from services.orders.api.staff import BackOfficeEndpoints, NoteEndpoints
 from services.orders.api.stock import StockApi
 from services.orders.api.withdrawals import WithdrawalEndpoints
 from services.orders.catalogue.catalogue import Catalogue
@@ -137,7 +137,7 @@ def create_app(
     keys = FetchedKeys(store, settings.users_url)
     tokens = Tokens(keys)
     api_keys = ApiKeys(store, tokens.ended)
-    opened = partial(decrypt_strings, store)
+    decrypt = partial(decrypt_strings, store)
     api = Api(
         "Order service",
         "Products, stock, carts, orders, payments, shipments and returns.",
@@ -146,15 +146,15 @@ def create_app(
         limit,
         settings.allowance,
         partial(verify_guest, store, orders.apply),
-        opened,
+        decrypt,
         api_keys.verify,
         OrderAdmission(),
     )
     cards = CardLimit(store, settings.declined_cards)
     images, streams, results = Images(store, catalogue), Streams(), PaymentResults(store, cards)
-    news = NewsFollower(store, has_mailer=has_emails)
+    follower = NewsFollower(store, has_mailer=has_emails)
     delivery = Delivery(
-        store, EVENT_LOG, (), settings.webhook_networks, before_sweep=news.catch_up, decrypt_strings=opened
+        store, EVENT_LOG, (), settings.webhook_networks, before_sweep=follower.catch_up, decrypt_strings=decrypt
     )
     search = ProductSearch(store, catalogue.categories, settings.language)
     api.add(SearchApi(search), tag="Products")
@@ -162,7 +162,7 @@ def create_app(
     api.add(ProductApi(store, catalogue, images), tag="Products")
     api.add(CategoryApi(catalogue.categories), tag="Products")
     api.add(StockApi(catalogue, StockCounts(store)), tag="Stock")
-    api.add(TransferApi(store), tag="Import and export")
+    api.add(ImportExportApi(store), tag="Import and export")
     api.add(PriceApi(store, pricing, methods), tag="Tax, shipping and coupons")
     api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")
     audit, index, feed = AuditLog(store, Service.ORDERS), OrderIndex(store), EventFeed(store, tokens, streams)
@@ -173,16 +173,16 @@ def create_app(
     api.add(PaymentEndpoints(store, orders, results, methods, pay_within_ms), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(store, orders), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")
-    known, survey = KnownShop(partial(read_shop, store)), ShopSurvey(store, pricing, search.extreme_items)
-    api.add(WithdrawalEndpoints(store, orders, known), tag="Shipments and returns")
+    shop_cache, survey = KnownShop(partial(read_shop, store)), ShopSurvey(store, pricing, search.extreme_items)
+    api.add(WithdrawalEndpoints(store, orders, shop_cache), tag="Shipments and returns")
     compliance = ComplianceApi(store, catalogue, search)
-    shop = ShopApi(store, known, methods, survey, settings.mailer, settings.templates, compliance.duties)
+    shop = ShopApi(store, shop_cache, methods, survey, settings.mailer, settings.templates, compliance.duties)
     api.add(shop, tag="Shop settings")
     api.add(HomeApi(store, search, images), tag="Shop settings")
     api.add(compliance, tag="EU consumer law")
     api.add(WebhookEndpoints(store, methods), tag="Webhooks")
     api.add(UserEventEndpoints(store, tokens.ended, settings.users_secrets), tag="Webhooks")
-    api.add(DeskEndpoints(store, orders, order_search, audit), tag="Back office")
+    api.add(BackOfficeEndpoints(store, orders, order_search, audit), tag="Back office")
     api.add(RestoreEndpoints(store), tag="Back office")
     api.add(NoteEndpoints(OrderNotes(store)), tag="Back office")
     api.add(AuditEndpoints(store, Service.ORDERS, audit), tag="Back office")
@@ -205,8 +205,8 @@ def create_app(
     app.cleanup_ctx.append(methods.running)
     app.cleanup_ctx.append(beside(partial(delivery.run, app[METRICS].registry), drains_with=app))
     if settings.mailer is not None:
-        messages = OrderEmails(store, settings.mailer, settings.templates, known)
-        app.cleanup_ctx.append(beside(messages.worker.keep_running, drains_with=app))
-        app.cleanup_ctx.append(beside(news.keep_following))
+        emails = OrderEmails(store, settings.mailer, settings.templates, shop_cache)
+        app.cleanup_ctx.append(beside(emails.worker.keep_running, drains_with=app))
+        app.cleanup_ctx.append(beside(follower.keep_following))
     app.on_shutdown.extend((results.close, cards.close))
     return app

@@ -41,7 +41,7 @@ from services.shared.emails.mailers import EMAIL_REFUSED, MAILER_FAILED, TEMPLAT
 from services.shared.work.worker import Handler, Worker
 
 # Why a job can be dead-lettered, and what staff should do. `internal`, which indicates a bug, is not listed.
-PARK_REASONS: Final = {
+DEAD_LETTER_REASONS: Final = {
     PROVIDER_UNKNOWN: "The provider returned no usable response for hours. Retry once it has recovered.",
     PROVIDER_BUSY: "The provider rejected requests for hours, because it is overloaded or does not accept the shop's "
     "API key. Check the worker's log, fix the cause, then retry.",
@@ -81,7 +81,7 @@ class OrderJobs:
             ISSUE_JOB: partial(issue_documents, store),
             FAILED_JOB: partial(issue_failed, store, orders),
             FORGET_BUYER: partial(forget_buyer, store),
-            IMPORT_JOB: partial(_import, store, Imports(store)),
+            IMPORT_JOB: partial(_run_import, store, Imports(store)),
             FORGET_CUSTOMER: partial(forget_customer, store, orders),
             FORGET_ORDER: partial(forget_order, store, orders),
             CHECK_CORRECTION_JOB: partial(_check_correction, orders),
@@ -93,7 +93,7 @@ async def _check_correction(orders: OrderStore, run: unstable.JobRun) -> None:
     await orders.finish(run, order_id, partial(check_correction, corrected_ms=corrected_ms))
 
 
-async def _import(store: kvstore.Client, imports: Imports, run: unstable.JobRun) -> None:
+async def _run_import(store: kvstore.Client, imports: Imports, run: unstable.JobRun) -> None:
     """Run an import, applying any pending migrations first.
 
     Otherwise, just after restoring a 1.0.0 backup, the import would see no stock and add the file's quantities a second

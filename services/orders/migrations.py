@@ -28,7 +28,7 @@ from services.shared.store.records import encode, read_ranges
 log = structlog.get_logger("services.orders")
 
 
-def _is_of_collected_links(record: kvstore.Record) -> bool:
+def _is_link_digest(record: kvstore.Record) -> bool:
     """Return whether a record belongs to the obsolete digest of order links, which 1.0.0 sent to rate-limited
     mailboxes."""
     return b"/order-links-" in record.key or b"/collected/" in record.key
@@ -42,7 +42,7 @@ def _is_old_stock(record: kvstore.Record) -> bool:
     return record.key.endswith(b"/on_hand")
 
 
-async def _to_total(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+async def _convert_stock(store: kvstore.Client, record: kvstore.Record) -> Conversion:
     """Replace one SKU's 1.0.0 stock counters with those of `records/stock.py`.
 
     Existing orders need no change: they have no `reservation`, so none counts as in flight.
@@ -55,7 +55,7 @@ async def _to_total(store: kvstore.Client, record: kvstore.Record) -> Conversion
     adjustments = adjustments_of(sku)
     reads = [*map(kvstore.Range, keys), kvstore.Range(adjustments, kvstore.prefix_end(adjustments), limit=1)]
     *counters, newest = await read_ranges(store, reads)
-    on_hand, reserved, allocated = (int(found[0].value) if found else 0 for found in ((record,), *counters))
+    on_hand, reserved, allocated = (int(records[0].value) if records else 0 for records in ((record,), *counters))
     return Conversion(
         [
             kvstore.Add(on_hand_key(sku), on_hand),
@@ -63,7 +63,11 @@ async def _to_total(store: kvstore.Client, record: kvstore.Record) -> Conversion
             kvstore.Add(total_key(sku), on_hand + reserved + allocated),
             *map(kvstore.Delete, (record.key, *keys)),
             # Keep these revisions equal: an import only overwrites stock if its own adjustment was the last change.
-            *(kvstore.Put(one.key, one.value) for one in newest if one.mod_revision == record.mod_revision),
+            *(
+                kvstore.Put(adjustment.key, adjustment.value)
+                for adjustment in newest
+                if adjustment.mod_revision == record.mod_revision
+            ),
         ]
     )
 
@@ -94,21 +98,21 @@ def _has_old_reservation(record: kvstore.Record) -> bool:
     return _OLD_RESERVATION.search(record.value.partition(b'"metadata":')[0]) is not None
 
 
-async def _to_reservation(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+async def _convert_reservation(store: kvstore.Client, record: kvstore.Record) -> Conversion:
     """Convert an order from the five reservation kinds of 2.0.0.
 
     The order keeps its stock and deadline, and a multi-day reservation is added to the per-product counts. No other
     code can decode the old kinds, so an order cannot be modified before it has been counted.
     """
-    old = _OLD_RESERVATION.search(record.value)
-    assert old is not None
+    match = _OLD_RESERVATION.search(record.value)
+    assert match is not None
     order = decode_order(_OLD_RESERVATION.sub(b'"reservation":null', record.value, count=1))
-    if old[1] == b"days" and len(order.units) <= LONG_LINES_MAX:
+    if match[1] == b"days" and len(order.units) <= LONG_LINES_MAX:
         order = replace(order, reservation=Reservation.LONG)
-    counted = [kvstore.Add(key, units) for key, units in counts_of(order).items()]
+    increments = [kvstore.Add(key, units) for key, units in counts_of(order).items()]
     # Adding a comparison ends the batch, which is necessary because a transaction may write each counter only once.
-    alone = [kvstore.unchanged(record.key, record.mod_revision)] if counted else []
-    return Conversion([kvstore.Put(record.key, encode(order)), *counted], alone)
+    compare = [kvstore.unchanged(record.key, record.mod_revision)] if increments else []
+    return Conversion([kvstore.Put(record.key, encode(order)), *increments], compare)
 
 
 def _has_grants_or_returns(record: kvstore.Record) -> bool:
@@ -141,7 +145,7 @@ def _is_confirmed(record: kvstore.Record) -> bool:
     return b'"state":"confirmed"' in record.value
 
 
-async def _doubt_handover(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+async def _mark_handover_unknown(store: kvstore.Client, record: kvstore.Record) -> Conversion:
     """Mark an order as possibly handed over, because handovers were not recorded until 3.0.0.
 
     Setting `is_handed_over` instead would suggest that the order needs no packing.
@@ -156,10 +160,10 @@ MIGRATIONS: Final = Migrations(
         1, "convert chargebacks to disputes (now part of 9)", b"orders/refund/", lambda _: False, old_refunds.to_grant
     ),
     # This prefix covers the jobs in `orders/mail/` and the links in `orders/mailbox/`.
-    Migration(2, "delete collected links and their jobs", b"orders/mail", _is_of_collected_links, _delete),
-    Migration(3, "delete the dead letters of collected links", b"orders/parked/", _is_of_collected_links, _delete),
-    Migration(4, "count total instead of allocated stock", STOCK, _is_old_stock, _to_total),
-    Migration(5, "convert reservation kinds", b"orders/order/", _has_old_reservation, _to_reservation),
+    Migration(2, "delete collected links and their jobs", b"orders/mail", _is_link_digest, _delete),
+    Migration(3, "delete the dead letters of collected links", b"orders/parked/", _is_link_digest, _delete),
+    Migration(4, "count total instead of allocated stock", STOCK, _is_old_stock, _convert_stock),
+    Migration(5, "convert reservation kinds", b"orders/order/", _has_old_reservation, _convert_reservation),
     Migration(6, "delete the old counts of unpaid orders", b"orders/budget/count/", lambda _: True, _delete),
     Migration(7, "mark released orders", EVENTS, _is_attended, _mark_released),
     Migration(8, "add a grant to each refund", b"orders/refund/", old_refunds.has_no_grant, old_refunds.to_grant),
@@ -167,6 +171,6 @@ MIGRATIONS: Final = Migrations(
     Migration(10, "flag inferred refunds for review", b"orders/order/", _has_grants_or_returns, _review_refunds),
     Migration(11, "delete the shop-wide count of reserved units", b"orders/unpaid/count/shop", lambda _: True, _delete),
     Migration(12, "delete the index of unreserved orders", b"orders/unpaid/unreserved/", lambda _: True, _delete),
-    Migration(13, "mark handovers as unknown", b"orders/order/", _is_confirmed, _doubt_handover),
+    Migration(13, "mark handovers as unknown", b"orders/order/", _is_confirmed, _mark_handover_unknown),
     report=report_damage,
 )

@@ -20,7 +20,7 @@ from msgspec import Struct
 from prometheus_client import CollectorRegistry
 
 import kvstore
-from services.orders.jobs import PARK_REASONS, OrderJobs
+from services.orders.jobs import DEAD_LETTER_REASONS, OrderJobs
 from services.orders.migrations import MIGRATIONS
 from services.orders.payments.lost_webhooks import begin_changes
 from services.orders.payments.reconciliation_rounds import begin_rounds
@@ -80,7 +80,7 @@ async def _work(
         jobs: OrderJobs = OrderJobs(store, *opened, share=lambda: worker.share)
         registry = CollectorRegistry()
         metrics = WorkMetrics(
-            registry, jobs.handlers, {*PARK_REASONS, Worker.INTERNAL, Worker.CONFLICT, Worker.INTERRUPTED}
+            registry, jobs.handlers, {*DEAD_LETTER_REASONS, Worker.INTERNAL, Worker.CONFLICT, Worker.INTERRUPTED}
         )
         worker = Worker(
             store,

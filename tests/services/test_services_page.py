@@ -18,7 +18,7 @@ import pytest
 import kvstore
 from services.contracts.events import ORDER_TYPES, USER_TYPES
 from services.contracts.orders import HoldReason
-from services.orders.jobs import PARK_REASONS
+from services.orders.jobs import DEAD_LETTER_REASONS
 from services.orders.payments import payment_jobs
 from services.orders.providers.loading import load_providers
 from services.orders.providers.provider import Provider
@@ -87,7 +87,7 @@ def _staff_of(page: str) -> Iterator[tuple[str, str, Role]]:
 def test_every_reason_code_of_a_job_is_explained() -> None:
     """These are the codes with which a job can be parked, and those with which an order can need attention."""
     table = TEXT[TEXT.index("## Background work") :].partition("\n## ")[0]
-    explained = [*PARK_REASONS, *re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)]
+    explained = [*DEAD_LETTER_REASONS, *re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)]
     assert len(explained) == len(set(explained))
     assert set(explained) == set(_reason_codes())
 

@@ -17,8 +17,8 @@ from services.shared.http.admission import BACKLOG_KNOWN_S, GATE, LATE_S, Overlo
 from services.shared.http.client_addresses import client_of
 
 SLOTS: Final = 128  # concurrent orders share the store's log entries, so fewer would lower the throughput
-_ORDERS: Final = ("/v1/orders", "/v1/guest-orders")
-_REFUSED_MAX: Final = 50_000  # about 15 MB. Beyond this, the oldest requests lose their position
+_ORDER_PATHS: Final = ("/v1/orders", "/v1/guest-orders")
+_REJECTED_MAX: Final = 50_000  # about 15 MB. Beyond this, the oldest requests lose their position
 
 
 class OrderAdmission:
@@ -27,17 +27,17 @@ class OrderAdmission:
     def __init__(self) -> None:
         # Maps the hash of a rejected request's path and idempotency key to (first arrival time, retry interval).
         self._arrivals: TLRUCache[int, tuple[float, int]] = TLRUCache(
-            _REFUSED_MAX, lambda _, position, now_s: now_s + position[1] + LATE_S
+            _REJECTED_MAX, lambda _, position, now_s: now_s + position[1] + LATE_S
         )
         self._backlog_s = self._backlog_until_s = 0.0  # as reported by the storefront
 
-    def stage_of(self, declared: Endpoint) -> Stage:
+    def stage_of(self, endpoint: Endpoint) -> Stage:
         """Return the stage of a purchase that an endpoint belongs to."""
-        path, is_read = declared.path, declared.method == "GET"
+        path, is_read = endpoint.path, endpoint.method == "GET"
         if path.startswith("/v1/orders/{id}"):
             return Stage.CONFIRMATION if is_read and "/documents" not in path else Stage.ORDER
-        if not is_read and path in (*_ORDERS, "/v1/carts", "/v1/quote"):
-            return Stage.ORDER if path in _ORDERS else Stage.NEW_CART
+        if not is_read and path in (*_ORDER_PATHS, "/v1/carts", "/v1/quote"):
+            return Stage.ORDER if path in _ORDER_PATHS else Stage.NEW_CART
         if path.startswith(("/v1/carts", "/v1/payment-methods")):
             return Stage.CART
         if path.startswith(("/v1/pictures/", "/v1/shop/logo")):
@@ -51,13 +51,13 @@ class OrderAdmission:
             if backlog_s:
                 self._backlog_s, self._backlog_until_s = backlog_s, now_s + BACKLOG_KNOWN_S
             return
-        arrived_s = self._arrivals.pop(name := hash((request.path, key)), (now_s, 0))[0]
-        is_behind_queue = now_s < self._backlog_until_s and stage is Stage.ORDER and request.path in _ORDERS
+        arrived_s = self._arrivals.pop(request_hash := hash((request.path, key)), (now_s, 0))[0]
+        is_behind_queue = now_s < self._backlog_until_s and stage is Stage.ORDER and request.path in _ORDER_PATHS
         try:
-            if is_behind_queue and (left_s := arrived_s + self._backlog_s - now_s) > 0:
-                raise Overloaded(left_s, is_greedy=request.app[GATE].is_greedy(request, stage))
+            if is_behind_queue and (remaining_s := arrived_s + self._backlog_s - now_s) > 0:
+                raise Overloaded(remaining_s, is_greedy=request.app[GATE].is_greedy(request, stage))
             await request.app[GATE].enter(request, stage, arrived_s)
-        except Overloaded as refusal:
-            if key is not None and not refusal.is_greedy:
-                self._arrivals[name] = arrived_s, refusal.retry_s
+        except Overloaded as error:
+            if key is not None and not error.is_greedy:
+                self._arrivals[request_hash] = arrived_s, error.retry_s
             raise

@@ -66,8 +66,8 @@ class QuantityInput(RequestBody, frozen=True):
     quantity: Annotated[int, Meta(ge=1, le=QUANTITY_MAX, examples=[2])]
 
 
-def _choices(given: QuoteInput | CartQuery) -> Choices:
-    return Choices(given.country or "", given.coupon or "", given.shipping_method or "")
+def _choices(params: QuoteInput | CartQuery) -> Choices:
+    return Choices(params.country or "", params.coupon or "", params.shipping_method or "")
 
 
 class CartApi:
@@ -84,8 +84,8 @@ class CartApi:
         Use this for guests, whose carts are stored on the client. Nothing is saved or reserved. If a line cannot be
         ordered, its `problem` gives the reason.
         """
-        wanted = added(tuple(LineItem(line.sku, line.quantity) for line in body.lines))
-        lines = [CartLine(one.sku, one.quantity) for one in wanted]
+        items = added(tuple(LineItem(line.sku, line.quantity) for line in body.lines))
+        lines = [CartLine(item.sku, item.quantity) for item in items]
         guest = Shopper(0, client_address(call.request))
         return json_response(encode(await self._quotes.of_goods(lines, _choices(body), guest)))
 

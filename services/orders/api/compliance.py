@@ -53,9 +53,9 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_values
 
 _WEBP: Final = "image/webp"
-_BRANDS_LISTED: Final = 200  # enough to work through; further brands appear as these are completed
-_PRICES_LISTED: Final = 20  # each can take up 400 KB and have 250 variants
-_CONFIRMED_AT_ONCE: Final = 50  # one transaction per product, and a request should take only a few seconds
+_LISTED_BRANDS_MAX: Final = 200  # enough to work through; further brands appear as these are completed
+_LISTED_PRODUCTS_MAX: Final = 20  # each can take up 400 KB and have 250 variants
+_CONFIRM_BATCH_SIZE: Final = 50  # one transaction per product, and a request should take only a few seconds
 
 Language = Annotated[str, Meta(pattern=r"\A[a-z]{2}\Z", description="A language code (ISO 639-1).", examples=["de"])]
 
@@ -94,24 +94,24 @@ class ComplianceApi:
         self._catalogue = catalogue
         self._search = search
         self._audit = AuditLog(store, Service.ORDERS)
-        self._resizing = asyncio.Lock()  # resizing one image can take several hundred MB
+        self._resize_lock = asyncio.Lock()  # resizing one image can take several hundred MB
 
     async def duties(self) -> EuDuties | None:
         """Return the shop's compliance status, or None if it is outside the EU. Raises `KvError`."""
         shop = await read_shop(self._store)
         if not shop.is_in_eu:
             return None
-        known, languages, tables = await asyncio.gather(
-            self._names_below(MANUFACTURERS),
-            self._names_below(GUARANTEE_NOTICES),
+        completed_brands, languages, tables = await asyncio.gather(
+            self._key_suffixes(MANUFACTURERS),
+            self._key_suffixes(GUARANTEE_NOTICES),
             read_values(self._store, [TABLES_KEY], decode_tables),
         )
-        is_net = shop.charges_vat and any(one.prices is PriceMode.NET for one in tables)
+        has_net_prices = shop.charges_vat and any(table.prices is PriceMode.NET for table in tables)
         index = await self._search.index_if_fresh()
         if index is None:
-            return EuDuties(None, None, bool(languages), is_net)
-        lacking = len(index.goods) - len(index.brands.having(known))
-        return EuDuties(lacking, len(index.unconfirmed), bool(languages), is_net)
+            return EuDuties(None, None, bool(languages), has_net_prices)
+        incomplete_count = len(index.goods) - len(index.brands.having(completed_brands))
+        return EuDuties(incomplete_count, len(index.unconfirmed), bool(languages), has_net_prices)
 
     @get("/v1/catalogue/brands", {200: list[BrandBody]}, access=Access.STAFF, problems=("search_not_ready",))
     async def list_brands(self, call: Call) -> web.Response:
@@ -119,18 +119,25 @@ class ComplianceApi:
 
         Returns at most 200 brands. Those without a manufacturer come first, in descending order of product count.
         """
-        known, index = set(await self._names_below(MANUFACTURERS)), await self._search.fresh_index()
-        counts = ((code in known, -count, code) for code, count in index.brands.counts())
-        first = heapq.nsmallest(_BRANDS_LISTED, counts)
-        return json_response(encode([BrandBody(index.brand_name(code), -less, has) for has, less, code in first]))
+        completed_brands, index = set(await self._key_suffixes(MANUFACTURERS)), await self._search.fresh_index()
+        sort_keys = ((code in completed_brands, -count, code) for code, count in index.brands.counts())
+        top_brands = heapq.nsmallest(_LISTED_BRANDS_MAX, sort_keys)
+        return json_response(
+            encode(
+                [
+                    BrandBody(index.brand_name(code), -negated_count, is_complete)
+                    for is_complete, negated_count, code in top_brands
+                ]
+            )
+        )
 
     @get("/v1/catalogue/manufacturer", {200: Manufacturer}, reads_token=False, problems=("not_found",))
     async def read_manufacturer(self, call: Call, query: BrandQuery) -> web.Response:
         """Read the manufacturer of a brand"""
-        found = manufacturer_in(await self._store.get(manufacturer_key(query.brand)))
-        if found is None:
+        manufacturer = manufacturer_in(await self._store.get(manufacturer_key(query.brand)))
+        if manufacturer is None:
             raise Problem("not_found", "This brand has no manufacturer yet")
-        return json_response(encode(found))
+        return json_response(encode(manufacturer))
 
     @put("/v1/catalogue/manufacturer", {200: Manufacturer}, access=Access.STAFF)
     async def put_manufacturer(self, call: Call, query: BrandQuery, body: ManufacturerInput) -> web.Response:
@@ -161,12 +168,14 @@ class ComplianceApi:
         """
         revision = (await self._store.range(PRODUCTS_CHANGED)).revision
         ids = (await self._search.fresh_index()).unconfirmed
-        found = await asyncio.gather(*map(self._catalogue.product, ids[:_PRICES_LISTED]))
+        stored_products = await asyncio.gather(*map(self._catalogue.product, ids[:_LISTED_PRODUCTS_MAX]))
         prices = [
-            UnconfirmedPrice(product.id, item_of(product, one).name, product.currency, one.price, one.price_to_confirm)
-            for product in (stored.product for stored in found if stored)
-            for one in product.variants
-            if one.is_active and one.price_to_confirm
+            UnconfirmedPrice(
+                product.id, item_of(product, variant).name, product.currency, variant.price, variant.price_to_confirm
+            )
+            for product in (stored.product for stored in stored_products if stored)
+            for variant in product.variants
+            if variant.is_active and variant.price_to_confirm
         ]
         return json_response(encode(UnconfirmedPrices(prices, len(ids), revision)))
 
@@ -179,7 +188,7 @@ class ComplianceApi:
         """
         ids = [body.product_id] if body.product_id else (await self._search.fresh_index()).unconfirmed
         start = bisect_right(ids, body.after)
-        batch, confirmed = ids[start : start + _CONFIRMED_AT_ONCE], 0
+        batch, confirmed = ids[start : start + _CONFIRM_BATCH_SIZE], 0
         next_after = batch[-1] if len(ids) > start + len(batch) else None
         for product_id in batch:
             before = await self._catalogue.product(product_id)
@@ -192,7 +201,7 @@ class ComplianceApi:
     @get("/v1/shop/guarantee-notices", {200: list[str]}, reads_token=False)
     async def list_guarantee_notices(self, call: Call) -> web.Response:
         """List the languages in which the legal guarantee notice is available"""
-        return json_response(encode(await self._names_below(GUARANTEE_NOTICES)))
+        return json_response(encode(await self._key_suffixes(GUARANTEE_NOTICES)))
 
     @get("/v1/shop/guarantee-notices/{language}", {200: Media(_WEBP)}, reads_token=False)
     async def read_guarantee_notice(self, call: Call, language: Language) -> web.Response:
@@ -214,7 +223,7 @@ class ComplianceApi:
 
         The body is the official artwork of Regulation (EU) 2025/1960 in colour, as a JPEG, PNG or WebP file.
         """
-        async with self._resizing:
+        async with self._resize_lock:
             image = await asyncio.to_thread(resize_upload, body)
         return await self._change_notice(call, language, image.files["large"], image.hash)
 
@@ -240,5 +249,7 @@ class ComplianceApi:
 
         await self._audit.update(call.staff, key, plan)
 
-    async def _names_below(self, prefix: bytes) -> list[str]:
-        return [one.key.removeprefix(prefix).decode() async for one in self._store.scan(prefix=prefix, keys_only=True)]
+    async def _key_suffixes(self, prefix: bytes) -> list[str]:
+        return [
+            record.key.removeprefix(prefix).decode() async for record in self._store.scan(prefix=prefix, keys_only=True)
+        ]

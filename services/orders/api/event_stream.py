@@ -39,7 +39,7 @@ from services.shared.problems import Problem
 from services.shared.store.records import encode
 
 _SEQ_DIGITS: Final = 6
-_PAGE: Final = 500
+_PAGE_SIZE: Final = 500
 
 
 class EventFeed:
@@ -56,40 +56,40 @@ class EventFeed:
         Raises `Problem`: `overloaded`, `too_many_streams`, `malformed_request`.
         """
         frames = self._frames(caller, order, _last_event_id(request))
-        may_go_on = partial(self._tokens.is_still_valid, caller)
-        return await self._streams.serve(request, f"users/{caller.user_id}", frames, may_go_on)
+        is_authorised = partial(self._tokens.is_still_valid, caller)
+        return await self._streams.serve(request, f"users/{caller.user_id}", frames, is_authorised)
 
     async def _frames(self, caller: Caller, order: Order, after: int) -> Frames:
         if after > order.events:
             raise Problem("malformed_request", f"Invalid Last-Event-ID: the order has no event {after}")
-        opened_at = order.events
+        initial_seq = order.events
 
         def checked_frame(event: EventRecord) -> bytes:
-            if event.type == "order.link_revoked" and event.seq > opened_at and not caller.is_staff:
+            if event.type == "order.link_revoked" and event.seq > initial_seq and not caller.is_staff:
                 raise token_problem("invalid_token", "The shop has revoked this link")
             return _frame(event)
 
         if order.is_first_paying:
             yield b"".join(map(_frame, first_events(order)[after:]))
-            after, order = order.events, await self._after_first_paying(order.id)
+            after, order = order.events, await self._wait_for_first_change(order.id)
         prefix = events_of(order.id)
         events = first_events(order)[after:]
         while True:
             start = event_key(order.id, after + 1)  # if the replica is behind, the watch delivers the rest
-            found = await self._store.range(start, kvstore.prefix_end(prefix), limit=_PAGE, level="local")
-            events += [decode_event(record.value) for record in found.records]
+            page = await self._store.range(start, kvstore.prefix_end(prefix), limit=_PAGE_SIZE, level="local")
+            events += [decode_event(record.value) for record in page.records]
             yield await decrypt_strings(self._store, b"".join(map(checked_frame, events)))
-            if not found.more:  # a short page is not necessarily the last, because pages are also limited in bytes
+            if not page.more:  # a short page is not necessarily the last, because pages are also limited in bytes
                 break
             after, events = events[-1].seq, []
         async with self._store.watch(
-            prefix=prefix, from_revision=found.revision + 1, future=True, deletes=False
-        ) as new:
-            async for change in new:
+            prefix=prefix, from_revision=page.revision + 1, future=True, deletes=False
+        ) as changes:
+            async for change in changes:
                 assert change.record is not None  # deletes are not watched
                 yield await decrypt_strings(self._store, checked_frame(decode_event(change.record.value)))
 
-    async def _after_first_paying(self, order_id: int) -> Order:
+    async def _wait_for_first_change(self, order_id: int) -> Order:
         """Wait until the order is no longer `is_first_paying`, and return it.
 
         This watches the order itself, because its next events may be derived rather than stored (`first_events`).

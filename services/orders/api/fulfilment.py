@@ -34,7 +34,7 @@ from services.shared.store.idempotency import Attempt, Response
 from services.shared.store.ids import Id
 from services.shared.store.records import encode, revision_of
 
-_RESTORED: Final = "The shop was restored from a backup: an admin must confirm the restore first"
+_RESTORE_UNCONFIRMED: Final = "The shop was restored from a backup: an admin must confirm the restore first"
 
 
 class HandoverBody(Struct, frozen=True):
@@ -144,9 +144,9 @@ class FulfilmentEndpoints:
 
         def ship(draft: Draft) -> Shipment:
             if restore.is_open and not (body.has_left and call.caller.role is Role.ADMIN):
-                raise Problem("order_held", _RESTORED)
-            rest = tuple(LineItem(line.sku, line.open) for line in draft.order.lines if line.open)
-            items = rest if body.lines is None else line_items(draft, body.lines)
+                raise Problem("order_held", _RESTORE_UNCONFIRMED)
+            unshipped = tuple(LineItem(line.sku, line.open) for line in draft.order.lines if line.open)
+            items = unshipped if body.lines is None else line_items(draft, body.lines)
             if not items:
                 raise Problem("order_state", "This order has nothing left to ship")
             return fulfilment_rules.ship(draft, items, body.carrier or "", body.tracking or "", restore.is_open)
@@ -196,7 +196,7 @@ class FulfilmentEndpoints:
 
         def send(draft: Draft) -> Shipment:
             if restore.is_open:
-                raise Problem("order_held", _RESTORED)
+                raise Problem("order_held", _RESTORE_UNCONFIRMED)
             items = line_items(draft, body.lines)
             return fulfilment_rules.send_replacement(draft, items, body.carrier or "", body.tracking or "")
 
@@ -242,7 +242,7 @@ class FulfilmentEndpoints:
 
         Use this to block a guest. All open and future orders from the same mailbox are put on hold.
         """
-        return await self._change_block(call, id, is_blocked=True)
+        return await self._set_blocked(call, id, is_blocked=True)
 
     @post(
         "/v1/orders/{id}/unblock-email",
@@ -257,9 +257,9 @@ class FulfilmentEndpoints:
         New orders from this mailbox are no longer put on hold, even if it belongs to a blocked account. Existing holds
         remain.
         """
-        return await self._change_block(call, id, is_blocked=False)
+        return await self._set_blocked(call, id, is_blocked=False)
 
-    async def _change_block(self, call: Call, order_id: int, *, is_blocked: bool) -> Response:
+    async def _set_blocked(self, call: Call, order_id: int, *, is_blocked: bool) -> Response:
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             order = (await self._orders.read_for(call.caller, order_id)).order
             keys = await block_keys(self._store, await read_ship_to(self._store, order_id))
@@ -295,9 +295,9 @@ class FulfilmentEndpoints:
     @get("/v1/orders/{id}/shipments", {200: list[ShipmentBody]}, access=Access.SIGNED_IN, scope=Scope.READ_ORDERS)
     async def list_shipments(self, call: Call, id: Id) -> web.Response:
         """List an order's shipments, oldest first"""
-        found = await self._orders.read_for(call.caller, id)
-        shown = (visible(one, is_staff=call.caller.is_staff) for one in found.shipments.values())
-        return json_response(encode(list(map(part_body, shown))))
+        full_order = await self._orders.read_for(call.caller, id)
+        shipments = (visible(shipment, is_staff=call.caller.is_staff) for shipment in full_order.shipments.values())
+        return json_response(encode(list(map(part_body, shipments))))
 
     @get(
         "/v1/orders/{id}/shipments/{number}",
@@ -383,9 +383,9 @@ class FulfilmentEndpoints:
     @get("/v1/orders/{id}/returns", {200: list[ReturnBody]}, access=Access.SIGNED_IN)
     async def list_returns(self, call: Call, id: Id) -> web.Response:
         """List an order's returns, oldest first"""
-        found = await self._orders.read_for(call.caller, id)
-        shown = (visible(one, is_staff=call.caller.is_staff) for one in found.returns.values())
-        return json_response(encode(list(map(part_body, shown))))
+        full_order = await self._orders.read_for(call.caller, id)
+        returns = (visible(return_, is_staff=call.caller.is_staff) for return_ in full_order.returns.values())
+        return json_response(encode(list(map(part_body, returns))))
 
     @get("/v1/orders/{id}/returns/{number}", {200: ReturnBody, 304: None}, access=Access.SIGNED_IN)
     async def read_return(self, call: Call, id: Id, number: Number) -> web.Response:
@@ -446,10 +446,10 @@ class FulfilmentEndpoints:
         """
 
         def receive(draft: Draft) -> Return:
-            arrived = None if body.received is None else line_items(draft, body.received)
+            received = None if body.received is None else line_items(draft, body.received)
             restocked = line_items(draft, body.restocked)
             return fulfilment_rules.receive_return(
-                draft, number, arrived, restocked, body.refund_amount, body.note or "", to_credit=body.to_credit
+                draft, number, received, restocked, body.refund_amount, body.note or "", to_credit=body.to_credit
             )
 
         return await self._orders.change(call.command, call.caller, id, receive)

@@ -63,7 +63,7 @@ class HomeApi:
         The banner is unchanged. Unknown products and categories are not shown.
         """
         ids = {name: tuple(dict.fromkeys(getattr(body, name))) for name in ("product_ids", "category_ids")}
-        return await self._change(call, [], **asdict(body) | ids)
+        return await self._update(call, [], **asdict(body) | ids)
 
     @get("/v1/shop/banner", {200: Media(_WEBP)}, reads_token=False, problems=("not_found",))
     async def read_banner(self, call: Call) -> web.Response:
@@ -86,25 +86,28 @@ class HomeApi:
         The body is a JPEG, PNG or WebP file. It is stripped of metadata, and scaled down to fit 1000 × 1000 pixels.
         """
         file = (await self._images.resized(body)).files["large"]
-        return await self._change(call, [kvstore.Put(BANNER_KEY, file)], banner=logo_hash(file))
+        return await self._update(call, [kvstore.Put(BANNER_KEY, file)], banner=logo_hash(file))
 
     @delete("/v1/shop/banner", {200: HomeSettings}, access=Access.ADMIN)
     async def delete_banner(self, call: Call) -> web.Response:
         """Remove the home page banner"""
-        return await self._change(call, [kvstore.Delete(BANNER_KEY)], banner="")
+        return await self._update(call, [kvstore.Delete(BANNER_KEY)], banner="")
 
-    async def _change(self, call: Call, writes: list[kvstore.Operation], **fields: Any) -> web.Response:
+    async def _update(self, call: Call, writes: list[kvstore.Operation], **fields: Any) -> web.Response:
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             check_match(call.request, revision_of(old))
             new = replace(home_in(old), **fields)
             before, after = difference(home_in(old), new, fields)
-            stored = kvstore.Put(HOME_KEY, encode(StoredHome(**asdict(new))))
-            return Change(target="shop/home", before=_logged(before), after=_logged(after)), [stored, *writes]
+            put_settings = kvstore.Put(HOME_KEY, encode(StoredHome(**asdict(new))))
+            return Change(target="shop/home", before=_audit_fields(before), after=_audit_fields(after)), [
+                put_settings,
+                *writes,
+            ]
 
         old, revision = await self._audit.update(call.staff, HOME_KEY, plan)
         return json_response(encode(replace(home_in(old), **fields)), headers={"ETag": etag(revision)})
 
 
-def _logged(fields: Fields) -> Fields:
+def _audit_fields(fields: Fields) -> Fields:
     """Join each tuple of ids into a string for the audit log."""
     return {name: " ".join(map(str, value)) if isinstance(value, tuple) else value for name, value in fields.items()}

@@ -28,7 +28,7 @@ from services.shared.store.records import encode
 
 _CSV: Final = "text/csv"
 _ZIP: Final = "application/zip"
-_FILES_MAX: Final = 2  # per process, because each file is held in memory until it is sent
+_CONCURRENT_FILES_MAX: Final = 2  # per process, because each file is held in memory until it is sent
 
 
 class ImportQuery(Query, frozen=True):
@@ -44,12 +44,12 @@ class CatalogueExportQuery(Query, frozen=True):
     shop_url: Annotated[str, Meta(max_length=200, pattern=r"\A(https?://[!-~]+)?\Z")] = ""
 
 
-class TransferApi:
+class ImportExportApi:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._imports = Imports(store)
-        self._files = 0
-        self._making = asyncio.Lock()
+        self._files_in_progress = 0
+        self._export_lock = asyncio.Lock()
 
     @post(
         "/v1/imports",
@@ -96,7 +96,9 @@ class TransferApi:
     async def read_import_remarks(self, call: Call, id: Id) -> web.Response:
         """Download an import's errors, warnings and changes as CSV"""
         await self._imports.read(id)
-        return await self._file((remark_lines(part) async for part in self._imports.remarks(id)), REMARKS_HEADER)
+        return await self._csv_response(
+            (remark_lines(part) async for part in self._imports.remarks(id)), REMARKS_HEADER
+        )
 
     @get("/v1/catalogue/export", {200: Media(_CSV)}, access=Access.STAFF)
     async def export_catalogue(self, call: Call, query: CatalogueExportQuery) -> web.Response:
@@ -104,7 +106,7 @@ class TransferApi:
 
         The file is built in memory before it is sent, so use the ZIP export for large catalogues.
         """
-        return await self._file(self._export(query))
+        return await self._csv_response(self._export(query))
 
     @get("/v1/catalogue/export.zip", {200: Media(_ZIP)}, access=Access.STAFF)
     async def export_catalogue_as_zip(self, call: Call, query: CatalogueExportQuery) -> web.Response:
@@ -112,45 +114,45 @@ class TransferApi:
 
         If the export fails partway, the archive has no central directory and cannot be opened.
         """
-        return web.Response(body=self._zipped(self._export(query)), content_type=_ZIP)
+        return web.Response(body=self._stream_zip(self._export(query)), content_type=_ZIP)
 
     def _export(self, query: CatalogueExportQuery) -> AsyncIterator[bytes]:
-        def name_image(image_hash: str) -> str:
-            address = f"{query.shop_url.rstrip('/')}/pictures/{image_hash}/large"
-            return address if query.shop_url else file_name(image_hash, "large")
+        def image_location(image_hash: str) -> str:
+            url = f"{query.shop_url.rstrip('/')}/pictures/{image_hash}/large"
+            return url if query.shop_url else file_name(image_hash, "large")
 
-        return export(self._store, name_image)
+        return export(self._store, image_location)
 
-    async def _file(self, parts: AsyncIterator[bytes], header: bytes = b"") -> web.Response:
+    async def _csv_response(self, chunks: AsyncIterator[bytes], header: bytes = b"") -> web.Response:
         """Buffer a CSV file and return it as a response.
 
         It is not streamed, because some proxies close a broken stream cleanly, which would hide the truncation.
         """
-        if self._files >= _FILES_MAX:
+        if self._files_in_progress >= _CONCURRENT_FILES_MAX:
             raise Problem("overloaded", "Too many exports are in progress; try again in a moment")
-        self._files += 1
+        self._files_in_progress += 1
         try:
             content = bytearray(header)
-            async for part in parts:
-                content += part
+            async for chunk in chunks:
+                content += chunk
         finally:
-            self._files -= 1
+            self._files_in_progress -= 1
         return web.Response(body=content, content_type=_CSV, charset="utf-8")
 
-    async def _zipped(self, parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    async def _stream_zip(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         """Yield a ZIP archive with one file. `ZipFile` writes in a single pass if its target cannot seek."""
-        written = io.BytesIO()
-        target = cast(BinaryIO, SimpleNamespace(write=written.write, flush=written.flush))
+        buffer = io.BytesIO()
+        target = cast(BinaryIO, SimpleNamespace(write=buffer.write, flush=buffer.flush))
         with ZipFile(target, "w", ZIP_DEFLATED) as archive, archive.open("products.csv", "w", force_zip64=True) as file:
             while True:
-                async with self._making:  # one chunk at a time, so that downloads cannot starve customer requests
-                    if (part := await anext(parts, None)) is None:
+                async with self._export_lock:  # one chunk at a time, so that downloads cannot starve customer requests
+                    if (chunk := await anext(chunks, None)) is None:
                         break
-                file.write(part)
-                yield written.getvalue()
-                written.truncate(written.seek(0))
-        yield written.getvalue()
+                file.write(chunk)
+                yield buffer.getvalue()
+                buffer.truncate(buffer.seek(0))
+        yield buffer.getvalue()
 
 
-def _response(found: Import, status: int = 200) -> web.Response:
-    return json_response(encode(found.body()), status)
+def _response(product_import: Import, status: int = 200) -> web.Response:
+    return json_response(encode(product_import.body()), status)

@@ -81,7 +81,7 @@ class InvoiceApi:
         self._store = store
         self._orders = orders
         self._audit = AuditLog(store, Service.ORDERS)
-        self._issuing = asyncio.Lock()
+        self._issue_lock = asyncio.Lock()
 
     @get("/v1/invoicing", {200: Invoicing, 304: None}, reads_token=False, problems=("not_found",))
     async def read_invoicing(self, call: Call) -> web.Response:
@@ -92,7 +92,7 @@ class InvoiceApi:
         record = await self._store.get(SETTINGS_KEY)
         if record is None:
             raise Problem("not_found", "Invoicing is not configured. An admin can enable it with PUT /v1/invoicing")
-        return etag_response(call.request, _shown(decode_settings(record.value)), record.mod_revision)
+        return etag_response(call.request, _encode_settings(decode_settings(record.value)), record.mod_revision)
 
     @put(
         "/v1/invoicing",
@@ -107,24 +107,24 @@ class InvoiceApi:
         `is_on` applies to orders placed after the response. Orders placed while invoicing was enabled still get all
         their documents. Existing documents never change.
         """
-        settings = checked_invoicing(body)
-        new = _flat(settings)
+        settings = validate_invoicing(body)
+        new = _flatten(settings)
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             check_match(call.request, revision_of(old))
-            before, after = difference(old and _flat(decode_settings(old.value)), new, vars(new))
+            before, after = difference(old and _flatten(decode_settings(old.value)), new, vars(new))
             change = Change(target="invoicing", before=before, after=after)
             return change, [kvstore.Put(SETTINGS_KEY, encode(settings)), NEW_VERSION]
 
         _, revision = await self._audit.update(call.staff, SETTINGS_KEY, plan)
-        return json_response(_shown(settings), headers={"ETag": etag(revision)})
+        return json_response(_encode_settings(settings), headers={"ETag": etag(revision)})
 
     @get("/v1/documents", {200: Page[Summary]}, access=Access.STAFF)
     async def list_documents(self, call: Call, query: PageQuery) -> web.Response:
         """List all invoices and credit notes, newest first"""
         page = await read_page(self._store, SUMMARIES, query, reverse=True)
-        found = await readable(self._store, page.data, decode_summary)
-        return json_response(encode(page.with_items(Summary(*astuple(one)) for one in found)))
+        summaries = await readable(self._store, page.data, decode_summary)
+        return json_response(encode(page.with_items(Summary(*astuple(summary)) for summary in summaries)))
 
     @get("/v1/document-export", {200: Media(_CSV)}, access=Access.STAFF, problems=("documents_waiting",))
     async def export_documents(self, call: Call, query: PeriodQuery) -> web.Response:
@@ -143,14 +143,16 @@ class InvoiceApi:
     async def list_order_documents(self, call: Call, id: Id) -> web.Response:
         """List an order's invoices and credit notes, oldest first"""
         order = (await self._orders.read_for(call.caller, id)).order
-        found = (await summaries_of(self._store, [id]))[id]
-        if len(found) < order.documents:  # the job that issues documents has not caught up yet
-            async with self._issuing:
-                found = (await summaries_of(self._store, [id]))[id]
-                if len(found) < order.documents:
+        summaries = (await summaries_of(self._store, [id]))[id]
+        if len(summaries) < order.documents:  # the job that issues documents has not caught up yet
+            async with self._issue_lock:
+                summaries = (await summaries_of(self._store, [id]))[id]
+                if len(summaries) < order.documents:
                     await issue_all(self._store)
-                    found = (await summaries_of(self._store, [id]))[id]
-        return json_response(encode([one for one in found if one.kind.is_for_customer or call.caller.is_staff]))
+                    summaries = (await summaries_of(self._store, [id]))[id]
+        return json_response(
+            encode([summary for summary in summaries if summary.kind.is_for_customer or call.caller.is_staff])
+        )
 
     @post(
         "/v1/orders/{id}/reissue-invoice",
@@ -199,26 +201,26 @@ class InvoiceApi:
         return DocumentBody(**asdict(document), buyer=buyer)
 
 
-def checked_invoicing(given: InvoicingInput) -> StoredInvoicing:
+def validate_invoicing(body: InvoicingInput) -> StoredInvoicing:
     """Validate the settings and return their stored form. Raises `Problem`: `invalid_body`, `unusable_value`."""
-    if not (given.vat_id or given.tax_number):
+    if not (body.vat_id or body.tax_number):
         raise field_problem("/vat_id", "needs_tax_id", "An invoice needs the seller's VAT id or tax number")
-    if given.vat_id and given.vat_id[:2] not in _VAT_COUNTRIES:
+    if body.vat_id and body.vat_id[:2] not in _VAT_COUNTRIES:
         raise unusable_value("/vat_id", "invalid_value", "A VAT id must start with a country code")
     try:
-        ZoneInfo(given.time_zone)
+        ZoneInfo(body.time_zone)
     except (ZoneInfoNotFoundError, ValueError, OSError):
         raise unusable_value("/time_zone", "invalid_value", "Use a time zone such as Europe/Berlin") from None
-    address = body_of(PostalAddress, checked_address(given.address, "/address", is_for_invoice=True))
-    seller = Seller(address, given.vat_id or "", given.tax_number or "", given.exemption or "", given.footer or "")
-    return StoredInvoicing(seller, given.is_on, given.time_zone, given.keep_years)
+    address = body_of(PostalAddress, checked_address(body.address, "/address", is_for_invoice=True))
+    seller = Seller(address, body.vat_id or "", body.tax_number or "", body.exemption or "", body.footer or "")
+    return StoredInvoicing(seller, body.is_on, body.time_zone, body.keep_years)
 
 
-def _shown(settings: StoredInvoicing) -> bytes:
+def _encode_settings(settings: StoredInvoicing) -> bytes:
     return encode(Invoicing(*astuple(settings)))
 
 
-def _flat(settings: Invoicing) -> SimpleNamespace:
+def _flatten(settings: Invoicing) -> SimpleNamespace:
     """Flatten the nested settings for the audit log."""
     fields: dict[str, Any] = msgspec.to_builtins(settings)
     fields |= fields.pop("seller")

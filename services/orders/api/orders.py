@@ -95,7 +95,7 @@ from services.shared.store.records import body_of, encode, revision_of
 
 LineItems = Annotated[tuple[LineItemInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
 _decode_body = Decoder(OrderBody).decode
-_OF_PLACING: Final = (
+_PLACEMENT_PROBLEMS: Final = (
     "unknown_product", "product_unavailable", "insufficient_stock", "mixed_currencies", "total_too_large",
     "total_changed", "product_changed", "too_many_pieces", "unpaid_limit", "forbidden", "payment_method_unavailable",
     "amount_too_small", "too_many_declines", "payment_needs_account", "unusable_value",
@@ -145,8 +145,8 @@ class CancelLinesInput(RequestBody, frozen=True):
 
 def line_items(draft: Draft, lines: tuple[LineItemInput, ...]) -> tuple[LineItem, ...]:
     """Convert input lines to line items, using the order's spelling of each SKU. Unknown SKUs are left unchanged."""
-    found = ((draft.line(line.sku), line) for line in lines)
-    return tuple(LineItem(line.sku if ordered is None else ordered.sku, line.quantity) for ordered, line in found)
+    pairs = ((draft.line(line.sku), line) for line in lines)
+    return tuple(LineItem(line.sku if ordered is None else ordered.sku, line.quantity) for ordered, line in pairs)
 
 
 class OrderEndpoints:
@@ -177,7 +177,7 @@ class OrderEndpoints:
         {201: OrderBody},
         access=Access.SIGNED_IN,
         idempotent=True,
-        problems=(*_OF_PLACING, "not_found", "cart_ordered", "cart_changed", "cart_empty"),
+        problems=(*_PLACEMENT_PROBLEMS, "not_found", "cart_ordered", "cart_changed", "cart_empty"),
     )
     async def place_order(self, call: Call, body: OrderInput, query: WaitQuery) -> Response:
         """Place an order
@@ -194,7 +194,7 @@ class OrderEndpoints:
         """
         return await self._place(call, call.caller.user_id, body, query.wait)
 
-    @post("/v1/guest-orders", {201: GuestOrderBody}, reads_token=False, idempotent=True, problems=_OF_PLACING)
+    @post("/v1/guest-orders", {201: GuestOrderBody}, reads_token=False, idempotent=True, problems=_PLACEMENT_PROBLEMS)
     async def place_guest_order(self, call: Call, body: GuestOrderInput, query: WaitQuery) -> Response:
         """Place an order without an account
 
@@ -218,17 +218,19 @@ class OrderEndpoints:
         return replace(response, body=encode(GuestOrderBody(order, token)))
 
     async def _place(self, call: Call, user_id: int, body: OrderInput, wait_s: int) -> Response:
-        how = body.payment
-        flow = None if how is UNSET else self._methods.flow_of(how.provider)
+        payment = body.payment
+        flow = None if payment is UNSET else self._methods.flow_of(payment.provider)
         has_card = flow is not None and flow.takes_cards
         # Parsing the IP address is expensive, so skip it unless a limit needs it.
         address = client_address(call.request) if has_card or body.coupon is not UNSET else ""
         buyer = Shopper(user_id, address, await network_number(self._personal, address) if has_card else 0)
         place = partial(self._placement.place, call.command, buyer, body, call.caller_if_any)
-        if how is UNSET:
+        if payment is UNSET:
             return await place()
-        how.check_allowed(call.caller_if_any)
-        response = await (self._results.cards.send(user_id, buyer.network, place, _payment_of) if has_card else place())
+        payment.check_allowed(call.caller_if_any)
+        response = await (
+            self._results.cards.send(user_id, buyer.network, place, _first_payment_key) if has_card else place()
+        )
         if not wait_s or response.status != 201:
             return response
         placed = _decode_body(response.body)
@@ -236,14 +238,16 @@ class OrderEndpoints:
             return response
         key = part_key("payment", placed.id, 1)
         try:
-            found = await self._results.wait(call.request, user_id, key, wait_s, _has_result, response.revision)
-            shown = paid_body(placed, found[0]) if found is not None and not response.is_repeated else None
-            if shown is None and (record := await self._store.get(order_key(placed.id))) is not None:
+            result = await self._results.wait(call.request, user_id, key, wait_s, _has_result, response.revision)
+            current_body = paid_body(placed, result[0]) if result is not None and not response.is_repeated else None
+            if current_body is None and (record := await self._store.get(order_key(placed.id))) is not None:
                 order = decode_order(record.value)
-                shown = None if order.withdrawn_links else order_body(order)  # a replay must not bypass a revocation
+                current_body = (
+                    None if order.withdrawn_links else order_body(order)
+                )  # a replay must not bypass a revocation
         except kvstore.KvError:  # an error would suggest that no order was placed, and the client might pay twice
             return response
-        return replace(response, body=shown or response.body)
+        return replace(response, body=current_body or response.body)
 
     @get(
         "/v1/orders", {200: Page[OrderBody]}, access=Access.SIGNED_IN, scope=Scope.READ_ORDERS, problems=("forbidden",)
@@ -289,38 +293,38 @@ class OrderEndpoints:
 
         Returns the overview, the contact details, documents, images and one page of events.
         """
-        found = await self._orders.read_for(call.caller, id)
-        order = found.order
+        full_order = await self._orders.read_for(call.caller, id)
+        order = full_order.order
         # The order was read with a quorum, and a later `local` read never returns an older state.
         overview, events, summaries, records = await asyncio.gather(
-            self._overview(call, found),
+            self._overview(call, full_order),
             self._events(call, order, query),
             summaries_of(self._store, [id] if order.documents else [], "local"),
             self._store.get_many((item_key(line.sku) for line in order.lines), level="local"),
         )
         items = await readable(self._store, records, decode_item)
-        has_contact = found.address and order.user_id == call.caller.user_id  # a read by staff must be audited
+        has_contact = full_order.address and order.user_id == call.caller.user_id  # a read by staff must be audited
         issued = summaries.get(id, [])
         body = OrderPageBody(
             **asdict(overview),
-            contact=contact_body(id, await self._personal.decode(ShipTo, found.address)) if has_contact else None,
+            contact=contact_body(id, await self._personal.decode(ShipTo, full_order.address)) if has_contact else None,
             events=events,
-            documents=[one for one in issued if one.kind.is_for_customer or call.caller.is_staff],
+            documents=[summary for summary in issued if summary.kind.is_for_customer or call.caller.is_staff],
             waiting_documents=max(0, order.documents - len(issued)),
             pictures={item.sku: item.picture for item in items if item.is_active and item.picture},
             last_event=order.events,  # `events` is read later, and may be ahead of the overview
         )
         return json_response(encode(body))
 
-    async def _overview(self, call: Call, found: FullOrder) -> OverviewBody:
-        needs_colleague = call.caller.role is Role.STAFF and await self._orders.is_own(call.caller, found)
-        order, is_staff = found.order, call.caller.is_staff
+    async def _overview(self, call: Call, full_order: FullOrder) -> OverviewBody:
+        needs_colleague = call.caller.role is Role.STAFF and await self._orders.is_own(call.caller, full_order)
+        order, is_staff = full_order.order, call.caller.is_staff
         if order.withdrawals and order.user_id != call.caller.user_id:  # withdrawals contain personal data
             await self._audit.record_view(call.staff, order.user_id)
         is_unpaid = order.state is OrderState.PENDING_PAYMENT and not order.is_first_paying
         # Saves a read in a typical sale.
         restore = await read_restore(self._store) if is_staff or is_unpaid else Restore()
-        return overview_of(found, now_ms(), restore, is_staff=is_staff, needs_colleague=needs_colleague)
+        return overview_of(full_order, now_ms(), restore, is_staff=is_staff, needs_colleague=needs_colleague)
 
     @get("/order/{id}", {200: OrderTotalBody, 304: None}, access=Access.SIGNED_IN)
     async def read_order_total(self, call: Call, id: Id) -> web.Response:
@@ -343,8 +347,10 @@ class OrderEndpoints:
         codes = order.attention_codes
         contact = contact_body(id, ship_to) if ship_to is not None else None
         blocked = await self._store.get(keys[0]) if (keys := await block_keys(self._store, ship_to)) else None
-        newest = codes[-1] if codes else None
-        body = encode(StaffOrderBody(order_of(order), newest, codes, _shown(ship_to), contact, blocked is not None))
+        latest_code = codes[-1] if codes else None
+        body = encode(
+            StaffOrderBody(order_of(order), latest_code, codes, _postal_address(ship_to), contact, blocked is not None)
+        )
         await self._audit.record_view(call.staff, order.user_id)
         # The address and the email block are separate records, so the ETag must cover their revisions too.
         return etag_response(call.request, body, record.mod_revision, revision_of(address) + revision_of(blocked))
@@ -458,9 +464,9 @@ class OrderEndpoints:
         unverified. Existing holds remain. The request fails if the old address is blocked, and the order is put on hold
         if the new one is.
         """
-        email, (read, before) = checked_email(body.email), await self._read_contact(id)
+        email, (old_value, before) = checked_email(body.email), await self._read_contact(id)
         after = before and replace(before, email=email)
-        stored = await self._personal.encode(after, SHOP) if after else b""
+        new_value = await self._personal.encode(after, SHOP) if after else b""
         keys = [await block_keys(self._store, contact) for contact in (before, after)]
         was_blocked, is_blocked = [any(await self._store.get_many(group)) for group in keys]
         is_own = any(contact and call.caller.has_mailbox(inbox_of(contact.email)) for contact in (before, after))
@@ -470,8 +476,8 @@ class OrderEndpoints:
                 raise Problem("forbidden", "This is your own email address: ask an admin or a colleague to do this")
             if was_blocked:
                 raise Problem("order_state", "This email address is blocked: an admin must unblock it first")
-            draft.check_contact(read)
-            contact_rules.correct_email(draft, stored, is_blocked=is_blocked)
+            draft.check_contact(old_value)
+            contact_rules.correct_email(draft, new_value, is_blocked=is_blocked)
 
         return await self._orders.change(call.command, call.caller, id, correct)
 
@@ -504,7 +510,7 @@ class OrderEndpoints:
         if order.user_id != call.caller.user_id:
             await self._audit.record_view(call.staff, order.user_id)
         ship_to = await self._personal.decode(ShipTo, record.value)
-        return etag_response(call.request, encode(_shown(ship_to)), record.mod_revision)
+        return etag_response(call.request, encode(_postal_address(ship_to)), record.mod_revision)
 
     @post(
         "/v1/orders/{id}/ship-to",
@@ -521,14 +527,14 @@ class OrderEndpoints:
         and shipping were quoted for a country, the address must be in that country.
         """
         address = asdict(checked_address(body))
-        await self._keep_buyer(call, id)
-        read, before = await self._read_contact(id)
+        await self._retain_buyer(call, id)
+        old_value, before = await self._read_contact(id)
         ship_to = ShipTo(**address) if before is None else replace(before, **address)
-        stored, buyer = [await self._personal.encode(one, SHOP) for one in (ship_to, Buyer.of(ship_to))]
+        new_value, buyer = [await self._personal.encode(details, SHOP) for details in (ship_to, Buyer.of(ship_to))]
 
         def change(draft: Draft) -> Response:
-            draft.check_contact(read)
-            fulfilment_rules.change_address(draft, stored, is_staff=call.caller.is_staff)
+            draft.check_contact(old_value)
+            fulfilment_rules.change_address(draft, new_value, is_staff=call.caller.is_staff)
             draft.change_buyer(buyer)
             if (country := draft.order.quote.country) not in ("", ship_to.country):
                 detail = f"Tax and shipping were calculated for {country}. To ship elsewhere, cancel and order again"
@@ -536,7 +542,7 @@ class OrderEndpoints:
             return Response(200, b"{}")  # responses are stored for replay, so an address here would survive erasure
 
         response = await self._orders.change(call.command, call.caller, id, change)
-        return replace(response, body=encode(_shown(ship_to))) if response.status == 200 else response
+        return replace(response, body=encode(_postal_address(ship_to))) if response.status == 200 else response
 
     @get("/v1/orders/{id}/contact", {200: ContactBody}, access=Access.SIGNED_IN, scope=Scope.READ_ORDERS)
     async def read_contact(self, call: Call, id: Id) -> web.Response:
@@ -546,12 +552,12 @@ class OrderEndpoints:
         erased.
         """
         order, _ = await self._order(call, id)
-        found = await read_ship_to(self._store, id)
-        if found is None:
+        ship_to = await read_ship_to(self._store, id)
+        if ship_to is None:
             raise Problem("not_found", "The order has no contact details")
         if order.user_id != call.caller.user_id:
             await self._audit.record_view(call.staff, order.user_id)
-        return json_response(encode(contact_body(id, found)))
+        return json_response(encode(contact_body(id, ship_to)))
 
     @post(
         "/v1/orders/{id}/erase-contact",
@@ -570,7 +576,7 @@ class OrderEndpoints:
         For a paid order, a hidden proof of purchase is retained until `proof_kept_until`. Invoices retain the buyer's
         details for the period given by `GET /v1/invoicing`. Restoring a backup does not undo the erasure.
         """
-        await self._keep_buyer(call, id)
+        await self._retain_buyer(call, id)
         response = await self._orders.change(call.command, call.caller, id, forget_guest)
         if response.status == 200:  # including on a retry, because the first attempt may have crashed here
             await forget_notes(self._store, [id])
@@ -582,7 +588,7 @@ class OrderEndpoints:
         record = await self._store.get(address_key(order_id))
         return (record.value, await self._personal.decode(ShipTo, record.value)) if record else (b"", None)
 
-    async def _keep_buyer(self, call: Call, order_id: int) -> None:
+    async def _retain_buyer(self, call: Call, order_id: int) -> None:
         if (await self._orders.read_for(call.caller, order_id)).order.is_invoiced:
             await keep_buyer(self._store, order_id)
 
@@ -593,14 +599,14 @@ class OrderEndpoints:
         Use it only to respond to a dispute or other claim. Access is recorded in the audit log. Returns 404 if the
         order has no `proof_kept_until`.
         """
-        found, record = await self._orders.read_for(call.caller, id), await self._store.get(proof_key(id))
+        full_order, record = await self._orders.read_for(call.caller, id), await self._store.get(proof_key(id))
         if record is None:
             raise Problem("not_found", "No proof of purchase is retained for this order")
-        await self._audit.record_view(call.staff, found.order.user_id)
+        await self._audit.record_view(call.staff, full_order.order.user_id)
         proof = decode_proof(record.value)
         contact = contact_body(id, await self._personal.decode(ShipTo, proof.ship_to))
-        shipments = [body_of(ShipmentBody, one) for one in found.shipments.values()]
-        body = encode(ProofBody(order_of(found.order), contact, shipments))
+        shipments = [body_of(ShipmentBody, shipment) for shipment in full_order.shipments.values()]
+        body = encode(ProofBody(order_of(full_order.order), contact, shipments))
         return json_response(await decrypt_strings(self._store, body, proof.text_key))
 
     @post(
@@ -637,10 +643,10 @@ class OrderEndpoints:
         return json_response(encode(await self._events(call, order, query)))
 
     async def _events(self, call: Call, order: Order, query: PageQuery) -> Page[EventBody]:
-        page = await self._page_of_events(order, query)
+        page = await self._read_event_page(order, query)
         # A stored event means that the order has changed since we read it, so it may have more derived events too.
         if order.is_first_paying and any(record.mod_revision for record in page.data):
-            page = await self._page_of_events((await self._order(call, order.id))[0], query)
+            page = await self._read_event_page((await self._order(call, order.id))[0], query)
         return page.with_items(
             event_of(decode_event(record.value), for_staff=call.caller.is_staff) for record in page.data
         )
@@ -663,9 +669,11 @@ class OrderEndpoints:
         order, _ = await self._order(call, id)
         return await self._feed.stream(call.request, call.caller, order)
 
-    async def _page_of_events(self, order: Order, query: PageQuery) -> Page[kvstore.Record]:
-        first = [kvstore.Record(event_key(order.id, one.seq), encode(one), 0, 0, 0) for one in first_events(order)]
-        return await read_page(self._store, events_of(order.id), query, reverse=True, lowest=first, level="local")
+    async def _read_event_page(self, order: Order, query: PageQuery) -> Page[kvstore.Record]:
+        derived = [
+            kvstore.Record(event_key(order.id, event.seq), encode(event), 0, 0, 0) for event in first_events(order)
+        ]
+        return await read_page(self._store, events_of(order.id), query, reverse=True, lowest=derived, level="local")
 
     async def _order(self, call: Call, order_id: int) -> tuple[Order, int]:
         # `verify_guest` has read the order with a quorum during this request.
@@ -678,13 +686,13 @@ class OrderEndpoints:
         return order, record.mod_revision
 
 
-def _payment_of(placed: Response) -> bytes:
-    return part_key("payment", int(placed.location.rpartition("/")[2]), 1)
+def _first_payment_key(response: Response) -> bytes:
+    return part_key("payment", int(response.location.rpartition("/")[2]), 1)
 
 
 def _has_result(payment: Payment, _: int) -> bool:
     return payment.state not in AT_THE_PROVIDER
 
 
-def _shown(ship_to: ShipTo | None) -> PostalAddress | None:
+def _postal_address(ship_to: ShipTo | None) -> PostalAddress | None:
     return body_of(PostalAddress, ship_to) if ship_to is not None else None

@@ -68,7 +68,7 @@ from services.shared.store.records import encode
 
 # A webhook that echoes a response is ignored only up to this age. An older one indicates an outage, so the request's
 # job may be in a long backoff or dead-lettered.
-_RESPONSE_FRESH_MS: Final = 30_000
+_ECHO_AGE_MAX_MS: Final = 30_000
 
 Number = Annotated[int, Meta(ge=1, le=999_999)]
 Amount = Annotated[int, Meta(ge=1, le=AMOUNT_MAX)]
@@ -119,12 +119,14 @@ class RefundLineInput(RequestBody, frozen=True):
     amount: Amount | None = None
 
 
-def _given(name: str) -> dict[str, Any]:
+def _requires(name: str) -> dict[str, Any]:
     """Return a JSON Schema that requires the property `name` to be an integer."""
     return {"required": [name], "properties": {name: {"type": "integer"}}}
 
 
-_RefundLine = Annotated[RefundLineInput, Meta(extra_json_schema={"oneOf": [_given("quantity"), _given("amount")]})]
+_RefundLine = Annotated[
+    RefundLineInput, Meta(extra_json_schema={"oneOf": [_requires("quantity"), _requires("amount")]})
+]
 
 
 class RefundInput(RequestBody, frozen=True):
@@ -234,8 +236,8 @@ class PaymentEndpoints:
         flow = self._methods.flow_of(body.provider)
         has_card = flow is not None and flow.takes_cards
         reservation = reservation_for(flow)
-        is_long = reservation is Reservation.LONG
-        is_proved = is_long and (
+        is_long_reservation = reservation is Reservation.LONG
+        is_email_verified = is_long_reservation and (
             call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))
         )
         network = await network_number(self._personal, client_address(call.request)) if has_card else 0
@@ -245,16 +247,18 @@ class PaymentEndpoints:
             method = self._methods.chosen(body.provider, body.token, body.capture, body.return_url)
             if method.flow is PaymentFlow.ACCOUNT and call.caller.user_id != draft.order.user_id:
                 raise Problem("forbidden", f"Only the customer may pay with {method.name}: use another method")
-            if is_proved:
+            if is_email_verified:
                 payment_rules.verify_email(draft)
-            if draft.order.waits_unreserved or (is_long and draft.order.reservation is not Reservation.LONG):
+            if draft.order.waits_unreserved or (
+                is_long_reservation and draft.order.reservation is not Reservation.LONG
+            ):
                 if limits is UNSET:
                     raise DoesNotFit
                 payment_rules.reserve(draft, reservation, limits, self._pay_within_ms)
             payment = payment_rules.pay(draft, method, body.token, body.capture, body.return_url or "")
             return draft.put(payment, network=network)
 
-        async def change() -> Response:
+        async def start_payment() -> Response:
             with suppress(DoesNotFit):  # try without reading the limits, since cards rarely change the reservation
                 return await self._orders.change(call.command, call.caller, id, pay, UNSET)
             order = (await self._orders.read_for(call.caller, id)).order
@@ -263,10 +267,14 @@ class PaymentEndpoints:
                 return await self._orders.change(call.command, call.caller, id, pay, limits)
             return await self._orders.change(call.command, call.caller, id, pay, None)
 
-        def key_of(created: Response) -> bytes:
-            return part_key("payment", id, int(created.location.rpartition("/")[2]))
+        def payment_key(response: Response) -> bytes:
+            return part_key("payment", id, int(response.location.rpartition("/")[2]))
 
-        return await (self._results.cards.send(call.caller.user_id, network, change, key_of) if has_card else change())
+        return await (
+            self._results.cards.send(call.caller.user_id, network, start_payment, payment_key)
+            if has_card
+            else start_payment()
+        )
 
     @post(
         "/v1/orders/{id}/confirm-email",
@@ -283,17 +291,17 @@ class PaymentEndpoints:
         of the customer's account needs no confirmation. Staff can omit `code`.
         """
         code = await confirmation_code(self._personal, (await self._orders.read_for(call.caller, id)).order)
-        is_right = hmac.compare_digest(body.code.encode(), code.encode())
-        if not (is_right or call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))):
+        is_valid = hmac.compare_digest(body.code.encode(), code.encode())
+        if not (is_valid or call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))):
             raise unusable_value("/code", "invalid_value", "Open the link in the email about this order")
         return await self._orders.change(call.command, call.caller, id, payment_rules.verify_email)
 
     @get("/v1/orders/{id}/payments", {200: list[PaymentBody]}, access=Access.SIGNED_IN)
     async def list_payments(self, call: Call, id: Id) -> web.Response:
         """List an order's payment attempts, oldest first"""
-        found = await self._orders.read_for(call.caller, id)
-        shown = (visible(one, is_staff=call.caller.is_staff) for one in found.payments.values())
-        return json_response(encode(list(map(part_body, shown))))
+        full_order = await self._orders.read_for(call.caller, id)
+        payments = (visible(payment, is_staff=call.caller.is_staff) for payment in full_order.payments.values())
+        return json_response(encode(list(map(part_body, payments))))
 
     @get("/v1/orders/{id}/payments/{attempt}", {200: PaymentBody, 304: None}, access=Access.SIGNED_IN)
     async def read_payment(self, call: Call, id: Id, attempt: Number, query: WaitQuery) -> web.Response:
@@ -305,16 +313,16 @@ class PaymentEndpoints:
         """
         caller, request = call.caller, call.request
 
-        def is_enough(payment: Payment, revision: int) -> bool:
-            is_open = payment.state in AT_THE_PROVIDER or is_not_modified(request, etag(revision))
-            return not (is_open and may_see(caller, payment))
+        def is_ready(payment: Payment, revision: int) -> bool:
+            should_wait = payment.state in AT_THE_PROVIDER or is_not_modified(request, etag(revision))
+            return not (should_wait and may_see(caller, payment))
 
-        found = await self._results.wait(
-            request, caller.user_id, part_key("payment", id, attempt), query.wait, is_enough
+        result = await self._results.wait(
+            request, caller.user_id, part_key("payment", id, attempt), query.wait, is_ready
         )
-        if found is None or not may_see(caller, found[0]):
+        if result is None or not may_see(caller, result[0]):
             raise Problem("not_found", "The payment does not exist, or you do not have access to it")
-        return etag_response(request, encode(part_body(visible(found[0], is_staff=caller.is_staff))), found[1])
+        return etag_response(request, encode(part_body(visible(result[0], is_staff=caller.is_staff))), result[1])
 
     @post("/v1/orders/{id}/payments/{attempt}/complete", {200: PaymentBody}, access=Access.SIGNED_IN, idempotent=True)
     async def complete_payment(self, call: Call, id: Id, attempt: Number) -> Response:
@@ -324,11 +332,11 @@ class PaymentEndpoints:
         instead of at the next poll.
         """
 
-        def ask(draft: Draft) -> Payment:
+        def schedule_poll(draft: Draft) -> Payment:
             draft.schedule(PAYMENT_JOB, payment_subject(id, attempt), once=True)
             return draft.find(Payment, attempt)
 
-        return await self._orders.change(call.command, call.caller, id, ask)
+        return await self._orders.change(call.command, call.caller, id, schedule_poll)
 
     @post(
         "/v1/orders/{id}/payments/{attempt}/capture",
@@ -422,7 +430,7 @@ class PaymentEndpoints:
 
         A fully refunded line can no longer be shipped. To refund unshipped units, cancel them.
         """
-        lines = [RefundLine(one.sku, one.quantity or 0, one.amount or 0) for one in body.lines or ()]
+        lines = [RefundLine(line.sku, line.quantity or 0, line.amount or 0) for line in body.lines or ()]
 
         def refund(draft: Draft) -> Grant:
             self._check_credit(is_needed=body.to_credit)
@@ -498,9 +506,9 @@ class PaymentEndpoints:
     @get("/v1/orders/{id}/refunds", {200: list[RefundBody]}, access=Access.SIGNED_IN)
     async def list_refunds(self, call: Call, id: Id) -> web.Response:
         """List an order's refunds, oldest first"""
-        found = await self._orders.read_for(call.caller, id)
-        shown = [one for one in found.refunds.values() if one.is_for_customer or call.caller.is_staff]
-        return json_response(encode(list(map(part_body, shown))))
+        full_order = await self._orders.read_for(call.caller, id)
+        refunds = [refund for refund in full_order.refunds.values() if refund.is_for_customer or call.caller.is_staff]
+        return json_response(encode(list(map(part_body, refunds))))
 
     @get("/v1/orders/{id}/refunds/{number}", {200: RefundBody, 304: None}, access=Access.SIGNED_IN)
     async def read_refund(self, call: Call, id: Id, number: Number) -> web.Response:
@@ -526,12 +534,12 @@ class WebhookEndpoints:
         The request must be signed by the provider. Duplicate events are ignored. The response format depends on the
         provider.
         """
-        found = self._methods.providers.get(provider)
-        if found is None:
+        adapter = self._methods.providers.get(provider)
+        if adapter is None:
             raise Problem("not_found", "Unknown payment provider")
         body = await read_body(call.request)
         try:
-            webhook = await found.verify(call.request.headers, body, time.time())
+            webhook = await adapter.verify(call.request.headers, body, time.time())
         except InvalidWebhook as error:
             raise Problem("invalid_webhook", str(error)) from None
         except ProviderUnknown:
@@ -539,7 +547,7 @@ class WebhookEndpoints:
                 "provider_unavailable", "The event cannot be verified at the moment: resend it later"
             ) from None
         for event in webhook.events:
-            if not (event.news is News.ANSWER and now_ms() - event.created_ms < _RESPONSE_FRESH_MS):
+            if not (event.news is News.ANSWER and now_ms() - event.created_ms < _ECHO_AGE_MAX_MS):
                 try:
                     await self._inbox.take(provider, event)
                 except kvstore.Again:

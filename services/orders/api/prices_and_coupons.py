@@ -49,8 +49,8 @@ from services.shared.store.records import encode, revision_of
 # Twice what the 27 EU countries need for five tax classes, including past rates. The tables are also limited in bytes,
 # because every process reindexes them after a change.
 ROWS_MAX: Final = 500
-_ROWS_RECORDED: Final = 10  # per table, because an audit entry is limited to a few kilobytes
-_LAST_MS: Final = 32_503_680_000_000  # the year 3000
+_AUDITED_ROWS_MAX: Final = 10  # per table, because an audit entry is limited to a few kilobytes
+_TIMESTAMP_MAX_MS: Final = 32_503_680_000_000  # the year 3000
 
 Country = Annotated[
     str,
@@ -143,7 +143,7 @@ class PriceApi:
     async def read_price_tables(self, call: Call) -> web.Response:
         """Read the tax and shipping tables"""
         record = await self._store.get(TABLES_KEY)
-        return etag_response(call.request, encode(_tables_in(record)), revision_of(record))
+        return etag_response(call.request, encode(_tables_from_record(record)), revision_of(record))
 
     @put("/v1/price-tables", {200: PriceTables}, access=Access.STAFF, condition=Condition.OFFERED)
     async def put_price_tables(self, call: Call, body: PriceTablesInput) -> web.Response:
@@ -152,12 +152,15 @@ class PriceApi:
         The new tables apply to orders placed after the response, and existing orders are unaffected. If the ETag is
         "0", send `If-None-Match: *` instead of `If-Match`.
         """
-        tables = checked_tables(body)
+        tables = validate_tables(body)
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             check_match(call.request, revision_of(old))
             stored = StoredTables(**asdict(tables))
-            return _change(_tables_in(old), tables), [kvstore.Put(TABLES_KEY, encode(stored)), NEW_VERSION]
+            return _audit_change(_tables_from_record(old), tables), [
+                kvstore.Put(TABLES_KEY, encode(stored)),
+                NEW_VERSION,
+            ]
 
         _, revision = await self._audit.update(call.staff, TABLES_KEY, plan)
         return json_response(encode(tables), headers={"ETag": etag(revision)})
@@ -198,83 +201,91 @@ class PriceApi:
         Coupons cannot be deleted, because orders refer to them. Set `is_active` to false instead. `customer_limit` only
         counts orders placed while the coupon had such a limit.
         """
-        coupon = checked_coupon(code, body)
+        coupon = validate_coupon(code, body)
         key = coupon_key(coupon.code)
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             check_match(call.request, revision_of(old))
             before, after = difference(old and decode_coupon(old.value), coupon, Coupon.__struct_fields__)
-            within = kvstore.Add(uses_key(coupon.code), 0, max=coupon.limit or None)
-            writes: list[kvstore.Operation] = [within, kvstore.Put(key, encode(coupon))]
+            limit_check = kvstore.Add(uses_key(coupon.code), 0, max=coupon.limit or None)
+            writes: list[kvstore.Operation] = [limit_check, kvstore.Put(key, encode(coupon))]
             if old is not None:  # a new coupon cannot be cached yet
                 writes.append(NEW_VERSION)
             return Change(target=f"coupons/{coupon.code}", before=before, after=after), writes
 
         try:
             previous, revision = await self._audit.update(call.staff, key, plan)
-        except kvstore.Refused as refusal:
-            if refusal.code != "out_of_range":
+        except kvstore.Refused as error:
+            if error.code != "out_of_range":
                 raise
             detail = f"The coupon has been used more than {coupon.limit} times. To disable it, set is_active to false"
             raise field_problem("/limit", "limit_below_uses", detail, problem="limit_below_uses") from None
         is_new = previous is None
-        shown = _coupon_body(coupon, await self._store.get(uses_key(coupon.code)))
+        coupon_body = _coupon_body(coupon, await self._store.get(uses_key(coupon.code)))
         headers = {"ETag": etag(revision)} | ({"Location": f"/v1/coupons/{coupon.code}"} if is_new else {})
-        return json_response(encode(shown), 201 if is_new else 200, headers=headers)
+        return json_response(encode(coupon_body), 201 if is_new else 200, headers=headers)
 
 
-def checked_tables(given: PriceTablesInput) -> PriceTables:
+def validate_tables(body: PriceTablesInput) -> PriceTables:
     """Validate and normalise the tables. Raises `Problem` `invalid_body`."""
-    if given.home is None and (given.tax_rates or given.shipping_rates or given.export_countries):
+    if body.home is None and (body.tax_rates or body.shipping_rates or body.export_countries):
         raise field_problem("/home", "needs_home", "The shop's home country is required")
-    _countries([given.home] if given.home else [], "/home")
-    exports = _countries(given.export_countries, "/export_countries")
-    if exports and (not given.tax_rates or given.home in exports):
+    _validate_countries([body.home] if body.home else [], "/home")
+    exports = _validate_countries(body.export_countries, "/export_countries")
+    if exports and (not body.tax_rates or body.home in exports):
         raise field_problem("/export_countries", "needs_home_tax", "Exports require tax rates for the home country")
     tax_rates: list[TaxRate] = []
     seen: set[tuple[str, str, str | None]] = set()
-    for place, tax in enumerate(given.tax_rates):
-        at = f"/tax_rates/{place}"
-        countries, start = _countries(tax.countries, f"{at}/countries"), _moment(tax.starts_at, f"{at}/starts_at")
-        if both := set(countries).intersection(exports):
+    for index, tax in enumerate(body.tax_rates):
+        pointer = f"/tax_rates/{index}"
+        countries, start = (
+            _validate_countries(tax.countries, f"{pointer}/countries"),
+            _validate_timestamp(tax.starts_at, f"{pointer}/starts_at"),
+        )
+        if taxed_exports := set(countries).intersection(exports):
             raise field_problem(
-                f"{at}/countries", "taxed_export", f"{min(both)} is an export country, so it cannot be taxed"
+                f"{pointer}/countries",
+                "taxed_export",
+                f"{min(taxed_exports)} is an export country, so it cannot be taxed",
             )
-        own = {(country, tax.tax_class, start) for country in countries}
-        if twice := own & seen:
-            detail = f"{min(twice)[0]} already has a rate with this tax class and start date"
-            raise field_problem(f"{at}/countries", "rate_twice", detail)
-        seen |= own
+        rate_keys = {(country, tax.tax_class, start) for country in countries}
+        if duplicates := rate_keys & seen:
+            detail = f"{min(duplicates)[0]} already has a rate with this tax class and start date"
+            raise field_problem(f"{pointer}/countries", "rate_twice", detail)
+        seen |= rate_keys
         tax_rates.append(TaxRate(countries, tax.tax_class, tax.rate, start))
     shipping_rates: list[ShippingRate] = []
-    for place, row in enumerate(given.shipping_rates):
-        at = f"/shipping_rates/{place}"
-        _check_currency(row.currency, f"{at}/currency")
-        countries = _countries(row.countries, f"{at}/countries")
+    for place, row in enumerate(body.shipping_rates):
+        pointer = f"/shipping_rates/{place}"
+        _check_currency(row.currency, f"{pointer}/currency")
+        countries = _validate_countries(row.countries, f"{pointer}/countries")
         if row.days_min > row.days_max:
-            raise field_problem(f"{at}/days_max", "days_reversed", "days_max must be at least days_min")
-        if row.is_pickup and countries != (given.home,):
-            raise field_problem(f"{at}/countries", "pickup_abroad", "Pickup is only available in the home country")
+            raise field_problem(f"{pointer}/days_max", "days_reversed", "days_max must be at least days_min")
+        if row.is_pickup and countries != (body.home,):
+            raise field_problem(f"{pointer}/countries", "pickup_abroad", "Pickup is only available in the home country")
         rate = ShippingRate(**asdict(row))
         shipping_rates.append(replace(rate, countries=countries, days_min=row.days_min or row.days_max))
-    return PriceTables(given.prices, given.home, tuple(tax_rates), exports, tuple(shipping_rates))
+    return PriceTables(body.prices, body.home, tuple(tax_rates), exports, tuple(shipping_rates))
 
 
-def checked_coupon(code: str, given: CouponInput) -> StoredCoupon:
+def validate_coupon(code: str, body: CouponInput) -> StoredCoupon:
     """Validate a coupon and return its stored form. Raises `Problem` `invalid_body`."""
-    if bool(given.percent) is bool(given.amount):
+    if bool(body.percent) is bool(body.amount):
         raise field_problem("/percent", "percent_or_amount", "Send either a percent or an amount")
-    if given.currency is not None:
-        _check_currency(given.currency, "/currency")
-    elif given.amount or given.goods_min:
+    if body.currency is not None:
+        _check_currency(body.currency, "/currency")
+    elif body.amount or body.goods_min:
         raise field_problem("/currency", "needs_currency", "An amount requires a currency")
-    starts_at, ends_at = _moment(given.starts_at, "/starts_at"), _moment(given.ends_at, "/ends_at")
+    starts_at, ends_at = (
+        _validate_timestamp(body.starts_at, "/starts_at"),
+        _validate_timestamp(body.ends_at, "/ends_at"),
+    )
     if starts_at and ends_at and ends_at <= starts_at:
         raise field_problem("/ends_at", "ends_too_early", "ends_at must be later than starts_at")
-    return replace(StoredCoupon(code.upper(), **asdict(given)), starts_at=starts_at, ends_at=ends_at)
+    return replace(StoredCoupon(code.upper(), **asdict(body)), starts_at=starts_at, ends_at=ends_at)
 
 
-def _countries(codes: Iterable[str], pointer: str) -> tuple[str, ...]:
+def _validate_countries(codes: Iterable[str], pointer: str) -> tuple[str, ...]:
     if unknown := set(codes) - COUNTRIES:
         raise field_problem(pointer, "invalid_countries", f"{min(unknown)} is not an ISO 3166-1 country code")
     return tuple(sorted(set(codes)))
@@ -285,16 +296,16 @@ def _check_currency(currency: str, pointer: str) -> None:
         raise field_problem(pointer, "invalid_value", f"{currency} is not an active ISO 4217 currency")
 
 
-def _moment(text: str | None, pointer: str) -> str | None:
+def _validate_timestamp(text: str | None, pointer: str) -> str | None:
     if text is None:
         return None
-    moment_ms = parse_moment(text)
-    if moment_ms is None or not 0 < moment_ms < _LAST_MS:
+    time_ms = parse_moment(text)
+    if time_ms is None or not 0 < time_ms < _TIMESTAMP_MAX_MS:
         raise field_problem(pointer, "invalid_moment", "Send a valid date between the years 1970 and 3000")
-    return timestamp(moment_ms)
+    return timestamp(time_ms)
 
 
-def _tables_in(record: kvstore.Record | None) -> PriceTables:
+def _tables_from_record(record: kvstore.Record | None) -> PriceTables:
     return PriceTables() if record is None else PriceTables(**asdict(decode_tables(record.value)))
 
 
@@ -302,26 +313,29 @@ def _coupon_body(coupon: Coupon, uses: kvstore.Record | None) -> CouponBody:
     return CouponBody(**asdict(coupon), used=int(uses.value) if uses else 0)
 
 
-def _change(old: PriceTables, new: PriceTables) -> Change:
+def _audit_change(old: PriceTables, new: PriceTables) -> Change:
     """Describe the changed settings and the removed and added rows for the audit log."""
     before, after = difference(old, new, ("prices", "home", "export_countries"))
     for name in ("tax_rates", "shipping_rates"):
-        was, now_is = getattr(old, name), getattr(new, name)
-        if set(was) != set(now_is):
-            before[name], after[name] = _rows_only_in(was, now_is), _rows_only_in(now_is, was)
+        old_rows, new_rows = getattr(old, name), getattr(new, name)
+        if set(old_rows) != set(new_rows):
+            before[name], after[name] = (
+                _describe_extra_rows(old_rows, new_rows),
+                _describe_extra_rows(new_rows, old_rows),
+            )
     return Change(target="prices/tables", before=before, after=after)
 
 
-def _rows_only_in(rows: Sequence[TaxRate | ShippingRate], others: Sequence[TaxRate | ShippingRate]) -> list[str]:
-    known = set(others)
-    texts = []
+def _describe_extra_rows(rows: Sequence[TaxRate | ShippingRate], others: Sequence[TaxRate | ShippingRate]) -> list[str]:
+    other_rows = set(others)
+    descriptions = []
     for row in rows:
-        if row not in known:
+        if row not in other_rows:
             fields = msgspec.to_builtins(row)
             countries = " ".join(fields.pop("countries"))
-            of_method = {name: fields.pop(name, None) for name in ShippingMethod.__struct_fields__}
+            method_fields = {name: fields.pop(name, None) for name in ShippingMethod.__struct_fields__}
             parts = [*(f"{name}={value}" for name, value in fields.items()), countries]
-            parts += [f"{name}={value}" for name, value in of_method.items() if value]
-            texts.append(" ".join(parts)[:TEXT_CHARS_MAX])
-    more = len(texts) - _ROWS_RECORDED
-    return texts if more <= 0 else [*texts[:_ROWS_RECORDED], f"and {more} more"]
+            parts += [f"{name}={value}" for name, value in method_fields.items() if value]
+            descriptions.append(" ".join(parts)[:TEXT_CHARS_MAX])
+    omitted = len(descriptions) - _AUDITED_ROWS_MAX
+    return descriptions if omitted <= 0 else [*descriptions[:_AUDITED_ROWS_MAX], f"and {omitted} more"]

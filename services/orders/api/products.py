@@ -60,9 +60,9 @@ from services.shared.store.ids import ID_MAX, Id
 from services.shared.store.records import body_of, encode
 
 _WEBP: Final = "image/webp"
-_FOR_EVER: Final = "public, max-age=31536000, immutable"  # one year
-_OF_WRITES: Final = ("sku_taken", "handle_taken", "product_too_large")
-_OF_TREE: Final = ("category_taken", "too_many_categories")
+_CACHE_FOREVER: Final = "public, max-age=31536000, immutable"  # one year
+_WRITE_PROBLEMS: Final = ("sku_taken", "handle_taken", "product_too_large")
+_CATEGORY_PROBLEMS: Final = ("category_taken", "too_many_categories")
 
 
 class SkuInput(RequestBody, frozen=True):
@@ -99,22 +99,22 @@ class ProductApi:
         self._catalogue = catalogue
         self._images = images
 
-    @post("/v1/catalogue/products", {201: ProductBody}, access=Access.STAFF, idempotent=True, problems=_OF_WRITES)
+    @post("/v1/catalogue/products", {201: ProductBody}, access=Access.STAFF, idempotent=True, problems=_WRITE_PROBLEMS)
     async def create_product(self, call: Call, body: ProductInput) -> Response:
         """Create a product with its variants"""
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             write = await self._catalogue.prepare(body, None, call.staff)
 
-            def refused(refusal: kvstore.Refused) -> Problem:
-                problem = refusal_of(write, refusal)
+            def to_problem(error: kvstore.Refused) -> Problem:
+                problem = refusal_of(write, error)
                 if not isinstance(problem, Problem):
                     raise problem
                 return problem
 
-            shown = encode(await self._body(write.product, is_staff=True))
-            response = Response(201, shown, f"/v1/catalogue/products/{write.product.id}")
-            return Attempt(response, write.compare, write.operations, refused=refused, change=write.change)
+            content = encode(await self._body(write.product, is_staff=True))
+            response = Response(201, content, f"/v1/catalogue/products/{write.product.id}")
+            return Attempt(response, write.compare, write.operations, refused=to_problem, change=write.change)
 
         return await call.command.run(self._store, prepare)
 
@@ -133,15 +133,15 @@ class ProductApi:
 
         Previous handles work too, unless another product has reused them. The response contains the current handle.
         """
-        found = await self._catalogue.by_handle(handle, may_be_stale=_is_anonymous(call))
-        return await self._response(call, found, handle)
+        stored = await self._catalogue.by_handle(handle, may_be_stale=_is_anonymous(call))
+        return await self._response(call, stored, handle)
 
     @put(
         "/v1/catalogue/products/{id}",
         {200: ProductBody},
         access=Access.STAFF,
         condition=Condition.OFFERED,
-        problems=_OF_WRITES,
+        problems=_WRITE_PROBLEMS,
     )
     async def replace_product(self, call: Call, id: Id, body: ProductInput) -> web.Response:
         """Replace a product with its variants
@@ -185,7 +185,7 @@ class ProductApi:
         file = await self._images.file(hash, size)
         if file is None:
             raise Problem("not_found", "There is no such image")
-        return web.Response(body=file, content_type=_WEBP, headers={"Cache-Control": _FOR_EVER})
+        return web.Response(body=file, content_type=_WEBP, headers={"Cache-Control": _CACHE_FOREVER})
 
     async def _response(self, call: Call, stored: StoredProduct | None, name: str) -> web.Response:
         """Return the product with its ETag, if the caller may see it. Raises `Problem` `not_found`."""
@@ -194,22 +194,24 @@ class ProductApi:
             raise no_product(name)
         body = await self._body(stored.product, is_staff=is_staff, may_be_stale=_is_anonymous(call))
         if not is_staff:
-            await alert_if_reserved(self._store, {one.sku: 1 for one in body.variants if one.available == 0})
+            await alert_if_reserved(
+                self._store, {variant.sku: 1 for variant in body.variants if variant.available == 0}
+            )
         response = json_response(encode(body))
         response.headers["ETag"] = etag(stored.revision)
         return response
 
     async def _body(self, product: Product, *, is_staff: bool, may_be_stale: bool = False) -> ProductBody:
-        shown = [one for one in product.variants if one.is_active or is_staff]
-        keys = (manufacturer_key(product.brand), *(on_hand_key(one.sku) for one in shown))
-        tree, (maker, *levels) = await self._catalogue.categories.tree_with(keys, may_be_stale=may_be_stale)
+        visible = [variant for variant in product.variants if variant.is_active or is_staff]
+        keys = (manufacturer_key(product.brand), *(on_hand_key(variant.sku) for variant in visible))
+        tree, (manufacturer, *levels) = await self._catalogue.categories.tree_with(keys, may_be_stale=may_be_stale)
         variants = tuple(
-            body_of(VariantBody, one, available=available_in(level) if one.is_counted else None)
-            for one, level in zip(shown, levels, strict=True)
+            body_of(VariantBody, variant, available=available_in(level) if variant.is_counted else None)
+            for variant, level in zip(visible, levels, strict=True)
         )
-        images = tuple(body_of(PictureBody, one) for one in product.pictures)
-        parts = {"categories": tree.bodies(product.category_ids), "manufacturer": manufacturer_in(maker)}
-        return body_of(ProductBody, product, pictures=images, variants=variants, **parts)
+        images = tuple(body_of(PictureBody, picture) for picture in product.pictures)
+        related = {"categories": tree.bodies(product.category_ids), "manufacturer": manufacturer_in(manufacturer)}
+        return body_of(ProductBody, product, pictures=images, variants=variants, **related)
 
 
 class SearchApi:
@@ -246,7 +248,7 @@ class SkuApi:
         {200: SkuBody, 201: SkuBody},
         access=Access.STAFF,
         condition=Condition.OFFERED,
-        problems=("product_has_options", "too_many_categories", *_OF_WRITES),
+        problems=("product_has_options", "too_many_categories", *_WRITE_PROBLEMS),
     )
     async def put_product(self, call: Call, sku: Sku, body: SkuInput) -> web.Response:
         """Create or replace a product that has no options
@@ -258,21 +260,21 @@ class SkuApi:
 
         async def prepare() -> ProductWrite:
             nonlocal is_new
-            own, same_spellings = await self._catalogue.spelling(sku)
-            before = await self._catalogue.by_sku(own)
+            canonical_sku, spelling_unchanged = await self._catalogue.spelling(sku)
+            before = await self._catalogue.by_sku(canonical_sku)
             check_match(call.request, before.revision if before else 0)
             is_new = before is None
-            given = await self._whole(call, own, body, before.product if before else None)
-            write = await self._catalogue.prepare(given, before, call.staff)
-            write.compare.append(same_spellings)
+            product_input = await self._to_product_input(call, canonical_sku, body, before.product if before else None)
+            write = await self._catalogue.prepare(product_input, before, call.staff)
+            write.compare.append(spelling_unchanged)
             return write
 
         stored = await self._catalogue.change(prepare, call.staff)
-        shown = await self._body(stored.product, stored.product.variants[0].sku)
-        response = json_response(encode(shown), 201 if is_new else 200)
+        sku_body = await self._body(stored.product, stored.product.variants[0].sku)
+        response = json_response(encode(sku_body), 201 if is_new else 200)
         response.headers["ETag"] = etag(stored.revision)
         if is_new:
-            response.headers["Location"] = f"/v1/products/{escaped(shown.sku)}"
+            response.headers["Location"] = f"/v1/products/{escaped(sku_body.sku)}"
         return response
 
     @get("/v1/products/{sku}", {200: SkuBody, 304: None})
@@ -283,32 +285,36 @@ class SkuApi:
         """
         sku = await self._catalogue.canonical_sku(sku)
         stored = await self._catalogue.by_sku(sku)
-        shown = None if stored is None else await self._body(stored.product, sku)
-        if stored is None or shown is None or not (shown.is_active or is_from_staff(call)):
+        body = None if stored is None else await self._body(stored.product, sku)
+        if stored is None or body is None or not (body.is_active or is_from_staff(call)):
             raise no_product(sku)
-        return etag_response(call.request, encode(shown), stored.revision)
+        return etag_response(call.request, encode(body), stored.revision)
 
-    async def _whole(self, call: Call, sku: str, body: SkuInput, before: Product | None) -> ProductInput:
+    async def _to_product_input(self, call: Call, sku: str, body: SkuInput, before: Product | None) -> ProductInput:
         """Merge `body` into the existing product, if any. Raises `Problem` `product_has_options`."""
         if before is not None and before.options:
             raise Problem("product_has_options", f"Change it at /v1/catalogue/products/{before.id}")
-        held = await _categories_of(self._catalogue, before) if before else ()
-        category_ids = tuple(one.id for one in held)
+        categories = await _product_categories(self._catalogue, before) if before else ()
+        category_ids = tuple(category.id for category in categories)
         if not body.category.strip():
             category_ids = ()
-        elif not held or held[0].name != body.category:
+        elif not categories or categories[0].name != body.category:
             category_ids = (await self._catalogue.categories.ensure([body.category], call.staff),)
-        given = input_of(before) if before else ProductInput(body.name, body.currency, (VariantInput(sku, 0),))
-        own = {name: getattr(body, name) for name in ("price", "is_counted", "customer_limit", "tax_class", "weight_g")}
-        own["net_quantity"] = body.net_quantity
-        shared = {name: getattr(body, name) for name in ("name", "currency", "description", "is_active", "metadata")}
-        variant = replace(given.variants[0], is_active=True, needs_shipping=body.needs_shipping, **own)
-        return replace(given, variants=(variant,), category_ids=category_ids, **shared)
+        base = input_of(before) if before else ProductInput(body.name, body.currency, (VariantInput(sku, 0),))
+        variant_fields = {
+            name: getattr(body, name) for name in ("price", "is_counted", "customer_limit", "tax_class", "weight_g")
+        }
+        variant_fields["net_quantity"] = body.net_quantity
+        product_fields = {
+            name: getattr(body, name) for name in ("name", "currency", "description", "is_active", "metadata")
+        }
+        variant = replace(base.variants[0], is_active=True, needs_shipping=body.needs_shipping, **variant_fields)
+        return replace(base, variants=(variant,), category_ids=category_ids, **product_fields)
 
     async def _body(self, product: Product, sku: str) -> SkuBody:
-        item = item_of(product, next(one for one in product.variants if one.sku == sku))
-        categories = await _categories_of(self._catalogue, product)
-        own = (
+        item = item_of(product, next(variant for variant in product.variants if variant.sku == sku))
+        categories = await _product_categories(self._catalogue, product)
+        field_names = (
             "sku",
             "product_id",
             "name",
@@ -319,7 +325,7 @@ class SkuApi:
             "customer_limit",
             "picture",
         )
-        fields = {name: getattr(item, name) for name in (*own, "weight_g", "needs_shipping", "net_quantity")}
+        fields = {name: getattr(item, name) for name in (*field_names, "weight_g", "needs_shipping", "net_quantity")}
         return body_of(SkuBody, product, category=categories[0].name if categories else "", **fields)
 
 
@@ -336,12 +342,12 @@ class CategoryApi:
         tree = await self._categories.tree()
         return json_response(encode(Page(list(tree.bodies(list(tree.in_order()))), False, None)))
 
-    @post("/v1/categories", {201: CategoryBody}, access=Access.STAFF, idempotent=True, problems=_OF_TREE)
+    @post("/v1/categories", {201: CategoryBody}, access=Access.STAFF, idempotent=True, problems=_CATEGORY_PROBLEMS)
     async def create_category(self, call: Call, body: CategoryInput) -> Response:
         """Create a category"""
         return await self._categories.create(call.command, body.name, body.parent_id)
 
-    @put("/v1/categories/{id}", {200: CategoryBody}, access=Access.STAFF, problems=_OF_TREE)
+    @put("/v1/categories/{id}", {200: CategoryBody}, access=Access.STAFF, problems=_CATEGORY_PROBLEMS)
     async def replace_category(self, call: Call, id: Id, body: CategoryInput) -> web.Response:
         """Rename or move a category
 
@@ -361,12 +367,12 @@ class CategoryApi:
         return web.Response(status=204)
 
 
-async def _categories_of(catalogue: Catalogue, product: Product) -> tuple[CategoryBody, ...]:
+async def _product_categories(catalogue: Catalogue, product: Product) -> tuple[CategoryBody, ...]:
     return (await catalogue.categories.tree()).bodies(product.category_ids) if product.category_ids else ()
 
 
 def _is_for_sale(product: Product) -> bool:
-    return product.is_active and any(one.is_active for one in product.variants)
+    return product.is_active and any(variant.is_active for variant in product.variants)
 
 
 def _is_anonymous(call: Call) -> bool:

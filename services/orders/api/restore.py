@@ -59,13 +59,13 @@ class RestoreEndpoints:
             restore, unchanged = await read_stored_restore(self._store)
             if not restore.is_open or parse_moment(body.noticed_at) != restore.noticed_ms:
                 raise Problem("restore_changed", "This restore is already confirmed, or superseded by a newer one")
-            await self._doubt_handovers(restore)
+            await self._mark_handovers_unknown(restore)
             restore = replace(restore, orders=None, accounts=None, confirmed_ms=now_ms())
             return Attempt(Response(200, _body(restore)), [unchanged], [kvstore.Put(RESTORE_KEY, encode(restore))])
 
         return await call.command.run(self._store, prepare)
 
-    async def _doubt_handovers(self, restore: Restore) -> None:
+    async def _mark_handovers_unknown(self, restore: Restore) -> None:
         """Mark the backup's open orders as possibly handed over to the warehouse.
 
         This includes unpaid orders, because the restore may have lost their payment too.
@@ -96,8 +96,8 @@ class RestoreEndpoints:
 
 def _body(restore: Restore) -> bytes:
     orders, accounts = (
-        None if one is None else LostBody(timestamp(one.from_ms) if one.from_ms else None, timestamp(one.until_ms))
-        for one in (restore.orders, restore.accounts)
+        None if gap is None else LostBody(timestamp(gap.from_ms) if gap.from_ms else None, timestamp(gap.until_ms))
+        for gap in (restore.orders, restore.accounts)
     )
     noticed_at = timestamp(restore.noticed_ms) if restore.is_open else None
     return encode(RestoreBody(restore.is_open, noticed_at, orders, accounts, restore.are_payments_listed))

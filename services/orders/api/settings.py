@@ -89,7 +89,7 @@ from services.shared.store.owners import Service
 from services.shared.store.records import body_of, encode, read_ranges, revision_of
 
 _PNG: Final = "image/png"  # some email clients cannot display WebP
-_TEST_EMAIL_WITHIN_S: Final = 10.0  # below the storefront's 15-second timeout
+_TEST_EMAIL_TIMEOUT_S: Final = 10.0  # below the storefront's 15-second timeout
 _FAILURE_CHARS_MAX: Final = 300
 
 Language = Annotated[str, Meta(pattern=r"\A[a-z]{2}\Z", description="A language code (ISO 639-1).", examples=["en"])]
@@ -154,7 +154,7 @@ class ShopApi:
     def __init__(
         self,
         store: kvstore.Client,
-        known: KnownShop,
+        shop_cache: KnownShop,
         methods: PaymentMethods,
         survey: ShopSurvey,
         mailer: Mailer | None,
@@ -163,14 +163,14 @@ class ShopApi:
     ) -> None:
         self._eu_duties = eu_duties
         self._store = store
-        self._known = known
+        self._shop_cache = shop_cache
         self._methods = methods
         self._survey = survey
         self._mailer = mailer
         self._templates = templates
         self._route = mailer.route if isinstance(mailer, SmtpMailer) else ""
         self._audit = AuditLog(store, Service.ORDERS)
-        self._resizing = asyncio.Lock()  # resizing one image can take several hundred MB
+        self._resize_lock = asyncio.Lock()  # resizing one image can take several hundred MB
 
     @get("/v1/shop", {200: ShopBody, 304: None}, reads_token=False)
     async def read_shop(self, call: Call) -> web.Response:
@@ -184,8 +184,8 @@ class ShopApi:
 
         The change reaches all pages and emails within about ten seconds.
         """
-        given = {name: value for name, value in asdict(body).items() if value is not None}
-        return await self._change_shop(call, [], **given)
+        fields = {name: value for name, value in asdict(body).items() if value is not None}
+        return await self._change_shop(call, [], **fields)
 
     @get("/v1/shop/logo", {200: Media(_PNG)}, reads_token=False, problems=("not_found",))
     async def read_logo(self, call: Call, query: LogoQuery) -> web.Response:
@@ -209,7 +209,7 @@ class ShopApi:
         The body is a JPEG, PNG or WebP file. It is stripped of metadata, and scaled down to fit 480 × 120 pixels.
         Transparency is preserved.
         """
-        async with self._resizing:
+        async with self._resize_lock:
             file = await asyncio.to_thread(logo_of, body)
         return await self._change_shop(call, [kvstore.Put(LOGO_KEY, file)], logo=logo_hash(file))
 
@@ -224,10 +224,10 @@ class ShopApi:
 
         If the page is not available in this language, it is returned in another, with the ETag "0".
         """
-        found = await read_text(self._store, name, language)
-        if found is None:
+        result = await read_text(self._store, name, language)
+        if result is None:
             raise Problem("not_found", "The shop has not published this text")
-        return json_response(encode(found[0]), headers={"ETag": etag(found[1])})
+        return json_response(encode(result[0]), headers={"ETag": etag(result[1])})
 
     @put(
         "/v1/shop/texts/{name}/{language}",
@@ -244,7 +244,7 @@ class ShopApi:
         is_legal, has_markup = name in tuple(TextName), is_html(body.text)
         if not (is_legal or body.title):
             raise unusable_value("/title", "required", "A page needs a title")
-        text = _sanitised(body.text) if has_markup else body.text
+        text = _sanitise(body.text) if has_markup else body.text
         new = StoredText(text, "" if is_legal else body.title or "", has_markup)
         revision = await self._change_text(call, name, language, new)
         return json_response(encode(TextBody(language, *astuple(new))), headers={"ETag": etag(revision)})
@@ -261,10 +261,10 @@ class ShopApi:
 
         The request waits up to ten seconds for the mail server to accept or reject the email. Failures are not retried.
         """
-        to = checked_email(body.email)
+        recipient = checked_email(body.email)
         # Write the audit entry first, because that fails if the caller is no longer an admin.
         await self._audit.update(call.staff, TEST_EMAIL_KEY, lambda _: (Change(target="shop/test-mail"), []))
-        failure = (await self._try_email(to, body.language))[:_FAILURE_CHARS_MAX]
+        failure = (await self._send_test_email(recipient, body.language))[:_FAILURE_CHARS_MAX]
         result = StoredTestEmail(self._route, now_ms(), failure)
         await self._store.put(TEST_EMAIL_KEY, encode(result))
         return json_response(encode(_test_email_body(result)))
@@ -303,8 +303,8 @@ class ShopApi:
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             before, after = difference(budget_in(old), new, Budget.__struct_fields__)
-            stored = kvstore.Put(BUDGET_KEY, encode(StoredBudget(**asdict(new))))
-            return Change(target="shop/unpaid-budget", before=before, after=after), [stored]
+            write = kvstore.Put(BUDGET_KEY, encode(StoredBudget(**asdict(new))))
+            return Change(target="shop/unpaid-budget", before=before, after=after), [write]
 
         await self._audit.update(call.staff, BUDGET_KEY, plan)
         return json_response(encode(new))
@@ -315,16 +315,16 @@ class ShopApi:
 
         The payment and email entries reflect the configuration of the process that serves the request.
         """
-        (identity, priced, invoicing, tested), (texts,), survey = await asyncio.gather(
+        (identity, tables_record, invoicing, test_record), (texts,), survey = await asyncio.gather(
             self._store.get_many((IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY, TEST_EMAIL_KEY)),
             read_ranges(self._store, [kvstore.Range(TEXTS, kvstore.prefix_end(TEXTS), keys_only=True)]),
             self._survey.read(self._can_pay),
         )
-        tables = decode_tables(priced.value) if priced else StoredTables()
+        tables = decode_tables(tables_record.value) if tables_record else StoredTables()
         invoices = decode_settings(invoicing.value) if invoicing else None
-        test = decode_test_email(tested.value) if tested else None
+        last_test = decode_test_email(test_record.value) if test_record else None
         providers = self._methods.providers
-        is_taxed = _taxes_all(tables) and not survey.has(OF_TAX)
+        is_taxed = _has_tax_for_all_destinations(tables) and not survey.has(OF_TAX)
         body = SetupBody(
             has_name=bool(shop_in(identity).name),
             has_shipping=bool(tables.shipping_rates) and not survey.has(OF_SHIPPING),
@@ -332,12 +332,12 @@ class ShopApi:
             has_tax=is_taxed if tables.tax_rates else bool(invoices and invoices.seller.exemption),
             writes_invoices=invoices is not None and invoices.is_on,
             providers=tuple(providers),
-            test_providers=tuple(name for name, one in providers.items() if one.method.is_test),
+            test_providers=tuple(name for name, provider in providers.items() if provider.method.is_test),
             mail=MailDelivery.SMTP if self._route else MailDelivery.FILES if self._mailer else MailDelivery.OFF,
-            test_mail=_test_email_body(test) if test and test.route == self._route else None,
+            test_mail=_test_email_body(last_test) if last_test and last_test.route == self._route else None,
             has_owner_email=await self._store.get(OWNER_KEY) is not None,
             shop_url=self._templates.shop_url,
-            texts=tuple(name for name in TextName if any(one.key.startswith(texts_of(name)) for one in texts)),
+            texts=tuple(name for name in TextName if any(record.key.startswith(texts_of(name)) for record in texts)),
             survey=survey,
             eu=await self._eu_duties(),
         )
@@ -345,30 +345,30 @@ class ShopApi:
 
     def _can_pay(self, amount: int, currency: str) -> bool:
         """Return whether a customer without store credit can pay an amount."""
-        return any(one.provider != credit.PROVIDER for one in self._methods.offered(amount, currency))
+        return any(method.provider != credit.PROVIDER for method in self._methods.offered(amount, currency))
 
     @get("/v1/shop/alarms", {200: list[AlarmBody]}, access=Access.STAFF)
     async def list_alarms(self, call: Call) -> web.Response:
         """List the alerts of the last three days"""
-        raised = await recent_alerts(self._store)
-        return json_response(encode([AlarmBody(alarm, timestamp(at_ms)) for alarm, at_ms in raised.items()]))
+        alerts = await recent_alerts(self._store)
+        return json_response(encode([AlarmBody(alarm, timestamp(at_ms)) for alarm, at_ms in alerts.items()]))
 
     @get("/v1/shop/backup", {200: BackupBody}, access=Access.STAFF)
     async def get_backup(self, call: Call) -> web.Response:
         """Read the age and status of the backups"""
         return json_response(encode((await read_backup(self._store))[0]))
 
-    async def _try_email(self, to: str, language: str) -> str:
+    async def _send_test_email(self, recipient: str, language: str) -> str:
         """Send the test email. Return an error message, or an empty string on success."""
         if self._mailer is None:
             return "the order service has no MAIL_URL"
-        values = (await self._known.recent()).in_emails(self._templates.shop_url)
+        values = (await self._shop_cache.recent()).in_emails(self._templates.shop_url)
         try:
-            message = self._templates.write(f"test/{secrets.token_hex(8)}", TEST_EMAIL, to, language, values)
-            async with asyncio.timeout(_TEST_EMAIL_WITHIN_S):
+            message = self._templates.write(f"test/{secrets.token_hex(8)}", TEST_EMAIL, recipient, language, values)
+            async with asyncio.timeout(_TEST_EMAIL_TIMEOUT_S):
                 await self._mailer.send(message)
         except TimeoutError:
-            return f"the mail server did not respond within {_TEST_EMAIL_WITHIN_S:g} seconds"
+            return f"the mail server did not respond within {_TEST_EMAIL_TIMEOUT_S:g} seconds"
         except (NotSent, OSError) as error:
             return str(error) or type(error).__name__
         return ""
@@ -377,33 +377,33 @@ class ShopApi:
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             new = replace(shop_in(old), **fields)
             before, after = difference(shop_in(old), new, fields)
-            stored = kvstore.Put(IDENTITY_KEY, encode(StoredShop(**asdict(new))))
-            return Change(target="shop/identity", before=before, after=after), [stored, *writes]
+            put_identity = kvstore.Put(IDENTITY_KEY, encode(StoredShop(**asdict(new))))
+            return Change(target="shop/identity", before=before, after=after), [put_identity, *writes]
 
         await self._audit.update(call.staff, IDENTITY_KEY, plan)
         shop = await read_shop(self._store)
-        self._known.take(shop)
+        self._shop_cache.take(shop)
         return json_response(encode(shop))
 
     async def _change_text(self, call: Call, name: str, language: str, new: StoredText | None) -> int:
         key, title_key = texts_of(name) + language.encode(), TITLES + f"{name}/{language}".encode()
-        listed: kvstore.Operation = kvstore.Delete(title_key)
+        title_write: kvstore.Operation = kvstore.Delete(title_key)
         if new is not None and new.title:
-            listed = kvstore.Put(title_key, encode(StoredTitle(name, language, new.title)))
+            title_write = kvstore.Put(title_key, encode(StoredTitle(name, language, new.title)))
         is_full = (await self._store.range(prefix=TITLES, count_only=True)).count >= PAGES_MAX
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             check_match(call.request, revision_of(old))
-            if is_full and old is None and isinstance(listed, kvstore.Put):
+            if is_full and old is None and isinstance(title_write, kvstore.Put):
                 raise Problem("too_many_pages", f"The limit is {PAGES_MAX} pages, including translations: remove one")
             before, after = difference(old and decode_text(old.value), new, ("text", "title"))
             change = Change(target=f"shop/texts/{name}/{language}", before=before, after=after)
-            return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new)), listed]
+            return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new)), title_write]
 
         return (await self._audit.update(call.staff, key, plan))[1]
 
 
-def _sanitised(text: str) -> str:
+def _sanitise(text: str) -> str:
     """Sanitise a page's HTML. Raises `Problem` if the result exceeds a limit.
 
     The output is validated too, because balancing tags can make it longer, and both the storefront and the editor run
@@ -415,7 +415,7 @@ def _sanitised(text: str) -> str:
     return clean
 
 
-def _taxes_all(tables: StoredTables) -> bool:
+def _has_tax_for_all_destinations(tables: StoredTables) -> bool:
     """Return whether each country with shipping costs has a tax rate, or is listed for export."""
     taxed = {country for row in tables.tax_rates for country in row.countries}.union(tables.export_countries)
     return all(taxed.issuperset(row.countries) for row in tables.shipping_rates)

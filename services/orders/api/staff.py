@@ -62,7 +62,7 @@ class ShippingExportQuery(Query, frozen=True):
     starting_after: Cursor | None = None
 
 
-class DeskEndpoints:
+class BackOfficeEndpoints:
     def __init__(self, store: kvstore.Client, orders: OrderStore, search: OrderSearch, audit: AuditLog) -> None:
         self._store = store
         self._orders = orders
@@ -88,9 +88,11 @@ class DeskEndpoints:
         """
         ids = list(dict.fromkeys(map(int, query.orders.split(","))))
         restore = await read_restore(self._store)
-        found, contacts = await self._hand_over(ids, to_pack, restore), await read_contacts(self._store, ids)
-        await self._audit.record_view(call.staff, *{one.order.user_id for one in found})
-        slips = [packing_slip_of(one, contacts.get(one.order.id), now_ms(), restore) for one in found]
+        orders, contacts = await self._hand_over(ids, to_pack, restore), await read_contacts(self._store, ids)
+        await self._audit.record_view(call.staff, *{full_order.order.user_id for full_order in orders})
+        slips = [
+            packing_slip_of(full_order, contacts.get(full_order.order.id), now_ms(), restore) for full_order in orders
+        ]
         return json_response(encode(slips))
 
     @get("/v1/shipping-export", {200: Media(_CSV)}, access=Access.STAFF, scope=Scope.READ_ORDERS)
@@ -106,11 +108,13 @@ class DeskEndpoints:
         rows: list[list[str]] = []
         cursor, restore = query.starting_after, await read_restore(self._store)
         for _ in range(EXPORT_ORDERS_MAX // SLIPS_MAX):
-            wanted = StaffQuery(waits_for=WaitsFor.SHIPMENT, oldest_first=True, limit=SLIPS_MAX, starting_after=cursor)
-            page = await self._search.with_contacts(wanted, call.staff)
+            page_query = StaffQuery(
+                waits_for=WaitsFor.SHIPMENT, oldest_first=True, limit=SLIPS_MAX, starting_after=cursor
+            )
+            page = await self._search.with_contacts(page_query, call.staff)
             if not page.is_complete:
                 raise Problem("store_unavailable", "The order index is being built. Try again in a minute")
-            orders = await self._hand_over((listed.order.id for listed in page.data), for_carrier, restore)
+            orders = await self._hand_over((entry.order.id for entry in page.data), for_carrier, restore)
             rows += await parcel_rows(self._store, orders, restore)
             if (cursor := page.next_cursor) is None:
                 break
@@ -118,7 +122,7 @@ class DeskEndpoints:
         return web.Response(body=csv_file(rows), content_type=_CSV, charset="utf-8", headers=headers)
 
     async def _hand_over(
-        self, ids: Iterable[int], goods_of: Callable[[FullOrder, int, Restore], object], restore: Restore
+        self, ids: Iterable[int], select_units: Callable[[FullOrder, int, Restore], object], restore: Restore
     ) -> list[FullOrder]:
         """Record a handover for each order for which `select_units` returns any units.
 
@@ -126,21 +130,21 @@ class DeskEndpoints:
         """
         orders: dict[int, FullOrder | None] = dict.fromkeys(ids)
 
-        def decide(draft: Draft) -> None:
-            if goods_of(draft.before, draft.now_ms, restore):
+        def hand_over(draft: Draft) -> None:
+            if select_units(draft.before, draft.now_ms, restore):
                 fulfilment_rules.hand_over(draft)
             orders[draft.order.id] = replace(draft.before, order=draft.order)
 
-        async def record(order_id: int) -> None:
+        async def update_order(order_id: int) -> None:
             try:
-                await self._orders.apply(order_id, decide)
+                await self._orders.apply(order_id, hand_over)
             except kvstore.Again:
                 raise Problem("contended", "Too many concurrent updates to an order: try again") from None
             except DAMAGED:
                 orders[order_id] = None
                 await report_damage(self._store, order_key(order_id))
 
-        await asyncio.gather(*map(record, orders))
+        await asyncio.gather(*map(update_order, orders))
         return [order for order in orders.values() if order is not None]
 
 

@@ -107,9 +107,9 @@ class StockApi:
         for sale. The counts are applied atomically, and each difference is recorded as an adjustment.
         """
         skus = await self._catalogue.canonical_skus([count.sku for count in body.counts])
-        for at, sku in enumerate(skus):
-            if sku in skus[:at]:
-                raise field_problem(f"/counts/{at}/sku", "duplicate", f"{sku} is listed twice: combine its counts")
+        for index, sku in enumerate(skus):
+            if sku in skus[:index]:
+                raise field_problem(f"/counts/{index}/sku", "duplicate", f"{sku} is listed twice: combine its counts")
         counts = [replace(count, sku=sku) for count, sku in zip(body.counts, skus, strict=True)]
         return await self._counts.apply(call.command, counts, body.reason, call.caller.user_id)
 
@@ -136,8 +136,8 @@ class StockApi:
         is_staff = is_from_staff(call)
         skus = [unquote(sku) for sku in query.skus.split(",") if sku]
         levels = await self._catalogue.stocks(skus, for_staff=is_staff)
-        shown = [_stock_body(level, is_staff) for level in levels.values() if level.item.is_active or is_staff]
-        return json_response(encode(shown))
+        bodies = [_stock_body(level, is_staff) for level in levels.values() if level.item.is_active or is_staff]
+        return json_response(encode(bodies))
 
     @get("/v1/products/{sku}/stock/adjustments", {200: Page[AdjustmentBody]}, access=Access.STAFF)
     async def list_adjustments(self, call: Call, sku: Sku, query: PageQuery) -> web.Response:

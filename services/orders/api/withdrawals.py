@@ -38,7 +38,7 @@ from services.shared.store.records import body_of, encode
 from services.shared.work import jobs
 
 # Per IP address. Enough for customers behind carrier-grade NAT, while bounding the storage that a flood can use.
-PER_DAY: Final = 30
+WITHDRAWALS_PER_DAY: Final = 30
 
 
 class DeclarationInput(RequestBody, frozen=True):
@@ -77,14 +77,14 @@ def _check_offered(shop: ShopBody) -> None:
 
 
 class WithdrawalEndpoints:
-    def __init__(self, store: kvstore.Client, orders: OrderStore, known: KnownShop) -> None:
+    def __init__(self, store: kvstore.Client, orders: OrderStore, shop_cache: KnownShop) -> None:
         self._store = store
         self._orders = orders
-        self._known = known
+        self._shop_cache = shop_cache
         self._personal = personal_data(store, Service.ORDERS)
         self._audit = AuditLog(store, Service.ORDERS)
         self._ids = Ids()
-        self._limit = Limit("withdrawals", PER_DAY, 24 * 3600.0)
+        self._limit = Limit("withdrawals", WITHDRAWALS_PER_DAY, 24 * 3600.0)
 
     @post("/v1/withdrawals", {202: WithdrawalReceipt}, reads_token=False, idempotent=True, problems=("not_found",))
     async def declare_withdrawal(self, call: Call, body: DeclarationInput) -> Response:
@@ -93,17 +93,19 @@ class WithdrawalEndpoints:
         The response is the same whether or not the order exists. The withdrawal is recorded, and acknowledged to the
         order's own email address. It takes effect when the customer or staff apply it.
         """
-        _check_offered(await self._known.recent())
+        _check_offered(await self._shop_cache.recent())
         email = checked_email(body.email)
         if (address := counted_address(client_address(call.request))) is not None:
             self._limit.take(address)
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-            new = Declaration(self._ids.next(), now_ms(), body.order, body.name, email, body.items or "")
-            key, value = declaration_key(new.id), await self._personal.encode(new, SHOP)
+            declaration = Declaration(self._ids.next(), now_ms(), body.order, body.name, email, body.items or "")
+            key, value = declaration_key(declaration.id), await self._personal.encode(declaration, SHOP)
             put = kvstore.Put(key, value, lease=kvstore.lease_for(KEPT_S))
-            response = Response(202, encode(WithdrawalReceipt(timestamp(new.received_ms))))
-            return Attempt(response, [kvstore.absent(key)], [put, jobs.put(Service.ORDERS, MATCH_JOB, str(new.id))])
+            response = Response(202, encode(WithdrawalReceipt(timestamp(declaration.received_ms))))
+            return Attempt(
+                response, [kvstore.absent(key)], [put, jobs.put(Service.ORDERS, MATCH_JOB, str(declaration.id))]
+            )
 
         return await call.command.run(self._store, prepare)
 
@@ -121,7 +123,7 @@ class WithdrawalEndpoints:
         Unshipped units are cancelled and refunded, and a return is approved for shipped units. If staff need to review
         the withdrawal, it stays `open`.
         """
-        shop, needs_staff = await self._known.recent(), await self._needs_staff(call, id)
+        shop, needs_staff = await self._shop_cache.recent(), await self._needs_staff(call, id)
 
         def declare(draft: Draft) -> Withdrawal:
             _check_offered(shop)
@@ -171,7 +173,9 @@ class WithdrawalEndpoints:
         """
         is_staff = call.caller.is_staff
         note = body.note if is_staff and body.note else ""
-        return await self._change(call, id, lambda one: withdrawal_rules.close(one, number, note, is_staff=is_staff))
+        return await self._change(
+            call, id, lambda draft: withdrawal_rules.close(draft, number, note, is_staff=is_staff)
+        )
 
     @get("/v1/withdrawals", {200: Page[UnmatchedWithdrawalBody]}, access=Access.STAFF)
     async def list_unmatched_withdrawals(self, call: Call, query: PageQuery) -> web.Response:
@@ -180,10 +184,12 @@ class WithdrawalEndpoints:
         Oldest first. Their senders have not been emailed. Each is deleted after 90 days.
         """
         page = await read_page(self._store, DECLARATIONS, query)
-        found = await self._personal.decode_all(Declaration, [record.value for record in page.data])
-        if found:
+        declarations = await self._personal.decode_all(Declaration, [record.value for record in page.data])
+        if declarations:
             await self._audit.record_view(call.staff)
-        return json_response(encode(page.with_items(body_of(UnmatchedWithdrawalBody, one) for one in found)))
+        return json_response(
+            encode(page.with_items(body_of(UnmatchedWithdrawalBody, declaration) for declaration in declarations))
+        )
 
     @post("/v1/withdrawals/{id}/attended", {200: WithdrawalReceipt}, access=Access.STAFF, idempotent=True)
     async def attend_withdrawal(self, call: Call, id: Id) -> Response:

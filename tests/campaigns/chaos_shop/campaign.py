@@ -40,7 +40,7 @@ from services.admin.audit.credit import CreditBooks
 from services.admin.audit.findings import Findings
 from services.admin.audit.view import View
 from services.contracts.shop import Budget
-from services.orders.jobs import PARK_REASONS
+from services.orders.jobs import DEAD_LETTER_REASONS
 from services.orders.providers.provider import Books
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -384,7 +384,7 @@ class ShopChaos(Campaign[Options]):
                 "an email meets a server that is down": messages.turned_away,
             }
             self.figures.parked = await _parked(stores)
-        unlisted = sorted(set(self.figures.parked) - set(PARK_REASONS))
+        unlisted = sorted(set(self.figures.parked) - set(DEAD_LETTER_REASONS))
         if unlisted:
             self.found("parked for a reason that is not listed", ", ".join(unlisted))
         await self._arrivals(leavers)

@@ -67,7 +67,7 @@ async def test_the_unit_price_is_imported_edited_shown_and_exported(pages: Pages
 
 
 async def test_setup_lists_the_open_duties_until_they_are_done(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compliance, "_CONFIRMED_AT_ONCE", 1)
+    monkeypatch.setattr(compliance, "_CONFIRM_BATCH_SIZE", 1)
     await imported(pages.store, SHOPIFY)
     swiss = {**TABLES, "home": "CH", "export_countries": [], "shipping_rates": []}
     admin, guest = await admin_of(pages, swiss), await pages.guest()

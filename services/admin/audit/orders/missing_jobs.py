@@ -16,7 +16,7 @@ from services.admin.audit.findings import Difference, declare
 from services.admin.audit.orders.money import waits
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.admin.audit.view import View
-from services.orders.jobs import PARK_REASONS
+from services.orders.jobs import DEAD_LETTER_REASONS
 from services.orders.payments.lost_webhooks import CHANGES_JOB
 from services.orders.payments.reconciliation_rounds import BEGUN, RECONCILE_JOB, ROUNDS
 from services.shared.store.owners import Service
@@ -109,6 +109,6 @@ async def read_jobs(view: View) -> DurableJobs:
         entry = view.decode(_decode_parked, record)
         if entry is not None:
             parked.add(f"{entry.job.kind}/{entry.job.subject}")
-            if entry.code not in PARK_REASONS:
+            if entry.code not in DEAD_LETTER_REASONS:
                 view.findings.add(PARKED_REASON, record.key, "a documented reason", f"{entry.code}: {entry.detail}")
     return DurableJobs(frozenset(due), frozenset(parked))

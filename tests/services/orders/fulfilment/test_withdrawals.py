@@ -308,6 +308,6 @@ async def test_spam_and_floods_are_limited(paid: PaidShop, outbox: Outbox) -> No
     text = (await outbox.next("order-withdrawal")).text
     assert ("evil" in text, "Byron" in text) == (False, False)
     await paid.stop_workers()
-    for _ in range(withdrawals.PER_DAY - 1):
+    for _ in range(withdrawals.WITHDRAWALS_PER_DAY - 1):
         assert (await send(paid, "a guess")).status == 202
     await problem(await send(paid, "a guess"), 429, "rate_limited")
