@@ -1,3 +1,5 @@
-"""Products, with their stock, categories and images. Begin with `catalogue.py`. Every product update goes through
-`writes.py`. `search/` finds products, and `import_export/` reads and writes CSV files.
+"""Products and their stock, categories and images.
+
+Start with `catalogue.py`. Every product update goes through `writes.py`. `search/` implements product search, and
+`import_export/` reads and writes CSV files.
 """

@@ -1,15 +1,14 @@
-"""The catalogue: it reads and writes products and their stock, and caches items for placing orders.
+"""Reads and writes products and their stock, and caches items for order placement.
 
-`records/products.py` describes the records, `inputs.py` has the rules of a product, and `writes.py` its transaction.
+`records/products.py` defines the records, `inputs.py` validates a product, and `writes.py` builds its transaction.
 
-The cache may be stale, and that does no harm. The transaction that uses a cached record compares its revision. If the
-record has changed, the transaction fails, and the caller reads the item again.
+A stale cache entry is harmless: any transaction that relies on one compares its revision, and the caller reloads the
+item if the comparison fails.
 
-Stock is never cached, and a sale never compares it. It changes only by `Add`, so two customers who buy the same product
-do not conflict.
+Stock is never cached or compared during a sale. It changes only through `Add`, so concurrent purchases of the same
+product do not conflict.
 
-A change of prices or stock commits only if the staff session is still valid, and the same transaction writes it into
-the audit log.
+A price or stock change commits only if the staff session is still valid, and is audited in the same transaction.
 """
 
 from __future__ import annotations
@@ -59,16 +58,15 @@ from services.shared.store.ids import Ids, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import StaleReads, body_of, encode, read_ranges, record_of, revision_of
 
-_CACHED_MAX: Final = 10_000  # about 10 MB; fewer variants than that are bought often
-_NUMBERED_MAX: Final = 5  # products with the same name get the handles `mug`, `mug-2` … `mug-5`, and then their id
-# The records from which a `StockLevel` is read. Its `version` begins with their revisions.
+_CACHED_MAX: Final = 10_000  # about 10 MB; enough for all frequently bought variants
+_NUMBERED_MAX: Final = 5  # duplicate names get `mug`, `mug-2` … `mug-5`, then the product id as a suffix
+# The records that make up a `StockLevel`. Its `version` starts with their revisions.
 _PUBLIC_KEYS: Final = (item_key, on_hand_key)
 _STAFF_KEYS: Final = (*_PUBLIC_KEYS, reserved_key, total_key)
 
 
 class StoredItem(Struct, frozen=True):
-    """An item, with the key and the comparison that an order of it needs. They are made once for each record, and not
-    for each order."""
+    """An item with its stock key and revision check, precomputed to save work on each order."""
 
     item: Item
     on_hand_key: bytes
@@ -76,8 +74,10 @@ class StoredItem(Struct, frozen=True):
 
 
 class StockLevel(Struct, frozen=True):
-    """The stock of an item. `version` changes with the item and with each figure. `reserved` and `allocated` are read
-    only for staff."""
+    """An item's stock.
+
+    `version` changes whenever the item or any quantity does. `reserved` and `allocated` are read only for staff.
+    """
 
     item: Item
     version: tuple[int, ...]
@@ -87,12 +87,15 @@ class StockLevel(Struct, frozen=True):
 
     @property
     def available(self) -> int | None:
-        """How many units can be sold, or None if the stock is not counted."""
+        """The number of sellable units, or None if stock is not tracked."""
         return max(0, self.on_hand) if self.item.is_counted else None
 
 
 class Catalogue:
-    """One per process. In all methods, `by` is None for a command of the operator, which is not in the audit log."""
+    """Access to products and stock. One instance per process.
+
+    `by` is the staff request behind a change, or None for an operator command, which is not audited.
+    """
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
@@ -106,13 +109,13 @@ class Catalogue:
     # --- reading products ---------------------------------------------------------------------------------------------
 
     async def product(self, product_id: int) -> StoredProduct | None:
-        """Return the product as it is now, or None if there is no such product."""
+        """Return the current product, or None if it does not exist."""
         record = await self._store.get(product_key(product_id))
         return None if record is None else StoredProduct(decode_product(record.value), record.mod_revision)
 
     async def by_handle(self, handle: str, *, may_be_stale: bool = False) -> StoredProduct | None:
-        """Return the product that has this handle, or else the one that had it last, or None."""
-        guess = self._id_of_handle.get(handle, 0)  # usually right, which saves the second read
+        """Return the product with this handle, falling back to the handle's previous owner, or None."""
+        guess = self._id_of_handle.get(handle, 0)  # usually correct, which saves a second read
         keys = [handle_key(handle), former_handle_key(handle), product_key(guess)]
         present, former, guessed = await self._reads.get_many(keys, may_be_stale=may_be_stale)
         if (record := present or former) is None:
@@ -123,18 +126,17 @@ class Catalogue:
         return StoredProduct(decode_product(guessed.value), guessed.mod_revision)
 
     async def by_sku(self, sku: str) -> StoredProduct | None:
-        """Return the product that has a variant with exactly this SKU, or None."""
+        """Return the product that owns this SKU (case-sensitive), or None."""
         record = await self._store.get(item_key(sku))
         stored = None if record is None else await self.product(decode_item(record.value).product_id)
         return stored if stored is not None and any(one.sku == sku for one in stored.product.variants) else None
 
     async def canonical_sku(self, sku: str) -> str:
-        """Return the SKU as the shop has it. If the shop lacks `sku`, but has exactly one that differs only in its
-        capitals, return that one. Otherwise return `sku` itself."""
+        """Return the stored SKU that matches `sku` ignoring case, or `sku` itself if there is no unique match."""
         return (await self.canonical_skus([sku]))[0]
 
     async def canonical_skus(self, skus: Sequence[str]) -> list[str]:
-        """Return the `canonical_sku` of each of at most 1,000 SKUs. It is at most one read of the store."""
+        """Return the `canonical_sku` for each of up to 1,000 SKUs, in at most one round trip."""
         unknown = [sku for sku in skus if sku not in self._cached]
         prefixes = map(spellings_of, unknown)
         reads = [kvstore.Range(one, kvstore.prefix_end(one), limit=2, keys_only=True) for one in prefixes]
@@ -143,7 +145,7 @@ class Catalogue:
         return [spelt.get(sku, sku) for sku in skus]
 
     async def spelling(self, sku: str) -> tuple[str, kvstore.Compare]:
-        """Return the `canonical_sku`, and a comparison that fails if the shop gets another spelling of it meanwhile."""
+        """Return the `canonical_sku`, and a comparison that fails if another case variant of it is added."""
         start = spellings_of(sku)
         end = kvstore.prefix_end(start)
         found = await self._store.range(start, end, limit=2, keys_only=True)
@@ -161,7 +163,7 @@ class Catalogue:
         stock: Mapping[str, int] = NOTHING,
         reason: str = "",
     ) -> StoredProduct:
-        """Create a product, or replace `before`. This is `prepare` and then `commit`."""
+        """Create a product or replace `before`. Shorthand for `prepare` followed by `commit`."""
         return await self.commit(await self.prepare(given, before, by, stock=stock, reason=reason), by)
 
     async def prepare(
@@ -176,9 +178,12 @@ class Catalogue:
         stock_unchanged: Sequence[kvstore.Compare] = (),
         is_imported: bool = False,
     ) -> ProductWrite:
-        """Check a product, and return the transaction that writes it. This changes nothing. `stock` is added to the
-        stock on hand, by SKU, with this `reason`, if `stock_unchanged` holds. `files` are images that the store may
-        lack. Raises `Problem`: `invalid_body`, `handle_taken`, `sku_taken`, `product_too_large`."""
+        """Validate a product and build its transaction without committing it.
+
+        `stock` maps SKUs to on-hand adjustments, which are recorded with `reason` and guarded by `stock_unchanged`.
+        `files` are images that may not be stored yet. Raises `Problem`: `invalid_body`, `handle_taken`, `sku_taken`,
+        `product_too_large`.
+        """
         old, now, user_id = before.product if before else None, now_ms(), by.user_id if by else 0
         product = product_of(given, old, self._ids.next(), now, user_id, is_imported=is_imported)
         assert stock.keys() <= {one.sku for one in product.variants}
@@ -194,14 +199,16 @@ class Catalogue:
         )
 
     async def commit(self, write: ProductWrite, by: StaffRequest | None) -> StoredProduct:
-        """Carry out a write, and return the product. Raises `Problem`: `contended` if something has changed
-        meanwhile, `product_too_large`, `insufficient_stock`, `stock_too_large`, `invalid_token`."""
+        """Commit a prepared write and return the stored product.
+
+        Raises `Problem`: `contended`, `product_too_large`, `insufficient_stock`, `stock_too_large`, `invalid_token`.
+        """
         compare, operations = write.compare, write.operations
         if by is not None:
             compare = [*compare, *by.signed_in]
         if by is not None and operations:
             operations = [*operations, *await self._audit.puts_by(by, write.change)]
-        read = kvstore.Range(product_key(write.product.id), keys_only=True)  # for its revision, if it is not written
+        read = kvstore.Range(product_key(write.product.id), keys_only=True)  # gives the revision even without a write
         try:
             result = await self._store.txn(compare, [*operations, read], by.marks if by is not None else ())
         except kvstore.Refused as refusal:
@@ -215,8 +222,10 @@ class Catalogue:
         return await self.commit(write.then(stored), by) if write.then else stored
 
     async def change(self, prepare: Callable[[], Awaitable[ProductWrite]], by: StaffRequest | None) -> StoredProduct:
-        """Commit the write that `prepare` returns. After a conflict, call `prepare` again, which has to read
-        the product again. Raises `Problem`: those of `prepare` and `commit`."""
+        """Commit the write that `prepare` returns, retrying on conflict.
+
+        `prepare` must re-read the product on each call. Raises the same problems as `prepare` and `commit`.
+        """
         for _ in range(PUT_ATTEMPTS):
             write = await prepare()
             try:
@@ -227,17 +236,17 @@ class Catalogue:
         raise _contended()
 
     async def _free_handle(self, product: Product, *, is_chosen: bool) -> str:
-        """Return the product's handle if it is free. If staff have not chosen it, a number may make it free."""
+        """Return an available handle, adding a numeric suffix if necessary unless the handle was set explicitly."""
         numbers = () if is_chosen else (*range(2, _NUMBERED_MAX + 1), product.id)
         handles = [product.handle, *(f"{product.handle}-{number}" for number in numbers)]
         for handle, record in zip(handles, await self._store.get_many(map(handle_key, handles)), strict=True):
-            if record is None or int(record.value) == product.id:  # if it is its own, the product was read too early
+            if record is None or int(record.value) == product.id:  # it matches only if our read was stale
                 return handle
-        detail = f"Another product has the handle {product.handle}"
+        detail = f"Another product already uses the handle {product.handle}"
         raise field_problem("/handle", "handle_taken", detail, problem="handle_taken")
 
     async def _removed_items(self, product: Product, old: Product | None) -> dict[str, int]:
-        """Return the revisions of the items that the product takes over. Raises `Problem` `sku_taken`."""
+        """Return the revisions of the existing items that new variants reuse. Raises `Problem` `sku_taken`."""
         held = {one.sku for one in old.variants} if old else set()
         new = {one.sku: at for at, one in enumerate(product.variants) if one.sku not in held}
         revisions = {}
@@ -255,21 +264,21 @@ class Catalogue:
         reads = [kvstore.Range(image_file_key(name, "small"), keys_only=True) for name in new]
         for at, found in zip(new.values(), await read_ranges(self._store, reads), strict=True):
             if not found:
-                raise field_problem(f"/pictures/{at}/hash", "not_found", "The shop has no such image: upload it")
+                raise field_problem(f"/pictures/{at}/hash", "not_found", "x")
 
-    # --- the cache of items -------------------------------------------------------------------------------------------
+    # --- item cache ---------------------------------------------------------------------------------------------------
 
     def cached(self, sku: str) -> StoredItem | None:
-        """Return the item from the cache, perhaps stale, or None if it is not cached."""
+        """Return the cached item, which may be stale, or None on a cache miss."""
         return self._cached.get(sku)
 
     def forget(self, skus: Iterable[str]) -> None:
-        """Remove items from the cache."""
+        """Evict items from the cache."""
         for sku in skus:
             self._cached.pop(sku, None)
 
     async def load(self, skus: list[str]) -> None:
-        """Read items into the cache, in one round trip. An item that does not exist is not in the cache then."""
+        """Load items into the cache in one round trip, evicting any that do not exist."""
         for sku, record in zip(skus, await self._store.get_many(map(item_key, skus)), strict=True):
             if record is None:
                 self._cached.pop(sku, None)
@@ -281,8 +290,10 @@ class Catalogue:
     # --- stock --------------------------------------------------------------------------------------------------------
 
     async def stocks(self, skus: Sequence[str], *, for_staff: bool) -> dict[str, StockLevel]:
-        """Return the stock of those items that exist, by SKU and in the given order. All figures are of one revision.
-        It takes at most 250 SKUs, and one read of the store. For staff, it also reads the orders in flight."""
+        """Return a consistent snapshot of the stock of up to 250 SKUs, in the given order.
+
+        Unknown SKUs are omitted. This takes one read, and `for_staff` also reads the orders in flight.
+        """
         if not skus:
             return {}
         kinds = _STAFF_KEYS if for_staff else _PUBLIC_KEYS
@@ -303,8 +314,10 @@ class Catalogue:
         return levels
 
     async def adjust(self, command: IdempotentRequest, sku: str, delta: int, reason: str, user_id: int) -> Response:
-        """Add `delta` to the stock on hand, and write down why. Raises `Problem`: `not_found`, `insufficient_stock`,
-        `stock_too_large`, `precondition_failed`."""
+        """Add `delta` to the stock on hand and record the reason.
+
+        Raises `Problem`: `not_found`, `insufficient_stock`, `stock_too_large`, `precondition_failed`.
+        """
 
         def refused(refusal: kvstore.Refused) -> Problem:
             if refusal.code != "out_of_range":
@@ -333,7 +346,7 @@ class Catalogue:
         return await command.run(self._store, prepare)
 
     async def adjustments(self, sku: str, query: PageQuery) -> Page[AdjustmentBody] | None:
-        """Return a page of the item's adjustments, the newest first, or None if there is no such item."""
+        """Return a page of the item's adjustments, newest first, or None if the item does not exist."""
         if await self._store.get(item_key(sku)) is None:
             return None
 
@@ -342,16 +355,16 @@ class Catalogue:
 
 
 def refusal_of(write: ProductWrite, refusal: kvstore.Refused) -> Exception:
-    """Return the problem for a write that the store has refused, or the refusal itself if the write is not to blame."""
+    """Return the `Problem` for a rejected write, or `error` itself if the write did not cause it."""
     if refusal.code == "out_of_range" and isinstance(add := write.operations[refusal.operation[0]], kvstore.Add):
         return _out_of_range(sku_in(add.key.split(b"/")[-2]), add.delta)
     if refusal.code in ("request_too_large", "too_many_operations"):
-        return Problem("product_too_large", "Too many variants and images change at once: do it in two steps")
+        return Problem("product_too_large", "Too many variant and image changes: split them into two updates")
     return refusal
 
 
 def _contended() -> Problem:
-    return Problem("contended", "Somebody else kept changing the product: try again")
+    return Problem("contended", "The product was modified concurrently: try again")
 
 
 def no_product(sku: str) -> Problem:
@@ -362,5 +375,5 @@ def _out_of_range(sku: str, delta: int) -> Problem:
     if delta < 0:
         detail = f"There are fewer than {-delta} units of {sku} on hand"
         return field_problem("/delta", "insufficient_stock", detail, problem="insufficient_stock")
-    detail = f"The stock of {sku} would be above {STOCK_MAX}"
+    detail = f"The stock of {sku} would exceed {STOCK_MAX}"
     return field_problem("/delta", "stock_too_large", detail, problem="stock_too_large")

@@ -1,7 +1,7 @@
-"""The tree of categories. A category has an id, so a new name or place changes no product.
+"""The category tree. Products refer to categories by id, so renaming or moving a category rewrites no products.
 
-Each process keeps the whole tree. Each change also writes `VERSION_KEY` and compares it. So one small read tells
-whether the tree is fresh, and two changes at the same time can create neither a cycle nor duplicate names.
+Each process caches the whole tree. Every change compares and rewrites `VERSION_KEY`, so one small read validates the
+cache, and concurrent changes cannot create cycles or duplicate names.
 """
 
 from __future__ import annotations
@@ -22,37 +22,37 @@ from services.shared.store.owners import Service
 from services.shared.store.records import StaleReads, encode, revision_of
 
 VERSION_KEY: Final = b"orders/category-version"
-CATEGORIES_MAX: Final = 5_000  # each process keeps them all, and one response lists them
-DEPTH_MAX: Final = 10  # the deepest branch of Shopify's list of categories has 8 levels
+CATEGORIES_MAX: Final = 5_000  # all are cached in each process and listed in one response
+DEPTH_MAX: Final = 10  # Shopify's taxonomy is 8 levels deep
 
 
 class Tree:
-    """All categories, as they were when `VERSION_KEY` had the revision `version`."""
+    """A snapshot of all categories. `version` is the corresponding revision of `VERSION_KEY`."""
 
     def __init__(self, by_id: dict[int, Category], version: int) -> None:
         self.by_id = by_id
         self.version = version
-        self._children: defaultdict[int, dict[str, int]] = defaultdict(dict)  # by parent, and then by name
+        self._children: defaultdict[int, dict[str, int]] = defaultdict(dict)  # parent id -> name -> id
         for category in by_id.values():
             self._children[category.parent_id][category.name] = category.id
 
     def path(self, category_id: int) -> tuple[Category, ...]:
-        """Return the categories from the top down to this one. Return none if there is no such category."""
+        """Return the categories from the root down to this one, or an empty tuple if it does not exist."""
         category = self.by_id.get(category_id)
         return () if category is None else (*self.path(category.parent_id), category)
 
     def below(self, category_id: int) -> set[int]:
-        """Return the ids of a category and of all that are below it."""
+        """Return the ids of a category and all its descendants."""
         return {category_id, *self.in_order(category_id)}
 
     def in_order(self, parent_id: int = 0) -> Iterator[int]:
-        """Yield the ids below a category by name, each before those below it."""
+        """Yield descendant ids depth-first, with siblings sorted by name."""
         for child in self.children(parent_id):
             yield child
             yield from self.in_order(child)
 
     def children(self, parent_id: int) -> list[int]:
-        """Return the ids directly below a category, by name. The top ones have the parent 0."""
+        """Return the ids of a category's children, sorted by name. Top-level categories have parent 0."""
         children = self._children.get(parent_id, {})
         return [children[name] for name in sorted(children, key=str.casefold)]
 
@@ -66,24 +66,26 @@ class Tree:
         return parent_id
 
     def body(self, category: Category) -> CategoryBody:
-        """Return a category as clients see it."""
+        """Return the API representation of a category."""
         path = (*(one.name for one in self.path(category.parent_id)), category.name)
         return CategoryBody(category.id, category.name, category.parent_id, path)
 
     def bodies(self, category_ids: Sequence[int]) -> tuple[CategoryBody, ...]:
-        """Return those of the categories that exist, as clients see them."""
+        """Return the API representations of these categories, skipping unknown ids."""
         return tuple(self.body(self.by_id[one]) for one in category_ids if one in self.by_id)
 
     def check(self, category: Category) -> None:
-        """Raise `Problem` unless the tree can take a new or changed category: `invalid_body`, `category_taken`,
-        `too_many_categories`."""
+        """Validate a new or changed category against the tree.
+
+        Raises `Problem`: `invalid_body`, `category_taken`, `too_many_categories`.
+        """
         above = self.path(category.parent_id)
         if category.parent_id and not above:
             raise field_problem("/parent_id", "not_found", "There is no such category")
         if any(one.id == category.id for one in above):
-            raise field_problem("/parent_id", "not_combinable", "A category cannot be below itself")
+            raise field_problem("/parent_id", "not_combinable", "A category cannot be its own subcategory")
         if self.find([category.name], category.parent_id) not in (None, category.id):
-            detail = f"There is a category {category.name} at this place already"
+            detail = f"A category named {category.name} already exists under this parent"
             raise field_problem("/name", "category_taken", detail, problem="category_taken")
         if len(above) + self._height(category.id) > DEPTH_MAX:
             raise Problem("too_many_categories", f"Categories may have at most {DEPTH_MAX} levels")
@@ -95,7 +97,7 @@ class Tree:
 
 
 class Categories:
-    """One per process. In all methods, `by` is None for a command of the operator."""
+    """Access to categories. One instance per process. `by` is None for an operator command."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
@@ -103,28 +105,28 @@ class Categories:
         self._audit = AuditLog(store, Service.ORDERS)
         self._tree = Tree({}, 0)
         self._ids = Ids()
-        self._reading = asyncio.Lock()  # after a change, one request reads the tree for all
-        self._changing = asyncio.Lock()  # the changes of one process do not conflict
+        self._reading = asyncio.Lock()  # only one request reloads a stale tree
+        self._changing = asyncio.Lock()  # avoids conflicts within this process
 
     async def tree(self) -> Tree:
-        """Return the tree as it is now."""
+        """Return the current tree."""
         return (await self.tree_with(()))[0]
 
     async def tree_with(
         self, keys: Iterable[bytes], *, may_be_stale: bool = False
     ) -> tuple[Tree, list[kvstore.Record | None]]:
-        """Return the tree as it is now, and the records of other keys. One read of the store does for both."""
+        """Return the current tree and the records at `keys`, which are read together with the tree's version."""
         known = self._tree.version
         marker, *others = await self._reads.get_many([VERSION_KEY, *keys], may_be_stale=may_be_stale)
         version = revision_of(marker)
         async with self._reading:
-            if version > self._tree.version or version < known:  # only a restore makes it lower
+            if version > self._tree.version or version < known:  # the version drops after a restore
                 records = await self._read_all()
                 self._tree = Tree({one.id: one for one in records}, version)
         return self._tree, others
 
     async def _read_all(self) -> list[Category]:
-        """Return all categories, as they were at one revision."""
+        """Read all categories at a single revision."""
         categories: list[Category] = []
         start, revision = CATEGORIES, 0
         while True:
@@ -135,8 +137,10 @@ class Categories:
             start, revision = found.records[-1].key + b"\0", revision or found.revision
 
     async def ensure(self, names: Sequence[str], by: StaffRequest | None) -> int:
-        """Return the id of the category with this path of names, and create what is missing of it. Raises `Problem`:
-        `too_many_categories`, `contended`, `invalid_token`."""
+        """Return the id of the category at this path, creating it and any missing ancestors.
+
+        Raises `Problem`: `too_many_categories`, `contended`, `invalid_token`.
+        """
         if len(names) > DEPTH_MAX:
             raise Problem("too_many_categories", f"Categories may have at most {DEPTH_MAX} levels")
         async with self._changing:
@@ -154,7 +158,7 @@ class Categories:
         raise _contended()
 
     async def create(self, command: IdempotentRequest, name: str, parent_id: int) -> Response:
-        """Create a category. Raises `Problem`: those of `Tree.check`."""
+        """Create a category. Raises the same problems as `Tree.check`."""
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             tree, new = await self.tree(), Category(self._ids.next(), name, parent_id)
@@ -164,24 +168,26 @@ class Categories:
         return await command.run(self._store, prepare)
 
     async def change(self, category_id: int, category: Category | None, by: StaffRequest) -> Tree:
-        """Replace a category, or delete it with None. Return the tree before. Raises `Problem`: `not_found`,
-        `category_not_empty`, `contended`, `invalid_token`, and those of `Tree.check`."""
+        """Replace a category, or delete it if `category` is None. Return the previous tree.
+
+        Raises `Problem`: `not_found`, `category_not_empty`, `contended`, `invalid_token`, and those of `Tree.check`.
+        """
         async with self._changing:
             for _ in range(PUT_ATTEMPTS):
                 tree = await self.tree()
                 if category_id not in tree.by_id:
                     raise Problem("not_found", "There is no such category")
                 if category is None and any(tree.in_order(category_id)):
-                    raise Problem("category_not_empty", "Move or delete the categories below it first")
+                    raise Problem("category_not_empty", "Move or delete its subcategories first")
                 if await self._write(tree, category_id, category, by):
                     return tree
         raise _contended()
 
     async def _write(self, tree: Tree, category_id: int, category: Category | None, by: StaffRequest | None) -> bool:
-        """Write or delete a category. Return false if the tree has changed meanwhile."""
+        """Write or delete a category. Return False if `tree` is out of date."""
         compare, operations, change = _transaction(tree, category_id, category)
         result = await self._audit.commit(by, change, compare, operations)
-        if result.succeeded and result.revision > self._tree.version:  # so an import never reads the tree again
+        if result.succeeded and result.revision > self._tree.version:  # saves repeated reloads during an import
             others = {one.id: one for one in tree.by_id.values() if one.id != category_id}
             self._tree = Tree(others | ({category_id: category} if category else {}), result.revision)
         return result.succeeded
@@ -190,7 +196,7 @@ class Categories:
 def _transaction(
     tree: Tree, category_id: int, category: Category | None
 ) -> tuple[list[kvstore.Compare], list[kvstore.Operation], Change]:
-    """Return the transaction that writes or deletes a category. Raises `Problem`: those of `Tree.check`."""
+    """Build the transaction that writes or deletes a category. Raises the same problems as `Tree.check`."""
     key = category_key(category_id)
     if category is not None:
         tree.check(category)
@@ -202,4 +208,4 @@ def _transaction(
 
 
 def _contended() -> Problem:
-    return Problem("contended", "Somebody else kept changing the categories: try again")
+    return Problem("contended", "The categories were modified concurrently: try again")

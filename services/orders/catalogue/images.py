@@ -1,4 +1,4 @@
-"""The images of products in the store. `resizing.py` makes them from uploads, and `writes.py` writes them."""
+"""Product images. `resizing.py` converts uploads, and `writes.py` stores the resulting files."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from services.shared.store.records import StaleReads
 
 
 class Images:
-    """One per process."""
+    """Adds and reads product images. One instance per process."""
 
     def __init__(self, store: kvstore.Client, catalogue: Catalogue) -> None:
         self._store = store
         self._reads = StaleReads(store)
         self._catalogue = catalogue
-        self._resizing = asyncio.Lock()  # one image at a time: it may need a core, and some hundred MB
+        self._resizing = asyncio.Lock()  # one resize can take a full core and several hundred MB
 
     async def resized(self, upload: bytes) -> ResizedImage:
-        """Return the image in an uploaded file. Raises `Problem` `invalid_picture`."""
+        """Resize an upload in a worker thread. Raises `Problem` `invalid_picture`."""
         async with self._resizing:
             return await asyncio.to_thread(resize_upload, upload)
 
@@ -43,9 +43,11 @@ class Images:
         source: str = "",
         skus: Collection[str] = (),
     ) -> StoredProduct:
-        """Add an image behind the others of a product, and give it to the variants `skus`. If the product has it
-        already, it keeps its place. Return the product. Raises `Problem`: `not_found`, `invalid_picture`,
-        `product_too_large`, `contended`, `invalid_token`."""
+        """Append an image to a product, assign it to the variants in `skus`, and return the product.
+
+        An image that is already attached keeps its position. Raises `Problem`: `not_found`, `invalid_picture`,
+        `product_too_large`, `contended`, `invalid_token`.
+        """
         image = upload if isinstance(upload, ResizedImage) else await self.resized(upload)
 
         async def prepare() -> ProductWrite:
@@ -65,7 +67,7 @@ class Images:
         return await self._catalogue.change(prepare, by)
 
     async def file(self, image_hash: str, size: Size) -> bytes | None:
-        """Return the WebP file of an image, or None if no product has this image."""
-        key = image_file_key(image_hash, size)  # a replica may still lack an image that was just uploaded
+        """Return an image's WebP file, or None if no product uses the image."""
+        key = image_file_key(image_hash, size)  # a stale read may miss a recent upload
         record = (await self._reads.get_many([key], may_be_stale=True))[0] or await self._store.get(key)
         return None if record is None else record.value

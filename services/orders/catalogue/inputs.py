@@ -1,4 +1,4 @@
-"""The input form of a product, from staff, an import or test data, and its validation and conversion to a record."""
+"""Validates product input from staff, imports or test data, and converts it to a record."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from services.shared.store.ids import Id
 from services.shared.store.records import body_of
 
 _HASH: Final = "[0-9a-f]{16}"
-_MADE_HANDLE_CHARS_MAX: Final = 80  # enough to recognise the product in an address
+_MADE_HANDLE_CHARS_MAX: Final = 80  # enough to recognise the product in a URL
 
 Label = Annotated[str, Meta(min_length=1, max_length=TEXT_CHARS_MAX, pattern=PRINTABLE)]
 Line = Annotated[str, Meta(max_length=TEXT_CHARS_MAX, pattern=LINE_PATTERN)]
@@ -46,7 +46,7 @@ Handle = Annotated[
     Meta(
         max_length=TEXT_CHARS_MAX,
         pattern=r"\A(?!\.\.?\Z)[^\x00-\x20\x7f-\xa0\u2028-\u202e\u2066-\u2069/\\?#]*\Z",
-        description="The product's name in addresses, in any script. It has no blanks, and none of `/ \\ ? #`.",
+        description="The product's URL slug, in any script. It must not contain spaces or any of `/ \\ ? #`.",
         examples=["blue-mug"],
     ),
 ]
@@ -55,7 +55,7 @@ Description = Annotated[
     str,
     Meta(
         max_length=DESCRIPTION_CHARS_MAX,
-        description="Text or HTML. The shop keeps paragraphs, headings, lists, tables, links and emphasis.",
+        description="Text or HTML. Paragraphs, headings, lists, tables, links and emphasis are preserved.",
     ),
 ]
 KnownCurrency = Annotated[Currency, Meta(extra_json_schema={"enum": sorted(MINOR_DIGITS)})]
@@ -64,19 +64,22 @@ CustomerLimit = Annotated[
     Meta(
         ge=0,
         le=QUANTITY_MAX,
-        description="How many units a customer may have in one order, and in all unpaid orders together. With 0 the "
-        "general limits of the shop apply.",
+        description="The maximum units per customer, both in one order and across all unpaid orders. If 0, the "
+        "shop's general limits apply.",
     ),
 ]
 Weight = Annotated[int, Meta(ge=0, le=10**9, description="The weight of one unit, in grams.")]
-IsCounted = Annotated[bool, Meta(description="If it is false, orders leave the stock alone, and it is never sold out.")]
-NeedsShipping = Annotated[bool, Meta(description="False for a service or a download: it costs no shipping.")]
+IsCounted = Annotated[bool, Meta(description="If false, stock is not tracked and the variant never sells out.")]
+NeedsShipping = Annotated[bool, Meta(description="False for services and downloads, which incur no shipping cost.")]
 
 
 class VariantInput(RequestBody, frozen=True):
-    """A variant. `options` has a value for each option of the product; it is empty if the option does not apply.
-    `former_price` is shown crossed out, unless it is 0. `picture` is the hash of one of the product's images, or
-    empty. If `picture` or `net_quantity` is left out, it stays as it is."""
+    """A product variant.
+
+    `options` contains one value per product option, which is empty if the option does not apply. A non-zero
+    `former_price` is shown crossed out. `picture` is the hash of one of the product's images, or empty. `picture` and
+    `net_quantity` are unchanged if omitted.
+    """
 
     sku: Annotated[Sku, Meta(examples=["mug-red"])]
     price: Annotated[Price, Meta(examples=[1250])]
@@ -94,8 +97,8 @@ class VariantInput(RequestBody, frozen=True):
 
 
 class PictureInput(RequestBody, frozen=True):
-    """An image that the shop has already. `alt` says in words what it shows. `source` is where an import got it; if it
-    is left out, it stays."""
+    """A previously uploaded image and its alt text. `source` is where it was imported from, and is unchanged if
+    omitted."""
 
     hash: ImageHash
     alt: Annotated[str, Meta(max_length=512, pattern=LINE_PATTERN)] = ""  # as in Shopify
@@ -103,11 +106,14 @@ class PictureInput(RequestBody, frozen=True):
 
 
 class ProductInput(RequestBody, frozen=True):
-    """A product with all its variants. Without `options` it has one variant. With `is_active` false it is a draft, or
-    archived: nobody can order it, and only staff see it. If `handle`, `pictures` or `safety_information` is left out,
-    it stays as it is. The handle of a new product is then made from its name."""
+    """A product and all its variants. A product without `options` has exactly one variant.
 
-    bytes_max: ClassVar[int] = 1024 * 1024  # the largest record, also if JSON writes each character as \uXXXX
+    If `is_active` is false, the product is a draft or archived: it cannot be ordered and is visible only to staff.
+    `handle`, `pictures` and `safety_information` are unchanged if omitted. A new product's handle defaults to a slug of
+    its name.
+    """
+
+    bytes_max: ClassVar[int] = 1024 * 1024  # fits the largest record, even with every character escaped as \uXXXX
 
     name: Annotated[Label, Meta(examples=["A blue mug"])]
     currency: KnownCurrency
@@ -125,7 +131,7 @@ class ProductInput(RequestBody, frozen=True):
 
 
 def input_of(product: Product) -> ProductInput:
-    """Return the input that leaves a product as it is."""
+    """Return the input that would leave `product` unchanged."""
     fields = {name: getattr(product, name) for name in ProductInput.__struct_fields__}
     fields["variants"] = tuple(body_of(VariantInput, variant, picture=variant.picture) for variant in product.variants)
     fields["pictures"] = tuple(PictureInput(**asdict(image)) for image in product.pictures)
@@ -142,10 +148,12 @@ def handle_from(name: str) -> str:
 def product_of(
     given: ProductInput, before: Product | None, new_id: int, at_ms: int, user_id: int, *, is_imported: bool = False
 ) -> Product:
-    """Return the record for an input. `new_id` is used if there is no product `before`. If the input changes nothing,
-    return `before` itself. Raises `Problem` `invalid_body`."""
+    """Build a product record, or return `before` itself if `data` changes nothing.
+
+    `new_id` is used only if `before` is None. Raises `Problem` `invalid_body`.
+    """
     if given.currency not in MINOR_DIGITS and (before is None or before.currency != given.currency):
-        raise field_problem("/currency", "invalid_value", f"ISO 4217 has no currency {given.currency} today")
+        raise field_problem("/currency", "invalid_value", f"{given.currency} is not a current ISO 4217 currency")
     _check_options(given)
     images = _images(given, before)
     is_clean = before is not None and given.description == before.description
@@ -179,13 +187,13 @@ def _check_options(given: ProductInput) -> None:
     _refuse_repeated(given.options, "/options/{}", "Two options have the same name")
     _refuse_repeated((one.sku for one in given.variants), "/variants/{}/sku", "Two variants have the same SKU")
     if not given.options and len(given.variants) > 1:
-        raise field_problem("/options", "not_combinable", "Name an option in which the variants differ, such as size")
+        raise field_problem("/options", "not_combinable", "Add an option, such as size, to distinguish the variants")
     for at, variant in enumerate(given.variants):
         if len(variant.options) != len(given.options):
             detail = f"The variant {variant.sku} needs {len(given.options)} values, one for each option"
             raise field_problem(f"/variants/{at}/options", "not_combinable", detail)
     values = (one.options for one in given.variants)
-    _refuse_repeated(values, "/variants/{}/options", "Two variants have the same value in each option")
+    _refuse_repeated(values, "/variants/{}/options", "Two variants have the same option values")
 
 
 def _refuse_repeated(values: Iterable[Hashable], pointer: str, detail: str) -> None:
@@ -200,19 +208,19 @@ def _images(given: ProductInput, before: Product | None) -> tuple[ProductImage, 
     held = before.pictures if before else ()
     if given.pictures is None:
         return held
-    _refuse_repeated((one.hash for one in given.pictures), "/pictures/{}/hash", "The image is named twice")
+    _refuse_repeated((one.hash for one in given.pictures), "/pictures/{}/hash", "The image is listed twice")
     sources = {one.hash: one.source for one in held}
     return tuple(ProductImage(one.hash, one.alt, one.source or sources.get(one.hash, "")) for one in given.pictures)
 
 
 def _variants(given: ProductInput, before: Product | None, hashes: set[str]) -> tuple[Variant, ...]:
-    """Return the variants. If the product loses an image, its variants lose it too."""
+    """Build the variant records, clearing references to images that were removed from the product."""
     held = {one.sku: one for one in before.variants} if before else {}
     known = {"", *hashes, *(one.hash for one in (before.pictures if before else ()))}
     variants = []
     for at, one in enumerate(given.variants):
         if len(one.sku.encode()) > SKU_BYTES_MAX:
-            detail = f"A SKU may have at most {SKU_BYTES_MAX} bytes of UTF-8: shorten it"
+            detail = f"A SKU must be at most {SKU_BYTES_MAX} bytes long in UTF-8"
             raise field_problem(f"/variants/{at}/sku", "too_many_bytes", detail)
         old = held.get(one.sku) or Variant(one.sku, one.price)
         image = old.picture if one.picture is None else one.picture

@@ -12,13 +12,13 @@ from services.orders.catalogue.resizing import image_of_upload
 
 Background = Literal["light", "dark"]
 
-_PIXELS: Final = (480, 120)  # twice the largest size in which it is shown. The file is at most 231 KB
-_FAINT: Final = {"light": slice(215, 256), "dark": slice(0, 90)}  # grey levels that are hard to see on each
+_PIXELS: Final = (480, 120)  # twice the largest display size; the file is at most 231 KB
+_FAINT: Final = {"light": slice(215, 256), "dark": slice(0, 90)}  # grey levels with too little contrast
 _WHITE_MIN: Final = 240  # allows for JPEG noise
 
 
 def logo_of(upload: bytes) -> bytes:
-    """Return the PNG file of a logo, with its transparency. Raises `Problem` `invalid_picture`."""
+    """Convert an upload to a PNG logo, preserving transparency. Raises `Problem` `invalid_picture`."""
     image = image_of_upload(upload, keeps_alpha=True)
     image.thumbnail(_PIXELS, Image.Resampling.LANCZOS)
     return _png(image)
@@ -36,7 +36,7 @@ def logo_on(background: Background, file: bytes) -> bytes:
     if 0 in opaque.tobytes():  # only the outline touches the background
         outline, body = grey.histogram(opaque.filter(ImageFilter.FIND_EDGES)), grey.histogram(opaque)
         faint_outline, faint_body = (sum(part[_FAINT[background]]) / (sum(part) or 1) for part in (outline, body))
-        is_on_plate = faint_outline > 0.98 and faint_outline - faint_body > 0.03  # it brings its own background
+        is_on_plate = faint_outline > 0.98 and faint_outline - faint_body > 0.03
         should_invert = faint_outline > 0.25 and not is_on_plate
     else:  # a mostly white border counts as transparent, because 3.0.0 flattened logos onto white
         border = low.histogram(opaque.filter(ImageFilter.FIND_EDGES))

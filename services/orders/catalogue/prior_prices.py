@@ -1,14 +1,14 @@
-"""Keeps the price history of variants, from which the prior price follows (Art. 6a of Directive 98/6/EC, § 11 PAngV).
+"""Tracks each variant's price history to derive its prior price (Art. 6a of Directive 98/6/EC, § 11 PAngV).
 
-A `former_price` above the price announces a reduction. In the EU, the price that is crossed out is then the lowest one
-of the 30 days before the reduction, whatever `former_price` says:
+A `former_price` above the price announces a reduction. In the EU, the crossed-out price must then be the lowest price
+in the 30 days before the reduction, regardless of `former_price`:
 
 - 100, then 150 for a week, then 80: the prior price is 100.
 - 100, then 80, then 60 without a break in the sale: it stays 100, because the reduction is progressive.
 - 100, then 80, then 100 for a week, then 90: it is 80, so nothing is crossed out.
 
-A price counts only while the variant is for sale. If a part of the 30 days is unknown, as after an import, staff have
-to confirm the prior price. Every write of a product passes through `with_history`.
+A price counts only while the variant is for sale. If the history is incomplete, for example after an import, staff must
+confirm the prior price. Every product write passes through `with_history`.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from services.orders.records.products import PriceHistory, Product, Variant
 _DAY_MS: Final = 24 * 3600 * 1000
 PERIOD_MS: Final = 30 * _DAY_MS
 _ANNOUNCE_WITHIN_MS: Final = _DAY_MS  # the price and the former price may be saved in two steps
-PAST_PRICES_MAX: Final = 4  # of a variant, so that the histories of 250 variants take a tenth of a product's record
+PAST_PRICES_MAX: Final = 4  # per variant, so that 250 histories take a tenth of the product size limit
 
 
 def with_history(product: Product, before: Product | None, at_ms: int, *, is_imported: bool) -> Product:
-    """Return the product with the price histories that its variants have after this write."""
-    if before is None:  # a product that is imported, or reduced from the start, was sold elsewhere before
+    """Return the product with its variants' price histories updated for this write."""
+    if before is None:  # an imported or already discounted product was previously sold elsewhere
         new = PriceHistory(at_ms)
         histories = [None if is_imported or one.is_reduced else new for one in product.variants]
-    else:  # a new SKU may be a renamed one, so its past is unknown
+    else:  # a new SKU may be a renamed variant, so its history is unknown
         held = {one.sku: one for one in before.variants if before.currency == product.currency}
         histories = [
             _next_history(before, held[one.sku], one, product.is_active and one.is_active, at_ms)
@@ -43,7 +43,7 @@ def with_history(product: Product, before: Product | None, at_ms: int, *, is_imp
 
 
 def _history_of(product: Product, variant: Variant) -> PriceHistory:
-    """Return the variant's history. Without one, its price is known since the product last changed."""
+    """Return the variant's history, defaulting to one that starts at the product's last update."""
     return variant.history or PriceHistory(product.updated_ms, known_from_ms=product.updated_ms)
 
 
@@ -57,7 +57,7 @@ def _next_history(before: Product, old: Variant, new: Variant, is_for_sale: bool
     past = [one for one in history.past if one[1] > at_ms - PERIOD_MS]
     if was_for_sale:  # an earlier price that is not lower can never be the lowest again
         past = [*(one for one in past if one[0] < old.price), (old.price, at_ms)]
-    if len(past) > PAST_PRICES_MAX:  # this can only make a prior price lower than it has to be
+    if len(past) > PAST_PRICES_MAX:  # merging entries can only lower the prior price, which is safe
         past[-2:] = [(past[-2][0], at_ms)]
     history = replace(history, since_ms=at_ms, past=tuple(past))
     is_running = was_for_sale and is_for_sale and bool(old.prior_price or old.price_to_confirm)
@@ -68,12 +68,12 @@ def _next_history(before: Product, old: Variant, new: Variant, is_for_sale: bool
 
 
 def has_unconfirmed_price(product: Product) -> bool:
-    """Return whether a variant that is for sale has a prior price to confirm."""
+    """Return whether any variant for sale has an unconfirmed prior price."""
     return product.is_active and any(one.is_active and one.price_to_confirm for one in product.variants)
 
 
 def with_confirmed_prices(product: Product) -> Product:
-    """Return the product after staff have confirmed the prior prices of its active variants."""
+    """Return the product with the prior prices of its active variants confirmed."""
     variants = (
         replace(one, history=replace(_history_of(product, one), confirmed=one.price_to_confirm))
         if one.is_active and one.price_to_confirm

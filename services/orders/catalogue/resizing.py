@@ -1,7 +1,7 @@
-"""Turns an uploaded image into the two WebP files that the shop shows.
+"""Converts an uploaded image into the two WebP files that the shop serves.
 
-The upload itself is never kept or served. Only its pixels are copied. So nothing else reaches a customer: not the place
-where a photo was taken, and not a script that somebody has hidden in the file.
+The upload itself is never stored or served. Only its pixels are copied, so neither location metadata nor embedded
+scripts can reach a customer.
 """
 
 from __future__ import annotations
@@ -21,21 +21,20 @@ from services.shared.problems import Problem
 
 Size = Literal["small", "large"]
 
-# A small file can unpack to gigabytes. A photo of 24 megapixels passes, and each copy of its pixels takes 100 MB.
+# Guards against decompression bombs. A 24-megapixel photo fits, and takes 100 MB per decoded copy.
 PIXELS_MAX: Final = 25_000_000
-SIDE_PIXELS_MAX: Final = 16_384  # each row and each column costs memory of its own, also in an image that is 1 wide
-# The decoder passes over all pixels for each scan of a JPEG. Usual files have 1 to 10. Other data in the file may look
-# like the beginning of a scan, about 16 times in each MiB.
+SIDE_PIXELS_MAX: Final = 16_384  # rows and columns have a memory overhead, even in an image 1 pixel wide
+# Each JPEG scan costs a pass over all pixels. Typical files have 1 to 10 scans, and other data matches the
+# start-of-scan marker by accident about 16 times per MiB.
 _SCANS_MAX: Final = 200
 
-# The side of the square that a size fits into, and its largest file. Both files together fit well into one transaction
-# of the store (1.5 MiB).
+# The longest side and maximum file size of each rendition. Both files fit easily in one transaction (1.5 MiB).
 SIDES: Final[dict[Size, int]] = {"small": 400, "large": 1000}
 FILE_BYTES_MAX: Final[dict[Size, int]] = {"small": 80 * 1024, "large": 400 * 1024}
-_QUALITIES: Final = (75, 60, 30, 5)  # the first one is used whose file is small enough
-_EFFORT: Final = 2  # of 0 to 6. More effort saves some bytes, but `seed` makes hundreds of images
+_QUALITIES: Final = (75, 60, 30, 5)  # tried in order until the file is small enough
+_EFFORT: Final = 2  # 0 to 6; higher values save a few bytes, but `seed` encodes hundreds of images
 
-# How to turn an image upright, by the orientation in its EXIF data.
+# The transposition that corrects each EXIF orientation.
 _UPRIGHT: Final = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
@@ -48,23 +47,23 @@ _UPRIGHT: Final = {
 
 
 class ResizedImage(Struct, frozen=True):
-    """An image as the shop keeps it: a WebP file for each size, and a hash of these files in 16 hexadecimal digits."""
+    """A stored image: one WebP file per size, and a 16-digit hexadecimal hash of those files."""
 
     hash: str
     files: dict[Size, bytes]
 
 
 def resize_upload(upload: bytes) -> ResizedImage:
-    """Return the image of a JPEG, PNG or WebP file. This may take seconds, so call it in a thread. Raises `Problem`
-    `invalid_picture`.
+    """Resize a JPEG, PNG or WebP file. This can take seconds, so call it in a thread.
 
-    The image is upright, and has the colours of sRGB. Transparent parts become white. Of an animation, it is the
-    first frame."""
+    The result is upright, in sRGB and flattened onto white. Only the first frame of an animation is used. Raises
+    `Problem` `invalid_picture`.
+    """
     return image_of(image_of_upload(upload))
 
 
 def image_of_upload(upload: bytes, *, keeps_alpha: bool = False) -> Image.Image:
-    """Return the pixels from which `resize_upload` makes its files. Raises `Problem` `invalid_picture`."""
+    """Validate, decode and normalise an upload. Raises `Problem` `invalid_picture`."""
     decoder = _decoder_for(upload)
     try:
         with decoder(io.BytesIO(upload)) as image:  # this reads only the header
@@ -75,24 +74,24 @@ def image_of_upload(upload: bytes, *, keeps_alpha: bool = False) -> Image.Image:
         raise
     except Image.DecompressionBombError:
         raise _too_many_pixels() from None
-    except Exception as error:  # Pillow has no common class for the errors of damaged files
-        detail = f"The {decoder.format} file is damaged or incomplete. Save it again, and send the new file"
+    except Exception as error:  # Pillow has no common exception class for damaged files
+        detail = f"The {decoder.format} file is damaged or incomplete. Save it again and upload the new file"
         raise Problem("invalid_picture", detail) from error
 
 
 def image_of(image: Image.Image) -> ResizedImage:
-    """Return the resized files of an RGB image. A small image is not enlarged. Raises `Problem` `invalid_picture`."""
+    """Encode an RGB image in each size, without upscaling. Raises `Problem` `invalid_picture`."""
     files = {size: _encoded(_fitted(image, side), FILE_BYTES_MAX[size]) for size, side in SIDES.items()}
     return image_of_files(files)
 
 
 def image_of_files(files: dict[Size, bytes]) -> ResizedImage:
-    """Return the image with these files, the small one first."""
+    """Build an image from encoded files. The small file must come first, because order affects the hash."""
     return ResizedImage(hashlib.blake2b(b"".join(files.values()), digest_size=8).hexdigest(), files)
 
 
 def _decoder_for(upload: bytes) -> type[JpegImageFile | PngImageFile | WebPImageFile]:
-    """Return the decoder for the first bytes of a file. Pillow has dozens of others, which must never see an upload."""
+    """Choose a decoder by magic bytes. Pillow's many other decoders must never see untrusted input."""
     if upload.startswith(b"\xff\xd8\xff"):
         if upload.count(b"\xff\xda") > _SCANS_MAX:
             raise Problem("invalid_picture", f"The JPEG file has more than {_SCANS_MAX} scans. Save it again")
@@ -110,14 +109,14 @@ def _too_many_pixels() -> Problem:
 
 
 def _plain(image: Image.Image, keeps_alpha: bool) -> Image.Image:
-    """Decode an image. Return its pixels in RGB or RGBA, upright, and at most as large as the largest size."""
+    """Decode an image to upright RGB or RGBA pixels, scaled down to fit the largest size."""
     side = max(SIDES.values())
     image.draft(None, (side, side))  # a JPEG can be decoded at a fraction of its size
     image.load()
     turn, profile = _UPRIGHT.get(image.getexif().get(Base.Orientation, 1)), image.info.get("icc_profile")
-    if image.mode == "I;16":  # `convert` would make every value above 255 white
+    if image.mode == "I;16":  # `convert` alone would clip values above 255 to white
         image = image.point(lambda value: value / 257).convert("L")
-        image.info.pop("transparency", None)  # it names a grey of 16 bits, which would now mean other pixels
+        image.info.pop("transparency", None)  # this 16-bit grey value would now match the wrong pixels
     alpha = None
     if image.has_transparency_data and keeps_alpha:
         image = _fitted(image if image.mode == "RGBA" else image.convert("RGBA"), side)
@@ -136,14 +135,14 @@ def _plain(image: Image.Image, keeps_alpha: bool) -> Image.Image:
 
 
 def _in_srgb(image: Image.Image, profile: bytes | None) -> Image.Image:
-    """Return a copy with the colours that browsers assume if a file has no colour profile."""
+    """Return a copy in sRGB, which browsers assume for files without a colour profile."""
     if not profile:
         return image.convert("RGB")
     try:
         converted = ImageCms.profileToProfile(
             image, io.BytesIO(profile), ImageCms.createProfile("sRGB"), outputMode="RGB"
         )
-    except ImageCms.PyCMSError:  # the profile is damaged, or is for another mode. Browsers also ignore it then
+    except ImageCms.PyCMSError:  # ignore a damaged or mismatched profile, as browsers do
         return image.convert("RGB")
     assert converted is not None
     return converted
@@ -153,7 +152,7 @@ def _fitted(image: Image.Image, side: int) -> Image.Image:
     scale = side / max(image.size)
     if scale >= 1:
         return image
-    if image.size == (2 * side, 2 * side):  # the drawings of `seed`: this is ten times as fast
+    if image.size == (2 * side, 2 * side):  # ten times faster for the images that `seed` generates
         return image.reduce(2)
     size = max(1, round(image.width * scale)), max(1, round(image.height * scale))
     return image.resize(size, Image.Resampling.LANCZOS, reducing_gap=2.0)

@@ -1,14 +1,14 @@
-"""Stock counts: a warehouse reports how many units are on the shelf, and the shop corrects its stock.
+"""Stock counts: the warehouse reports how many units are on the shelf, and the shop corrects its records.
 
-The shelf also holds the units of orders that are not shipped yet, so a count is compared with the counter `total`
-(`records/stock.py`), and the difference becomes an adjustment. Example: 7 mugs are on hand, and 3 are sold. A count of
-9 is an adjustment of -1, which leaves 6 on hand.
+The shelf includes the units of unshipped orders, so a count is compared with the `total` counter (`records/stock.py`)
+and the difference becomes an adjustment. For example, with 7 mugs on hand and 3 sold, a count of 9 is an adjustment of
+-1 and leaves 6 on hand.
 
-- The difference is applied by `Add`, so a sale, shipment, cancellation or return during the request neither conflicts
-  with it nor is overwritten. Two counts of one SKU conflict, because both would apply the same difference. With
-  `expected`, so does any other change of the shelf.
-- If orders hold more units than were counted, `on_hand` becomes negative and the owner gets an alert. If it stopped at
-  0, cancelling such an order would put units on sale that do not exist.
+- The difference is applied with `Add`, so a concurrent sale, shipment, cancellation or return neither conflicts nor is
+  lost. Two counts of the same SKU do conflict, because both would apply the same difference. If `expected` is given,
+  any other change to `total` conflicts too.
+- If orders hold more units than were counted, `on_hand` goes negative and the owner is alerted. If it were clamped to
+  0, cancelling such an order would put non-existent units on sale.
 """
 
 from __future__ import annotations
@@ -30,14 +30,16 @@ from services.shared.store.idempotency import Attempt, IdempotentRequest, Respon
 from services.shared.store.ids import Ids, now_ms
 from services.shared.store.records import encode, revision_of
 
-UNITS_MAX: Final = 1_000_000_000  # in one count or adjustment; more is a typing error
+UNITS_MAX: Final = 1_000_000_000  # per count or adjustment; anything larger is a typo
 _KEYS: Final = (item_key, on_hand_key, total_key, shrinkage_key)
 
 
 class CountInput(RequestBody, frozen=True):
-    """`on_shelf` includes the units that are reserved or sold, until their shipment is recorded. `expected` is the sum
-    of `on_hand`, `reserved` and `allocated` from before the count. If it is given and has changed since, the request is
-    refused."""
+    """A physical count of one SKU.
+
+    `on_shelf` includes reserved and sold units until their shipment is recorded. `expected` is the sum of `on_hand`,
+    `reserved` and `allocated` before the count. If it is given and no longer matches, the request is rejected.
+    """
 
     sku: Sku
     on_shelf: Annotated[int, Meta(ge=0, le=UNITS_MAX, examples=[10])]
@@ -45,8 +47,8 @@ class CountInput(RequestBody, frozen=True):
 
 
 class CountBody(Struct, frozen=True):
-    """The result of a count. `delta` is the correction, and `on_hand` what was left to sell after it. That is negative
-    if orders hold more units than are on the shelf."""
+    """The result of a count. `delta` is the correction, and `on_hand` is the resulting sellable stock, which is
+    negative if orders hold more units than are on the shelf."""
 
     sku: str
     delta: int
@@ -69,8 +71,10 @@ class StockCounts:
     async def apply(
         self, command: IdempotentRequest, counts: Sequence[CountInput], reason: str, user_id: int
     ) -> Response:
-        """Apply all counts or none. Their SKUs must be distinct and canonical. Raises `Problem`: `unknown_product`,
-        `stock_changed`."""
+        """Apply the counts atomically. SKUs must be distinct and canonical.
+
+        Raises `Problem`: `unknown_product`, `stock_changed`.
+        """
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             records = await self._store.get_many(key(count.sku) for count in counts for key in _KEYS)
@@ -79,7 +83,7 @@ class StockCounts:
             for at, count in enumerate(counts):
                 sku, (item, *counters) = count.sku, records[at * len(_KEYS) : (at + 1) * len(_KEYS)]
                 if item is None:
-                    detail = f"There is no product {sku}: correct the SKU, or leave it out"
+                    detail = f"There is no product {sku}: correct or remove this SKU"
                     raise field_problem(f"/counts/{at}/sku", "unknown_product", detail, problem="unknown_product")
                 on_hand, total = (int(counter.value) if counter else 0 for counter in counters[:2])
                 if count.expected not in (None, total):
@@ -96,7 +100,7 @@ class StockCounts:
             writes += (kvstore.Add(shrinkage_key(one.sku), max(0, -one.delta)) for one in adjustments)
             if any(one.on_hand < 0 for one in results):
                 writes.append(put_alert(Alarm.STOCK_SHORT))
-            else:  # if a sale takes the missing units meanwhile, the next attempt raises the alert
+            else:  # if a concurrent sale causes a shortage, the retry raises the alert
                 compare += (_has_on_hand(one.sku, -one.delta) for one in adjustments if one.delta < 0)
             change = Change(target="stock", after={"deltas": {one.sku: one.delta for one in adjustments}})
             return Attempt(Response(200, encode(CountsBody(results))), compare, writes, change=change)

@@ -1,11 +1,9 @@
-"""The transaction that writes a product. `product_write` is the only way to write one.
+"""Builds the transaction that writes a product. All product writes must go through `product_write`.
 
-It writes the record together with all that follows from it: the handle, the items of the variants that changed, the
-index of images, and the event. It commits only if the record is unchanged since it was read, so all of these stay
-consistent.
+The record is written together with its derived data: the handle, the items of changed variants, the image index and the
+event. The transaction commits only if the record is unchanged since it was read, which keeps them consistent.
 
-Products with the same image share its files. The transaction that takes an image from its last product also deletes
-the files.
+Products with the same image share its files, which are deleted together with the last reference.
 """
 
 from __future__ import annotations
@@ -45,13 +43,13 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import Change, difference
 from services.shared.store.records import encode
 
-# The longest description in Chinese fits. With its items and its entry in the audit log, it fills a transaction.
+# Fits the longest Chinese description. With its items and audit entry, a product this large fills a transaction.
 PRODUCT_BYTES_MAX: Final = 400 * 1024
-# A transaction has 1,024 operations and comparisons. 250 new variants take 500, and an adjustment takes four.
+# A transaction allows 1,024 operations and comparisons. 250 new variants take 500, and each adjustment takes four.
 _ADJUSTMENTS_WITH_PRODUCT_MAX: Final = 125
 NOTHING: Final[Mapping[str, int]] = MappingProxyType({})
 
-# The fields whose changes are in the audit log.
+# Audited fields.
 _OF_PRODUCT: Final = ("name", "handle", "currency", "description", "brand", "category_ids", "is_active", "changed_by")
 _OF_VARIANT: Final = ("price", "former_price", "tax_class", "weight_g", "customer_limit", "is_counted")
 _IF_SET: Final = ("net_quantity", "prior_price")
@@ -65,9 +63,12 @@ class StoredProduct(Struct, frozen=True):
 
 
 class ProductWrite(Struct, frozen=True):
-    """The transaction that writes `product`. It has no operations if nothing changes. `revision` is that of the record
-    before, or 0. `change` is for the audit log. If the adjustments of stock do not fit, `then` returns a second
-    transaction for them. A crash between the two leaves the old stock, and the resumed import adjusts it."""
+    """The transaction that writes `product`. `operations` is empty if nothing changes.
+
+    `revision` is the record's previous revision, or 0, and `change` is the audit entry. If the stock adjustments do not
+    fit, `follow_up` builds a second transaction for them. A crash between the two leaves the old stock, which the
+    resumed import corrects.
+    """
 
     product: Product
     revision: int
@@ -86,18 +87,18 @@ def product_write(
     files: Sequence[ResizedImage] = (),
     removed: Mapping[str, int] = NOTHING,
 ) -> ProductWrite:
-    """Return the transaction that creates a product, or replaces `before` by it. `product_of` makes the product.
+    """Build the transaction that creates `product` or replaces `before` with it.
 
-    The transaction fails if the handle or a further SKU is in use, or if the store lacks a further image that is not
-    in `files`. To take the SKU of a removed variant, give the revision of its item in `removed`. Raises `Problem`
-    `product_too_large`."""
+    The transaction fails if the handle or a new SKU is taken, or if a new image is neither stored nor in `files`. To
+    reuse the SKU of a removed variant, pass its item's revision in `removed`. Raises `Problem` `product_too_large`.
+    """
     old, revision = (before.product, before.revision) if before is not None else (None, 0)
     write = ProductWrite(product, revision, [kvstore.unchanged(product_key(product.id), revision)], [], Change())
     if product != old:
         value = encode(product)
         if len(value) > PRODUCT_BYTES_MAX:
             detail = f"The product has more than {PRODUCT_BYTES_MAX // 1024} KB of text"
-            raise Problem("product_too_large", f"{detail}: shorten its description, or divide its variants")
+            raise Problem("product_too_large", f"{detail}: shorten its description or split it into several products")
         write.operations.extend((kvstore.Put(product_key(product.id), value), kvstore.Put(PRODUCTS_CHANGED, b"")))
         _write_handle(write, old)
         skus = _write_items(write, old, removed)
@@ -123,7 +124,7 @@ def _write_handle(write: ProductWrite, old: Product | None) -> None:
 
 
 def _write_items(write: ProductWrite, old: Product | None, removed: Mapping[str, int]) -> list[str]:
-    """Add the writes of the items that change, and return their SKUs."""
+    """Add writes for the changed items, and return their SKUs."""
     held, items = _items(old), _items(write.product)
     write.compare.extend(kvstore.unchanged(item_key(sku), removed.get(sku, 0)) for sku in items if sku not in held)
     changed = [item for item in items.values() if item != held.get(item.sku)]
@@ -158,13 +159,16 @@ def _write_images(write: ProductWrite, old: Product | None, files: Sequence[Resi
 
 
 def file_operations(image: ResizedImage) -> list[kvstore.Operation]:
-    """Return the writes of an image's files. The same transaction has to give the image to a product."""
+    """Return the writes for an image's files. The same transaction must attach the image to a product."""
     return [kvstore.Put(image_file_key(image.hash, size), file) for size, file in image.files.items()]
 
 
 def adjustment_operations(*adjustments: Adjustment, may_be_short: bool = False) -> list[kvstore.Operation]:
-    """Return the writes of one or more adjustments. The store refuses them with `out_of_range` if a stock on hand would
-    rise above `STOCK_MAX`, or fall below 0 without `may_be_short`."""
+    """Return the writes for one or more adjustments.
+
+    They fail with `out_of_range` if the stock on hand would exceed `STOCK_MAX` or, unless `allow_negative` is set, drop
+    below 0.
+    """
     sums: dict[str, int] = {}  # a transaction may write a key only once
     for one in adjustments:
         sums[one.sku] = sums.get(one.sku, 0) + one.delta
@@ -180,8 +184,7 @@ def adjustment_operations(*adjustments: Adjustment, may_be_short: bool = False) 
 
 
 def _change(old: Product | None, product: Product, adjustments: Sequence[Adjustment]) -> Change:
-    """Return what the audit log says. `variants` has the fields that changed, by SKU. A new variant is null before, and
-    a removed one after."""
+    """Build the audit entry. `variants` maps SKUs to their changed fields, or to null where a variant does not exist."""
     before, after = difference(old, product, _OF_PRODUCT)
     held = {one.sku: one for one in old.variants} if old else {}
     was: dict[str, Any] = {}

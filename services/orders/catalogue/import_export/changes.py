@@ -1,4 +1,4 @@
-"""Lists each field that an import changes in a product that the shop has already."""
+"""Lists the fields that an import changes in an existing product."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from services.orders.catalogue.import_export.merging import Merged, known_images
 from services.orders.records.products import Product
 
 _OF_PRODUCT: Final = ("name", "description", "brand", "tags", "currency", "options", "is_active", "safety_information")
-_Fields = dict[str, dict[str, object]]  # by SKU. Those of the product have an empty one
+_Fields = dict[str, dict[str, object]]  # by SKU; product-level fields are under ""
 
 
 def changes(
@@ -24,8 +24,10 @@ def changes(
     categories: Sequence[tuple[str, ...]],
     stock: Mapping[str, tuple[int, int]],
 ) -> list[FieldChange]:
-    """Return the changes from the first of `products` to the second. `categories` are the paths of the first. `stock`
-    has the units before and after. Images that are not fetched yet count as added."""
+    """Return the differences between `products`, an (old, new) pair.
+
+    `stock` maps each SKU to its old and new quantity. Images that are still to be fetched count as added.
+    """
     old, new = map(_fields, products)
     known = known_images(entry, merged.given)
     coming = [source for source in sources_of(entry) if source not in known]
@@ -62,7 +64,7 @@ def _fields(product: Product) -> _Fields:
         | {
             "price": amount_text(one.price, product.currency),
             "former_price": amount_text(one.former_price, product.currency) if one.former_price else "",
-            "history": None,  # it follows from the prices
+            "history": None,  # derived from the prices
             "picture": images.get(one.picture, ""),
         }
         for one in product.variants

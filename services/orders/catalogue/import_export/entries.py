@@ -1,4 +1,4 @@
-"""A product as a file describes it, whatever the format, and the reading of single cells."""
+"""A format-independent representation of imported products, and parsers for individual cells."""
 
 from __future__ import annotations
 
@@ -17,23 +17,27 @@ from services.contracts.catalogue.unit_prices import net_quantity_of
 from services.contracts.currencies import MINOR_DIGITS
 
 GRAMS: Final = {"g": Decimal(1), "kg": Decimal(1000), "lb": Decimal("453.59237"), "oz": Decimal("28.349523125")}
-# Spreadsheets translate TRUE and FALSE, and some programs write each number with decimals.
+# Spreadsheets localise TRUE and FALSE, and some programs add decimals to every number.
 _NO: Final = re.compile(r"(0|-1)([.,]0+)?|false|no?|falsch|faux|falso|onwaar|ложь|否|draft|private", re.IGNORECASE)
 _YES: Final = re.compile(r"1([.,]0+)?|2|true|y(es)?|wahr|vrai|verdade(ro|iro)|vero|waar|истина|是", re.IGNORECASE)
-# A sign of a currency may stand before or after the number. Marks between thousands need groups of three digits.
+# A currency symbol may precede or follow the number. Thousands separators require groups of three digits.
 _NUMBER: Final = re.compile(
     r"[^\d.,-]{0,4}(-?)(\d{0,15}|[1-9]\d{0,2}([.,' ])\d{3}(?:\3\d{3}){0,3})(?:(?!\3)[.,](\d{0,20}))?[^\d.,-]{0,4}"
 )
-_SCALES: Final = re.compile(r"\d\s*(?:[万萬千百亿億%¢]|[kK]\Z)")  # these signs change the value of a number
+_SCALES: Final = re.compile(r"\d\s*(?:[万萬千百亿億%¢]|[kK]\Z)")  # suffixes that scale a number
 _ABBREVIATED: Final = re.compile(r"(?<=[^\W\d]|/)\.")  # the full stop in `Rs.500`
 _DECIMAL_MARK: Final = re.compile(r"\d([.,])(?:\d{1,2}|\d{4,})\D*\Z")
 _THOUSANDS: Final = re.compile(r"(?<!\d)(?<![.,])([1-9]\d{0,2})[.,](\d{3})(?![\d.,])")
 
 
 class Row(Struct):
-    """A row of a file. `number` is that in a spreadsheet, where the header is 1. `cells` has what the row says, by our
-    names of the columns: a blank cell is missing, and one that clears its field is empty. `decimal_mark` is that of the
-    file's prices, or empty if they do not tell it. `columns` has the title of each column that we read."""
+    """A row of an import file.
+
+    - `number`: the spreadsheet row number, where the header is row 1.
+    - `cells`: values by internal column name. Blank cells are omitted, and an empty string clears the field.
+    - `decimal_mark`: the decimal separator of the file's prices, or empty if it is ambiguous.
+    - `columns`: the original title of each recognised column.
+    """
 
     number: int
     cells: dict[str, str]
@@ -45,7 +49,7 @@ class Row(Struct):
 
 
 class Refused(Exception):
-    """A row cannot be imported. `value` is the part of it that is wrong."""
+    """A row cannot be imported. `value` is the offending value."""
 
     def __init__(self, code: RemarkCode, value: str = "") -> None:
         super().__init__(code)
@@ -54,14 +58,14 @@ class Refused(Exception):
 
 
 class VariantEntry(Struct):
-    """A variant. `sku` and each of `options` are empty if the row has none. `picture` is an address or a file name.
+    """A variant parsed from a row. A missing SKU or option value is empty. `picture` is a URL or file name.
 
-    - `fields`: those of the catalogue's variant that the row says. "Taxable" without a tax class is `is_taxed`.
-    - `defaults`: fields that the row only suggests. They apply to a new variant.
-    - `stock_revision`: from our own exports, the revision at which the stock on hand had last changed.
-    - `on_shelf`, `expected_on_shelf`: a stock count, which includes unshipped orders, and replaces `stock`.
-    - `lone_price`: WooCommerce has a regular price and a sale price, and the row says only this one.
-    - `unfilled`: the variant as its row has it, if empty options were taken for "any value".
+    - `fields`: the variant fields that the row sets. "Taxable" without a tax class appears as `is_taxed`.
+    - `defaults`: fields that apply only to a new variant.
+    - `stock_revision`: in our own exports, the revision at which the stock on hand last changed.
+    - `on_shelf`, `expected_on_shelf`: a stock count, which includes unshipped orders and overrides `stock`.
+    - `sole_price`: set if the row gives only one of WooCommerce's two prices.
+    - `unexpanded`: the original variant, if its blank options were treated as "any value".
     """
 
     row: int
@@ -77,24 +81,25 @@ class VariantEntry(Struct):
     lone_price: Literal["", "regular", "sale"] = ""
     unfilled: VariantEntry | None = None
     is_repeated: bool = False  # an earlier row has the same SKU
-    is_stock_shared: bool = False  # `stock` is a part of the product's
-    lacks_handle: bool = False  # only its title, or its place in the file, tells the product
+    is_stock_shared: bool = False  # `stock` is a share of the parent's stock
+    lacks_handle: bool = False  # the product was inferred from the row's title or position
 
     @property
     def says_nothing(self) -> bool:
-        """Whether the row is only about its product."""
+        """Whether the row carries only product-level data."""
         return not (self.fields or any(self.options)) and (self.stock, self.on_shelf, self.picture) == (None,) * 3
 
 
 class Entry(Struct):
-    """A product. A field that is None, or missing in `fields`, is not said by the file, and keeps its value.
+    """A product parsed from a file. Anything that is None, or absent from `fields`, keeps its current value.
 
-    - `handle`: empty if the file has none. Then `foreign_id` may have the id in the former shop.
-    - `currency`: that of the file if `says_currency`, or else that of the import.
-    - `options`: their names, which may be empty. `places` has the position of each, if the format numbers them.
-    - `categories`: paths of names. `pictures`: the row of each address or file name.
-    - `lone_text`: WooCommerce has a summary and a description, and the file says only this one.
-    - `missing_parent`: the name of the product, if the file has only one of its variations.
+    - `handle`: empty if the file gives none, in which case `foreign_id` may hold the id in the source shop.
+    - `currency`: the file's currency if `has_explicit_currency`, otherwise the import's default.
+    - `options`: option names, possibly blank. `option_indexes` gives their positions if the format numbers them.
+    - `categories`: paths of category names.
+    - `pictures`: maps each URL or file name to its row number.
+    - `sole_text`: set if the file gives only one of WooCommerce's summary and description.
+    - `missing_parent`: the parent reference of a variation whose parent is not in the file.
     """
 
     rows: list[int]
@@ -115,7 +120,7 @@ class Entry(Struct):
 
     @property
     def sku_prefix(self) -> str:
-        """The beginning of the SKUs that are made for this product. It is empty if the file has no id for it."""
+        """The prefix of generated SKUs, or empty if the file gives no numeric product id."""
         return f"{self.foreign_id}-" if re.fullmatch(r"[0-9]{1,18}", self.foreign_id) else ""
 
     def warn(self, row: int, code: RemarkCode, value: str = "") -> None:
@@ -125,7 +130,7 @@ class Entry(Struct):
         self.remarks.append(Remark.of(row, refused.code, refused.value, is_refusal=True))
 
     def refuse_all(self, refused: Refused) -> None:
-        """Refuse the whole product. Rows that were refused before keep their own reason."""
+        """Reject the whole product. Rows that were already rejected keep their original reason."""
         self.variants = []
         self.remarks = [remark for remark in self.remarks if remark.is_refusal]
         for row in sorted(set(self.rows) - {remark.row for remark in self.remarks}):
@@ -133,12 +138,12 @@ class Entry(Struct):
 
 
 def given(row: Row, **readers: Callable[[str], Any]) -> dict[str, Any]:
-    """Return the values of those of these cells that the row has."""
+    """Parse each named cell that is present in the row."""
     return {name: read(row[name]) for name, read in readers.items() if name in row.cells}
 
 
 def is_valid(value: str, kind: object) -> bool:
-    """Return whether a text keeps the rules of a type of the catalogue."""
+    """Return whether `value` satisfies the constraints of the annotated type `kind`."""
     try:
         msgspec.convert(value, kind)
     except msgspec.ValidationError:
@@ -147,27 +152,27 @@ def is_valid(value: str, kind: object) -> bool:
 
 
 def is_yes(cell: str) -> bool:
-    """Return whether a cell says yes. An empty one does, because that is the default of all such columns."""
+    """Parse a boolean cell. An empty cell is true, which is the default for all such columns."""
     return not _NO.fullmatch(cell)
 
 
 def is_yes_or_no(cell: str) -> bool:
-    """Return whether a cell is a known word for yes or no. `#N/A` is neither, so it must not put a draft on sale."""
+    """Return whether a cell is a recognised boolean. A value such as `#N/A` must not publish a draft."""
     return bool(_YES.fullmatch(cell) or _NO.fullmatch(cell))
 
 
 def line(cell: str) -> str:
-    """Return a cell as one line of text."""
+    """Replace line breaks and control characters with spaces, and strip the result."""
     return re.sub(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufffe\uffff]+", " ", cell).strip()
 
 
 def lines(cell: str) -> str:
-    """Return a cell as plain text with line feeds."""
+    """Apply `clean_line` to each line of a cell."""
     return "\n".join(map(line, cell.splitlines()))
 
 
 def parts(cell: str, separator: str = ",") -> list[str]:
-    """Return the parts of a list. A backslash keeps a separator in its part: `a\\, b`. The backslashes stay."""
+    """Split a cell at separators that are not escaped as in `a\\, b`. Backslashes are preserved."""
     found = re.findall(rf"(?:\\.|[^{separator}])+", cell, re.DOTALL)
     return [part.strip() for part in found if part.strip()]
 
@@ -181,7 +186,7 @@ def escaped(text: str) -> str:
 
 
 def names(cell: str) -> tuple[str, ...]:
-    """Return the different names in a list with commas."""
+    """Return the distinct names in a comma-separated list."""
     return tuple(dict.fromkeys(map(unescaped, parts(cell))))
 
 
@@ -191,7 +196,7 @@ def paths(cell: str) -> list[tuple[str, ...]]:
 
 
 def number(cell: str) -> Decimal:
-    """Return the number in a cell: `1234.5`, `1.234,50`, `€ 3,-`. A single mark is for decimals. Raises `Refused`."""
+    """Parse a number such as `1234.5`, `1.234,50` or `€ 3,-`. A lone separator is a decimal mark. Raises `Refused`."""
     text = _ABBREVIATED.sub("", unicodedata.normalize("NFKC", cell).replace(",-", ""))
     found = _NUMBER.fullmatch(text)
     if found is None or not (found[2] or found[4]) or _SCALES.search(text):
@@ -204,18 +209,21 @@ def whole(value: Decimal) -> int:
 
 
 def decimal_marks(cell: str) -> list[str]:
-    """Return the mark before the decimals of a price, if it cannot be one between thousands."""
+    """Return a price's decimal mark, or an empty list if it is absent or could be a thousands separator."""
     return _DECIMAL_MARK.findall(cell[:100])
 
 
 def currency_in(row: Row) -> str:
-    """Return the code of the currency that a row names, or an empty text."""
+    """Return the row's currency code, or an empty string."""
     return row["currency"].upper().replace("RMB", "CNY") if len(row["currency"]) == 3 else ""
 
 
 def amount(entry: Entry, row: Row, column: str, currency: str) -> int:
-    """Return a price in minor units, or 0 if the cell is empty. The other prices of the file tell what `1,299` means.
-    If they do not, it is a thousand and more. A currency with three decimals has decimals there. Raises `Refused`."""
+    """Return a price in minor units, or 0 if the cell is empty. Raises `Refused`.
+
+    An ambiguous price such as `1,299` follows the file's decimal mark, and means 1299 if that is unknown. In a currency
+    with three decimal places, the separator is always a decimal mark.
+    """
     cell, digits = row[column], MINOR_DIGITS[currency]
     plain = _THOUSANDS.sub(r"\1\2", cell)
     if digits >= 3 or (row.decimal_mark and row.decimal_mark in cell):
@@ -232,7 +240,7 @@ def amount(entry: Entry, row: Row, column: str, currency: str) -> int:
 
 
 def stock_of(entry: Entry, row: Row, column: str = "stock") -> int | None:
-    """Return the stock of a row, or None if it has none. Raises `Refused`."""
+    """Return the row's stock, or None if the cell is empty. Raises `Refused`."""
     if not row[column]:
         return None
     count = number(_THOUSANDS.sub(r"\1\2", row[column]) if "," in row[column] else row[column])
@@ -242,7 +250,7 @@ def stock_of(entry: Entry, row: Row, column: str = "stock") -> int | None:
 
 
 def net_quantity(entry: Entry, row: Row, unit: str) -> dict[str, str]:
-    """Return the field `net_quantity`, if the row has one that can be read. `1,000` cannot: it may be 1 or 1000."""
+    """Return the `net_quantity` field if the row gives a valid one. `1,000` is skipped as ambiguous."""
     cell = row["net_amount"]
     if not cell:
         return {"net_quantity": ""} if "net_amount" in row.cells else {}
@@ -254,7 +262,7 @@ def net_quantity(entry: Entry, row: Row, unit: str) -> dict[str, str]:
 
 
 def weight(entry: Entry, row: Row, unit: str) -> dict[str, int]:
-    """Return the field `weight_g`, if the row has a weight that can be read."""
+    """Return the `weight_g` field if the row gives a valid weight."""
     try:
         grams = max(whole(number(row["weight"] or "0") * GRAMS[unit]), 0)
     except Refused:

@@ -1,7 +1,7 @@
-"""Writes the catalogue as a CSV file: in Shopify's columns, and some more for what Shopify lacks.
+"""Exports the catalogue in Shopify's CSV format, with extra columns for the fields that Shopify lacks.
 
-The file is UTF-8 with a byte order mark, because spreadsheets need that. It is made from pages of products, so it is
-not a snapshot, but each product is whole.
+The file is UTF-8 with a byte order mark, which spreadsheets require. Products are read page by page, so the export is
+not a snapshot, although each product is complete.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from services.orders.records.products import (
 from services.shared.store.records import revision_of
 
 BYTE_ORDER_MARK: Final = "\ufeff".encode()
-_PAGE_PRODUCTS: Final = 100  # a process that serves customers pauses for no more than these
+_PAGE_PRODUCTS: Final = 100  # bounds how long the export blocks other requests
 _READS_AT_ONCE: Final = 1000  # a transaction has at most 1,024 operations
-# `Status` alone says whether a product is for sale. With `Published` beside it, a change of one would do nothing.
+# `Published` is omitted because it overlaps with `Status`: editing only one of the two might have no effect.
 _LEFT_OUT: Final = ("type", "taxonomy", "published", "backorders", "taxable", "gift_card", "option #", "value #")
 _HEADER: Final = {name: titles.split("|")[0] for name, titles in COLUMNS.items() if name not in _LEFT_OUT} | {
     name.replace("#", str(at)): COLUMNS[name].replace("#", str(at))
@@ -48,13 +48,13 @@ Cells = dict[str, object]
 
 
 class _Code(str):
-    """A SKU or a barcode. If it looks like a number, it gets an apostrophe, or a spreadsheet would drop its zeros."""
+    """A SKU or barcode. A numeric one is prefixed with an apostrophe so that spreadsheets keep its leading zeros."""
 
     __slots__ = ()
 
 
 async def export(store: kvstore.Client, name_image: Callable[[str], str]) -> AsyncIterator[bytes]:
-    """Yield the file in parts. `name_image` returns the address or the file name for the hash of an image."""
+    """Yield the CSV file in chunks. `image_location` maps an image hash to a URL or file name."""
     yield BYTE_ORDER_MARK + _lines([_HEADER.values()])
     categories, start, has_more = Categories(store), PRODUCTS, True
     while has_more:
@@ -73,7 +73,7 @@ async def export(store: kvstore.Client, name_image: Callable[[str], str]) -> Asy
 
 
 def remark_lines(remarks: Iterable[Remark | FieldChange]) -> bytes:
-    """Return remarks and changes as rows of a CSV file, for `REMARKS_HEADER`."""
+    """Encode remarks and changes as the CSV rows that follow `REMARKS_HEADER`."""
     return _lines(
         (one.row, "refused" if one.is_refusal else "warning", one.code, one.value, REASONS[one.code], "", "")
         if isinstance(one, Remark)
@@ -83,7 +83,7 @@ def remark_lines(remarks: Iterable[Remark | FieldChange]) -> bytes:
 
 
 def _lines(rows: Iterable[Iterable[object]]) -> bytes:
-    """Return rows as CSV. A cell with a semicolon gets quotation marks too: some spreadsheets would split it there."""
+    """Encode rows as CSV. Rows that contain a semicolon or tab are quoted, because some spreadsheets split on those."""
     text = io.StringIO()
     plain, quoting = csv.writer(text), csv.writer(text, quoting=csv.QUOTE_ALL)
     for row in rows:

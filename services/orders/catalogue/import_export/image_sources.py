@@ -1,7 +1,7 @@
-"""Loads the images that an import file names: from a folder, or from their URLs.
+"""Loads the images that an import file refers to, from a directory or by URL.
 
-The URLs are untrusted (SSRF). This module therefore uses the HTTP client of webhooks, which checks each connection
-after DNS, also after a redirect. Nothing of a response is kept or shown, unless it is an image.
+The URLs are untrusted. To prevent SSRF, downloads use the webhook HTTP client, which checks the resolved address of
+every connection, including after redirects. A response is never stored or shown unless it is an image.
 """
 
 from __future__ import annotations
@@ -25,44 +25,43 @@ from services.orders.catalogue.resizing import FILE_BYTES_MAX, ResizedImage, Siz
 from services.shared.events.sending import Networks, is_internal_address_error, webhook_session
 from services.shared.problems import Problem
 
-TIMEOUT_S: Final = 20.0  # for one image, with its redirects
-_RECENT_MAX: Final = 32  # many products may have the same image
-_AT_ONCE: Final = 8  # together they hold at most 64 MiB
+TIMEOUT_S: Final = 20.0  # per image, including redirects
+_RECENT_MAX: Final = 32  # products often share an image
+_AT_ONCE: Final = 8  # buffers at most 64 MiB in total
 _REDIRECTS_MAX: Final = 5
-# After this many failed connections in a row, a host is given up. After this many hosts in a row, all are: then this
-# machine does not reach the internet. The next import tries them again.
+# A host is skipped after this many consecutive connection failures. If this many hosts fail in a row, the machine is
+# presumed offline and all downloads are skipped. The next import tries again.
 _FAILURES_MAX: Final = 8
-_HEADERS_BYTES_MAX: Final = 2**20  # with the marks between the chunks of a body
+_HEADERS_BYTES_MAX: Final = 2**20  # includes the framing of a chunked body
 _HEADERS: Final = {"Accept": "image/jpeg, image/png, image/webp", "Accept-Encoding": "identity"}
 _OURS: Final = re.compile(r"(?:\A|/pictures/)([0-9a-f]{16})[/.]large(?:\.webp)?\Z")
 
 
 def file_name(image_hash: str, size: Size) -> str:
-    """Return the name of an image's file in our exports."""
+    """Return the file name under which an image is exported."""
     return f"{image_hash}.{size}.webp"
 
 
 def hash_in(source: str) -> str:
-    """Return the hash in a file name or address from our exports. For any other, return an empty text."""
+    """Return the image hash if `source` comes from one of our exports, otherwise an empty string."""
     found = _OURS.search(source)
     return found[1] if found is not None else ""
 
 
 class ImageSources:
-    """One per import. `image_sources` makes it."""
+    """Fetches the images for one import. Create it with `image_sources`."""
 
     def __init__(self, session: aiohttp.ClientSession, folder: Path | None) -> None:
         self._session = session
         self._folder = folder.resolve() if folder is not None else None
         self._failures: Counter[str] = Counter()  # by host, since its last response
-        self._silent_hosts: set[str] = set()  # since the last response of any host
+        self._silent_hosts: set[str] = set()  # since the last response from any host
         self._places = asyncio.Semaphore(_AT_ONCE)
         self._recent: LRUCache[str, ResizedImage] = LRUCache(_RECENT_MAX)
-        self._resizing = asyncio.Lock()  # one image may need a core, and some hundred MB
+        self._resizing = asyncio.Lock()  # one resize can take a full core and several hundred MB
 
     async def get(self, source: str) -> ResizedImage:
-        """Return the image at an address, or in a file. The folder comes first: it may have a file with the name at
-        the end of the address. Raises `Refused`."""
+        """Return the image for a URL or file name, preferring a local file with the same name. Raises `Refused`."""
         async with self._places:
             image = self._recent[source] = self._recent.get(source) or await self._fetch(source)
             return image
@@ -80,11 +79,11 @@ class ImageSources:
                 return await asyncio.to_thread(self._image_of, content, hash_in(source))
         except Problem:
             raise Refused("picture_invalid", source) from None
-        except (OSError, ValueError):  # also a name that no file or address can have
+        except (OSError, ValueError):  # includes malformed paths and URLs
             raise Refused("picture_missing", source) from None
 
     def check(self, source: str) -> None:
-        """Raise `Refused` if this is neither an address nor a file in the folder. This is for a dry run."""
+        """Raise `Refused` unless `source` is a URL or a file in the directory. Used for dry runs."""
         if not _is_address(source) and self._path_of(source) is None:
             raise Refused("picture_missing", source)
 
@@ -98,12 +97,12 @@ class ImageSources:
                 path = (self._folder / one).resolve()
                 if path.is_relative_to(self._folder) and path.is_file():
                     return path
-            except (OSError, ValueError):  # no file can have this name
+            except (OSError, ValueError):  # not a valid file name
                 continue
         return None
 
     def _image_of(self, content: bytes, our_hash: str) -> ResizedImage:
-        """Return the image of a file. The two files of our export are taken as they are, so they lose no quality."""
+        """Resize an image. A pair of files from our own export is reused unchanged to avoid losing quality."""
         image = resize_upload(content)
         small = self._folder / file_name(our_hash, "small") if self._folder is not None and our_hash else None
         if small is not None and small.is_file() and len(content) <= FILE_BYTES_MAX["large"]:
@@ -143,7 +142,7 @@ class ImageSources:
 
 @asynccontextmanager
 async def image_sources(folder: Path | None = None, allowed: Networks = ()) -> AsyncIterator[ImageSources]:
-    """Open the sources of one import. `allowed` are internal networks from which images may come."""
+    """Open the image sources for one import. `allowed` lists the internal networks that may be contacted."""
     async with webhook_session(allowed, IMAGE_BYTES_MAX + _HEADERS_BYTES_MAX) as session:
         yield ImageSources(session, folder)
 

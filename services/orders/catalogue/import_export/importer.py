@@ -1,16 +1,19 @@
-"""Writes the products of a file into the catalogue.
+"""Imports the products of a parsed file into the catalogue.
 
-**Atomic products.** One transaction writes a product with all its variants, and usually their stock (`ProductWrite`).
-Its images follow, one by one. So an import may be killed at any moment, and the next one adds what is missing.
+**Atomicity.** One transaction writes a product, all its variants and usually their stock (`ProductWrite`). Images are
+then added one at a time. An import can be killed at any point, and the next run adds whatever is missing.
 
-**Matching existing products.** A product is matched by its handle (its URL slug). If the file has no handles, it is
-found by its SKUs. If staff have changed the handle, it is found by its SKUs and its name. A renamed product without
-SKUs is found by its id in the former shop, but only if it looks alike: two shops have the same ids. A row of
-WooCommerce without a price may be a variable product without its variations. It is found by its name.
+**Matching existing products.** Products are matched by handle (URL slug), with these fallbacks:
 
-**Stock.** The number in a file is set only if nobody has changed the stock since the last import set it, or since the
-export that the file comes from. Example: the file says 10, and 3 units are sold after the first import. A second import
-of the file leaves the stock at 7.
+- by SKU, if the file contains no handles;
+- by SKU and name, if staff have changed the handle;
+- by the id in the source shop, for a renamed product without SKUs. Ids collide across shops, so the description or
+  images must match too;
+- by name, for a WooCommerce row without a price, which may be a variable product listed without its variations.
+
+**Stock.** A quantity is applied only if the stock is unchanged since the last import set it, or since the file was
+exported. For example, if the file says 10 and 3 units are sold after the first import, importing it again leaves the
+stock at 7.
 """
 
 from __future__ import annotations
@@ -68,22 +71,21 @@ from services.shared.store.audit_log import PUT_ATTEMPTS, StaffRequest
 from services.shared.store.ids import timestamp
 from services.shared.store.records import read_ranges, revision_of
 
-REASON: Final = "Import"  # of an adjustment of the stock
-# A batch ends at either number. Its products are written at the same time, and orders wait behind no more than these.
+REASON: Final = "Import"
+# A batch ends at either limit. Its products are written concurrently, so this bounds how long orders are delayed.
 _BATCH_PRODUCTS: Final = 32
 _BATCH_ROWS: Final = 500
-_SKUS_READ_MAX: Final = 1000  # of one product. They fit into one request
-_SAME_ID_MAX: Final = 8  # SKUs that are looked at for a renamed product. Usually all are of one product
-_SHOWN_MAX: Final = 10  # remarks of each code in a `Report`
-_CHANGES_SHOWN_MAX: Final = 100  # in a `Report`, which is written again after each batch
+_SKUS_READ_MAX: Final = 1000  # per product, to fit in one request
+_SAME_ID_MAX: Final = 8  # SKUs examined to find a renamed product; they usually all belong to one
+_SHOWN_MAX: Final = 10  # per remark code in a `Report`
+_CHANGES_SHOWN_MAX: Final = 100  # a `Report` is rewritten after each batch, so it must stay small
 _NOT_KEPT: Final = re.compile(r"<(script|iframe|object|embed|img|video)\b", re.IGNORECASE)
 _CHANGED_MEANWHILE: Final = frozenset({"contended", "sku_taken", "handle_taken", "insufficient_stock"})
 _REFUSALS: Final[dict[str, RemarkCode]] = {"product_too_large": "too_large", "invalid_body": "invalid_value"}
 
 
 class Batch(Struct, frozen=True):
-    """Some products that are imported. `place` is that of the last one in the file. `survey` includes all earlier
-    batches."""
+    """The result of one batch. `position` is the file position of its last product, and `survey` is cumulative."""
 
     place: int
     counts: Counts
@@ -93,7 +95,7 @@ class Batch(Struct, frozen=True):
 
 
 class _Written(Struct, frozen=True):
-    """A product as it is written. `stock` has the items of the file, each with its units on hand afterwards."""
+    """The result of importing one product. `stock` pairs each imported item with its new quantity on hand."""
 
     merged: Merged
     write: ProductWrite
@@ -102,8 +104,7 @@ class _Written(Struct, frozen=True):
 
 
 class Report(Struct, frozen=True):
-    """The result of an import so far. It keeps the first remarks of each code and the first changes, and counts the
-    others."""
+    """An import's results so far. Only the first changes and the first remarks per code are kept, but all are counted."""
 
     counts: Counts = field(default_factory=Counts)
     remarks: list[Remark] = []
@@ -113,7 +114,6 @@ class Report(Struct, frozen=True):
     survey: Survey = field(default_factory=Survey)
 
     def after(self, batch: Batch) -> Report:
-        """Return the report with one more batch."""
         counts = Counts(*map(sum, zip(astuple(self.counts), astuple(batch.counts), strict=True)))
         remarks, more, seen = list(self.remarks), Counter(self.more_remarks), Counter(one.code for one in self.remarks)
         for remark in batch.remarks:
@@ -128,7 +128,7 @@ class Report(Struct, frozen=True):
 
 
 async def open_file(content: BinaryIO, currency: str, at_ms: int, encoding: str = "") -> ProductFile:
-    """Read a CSV or ZIP file in a thread. The caller has to close the result. Raises `Problem` `invalid_file`."""
+    """Parse a CSV or ZIP file in a thread. The caller must close the result. Raises `Problem` `invalid_file`."""
 
     def read() -> ProductFile:
         with unpacked(content) as file:
@@ -138,8 +138,11 @@ async def open_file(content: BinaryIO, currency: str, at_ms: int, encoding: str 
 
 
 class Importer:
-    """One import. `by` is None for a command of the operator. A dry run writes nothing, and fetches no image.
-    `began_ms` tells which products an earlier attempt at the same import has created."""
+    """Runs one import. A dry run writes nothing and fetches no images.
+
+    `by` is None for an operator command. Products created after `started_ms` are attributed to an earlier attempt at
+    the same import.
+    """
 
     def __init__(
         self,
@@ -157,14 +160,16 @@ class Importer:
         self._by = by
         self._began_ms = began_ms
         self._is_dry_run = is_dry_run
-        self._categories: dict[tuple[str, ...], int] = {}  # of one batch
+        self._categories: dict[tuple[str, ...], int] = {}  # cleared for each batch
 
     async def batches(
         self, file: ProductFile, after: int = 0, survey: Survey | None = None
     ) -> AsyncGenerator[Batch, None]:
-        """Import the products behind the place `after`, and yield each batch when it is written. `survey` is that of
-        the products before. Raises `KvError`, and `Problem` `invalid_token` if the session of the member of staff has
-        ended."""
+        """Import the products that follow position `after`, yielding each batch once it is written.
+
+        `survey` covers the products already imported. Raises `KvError`, or `Problem` `invalid_token` if the staff
+        session has ended.
+        """
         tables, survey = (await Pricing(self._store).read()).tables, survey or Survey()
         if not after:
             unread = _in_lines(file.unread_columns)
@@ -198,7 +203,7 @@ class Importer:
     async def _import(
         self, file: ProductFile, entry: Entry, counts: Counts, locks: dict[int, asyncio.Lock]
     ) -> _Written | None:
-        """Import one product, and count it. Entries that name the same product share a lock in `locks`."""
+        """Import one product and update `counts`. Entries that match the same product share a lock in `locks`."""
         if not entry.variants:
             return None
         try:
@@ -243,7 +248,7 @@ class Importer:
         name, is_single = entry.fields.get("name"), not entry.options and not entry.handle
         is_other = name != before.product.name if before is not None and (name or entry.foreign_id) else False
         if is_single and is_other and before is not None and before.product.options:
-            # The row describes one variant, such as "Tee - S". It does not replace what all variants share.
+            # The row describes a single variant, such as "Tee - S", and must not overwrite product-level fields.
             if entry.fields or entry.pictures or category_ids is not None:
                 entry.warn(entry.rows[0], "no_place", name or ", ".join(map(str, entry.fields.values())))
             entry.fields, entry.pictures, category_ids = {}, {}, None
@@ -255,11 +260,11 @@ class Importer:
             entry.warn(entry.rows[0], "renamed", before.product.name)
         stock, compare = await self._stock_changes(entry, product)
         deltas = {sku: new - old for sku, (old, new) in stock.items() if new != old}
-        # Somebody who types another number wants it to be counted.
+        # Changing the quantity implies that stock should be tracked.
         counted = {sku for sku in deltas if product.variants[sku].defaults.get("is_counted")}
         variants = (replace(one, is_counted=True) if one.sku in counted else one for one in given.variants)
         given = replace(given, variants=tuple(variants))
-        # A later file may overwrite an imported quantity, but not a count.
+        # A later import may overwrite an imported quantity, but not a physical count.
         reason = REASON if all(product.variants[sku].on_shelf is None for sku in deltas) else "stock count"
         write = await self._catalogue.prepare(
             given, before, self._by, stock=deltas, reason=reason, stock_unchanged=compare, is_imported=True
@@ -274,7 +279,7 @@ class Importer:
 
     @staticmethod
     def _clean(entry: Entry) -> None:
-        """Clean the description before its length is checked."""
+        """Sanitise the description before its length is validated."""
         if text := entry.fields.get("description"):
             try:
                 entry.fields["description"] = clean_html(text)
@@ -285,19 +290,19 @@ class Importer:
                     entry.warn(entry.rows[0], "description_cleaned", f"{found[0]}>")
 
     async def _category_ids(self, entry: Entry) -> list[int] | None:
-        """Return the ids of an entry's categories, and create those that are missing."""
+        """Return the ids of an entry's categories, creating any that are missing."""
         if entry.categories is None:
             return None
         ids: list[int] = []
         for path in list(dict.fromkeys(entry.categories))[: PRODUCT_CATEGORIES_MAX + 1]:
             try:
                 if len(ids) >= PRODUCT_CATEGORIES_MAX or not all(is_valid(name, Label) for name in path):
-                    raise Problem("too_many_categories", "The product cannot have this category")
+                    raise Problem("too_many_categories", "Too many categories, or an invalid category name")
                 if path not in self._categories:
                     found = (await self._catalogue.categories.tree()).find(path)
                     if found is None and not self._is_dry_run:
                         found = await self._catalogue.categories.ensure(path, self._by)
-                    self._categories[path] = found or 1  # in a dry run, an id that no category has
+                    self._categories[path] = found or 1  # 1 is a placeholder id for dry runs
                 ids.append(self._categories[path])
             except Problem as problem:
                 if problem.code not in ("too_many_categories", "contended"):
@@ -306,7 +311,7 @@ class Importer:
         return ids if ids or not entry.categories else None
 
     async def _find(self, file: ProductFile, entry: Entry) -> tuple[int, set[str]]:
-        """Return the id of an entry's product, or 0 if it is new. Also return those of its SKUs that others have."""
+        """Return the matching product's id (0 if there is none), and the entry's SKUs that belong to other products."""
         skus = [one.sku if one.sku and not one.is_repeated else made_up_sku(entry, one) for one in entry.variants]
         keys = [item_key(sku) for sku in skus[:_SKUS_READ_MAX] if len(sku) <= SKU_CHARS_MAX]
         by_handle, *records = await self._store.get_many([handle_key(entry.handle), *keys])
@@ -325,13 +330,13 @@ class Importer:
         return product_id, {item.sku for item in items if item.product_id != product_id}
 
     async def _find_variable(self, name: str) -> int:
-        """Return the id of the product with options that has this name, and the handle that is made from it, or 0."""
+        """Return the id of the product with options that matches both `name` and the handle derived from it, or 0."""
         record = await self._store.get(handle_key(handle_from(name)))
         owner = await self._catalogue.product(int(record.value)) if record is not None else None
         return owner.product.id if owner is not None and owner.product.options and owner.product.name == name else 0
 
     async def _find_renamed(self, entry: Entry) -> int:
-        """Return the id of the product whose SKUs were made for this entry under another name, or 0."""
+        """Return the id of the product whose SKUs were generated for this entry under an earlier name, or 0."""
         found = await self._store.range(prefix=ITEMS + entry.sku_prefix.encode(), limit=_SAME_ID_MAX)
         for product_id in dict.fromkeys(decode_item(one.value).product_id for one in found.records):
             owner = await self._catalogue.product(product_id)
@@ -342,12 +347,12 @@ class Importer:
     async def _stock_changes(
         self, entry: Entry, product: Merged
     ) -> tuple[dict[str, tuple[int, int]], list[kvstore.Compare]]:
-        """Return the stock before and after, by SKU, and comparisons that hold while the former stays as it is."""
+        """Return each SKU's old and new stock, and comparisons that guard against concurrent changes."""
         wanted = {sku: one.stock for sku, one in product.variants.items() if one.stock is not None}
         levels = await self._store.get_many(map(on_hand_key, product.variants))
         records = dict(zip(product.variants, levels, strict=True))
         held = {sku: int(record.value) if record else 0 for sku, record in records.items()}
-        wanted = {sku: count for sku, count in wanted.items() if count or held[sku] >= 0}  # 0 does not end a shortage
+        wanted = {sku: count for sku, count in wanted.items() if count or held[sku] >= 0}  # 0 keeps a shortfall
         counts = {sku: variant.on_shelf for sku, variant in product.variants.items() if variant.on_shelf is not None}
         counters = zip(counts, await self._store.get_many(map(total_key, counts)), strict=True)
         totals = {sku: int(counter.value) if counter else 0 for sku, counter in counters}
@@ -364,7 +369,7 @@ class Importer:
             )
             variant = product.variants[sku]
             is_stale = not is_imported and record.mod_revision != variant.stock_revision
-            if sku in counts:  # a sale does not change the shelf
+            if sku in counts:  # sales do not affect the shelf count
                 is_adjusted = any(0 < variant.stock_revision < adjustment.mod_revision for adjustment in found)
                 is_stale = is_adjusted or variant.expected_on_shelf not in (None, totals[sku])
             if is_stale:
@@ -378,7 +383,7 @@ class Importer:
         return stock, [kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in changed]
 
     async def _add_images(self, entry: Entry, product: Merged, product_id: int) -> bool:
-        """Add the images that the product lacks. Return whether it has got any."""
+        """Add the images that the product is missing, and return whether any were added."""
         hashes, added = known_images(entry, product.given), False
 
         async def put_in_order() -> ProductWrite:
@@ -411,14 +416,14 @@ class Importer:
 
 
 def _warn_of(problem: Problem, entry: Entry, row: int, source: str) -> None:
-    """Add a warning that an image was not written. Raises the problem if the product is not its cause."""
+    """Warn that an image was not saved. Re-raise `problem` if it is not specific to this product."""
     if problem.code not in ("contended", "product_too_large"):
         raise problem
     entry.warn(row, "contended" if problem.code == "contended" else "value_left_out", source)
 
 
 def _in_lines(names: list[str]) -> list[str]:
-    """Return the names with commas between them, in lines that fit into a remark. No name is split."""
+    """Join names with commas into lines that fit in a remark, without splitting any name."""
     lines: list[str] = []
     for name in filter(None, names):
         if lines and len(longer := f"{lines[-1]}, {name}") <= VALUE_CHARS_MAX:
@@ -429,7 +434,7 @@ def _in_lines(names: list[str]) -> list[str]:
 
 
 def _looks_alike(entry: Entry, product: Product) -> bool:
-    """Return whether both have a description or images, and these agree."""
+    """Return whether the descriptions and images match, where both sides have them. At least one must be comparable."""
     description, sources = entry.fields.get("description"), {one.source for one in product.pictures}
     signs = [description == product.description] if description and product.description else []
     if sources and entry.pictures:
@@ -448,7 +453,7 @@ def _next_batch(places: Iterator[tuple[int, Entry]]) -> list[tuple[int, Entry]]:
 
 
 def _former_handles(write: ProductWrite) -> list[kvstore.Operation]:
-    """Return the writes that let a new product be found by its slugs in WooCommerce. They replace no former handle."""
+    """Return writes that register a new product's WooCommerce slugs as former handles, unless already registered."""
     product = write.product
     number = product.handle.removeprefix(handle_from(product.name))  # both systems call a second "Mug" `mug-2`
     keys = map(former_handle_key, sorted({slug + number for slug in slugs_of(product.name)} - {product.handle}))

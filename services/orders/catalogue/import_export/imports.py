@@ -1,20 +1,20 @@
-"""The import of the back office: its file and its progress are in the store, and a worker runs it as a durable job.
+"""Back-office imports. The file and its progress are kept in the store, and a worker runs the import as a durable job.
 
-| key, after `orders/import/` | holds |
+| key, after `orders/import/` | value |
 |---|---|
 | `latest` | `Import` |
-| `file/{id}/{number}` | a part of the file, compressed. It is deleted when all its rows are imported |
-| `remarks/{id}/{place}/{number}` | a list of `Remark`, compressed |
-| `remarks/{id}/{place}/{number}/changes` | a list of `FieldChange`, compressed |
+| `file/{id}/{number}` | a compressed chunk of the file, deleted once the import completes |
+| `remarks/{id}/{position}/{number}` | a compressed list of `Remark` |
+| `remarks/{id}/{position}/{number}/changes` | a compressed list of `FieldChange` |
 
-A shop has one import at a time, and a new one deletes the last. So these records do not grow.
+Each import replaces the previous one, so these records do not accumulate.
 
-If the worker dies, another one continues after the last batch that `Import.place` records. It may repeat a batch, which
-creates no duplicates.
+If the worker dies, another resumes after the last batch recorded in `Import.position`. Repeating a batch creates no
+duplicates.
 
-**Authorisation.** Each write of a product checks that the session that started the import is not revoked. A revocation
-marker is kept only for `TOKEN_TTL_S`. An import that has not checked for half of that time could miss it, and therefore
-also stops. Staff can continue a stopped import, under their own name.
+**Authorisation.** Every product write checks that the session that started the import has not been revoked. Revocation
+markers expire after `TOKEN_TTL_S`, so an import also stops if it goes half that time without a check. Any authorised
+staff member can resume it under their own session.
 """
 
 from __future__ import annotations
@@ -49,19 +49,23 @@ IMPORT_JOB: Final = "import-products"
 LATEST: Final = b"orders/import/latest"
 _FILES: Final = b"orders/import/file/"
 _REMARKS: Final = b"orders/import/remarks/"
-_PART_BYTES: Final = 512 * 1024  # half of the largest value
-_PART_REMARKS: Final = 250  # or changes: at most 700 KB
+_PART_BYTES: Final = 512 * 1024  # half the maximum value size
+_PART_REMARKS: Final = 250  # also applies to changes; at most 700 KB
 _CHANGES: Final = b"/changes"
-_CHANGES_KEPT_MAX: Final = 100_000  # of one import. Their download is made in memory
-_DELETED_AT_ONCE: Final = 32  # parts, so 16 MiB
-_LOOK_EVERY_S: Final = 2.0  # an import notices within this time that it is stopped
+_CHANGES_KEPT_MAX: Final = 100_000  # per import, because the download is built in memory
+_DELETED_AT_ONCE: Final = 32  # up to 16 MiB of file chunks
+_LOOK_EVERY_S: Final = 2.0  # bounds how long an import takes to notice a stop request
 UNATTENDED_MS: Final = TOKEN_TTL_S * 1000 // 2
 _ATTEMPTS_MAX: Final = 16  # a running import writes its record a few times a second
 
 
 class Import(Struct, frozen=True, tag_field="v", tag=1):
-    """An import. `starter` is the request that started it, until it ends. `place` is that of the last product
-    that is in `report`. `looked_ms` is when the session of the starter was last known to be alive."""
+    """The stored state of an import.
+
+    - `starter`: the request that started it, cleared when it ends.
+    - `heartbeat_ms`: when that request's session was last known to be valid.
+    - `position`: the file position of the last product included in `report`.
+    """
 
     id: int
     currency: str
@@ -93,11 +97,11 @@ _decode_changes: Final = msgspec.json.Decoder(list[FieldChange]).decode
 
 
 class _Stopped(Exception):
-    """Staff have stopped or replaced the import, or the session of its starter has ended."""
+    """The import was stopped or replaced, or the session that started it has ended."""
 
 
 class Imports:
-    """One per process."""
+    """Creates, controls and runs imports. One instance per process."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
@@ -117,10 +121,10 @@ class Imports:
         return latest, revision
 
     async def create(self, content: bytes, currency: str, by: StaffRequest, *, is_dry_run: bool) -> Import:
-        """Store a file, and start its import. Raises `Problem`: `invalid_file`, `import_running`, `invalid_token`."""
+        """Store a file and start importing it. Raises `Problem`: `invalid_file`, `import_running`, `invalid_token`."""
         await asyncio.to_thread(check_header, io.BytesIO(content))
         latest, revision = await self.latest()
-        busy = Problem("import_running", "Wait until the other import has ended, or stop it")
+        busy = Problem("import_running", "Another import is running: wait for it to finish, or stop it")
         if latest is not None and latest.is_running:
             raise busy
         new = _started(Import(self._ids.next(), currency, is_dry_run, now_ms()), by)
@@ -129,14 +133,16 @@ class Imports:
             part = await asyncio.to_thread(zlib.compress, content[at : at + _PART_BYTES], 1)
             put = kvstore.Put(b"%b%010d" % (own, at), part)
             if not (await self._store.txn([*by.signed_in, unchanged], [put])).succeeded:
-                break  # the next write fails for the same reason, and names it
+                break  # the write below fails for the same reason and reports it
         if not await self._write(new, revision, by):
             raise busy
         return new
 
     async def start(self, import_id: int, by: StaffRequest) -> Import:
-        """Import the file of a finished dry run, or continue a stopped import. Any other import stays as it is. Raises
-        `Problem`: `not_found`, `contended`, `invalid_token`."""
+        """Apply a finished dry run or resume a stopped import. Any other import is returned unchanged.
+
+        Raises `Problem`: `not_found`, `contended`, `invalid_token`.
+        """
         for _ in range(_ATTEMPTS_MAX):
             found, revision = await self.read(import_id)
             state = found.body().state
@@ -146,7 +152,7 @@ class Imports:
                 return found
             if await self._write(found := _started(found, by), revision, by):
                 return found
-        raise Problem("contended", "Somebody else kept changing the import: try again")
+        raise Problem("contended", "The import was modified concurrently: try again")
 
     async def stop(self, import_id: int, by: StaffRequest) -> Import:
         """Stop an import, if it is running. Raises `Problem`: `not_found`, `contended`, `invalid_token`."""
@@ -154,16 +160,16 @@ class Imports:
             found, revision = await self.read(import_id)
             if not found.is_running or await self._write(found := _ended(found, ImportState.STOPPED), revision, by):
                 return found
-        raise Problem("contended", "Somebody else kept changing the import: try again")
+        raise Problem("contended", "The import was modified concurrently: try again")
 
     async def remarks(self, import_id: int) -> AsyncIterator[list[Remark] | list[FieldChange]]:
-        """Yield all remarks and the changes of an import, in parts."""
+        """Yield an import's remarks and changes in chunks."""
         prefix = _keys_of(_REMARKS, import_id)
         async for record in self._store.scan(prefix, kvstore.prefix_end(prefix)):
             yield (_decode_changes if record.key.endswith(_CHANGES) else _decode_remarks)(zlib.decompress(record.value))
 
     async def _write(self, new: Import, revision: int, by: StaffRequest) -> bool:
-        """Write what staff have asked for. Return False if the record has changed meanwhile."""
+        """Save and audit a state change requested by staff. Return False on conflict."""
         change = Change(target=f"imports/{new.id}", after={"state": new.state.value, "is_dry_run": new.is_dry_run})
         writes: list[kvstore.Operation] = [kvstore.Put(LATEST, encode(new))]
         if new.state is ImportState.RUNNING:
@@ -171,7 +177,7 @@ class Imports:
         return (await self._audit.commit(by, change, [kvstore.unchanged(LATEST, revision)], writes)).succeeded
 
     async def _delete(self, start: bytes, end: bytes, unchanged: kvstore.Compare) -> None:
-        """Delete a range in parts, because one request may not delete a large file."""
+        """Delete a range in batches, because a large file exceeds the limit for one request."""
         while found := (await self._store.range(start, end, limit=_DELETED_AT_ONCE, keys_only=True)).records:
             if not (await self._store.txn([unchanged], [kvstore.Delete(start, found[-1].key + b"\0")])).succeeded:
                 return
@@ -181,12 +187,12 @@ class Imports:
     async def run(self, job: unstable.JobRun) -> None:
         """Import the rest of the file."""
         found, revision = await self.latest()
-        if found is not None:  # the files of earlier imports, and of uploads that broke off
+        if found is not None:  # delete files left by earlier imports and interrupted uploads
             await self._delete(_FILES, _keys_of(_FILES, found.id), kvstore.unchanged(LATEST, revision))
         if found is not None and str(found.id) == job.job.subject and found.is_running:
-            if not found.place:  # these are of earlier imports, and of a dry run
+            if not found.place:  # any remarks are left over from an earlier import or a dry run
                 await self._delete(_REMARKS, kvstore.prefix_end(_REMARKS), kvstore.unchanged(LATEST, revision))
-            assert found.starter is not None, "it is running"
+            assert found.starter is not None, "a running import always has a starter"
             run = _Run(self._store, found, revision, found.starter)
             try:
                 await run.to_the_end()
@@ -216,12 +222,12 @@ class _Run:
         self._writing = asyncio.Lock()
 
     async def to_the_end(self) -> None:
-        """Raises `_Stopped`, and `Problem`: `invalid_file`, `invalid_token`."""
+        """Run the import to completion. Raises `_Stopped`, or `Problem`: `invalid_file`, `invalid_token`."""
         await self._record()
         tasks = asyncio.create_task(self._work()), asyncio.create_task(self._keep_looking())
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            async with self._writing:  # a write that is cut off would leave the revision unknown
+            async with self._writing:  # cancelling mid-write would leave the revision unknown
                 for task in tasks:
                     task.cancel()
         finally:
@@ -231,7 +237,7 @@ class _Run:
         done.pop().result()
 
     async def end(self, state: ImportState, failure: str = "") -> None:
-        """Record the end, unless staff have changed the import meanwhile."""
+        """Record the final state, unless staff have since changed the import."""
         put = kvstore.Put(LATEST, encode(_ended(self._import, state, failure)))
         await self._store.txn([kvstore.unchanged(LATEST, self._revision)], [put])
 
@@ -266,7 +272,7 @@ class _Run:
             await asyncio.to_thread(content.write, zlib.decompress(record.value))
 
     async def _record(self, **progress: object) -> None:
-        """Write the progress, and that the starter is still signed in. Raises `_Stopped`."""
+        """Save progress and refresh the heartbeat, provided that the session is still valid. Raises `_Stopped`."""
         async with self._writing:
             if not self._import.is_running:
                 raise _Stopped
@@ -279,7 +285,7 @@ class _Run:
 
 
 def _started(found: Import, by: StaffRequest) -> Import:
-    """This record is not encrypted, so it gets no IP address. The audit log has that with the start."""
+    """Return a running copy. The record is unencrypted, so the IP address is kept only in the audit log."""
     starter = replace(by, origin=replace(by.origin, address="", user_agent=""))
     return replace(found, state=ImportState.RUNNING, user_id=by.user_id, starter=starter, looked_ms=now_ms())
 

@@ -1,8 +1,7 @@
-"""Merges an entry of an import file into a product. This module does no I/O.
+"""Merges an import entry into a product. This module does no I/O.
 
-An update is partial: a missing column, an empty cell, or a missing row of a variant or image leaves the old value.
-Example: a file with only SKU and price changes the prices, and nothing else. Defaults apply only to new products and
-variants.
+Updates are partial: a missing column, an empty cell, or a missing variant or image row keeps the old value. For
+example, a file with only SKU and price columns changes only prices. Defaults apply only to new products and variants.
 """
 
 from __future__ import annotations
@@ -24,24 +23,26 @@ from services.orders.catalogue.import_export.product_file import made_up_sku
 from services.orders.catalogue.inputs import ProductInput, VariantInput, input_of
 from services.orders.records.products import Product
 
-# If one of these fields is not valid, the row is imported without it.
+# An invalid value in one of these fields is skipped with a warning instead of rejecting the row.
 _DISPENSABLE: Final = frozenset(
     {"barcode", "weight_g", "former_price", "net_quantity", "brand", "tags", "description", "category_ids"}
 )
 _PRICES: Final = frozenset({"price", "former_price", "currency"})
-_SOURCE_CHARS_MAX: Final = 500  # so 250 images leave room in the product's record
+_SOURCE_CHARS_MAX: Final = 500  # so that 250 images fit comfortably in a product record
 
 
 class Merged(Struct):
-    """The product to write, and the entry of each of its SKUs that the file has."""
+    """The product to write, and the imported variant entries by SKU."""
 
     given: ProductInput
     variants: dict[str, VariantEntry]
 
 
 def merged(entry: Entry, before: Product | None, taken: Container[str], category_ids: list[int] | None) -> Merged:
-    """Return the product after the import. `taken` are SKUs of other products. Remarks on single rows are added to
-    `entry`. Raises `Refused` if no row can be imported."""
+    """Merge `entry` into `before`, adding per-row remarks to `entry`.
+
+    `taken_skus` belong to other products. Raises `Refused` if no row can be imported.
+    """
     if before is None and entry.missing_parent is not None:
         raise Refused("no_parent", entry.missing_parent)
     old = input_of(before) if before is not None else None
@@ -54,7 +55,7 @@ def merged(entry: Entry, before: Product | None, taken: Container[str], category
         except Refused as refused:
             entry.refuse(row.row, refused)
     if rows and not merger.imported:
-        raise Refused("invalid_value")  # each row has its own reason already
+        raise Refused("invalid_value")  # each row already carries its own reason
     repriced_skus = {sku for sku, row in merger.imported.items() if "price" in row.fields}
     if old and currency != old.currency and old_skus - repriced_skus:
         raise Refused("other_currency", old.currency)
@@ -167,13 +168,13 @@ class _VariantMerger:
 
 
 def _product(entry: Entry, old: ProductInput | None, own: dict[str, Any]) -> ProductInput:
-    """Return the product with the fields of the entry, and these `own` ones. Raises `Refused`."""
+    """Apply the entry's fields and then `overrides` to `old`. Raises `Refused`."""
     before = msgspec.to_builtins(old) if old else {}
     fields = before | {name: value for name, value in entry.fields.items() if name != "name" or value} | own
     if not fields.get("name"):
         raise Refused("no_name")
     text = entry.fields.get("description")
-    if old and old.description and text and entry.lone_text:  # the shop's description has both texts in one
+    if old and old.description and text and entry.lone_text:  # our description combines both WooCommerce texts
         if text in old.description or entry.lone_text == "summary":
             fields["description"] = old.description
         if text not in fields["description"]:
@@ -182,8 +183,11 @@ def _product(entry: Entry, old: ProductInput | None, own: dict[str, Any]) -> Pro
 
 
 def _option_names(entry: Entry, old: tuple[str, ...]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the names of the entry's options, and those of the product's. An option without a name is the one that the
-    product has at its place, and a new name renames that one. Several variants without options differ by SKU."""
+    """Return the entry's option names, and the product's after any renaming.
+
+    An unnamed option takes the product's name at the same position, and a new name renames the option at that position.
+    Multiple variants without options get a "SKU" option.
+    """
     if not entry.options and len(entry.variants) > 1 and entry.fields.get("name") and old in ((), ("SKU",)):
         return ("SKU",), old
     places = entry.places or range(len(entry.options) if len(entry.options) >= len(old) else 0)
@@ -203,8 +207,7 @@ def _key(values: Mapping[str, str]) -> frozenset[tuple[str, str]]:
 
 
 def _without_guesses(entry: Entry, held: set[str]) -> list[VariantEntry]:
-    """Return the variants of an entry, without what is right only for a new product, or for a file with all its rows.
-    `held` are the SKUs of the product."""
+    """Return the entry's variants, undoing inferences that hold only for a new product or a complete file."""
     by_row: defaultdict[int, list[VariantEntry]] = defaultdict(list)
     for one in entry.variants:
         if not (held and one.says_nothing and one.sku not in held):
@@ -212,18 +215,20 @@ def _without_guesses(entry: Entry, held: set[str]) -> list[VariantEntry]:
     said: list[VariantEntry] = []
     for first, *others in by_row.values():
         if first.unfilled is not None and first.sku in held and held.isdisjoint(one.sku for one in others):
-            said.append(replace(first.unfilled, is_repeated=first.is_repeated))  # its blank option is not "any value"
+            said.append(replace(first.unfilled, is_repeated=first.is_repeated))  # blank is not "any value" here
         else:
             said += [first, *others]
     if len(said) < len(held) and (sharing := [one for one in said if one.is_stock_shared]):
-        entry.warn(sharing[0].row, "shared_stock_kept")  # these would also get the units of the others
+        entry.warn(sharing[0].row, "shared_stock_kept")  # they would also get the unlisted variants' share
         return [replace(one, stock=None) if one.is_stock_shared else one for one in said]
     return said
 
 
 def _priced(entry: Entry, old: ProductInput | None, said: list[VariantEntry]) -> tuple[str, list[VariantEntry]]:
-    """Return the currency of the product, and the variants without prices in another one. Only a file that names its
-    currency changes that of a product."""
+    """Return the product's currency and the rows, stripped of their prices if the file's currency is not adopted.
+
+    An existing product changes currency only if the file states one explicitly.
+    """
     currency = next((one.fields["currency"] for one in said if "currency" in one.fields), entry.currency)
     if old is None or currency == old.currency or (entry.says_currency and any("price" in one.fields for one in said)):
         return currency, said
@@ -236,12 +241,12 @@ def _priced(entry: Entry, old: ProductInput | None, said: list[VariantEntry]) ->
 
 
 def _variant(entry: Entry, one: VariantEntry, sku: str, old: dict[str, Any] | None) -> dict[str, Any]:
-    """Return the fields of a variant. Until it has a price, it is not for sale. Raises `Refused`."""
+    """Return a variant's merged fields. It stays inactive until it has a price. Raises `Refused`."""
     new: dict[str, Any] = {"sku": sku, "price": 0, "is_counted": False, "is_active": "price" in one.fields}
     before = old or new | one.defaults
     fields = before | one.fields | {"options": one.options}
     fields.pop("currency", None)
-    if fields.pop("is_taxed", False) and fields.get("tax_class") == UNTAXED_CLASS:  # any other class is taxable already
+    if fields.pop("is_taxed", False) and fields.get("tax_class") == UNTAXED_CLASS:  # other classes are already taxable
         fields["tax_class"] = STANDARD_CLASS
     if before["price"] and one.lone_price:
         fields |= _with_lone_price(entry, one, before["price"], before["former_price"])
@@ -259,7 +264,7 @@ def _variant(entry: Entry, one: VariantEntry, sku: str, old: dict[str, Any] | No
 
 
 def _with_lone_price(entry: Entry, one: VariantEntry, price: int, former_price: int) -> dict[str, int]:
-    """Return the prices of a variant whose row says only the regular price, or only the sale price."""
+    """Return a variant's prices when its row gives only the regular price or only the sale price."""
     regular, sale = (former_price, price) if former_price > price else (price, 0)
     if one.lone_price == "sale":
         sale = one.fields.get("price", 0)
@@ -271,7 +276,7 @@ def _with_lone_price(entry: Entry, one: VariantEntry, price: int, former_price: 
 
 
 def _valid(entry: Entry, row: int, fields: dict[str, Any], old: dict[str, Any], kind: type[Struct]) -> dict[str, Any]:
-    """Return the fields. A dispensable field that is not valid is as in `old`. Raises `Refused` for any other."""
+    """Validate and return `fields`, reverting invalid optional ones to `old`. Raises `Refused` for any other error."""
     while True:
         try:
             msgspec.convert(fields, kind)
@@ -290,26 +295,28 @@ def _valid(entry: Entry, row: int, fields: dict[str, Any], old: dict[str, Any], 
 
 
 def sources_of(entry: Entry) -> dict[str, int]:
-    """Return the images that an entry names, in their order, each with its row."""
+    """Map each of the entry's image sources to its row number, in display order."""
     own = {one.picture: one.row for one in entry.variants if one.picture and one.picture not in entry.pictures}
     return dict(list((entry.pictures | own).items())[:IMAGES_MAX])
 
 
 def stored_source(source: str) -> str:
-    """Return what a product remembers of the address or file name of an image."""
+    """Return an image's URL or file name in the truncated form that is stored."""
     return line(source)[-_SOURCE_CHARS_MAX:]
 
 
 def known_images(entry: Entry, given: ProductInput) -> dict[str, str]:
-    """Return the hashes of those images of an entry that the product has already."""
+    """Map each of the entry's image sources to its hash, if the product already has that image."""
     hashes = {name: one.hash for one in given.pictures or () for name in (one.source, one.hash) if name}
     found = {one: hashes.get(hash_in(one)) or hashes.get(stored_source(one)) for one in sources_of(entry)}
     return {source: known for source, known in found.items() if known}
 
 
 def with_images(entry: Entry, product: Merged, hashes: Mapping[str, str]) -> ProductInput:
-    """Return the product with the images of the file in the file's order, at the places that these have already.
-    `hashes` has those that the product has, by their source."""
+    """Return the product with the file's image order, alt texts and variant images applied.
+
+    Images that the file does not list keep their positions. `hashes` maps sources to the product's existing images.
+    """
     images = {one.hash: one for one in product.given.pictures or ()}
     listed = dict.fromkeys(hashes[source] for source in entry.pictures if source in hashes)
     for source, alt in reversed(entry.alt_texts.items()):

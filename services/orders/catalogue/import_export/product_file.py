@@ -1,7 +1,7 @@
-"""A CSV file of products: finds its format, and brings the rows of each product together.
+"""Detects the format of a product CSV file and groups its rows by product.
 
-These rows may lie far apart. So all rows first go into a temporary SQLite database, which needs a few MB of memory for
-a file of any size. The whole file is read before anything is imported.
+A product's rows may be far apart, so the whole file is loaded into a temporary SQLite database before anything is
+imported. This takes a few MB of memory regardless of file size.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from services.orders.catalogue.import_export.entries import (
 from services.orders.catalogue.inputs import Handle, handle_from
 from services.shared.problems import Problem
 
-_FILE_ROWS_MAX: Final = 1_000_000  # as in a spreadsheet
-# Only lists and descriptions may be longer. Other cells are cut here, and are then still too long for the catalogue.
+_FILE_ROWS_MAX: Final = 1_000_000  # about the row limit of a spreadsheet
+# Cells other than lists and descriptions are truncated here. A truncated value is still too long to pass validation.
 _CELL_CHARS_MAX: Final = 4096
 _LONG: Final = frozenset({"description", "summary", "pictures", "tags", "categories"})
-_HEADER_BYTES_MAX: Final = 2**20  # 200 bytes for each of the most columns that a file may have
-_ROWS_MAX: Final = 2500  # of one product. Shopify allows 2,048 variants and 250 images
-_CODES: Final = ("sku", "barcode", "parent")  # an apostrophe before them keeps their zeros in a spreadsheet
+_HEADER_BYTES_MAX: Final = 2**20  # 200 bytes per column at the maximum column count
+_ROWS_MAX: Final = 2500  # per product; Shopify allows 2,048 variants and 250 images
+_CODES: Final = ("sku", "barcode", "parent")  # may be prefixed with an apostrophe to preserve leading zeros
 _PRICES: Final = ("price", "sale_price", "former_price")
 _CLEARABLE: Final = _LONG - {"pictures"} | {
     "brand", "type", "taxonomy", "barcode", "former_price", "sale_price", "weight", "customer_limit", "tax_class",
@@ -49,8 +49,8 @@ _NOTHING: Final = frozenset({"", "0", "false", "FALSE"})
 _UNIT: Final = re.compile(r"[(（]")
 _NO_ROW: Final[list[str]] = []
 _decode = msgspec.msgpack.Decoder(dict[str, str]).decode
-# `product` is the row that describes a row's product. A broken row has the cell `broken`. `seen` has the rows in
-# which a handle, a SKU or the name of a parent stands.
+# `rows.product` is the number of the product's main row. A malformed row is stored with the single cell `broken`.
+# `seen` records the rows in which each handle, SKU or parent reference occurs.
 _TABLES: Final = """
     CREATE TABLE rows (number INTEGER PRIMARY KEY, product INTEGER, parent TEXT, cells BLOB);
     CREATE TABLE seen (kind TEXT, text TEXT, number INTEGER, PRIMARY KEY (kind, text, number)) WITHOUT ROWID;
@@ -72,8 +72,7 @@ def _plain(name: str) -> str:
 
 
 class Header:
-    """The first row of a file. `columns` has our name of each column that we read, by its position. Raises `Problem`
-    `invalid_file`."""
+    """A parsed header row. `columns` maps positions to internal column names. Raises `Problem` `invalid_file`."""
 
     def __init__(self, cells: list[str] | None) -> None:
         self.cells = cells = cells or []
@@ -86,14 +85,14 @@ class Header:
         found = set(self.columns.values())
         is_update = "handle" in found or ("sku" in found and len(found) > 1)
         if not is_update and not ("name" in found and found & {"price", "sale_price", "stock"}):
-            detail = "The first row must name the columns, as the product exports of Shopify and WooCommerce do"
-            raise Problem("invalid_file", f"{detail}. Export all columns, and save a spreadsheet as CSV")
+            detail = "The first row must contain column names, as in a Shopify or WooCommerce product export"
+            raise Problem("invalid_file", f"{detail}. Export all columns and save the file as CSV")
         self.titles = {name: cells[at] for at, name in self.columns.items()}
         self.weight_unit = woocommerce.weight_unit(self.titles.get("weight", ""))
 
 
 def _known(cells: list[str], columns: Mapping[str, str]) -> dict[int, str]:
-    """Return our names for the cells of a header. If several cells fit one column, the earlier of its names wins."""
+    """Map header positions to internal column names. If several cells match a column, the first listed alias wins."""
     names = {_plain(one): (name, rank) for name, some in columns.items() for rank, one in enumerate(some.split("|"))}
     found: dict[str, tuple[int, int]] = {}
     for at, cell in enumerate(cells):
@@ -107,11 +106,11 @@ def _known(cells: list[str], columns: Mapping[str, str]) -> dict[int, str]:
 
 
 def _by_position(cells: list[str], known: dict[int, str]) -> dict[int, str]:
-    """Add the columns of a complete WooCommerce export whose language, or wording, we do not know."""
+    """Identify the remaining columns by position, for a full WooCommerce export with unrecognised titles."""
     order = list(woocommerce.ORDER)
     if known.get(3) == "barcode":
         order.insert(3, "barcode")
-    # The weight and the three measures have units in their names. Older versions have them one column earlier.
+    # The titles of the weight and the three dimensions include a unit. Older versions put them one column earlier.
     if [bool(_UNIT.search(cell)) for cell in cells[order.index("weight") - 1 :][:5:4]] == [True, False]:
         del order[woocommerce.LOW_STOCK_AT + ("barcode" in order)]
     if len(cells) < len(order) or not _UNIT.search(cells[order.index("weight")]):
@@ -119,7 +118,7 @@ def _by_position(cells: list[str], known: dict[int, str]) -> dict[int, str]:
     if any(order[at] != name for at, name in known.items() if at < len(order)):
         return known
     columns = {at: name for at, name in enumerate(order) if name != "-" and name not in known.values()} | known
-    # The columns of an attribute have its number in their names: its name, its values, and two that we do not read.
+    # Each attribute has four numbered columns: its name, its values, and two that are ignored.
     numbered = ((re.findall(r"\d{1,2}", cell), at) for at, cell in enumerate(cells) if at >= len(order))
     for digits, run in groupby((one for one in numbered if ":" not in cells[one[1]]), key=lambda one: one[0]):
         places = [at for _, at in run]
@@ -129,7 +128,7 @@ def _by_position(cells: list[str], known: dict[int, str]) -> dict[int, str]:
 
 
 def check_header(file: BinaryIO) -> None:
-    """Raise `Problem` `invalid_file` unless the file begins like one of products."""
+    """Raise `Problem` `invalid_file` unless the file starts with a recognised header."""
     with sheet.unpacked(file) as content:
         start = io.BytesIO(content.read(_HEADER_BYTES_MAX))
     rows = sheet.read_rows(start, sheet.encoding_of(start))
@@ -140,8 +139,11 @@ def check_header(file: BinaryIO) -> None:
 
 
 class ProductFile:
-    """Reads a whole file, which takes seconds. So make it in a thread, and close it afterwards. `currency` is that of
-    prices without one. `today` is a date such as 2026-01-31. Raises `Problem` `invalid_file`."""
+    """A parsed product file, which must be closed after use.
+
+    The constructor reads the whole file and can take seconds, so call it in a thread. `currency` is the default
+    currency, and `today` is an ISO date. Raises `Problem` `invalid_file`.
+    """
 
     def __init__(self, file: BinaryIO, currency: str, today: str, encoding: str = "") -> None:
         self.encoding = encoding or sheet.encoding_of(file)
@@ -167,15 +169,14 @@ class ProductFile:
 
     @property
     def unread_columns(self) -> list[str]:
-        """The names of the columns that have values, and for which the catalogue has no place."""
+        """The titles of unrecognised columns that contain data."""
         return [self.header.cells[at][:_CELL_CHARS_MAX] for at in sorted(self._unread)]
 
     def has_handle(self, handle: str) -> bool:
-        """Return whether a row has this handle."""
         return bool(self._first("handle", handle.casefold()))
 
     def entries(self, after: int = 0) -> Iterator[tuple[int, Entry]]:
-        """Yield each product with its place in the file. With `after`, begin behind that place."""
+        """Yield `(position, entry)` for each product that follows position `after`."""
         found = self._database.execute(
             "SELECT product, number, cells FROM rows WHERE product > ? ORDER BY product, number", (after,)
         )
@@ -185,7 +186,7 @@ class ProductFile:
                 Row(number, _decode(cells), mark, self.header.titles) for _, number, cells in islice(group, _ROWS_MAX)
             ]
             entry = self._entry(rows)
-            for _, number, _ in group:  # the rest
+            for _, number, _ in group:  # rows beyond the limit
                 entry.rows.append(number)
                 entry.refuse(number, Refused("too_large"))
             yield place, entry
@@ -194,11 +195,13 @@ class ProductFile:
         width, product, is_regular = len(self.header.cells), 0, False
         for number, (cells, following) in enumerate(pairwise(chain(rows, [_NO_ROW])), 2):
             if number > _FILE_ROWS_MAX:
-                raise Problem("invalid_file", f"The file has more than {_FILE_ROWS_MAX} rows. Divide it")
+                raise Problem(
+                    "invalid_file", f"The file has more than {_FILE_ROWS_MAX} rows. Split it into smaller files"
+                )
             if cells is not None and not any(map(str.strip, cells)):
                 continue
             self.rows += 1
-            # Some programs leave out the empty cells at the end of rows. If only the last row is short, it was cut off.
+            # Some programs omit trailing empty cells. If only the last row is short, the file was truncated.
             is_cut = is_regular and following is _NO_ROW and len(cells or ()) <= max(self.header.columns)
             if cells is None or any(cells[width:]) or is_cut:
                 self._insert(Row(number, {"broken": ""}), number)
@@ -217,7 +220,7 @@ class ProductFile:
             elif woocommerce.is_variation(row):
                 self._insert(row, number, row["parent"])
             else:
-                if not row["id"]:  # then only its place among the rows with this name and SKU tells it from them
+                if not row["id"]:  # rows with the same name and SKU can then be distinguished only by their order
                     row.cells["twin"] = str(self._count(f"{row['name']}\n{row['sku']}"))
                 self._insert(row, number)
                 for name in {row["sku"], row["id"], row["id"] and f"id:{row['id']}"} - {""}:
@@ -248,14 +251,14 @@ class ProductFile:
         self._database.execute("INSERT INTO rows VALUES (?, ?, ?, ?)", (row.number, product, parent, cells))
 
     def _first(self, kind: str, text: str, number: int = 0) -> int:
-        """Return the first row in which this text stands, or 0. With `number`, it also stands in that row."""
+        """Return the first row that contains `text`, or 0. If `number` is given, record that occurrence first."""
         if number:
             self._database.execute("INSERT INTO seen VALUES (?, ?, ?)", (kind, text, number))
         found = self._database.execute("SELECT min(number) FROM seen WHERE kind = ? AND text = ?", (kind, text))
         return int(found.fetchone()[0] or 0)
 
     def _count(self, text: str) -> int:
-        """Return how often this text was counted before."""
+        """Count an occurrence of `text`, and return the number of earlier ones."""
         counting = "INSERT INTO counts VALUES (?, 0) ON CONFLICT DO UPDATE SET count = count + 1 RETURNING count"
         return int(self._database.execute(counting, (text,)).fetchone()[0])
 
@@ -266,7 +269,7 @@ class ProductFile:
             return entry
         if self.header.is_shopify:
             entry = shopify.entry_of(rows, self._currency)
-            if not is_valid(entry.handle, Handle):  # "C Book" and "C++ Book" must not get the same one
+            if not is_valid(entry.handle, Handle):  # "C Book" and "C++ Book" must get distinct handles
                 made = handle_from(entry.handle)
                 is_taken = self.has_handle(made) or self._first("made", made) != rows[0].number
                 entry.handle = f"{made}-{_ending(entry.handle)}" if is_taken else made
@@ -283,8 +286,7 @@ class ProductFile:
 
 
 def made_up_sku(entry: Entry, variant: VariantEntry) -> str:
-    """Return a SKU for a variant that has none of its own. The same product and options always get the same one.
-    It begins with `entry.sku_prefix`."""
+    """Generate a deterministic SKU from the product and options. Without a SKU to extend, use `entry.sku_prefix`."""
     name = entry.handle or entry.fields.get("name", "")
     words = variant.sku or entry.sku_prefix + "-".join(re.findall(r"\w+", " ".join([name, *variant.options]).lower()))
     ending = _ending([name, entry.foreign_id, variant.options])

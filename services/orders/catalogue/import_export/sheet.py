@@ -1,7 +1,7 @@
-"""Reads a CSV file as shops and spreadsheets write it, and prevents formula injection in the files that we write.
+"""Reads the CSV dialects of shops and spreadsheets, and prevents formula injection in exports.
 
-A spreadsheet runs a cell that begins with `=`, `+`, `-` or `@`. So exports put an apostrophe before such a cell, and
-imports take it away.
+Spreadsheets evaluate cells that start with `=`, `+`, `-` or `@`. Exports prefix such cells with an apostrophe, and
+imports remove it.
 """
 
 from __future__ import annotations
@@ -19,39 +19,39 @@ from zipfile import ZIP_DEFLATED, ZIP_STORED, BadZipFile, ZipFile
 
 from services.shared.problems import Problem
 
-# Some descriptions have whole images in them. In a longer cell, a quotation mark is missing.
+# Allows for descriptions with embedded images. A longer cell indicates a missing closing quote.
 _CELL_CHARS_MAX: Final = 4 * 2**20
 _ROW_CHARS_MAX: Final = 2 * _CELL_CHARS_MAX  # a row of tiny cells needs 25 times its size in memory
-_UNPACKED_BYTES_MAX: Final = 2**30  # a million usual rows fit. The rows are copied to a temporary file
-_COLUMNS_MAX: Final = 5000  # plugins of WooCommerce add some hundred
+_UNPACKED_BYTES_MAX: Final = 2**30  # about a million typical rows; bounds the temporary file
+_COLUMNS_MAX: Final = 5000  # WooCommerce plugins can add several hundred
 _SAMPLE_BYTES: Final = 256 * 1024  # enough to tell encodings apart
 _MARKS: Final = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
-# For each Chinese encoding: a character of two bytes, and the signs and characters that make up nearly all usual text.
+# Chinese encodings are detected by counting the double-byte characters that fall in each one's most common ranges.
 _PAIRS: Final = re.compile(rb"(?:[\x81-\xfe][\x40-\xfe]){2,}")
 _USUAL: Final = {
     "gb18030": re.compile(rb"[\xa1-\xa3\xb0-\xd7][\xa1-\xfe]"),
     "cp950": re.compile(rb"[\xa1-\xc6][\x40-\x7e\xa1-\xfe]"),
 }
-# Chinese spreadsheets take the wide signs too. A text that looks like `CLEAR` is protected in the same way.
+# Chinese spreadsheets also accept the full-width forms. A literal `[clear]` is escaped in the same way.
 _FORMULA: Final = re.compile(r"\s*[=+\-@＝＋－＠]|['\t\r]|\s*\[(?i:clear)]\s*\Z")
-CLEAR: Final = "[clear]"  # a cell that empties a field. An empty cell leaves it as it is
-_END: Final = "\ufdd0"  # texts never have this character
+CLEAR: Final = "[clear]"  # clears a field, whereas an empty cell leaves it unchanged
+_END: Final = "\ufdd0"  # a Unicode noncharacter, used as an end-of-file sentinel
 
 
 def defused(cell: str) -> str:
-    """Return a cell that no spreadsheet takes for a formula. `restored` undoes this."""
+    """Escape a cell so that spreadsheets do not evaluate it."""
     return f"'{cell}" if _FORMULA.match(cell) else cell
 
 
 def restored(cell: str) -> str:
-    """Return a cell without the apostrophe that protects a formula or a number. "'Tis the season" stays as it is."""
+    """Remove the apostrophe that escapes a formula or number. "'Tis the season" is left unchanged."""
     is_protected = cell.startswith("'") and (_FORMULA.match(cell, 1) or cell[1:].replace(".", "").isdecimal())
     return cell[1:] if is_protected else cell
 
 
 @contextmanager
 def unpacked(file: BinaryIO) -> Iterator[BinaryIO]:
-    """Open the only CSV file in a ZIP archive, or yield `file` if it is no archive. Raises `Problem` `invalid_file`."""
+    """Open the single CSV file in a ZIP archive, or yield `file` if it is not one. Raises `Problem` `invalid_file`."""
     file.seek(0)
     if file.read(4) != b"PK\x03\x04":
         file.seek(0)
@@ -59,12 +59,12 @@ def unpacked(file: BinaryIO) -> Iterator[BinaryIO]:
         return
     try:
         with ZipFile(file) as archive:
-            # macOS adds a hidden twin of each file. Other methods than these two could fill the memory in one read.
+            # Skip macOS metadata files. Other compression methods could exhaust memory in a single read.
             found = [one for one in archive.infolist() if re.fullmatch(r"(?i)(?!__MACOSX/).*\.csv", one.filename)]
             if len(found) != 1 or found[0].compress_type not in (ZIP_STORED, ZIP_DEFLATED):
-                raise Problem("invalid_file", "Save a spreadsheet as CSV. A ZIP file must contain exactly one CSV file")
+                raise Problem("invalid_file", "Save spreadsheets as CSV. A ZIP file must contain exactly one CSV file")
             if found[0].file_size > _UNPACKED_BYTES_MAX:
-                raise Problem("invalid_file", f"The CSV file has more than {_UNPACKED_BYTES_MAX >> 20} MiB. Divide it")
+                raise Problem("invalid_file", f"The CSV file exceeds {_UNPACKED_BYTES_MAX >> 20} MiB. Split it up")
             with archive.open(found[0]) as member:
                 yield cast(BinaryIO, member)
     except (BadZipFile, zlib.error, EOFError, RuntimeError, ValueError) as error:  # RuntimeError: it is encrypted
@@ -96,8 +96,11 @@ def encoding_of(file: BinaryIO) -> str:
 
 
 def read_rows(file: BinaryIO, encoding: str) -> Generator[list[str] | None, None, None]:
-    """Yield the rows of a file, the header first. The last row is None if the file ends within quotation marks. A byte
-    that the encoding lacks becomes U+FFFD. Raises `Problem` `invalid_file`."""
+    """Yield the rows of a file, starting with the header.
+
+    The last row is None if the file ends inside a quoted cell. Undecodable bytes become U+FFFD. Raises `Problem`
+    `invalid_file`.
+    """
     csv.field_size_limit(_CELL_CHARS_MAX)
     file.seek(0)
     text = io.TextIOWrapper(file, encoding, errors="replace", newline="")
@@ -107,7 +110,7 @@ def read_rows(file: BinaryIO, encoding: str) -> Generator[list[str] | None, None
         nonlocal row_chars
         line = text.readline(_CELL_CHARS_MAX)
         if (row_chars := row_chars + len(line)) > _ROW_CHARS_MAX:
-            raise Problem("invalid_file", f"Row {count + 1} has no end. Check its quotation marks")
+            raise Problem("invalid_file", f"Row {count + 1} is too long. Check for a missing quotation mark")
         return line
 
     try:
@@ -121,6 +124,6 @@ def read_rows(file: BinaryIO, encoding: str) -> Generator[list[str] | None, None
             if row != [_END]:
                 yield None if row and row[-1].endswith(_END) else row
     except csv.Error:
-        raise Problem("invalid_file", f"A cell in row {count + 1} has no end. Add the missing quotation mark") from None
+        raise Problem("invalid_file", f"A cell in row {count + 1} is too long. Check its quotation marks") from None
     finally:
         text.detach()

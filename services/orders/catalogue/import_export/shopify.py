@@ -1,7 +1,7 @@
-"""Reads Shopify's product CSV, with its old and its new column names. Our own export is the same with more columns.
+"""Parses Shopify's product CSV, with either its old or new column titles. Our own export is a superset of this format.
 
-The rows of a product have the same handle. The first one describes the product. Each row may have a variant, an image,
-or both. A file without handles names its variants by their SKUs.
+A product's rows share a handle, and the first row holds the product-level fields. Each row may describe a variant, an
+image or both. In a file without handles, variants are identified by SKU.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS
 from services.orders.catalogue.import_export import entries
 from services.orders.catalogue.import_export.entries import Entry, Refused, Row, VariantEntry, given, is_yes, line
 
-# Our name of each column, and its names in files. Our export has the first of these.
+# Internal column names and their accepted titles. Exports use the first title.
 COLUMNS: Final = {
     "handle": "Handle|URL handle",
     "name": "Title|标题|標題",
@@ -40,7 +40,7 @@ COLUMNS: Final = {
     "taxable": "Variant Taxable|Charge tax",
     "net_amount": "Unit Price Total Measure",
     "net_unit": "Unit Price Total Measure Unit",
-    "base_amount": "Unit Price Base Measure",  # only written: the base unit follows from the net quantity
+    "base_amount": "Unit Price Base Measure",  # export only: the base unit is derived from the net quantity
     "base_unit": "Unit Price Base Measure Unit",
     "barcode": "Variant Barcode|Barcode|Variant Barcodes|Barcodes",
     "picture": "Image Src|Product image URL",
@@ -48,7 +48,7 @@ COLUMNS: Final = {
     "alt": "Image Alt Text",
     "variant_picture": "Variant Image|Variant image URL",
     "gift_card": "Gift Card",
-    # Shopify has none of these.
+    # Our extensions to the format.
     "categories": "Categories",
     "currency": "Currency",
     "tax_class": "Variant Tax Class",
@@ -59,13 +59,13 @@ COLUMNS: Final = {
     "expected_on_shelf": "Expected on the shelf",
     "on_shelf": "Counted on the shelf",
 }
-_ALT_CHARS_MAX: Final = 512  # of the text that describes an image
+_ALT_CHARS_MAX: Final = 512
 _NO_VALUE: Final = "default title"
 _DEFAULT_VALUES: Final = (_NO_VALUE, "default", "")
 
 
 def handle_of(row: Row) -> str:
-    """Return the handle of a row, or else its title. It is empty if the row is a variant that its SKU alone names."""
+    """Return the row's handle, falling back to its title. Return "" for a variant identified only by SKU."""
     return line(row["handle"] or (row["name"] if _has_values(row) or not row["sku"] else ""))
 
 
@@ -100,7 +100,7 @@ def entry_of(rows: list[Row], currency: str) -> Entry:
     entry.pictures = {row["picture"]: row.number for row in with_image}
     entry.alt_texts = {row["picture"]: line(row["alt"])[:_ALT_CHARS_MAX] for row in rows if "alt" in row.cells}
     places = sorted({int(name[6:]) for row in rows for name in row.cells if name.startswith("value ") and row[name]})
-    if "currency" in first.columns:  # our own products may have an option for which no variant has a value
+    if "currency" in first.columns:  # our own exports may include an option that no variant uses
         named = (name for name, cell in first.cells.items() if cell and name.startswith("option "))
         places = sorted({*places, *(int(name[7:]) for name in named)})
     sold = _with_variant(rows, places) or [first]
@@ -123,7 +123,7 @@ def entry_of(rows: list[Row], currency: str) -> Entry:
 
 
 def _with_variant(rows: list[Row], places: list[int]) -> list[Row]:
-    """Return the rows that have a variant. Some programs repeat a variant, or its price, for each further image."""
+    """Return the rows that define a variant. Some programs repeat the variant or its price on each extra image row."""
     sold: list[Row] = []
     seen: set[tuple[str, ...]] = set()
     for row in rows:
@@ -136,7 +136,7 @@ def _with_variant(rows: list[Row], places: list[int]) -> list[Row]:
 
 
 def _categories(row: Row) -> list[tuple[str, ...]] | None:
-    """Return the categories. The type is the shop's own word, so it wins over Shopify's taxonomy."""
+    """Return the category paths. The merchant's own product type takes precedence over Shopify's taxonomy."""
     if "categories" in row.cells:
         return entries.paths(row["categories"])
     name = row.cells.get("type", row.cells.get("taxonomy"))
@@ -144,7 +144,7 @@ def _categories(row: Row) -> list[tuple[str, ...]] | None:
 
 
 def _variant(entry: Entry, row: Row, options: tuple[str, ...], currency: str) -> VariantEntry:
-    """Raises `Refused`."""
+    """Parse the variant in a row. Raises `Refused`."""
     if currency not in MINOR_DIGITS:
         raise Refused("unknown_currency", currency)
     fields: dict[str, Any] = given(row, barcode=line, is_active=is_yes, needs_shipping=is_yes)
@@ -168,8 +168,10 @@ def _variant(entry: Entry, row: Row, options: tuple[str, ...], currency: str) ->
 
 
 def _read_stock(entry: Entry, row: Row, one: VariantEntry) -> None:
-    """Exports have a number also for stock that is not counted, so the number alone decides nothing. Raises
-    `Refused`."""
+    """Set the variant's stock fields. Raises `Refused`.
+
+    Exports include a quantity even for untracked variants, so it implies tracking only if there is no tracker column.
+    """
     one.stock = entries.stock_of(entry, row)
     one.on_shelf = entries.stock_of(entry, row, "on_shelf")
     one.expected_on_shelf = entries.stock_of(entry, row, "expected_on_shelf")
@@ -182,5 +184,5 @@ def _read_stock(entry: Entry, row: Row, one: VariantEntry) -> None:
     if is_counted and row["backorders"].lower() in ("continue", "true"):
         one.fields["is_counted"], one.defaults = False, {}
         entry.warn(row.number, "no_backorders")
-    elif is_counted and "stock" not in row.columns and one.on_shelf is None:  # Shopify omits it for several locations
+    elif is_counted and "stock" not in row.columns and one.on_shelf is None:  # omitted by multi-location shops
         entry.warn(row.number, "no_stock")

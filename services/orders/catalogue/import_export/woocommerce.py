@@ -1,7 +1,7 @@
-"""Reads WooCommerce's product CSV. WooCommerce translates the header into the shop's language, but not the values.
+"""Parses WooCommerce's product CSV, in which the header is localised but the values are not.
 
-A simple product has one row. A variable product has a row of its own, and one for each variation. A variation names its
-parent by SKU, or as `id:123`. It takes from the parent what it does not say itself.
+A simple product takes one row. A variable product takes a parent row plus one row per variation. A variation refers to
+its parent by SKU or as `id:123`, and inherits the values that it does not set.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS
 from services.orders.catalogue.import_export import entries
 from services.orders.catalogue.import_export.entries import Entry, Refused, Row, VariantEntry, given, is_yes, line
 
-# Our name of each column, and its names in English, Chinese (simplified, traditional), German, French and Spanish.
-# The main ones also have their Russian names.
+# Internal column names and their titles in English, Chinese (simplified and traditional), German, French and Spanish.
+# The main columns also include Russian.
 COLUMNS: Final = {
     "id": "ID|编号|代碼|編號",
     "type": "Type|类型|類型|Typ|Tipo|Тип",
@@ -57,17 +57,17 @@ COLUMNS: Final = {
     "tags": "Tags|标签|標籤|Schlagwörter|Étiquettes|Etiquetas",
     "pictures": "Images|图片|圖片|Bilder|Imágenes|Изображения",
     "parent": "Parent|父级|上層|Übergeordnetes Produkt|Superior|Родительский",
-    "currency": "Currency",  # WooCommerce has none
+    "currency": "Currency",  # not a WooCommerce column
     "position": "Position|位置|Posición",
     "brand": "Brands|Brand|品牌|Marken|Marques|Marcas",
-    "net_amount": "Meta: _unit_product|Produkteinheit",  # these two are of the extension Germanized
+    "net_amount": "Meta: _unit_product|Produkteinheit",  # these two come from the Germanized plugin
     "net_unit": "Meta: _unit|Einheit",
     "option #": "Attribute # name|属性 # 名称|屬性 # 名稱|Attribut # Name|Nom de l'attribut #|Nombre del atributo #",
     "value #": "Attribute # value(s)|属性 # 值|屬性 # 值|Attribut # Wert(e)|Valeur(s) de l'attribut #"
     "|Valor(es) del atributo #",
 }
-# WooCommerce writes these columns in the same order in each language. Its newer versions have a barcode after the SKU.
-# A dash is a column that we do not read.
+# The column order, which is the same in every language. A dash marks an ignored column. Newer versions add a barcode
+# after the SKU.
 ORDER: Final = (  # noqa: SIM905
     "id type sku name published - visibility summary description sale_starts sale_ends tax_status tax_class in_stock "
     "stock - backorders sold_alone weight - - - - - sale_price price categories tags - pictures - - parent - - - - - "
@@ -81,13 +81,13 @@ _NOT_SOLD: Final[dict[str, RemarkCode]] = {
     "external": "external_product",
     "subscription": "subscription",
 }
-_PLAIN_PRICE: Final = ("price", "价格", "價格")  # a column of this name has what customers pay, also in a sale
+_PLAIN_PRICE: Final = ("price", "价格", "價格")  # these titles mean the effective price, even during a sale
 _BACKORDERS: Final = ("1", "notify")
-_COMBINATIONS_MAX: Final = 100  # of a product whose variations take any value. Nobody chooses among more
+_COMBINATIONS_MAX: Final = 100  # per product when expanding "any value"; more would be unusable
 
 
 def weight_unit(header: str) -> str:
-    """Return the unit in a header such as `Weight (lbs)`. It is a key of `entries.GRAMS`."""
+    """Return the unit in a header such as `Weight (lbs)`, as a key of `entries.GRAMS_PER_UNIT`."""
     return next((unit for unit, names in _UNITS.items() if re.search(rf"\b({names})\b", header.lower())), "kg")
 
 
@@ -96,7 +96,7 @@ def is_variation(row: Row) -> bool:
 
 
 def entry_of(rows: list[Row], currency: str, unit: str, today: str) -> Entry:
-    """Return the product that these rows describe. `today` is a date such as 2026-01-31."""
+    """Return the product that these rows describe. `today` is an ISO date."""
     entry = Entry([row.number for row in rows])
     parent = next((row for row in rows if not is_variation(row)), None)
     if parent is None:
@@ -129,7 +129,7 @@ def entry_of(rows: list[Row], currency: str, unit: str, today: str) -> Entry:
 
 
 def _warn_of_the_rest(entry: Entry, parent: Row, variations: list[Row], offered: dict[str, tuple[str, ...]]) -> None:
-    """Name the values for which the catalogue has no place, although it reads their columns."""
+    """Warn about values in recognised columns that the catalogue cannot represent."""
     if variations and parent["sku"]:
         entry.warn(parent.number, "no_place", parent["sku"])
     for name, values in offered.items():
@@ -151,7 +151,7 @@ def _describe(entry: Entry, row: Row) -> None:
             "description" if "summary" not in row.cells else "" if "description" in row.cells else "summary"
         )
     if "published" in row.cells:
-        entry.fields["is_active"] = is_yes(row["published"]) and row["published"] != "2"  # 2 waits for a review
+        entry.fields["is_active"] = is_yes(row["published"]) and row["published"] != "2"  # 2: pending review
     if row["visibility"] == "hidden":
         entry.fields["is_active"] = False
         entry.warn(row.number, "hidden_product", row["name"])
@@ -162,12 +162,12 @@ def _describe(entry: Entry, row: Row) -> None:
 
 
 def _name(cell: str) -> str:
-    """Return a name as people read it. WordPress stores `&` as `&amp;`."""
+    """Decode HTML entities, because WordPress stores `&` as `&amp;`."""
     return line(re.sub(r"&#?\w+;", lambda found: html.unescape(found[0]), cell))
 
 
 def _paragraphs(cell: str) -> str:
-    """Return a description as HTML. WordPress makes the paragraphs only when it shows the text."""
+    """Add the paragraph tags that WordPress would add at render time."""
     text = re.sub(r"(?:\r?\n)?(?<!\\)\\n|\r\n", "\n", cell).replace("\\\\n", "\\n")
     blocks = [block.strip() for block in text.split("\n\n") if block.strip()]
     has_layout = re.compile(r"</?(p|div|ul|ol|li|table|tr|td|h[1-6]|blockquote|script|style)\b", re.IGNORECASE).search
@@ -175,7 +175,7 @@ def _paragraphs(cell: str) -> str:
 
 
 def _images(row: Row) -> list[str]:
-    """Return the addresses or file names in a row. An address may have commas of its own."""
+    """Return the row's image URLs or file names. A URL may itself contain commas."""
     separator = r",\s+|,(?=https?://)" if "://" in row["pictures"] else ","
     return [entries.unescaped(part) for part in re.split(rf"(?<!\\)(?:{separator})", row["pictures"]) if part.strip()]
 
@@ -190,7 +190,7 @@ def _attributes(row: Row) -> dict[str, str]:
 
 
 def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, today: str) -> VariantEntry:
-    """Raises `Refused`."""
+    """Parse the variant in a row. Raises `Refused`."""
     if currency not in MINOR_DIGITS:
         raise Refused("unknown_currency", currency)
     fields = given(row, barcode=line) | _prices(entry, row, currency, today) | entries.weight(entry, row, unit)
@@ -212,7 +212,7 @@ def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, toda
         fields["is_taxed"] = True
     if parent["sold_alone"] == "1":
         fields["customer_limit"] = 1
-    if row is not parent and "published" in row.cells:  # the variations of a draft have -1 as well
+    if row is not parent and "published" in row.cells:  # variations inherit -1 from a draft parent
         fields["is_active"] = is_yes(row["published"]) or row["published"] == "-1"
     one.stock = None if row["stock"] == "parent" else entries.stock_of(entry, row)
     if one.stock is not None:
@@ -229,14 +229,14 @@ def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, toda
 
 
 def _is_counted(entry: Entry, row: Row) -> bool:
-    """Return whether sales stop when the stock of this row is gone."""
+    """Return whether sales stop when this row's stock runs out."""
     if row["backorders"] in _BACKORDERS:
         entry.warn(row.number, "no_backorders")
     return row["backorders"] not in _BACKORDERS
 
 
 def _tax_class(name: str) -> str:
-    """Return the name of a class in small Latin letters. WordPress writes other scripts as `%e9%9b%b6`."""
+    """Return a tax class as a lower-case ASCII slug. WordPress percent-encodes other scripts."""
     return "-".join(re.findall("[a-z0-9]+", anyascii(unquote(name)).lower()))[:32].strip("-") or STANDARD_CLASS
 
 
@@ -262,7 +262,7 @@ def _prices(entry: Entry, row: Row, currency: str, today: str) -> dict[str, Any]
 
 
 def _date(cell: str) -> str:
-    """Return a date as 2026-01-31, or an empty text. A spreadsheet may have rewritten it."""
+    """Convert a date, which a spreadsheet may have reformatted, to ISO format. Return "" if it is not recognised."""
     found = re.match(r"(\d{1,4})([-/.])(\d{1,2})\2(\d{1,4})", re.sub("[年月]", "-", cell))
     if found is None:
         return ""
@@ -275,7 +275,7 @@ def _date(cell: str) -> str:
 
 
 def _share_stock(entry: Entry, parent: Row, variations: list[Row]) -> None:
-    """Divide the stock of a parent among the variations that have none of their own. So no unit is sold twice."""
+    """Split the parent's stock among the variations without their own, so that no unit can be sold twice."""
     sharing = [variant for variant in entry.variants if variant.stock is None]
     if not (variations and sharing and parent["stock"]):
         return
@@ -291,9 +291,11 @@ def _share_stock(entry: Entry, parent: Row, variations: list[Row]) -> None:
 
 
 def _fill_any(entry: Entry, offered: dict[str, tuple[str, ...]]) -> None:
-    """Replace each variation that takes any value of an option. It becomes a variant for each value. They divide its
-    stock, and the first one keeps the SKU. If these would be too many, it stays one variant, whose value lists them
-    all. That one is not for sale, because an order would not say which value is meant."""
+    """Expand each "any value" variation into one variant per value.
+
+    The new variants split the stock, and the first keeps the SKU. If there are too many combinations, the variation
+    remains a single variant that lists all values. It is inactive, because an order could not specify one.
+    """
     choices = [
         [(value,) if value else offered.get(name, ()) for name, value in zip(entry.options, one.options, strict=True)]
         for one in entry.variants

@@ -1,15 +1,14 @@
-"""An inverted index of all products, in memory. It does no I/O: `search.py` fills it and keeps it fresh.
+"""An in-memory inverted index of all products. It does no I/O: `search.py` loads it and keeps it up to date.
 
-Each product has a small number, its slot. A set of products is a compressed bitmap of slots. So a search for a common
-word costs about as much as one for a rare word, and the count of its results is free.
+Each product is assigned a small integer, its slot, and sets of products are compressed bitmaps of slots. Common words
+are therefore about as cheap to search for as rare ones, and counting the results is free.
 
-Relevance is the sum over the words of a search. Each word counts once, by the best place in which a product has it: the
-name, then a label (brand, tag, option value, category, a part of a SKU), then the description. A whole word counts more
-than a prefix. A product with exactly the SKU or barcode that was typed comes first. Products that are only similar
-have a negative relevance, which puts them last in every order.
+Relevance is summed over the query words. Each word scores once, for the best field that contains it: the name, then a
+label (brand, tag, option value, category or part of a SKU), then the description. Whole words outscore prefixes, and an
+exact SKU or barcode ranks first. Fuzzy matches have negative relevance, which puts them last in every sort order.
 
-Analysing the texts takes most of the time to index a product. A new index is therefore filled in two passes: `add`
-makes a product appear in lists, and `analyse` later adds its words.
+Text analysis dominates indexing time, so a new index is built in two passes: `add` makes a product appear in listings,
+and `analyse` later makes it searchable.
 """
 
 from __future__ import annotations
@@ -41,37 +40,40 @@ from services.orders.catalogue.search.words import (
 from services.orders.records.compliance import brand_code
 from services.orders.records.products import Product, Variant
 
-# A currency and a tax class, then which extreme is meant, and a value that is lowest for the most extreme variant.
+# (currency, tax class, kind of extreme, value), where the most extreme variant has the lowest value.
 Extreme = tuple[str, str, str, int]
 K = TypeVar("K", str, int, Extreme)
-Key = tuple[int, str, int]  # the place of a product in a list: a number or a text to sort by, and then its id
-Matches = Iterable[tuple[int, BitMap]]  # the slots that match a word in each way, with the weight of that way
+Key = tuple[int, str, int]  # (numeric key, text key, product id)
+Matches = Iterable[tuple[int, BitMap]]  # (weight, slots) for each way in which a word can match
 
-# Of a description, and of all labels together: two pages. A longer text would hold up the process for too long.
+# Applies to the description and to all labels combined. Analysing more would block the process for too long.
 TEXT_CHARS_MAX: Final = 5000
-# A beginning stands for at most this many words, and as many numbers. "4" begins all barcodes of a German shop.
+# A prefix expands to at most this many words, and as many numbers. For example, all German barcodes start with "4".
 EXPANSIONS_MAX: Final = 1000
-_DESCRIPTION_BEGINNING_MIN: Final = 4  # letters. Otherwise `red` would find each text with "reduced"
-_CORRECTED_WORDS_MAX: Final = 3  # of one search, because each needs a scan of similar terms
+_DESCRIPTION_BEGINNING_MIN: Final = 4  # characters; otherwise `red` would match every mention of "reduced"
+_CORRECTED_WORDS_MAX: Final = 3  # per query, because each requires a scan for similar terms
 _FEW: Final = 4  # similar products are added if the exact matches do not fill one row
-_INCOMPLETE_ENOUGH: Final = 12  # once this many similar products are found, worse ones that lack a word are left out
-_SIMILAR_WORDS_MAX: Final = 12  # a longer search finds only exact matches, because each word multiplies the levels
+_INCOMPLETE_ENOUGH: Final = 12  # with this many similar products, skip weaker ones that miss a word
+_SIMILAR_WORDS_MAX: Final = 12  # longer queries only match exactly, as each word multiplies the relevance levels
 _DISTINCTIVE_CHARS: Final = 5  # shorter words resemble each other by chance: "boot" and "book"
-_SORTED_MAX: Final = 1000  # at most 1,000 results are sorted. More are picked from the sorted list of all products
-_SORT_CHARS_MAX: Final = 100  # of a name. They stand in a cursor, which has room for 512 bytes
+_SORTED_MAX: Final = 1000  # larger result sets are filtered from the presorted list instead of being sorted
+_SORT_CHARS_MAX: Final = 100  # the sort name must fit in a 512-byte cursor
 _LAST: Final = "\U0010ffff"
-# The relevance of a whole word, and that of a beginning.
+# Weights for (whole word, prefix) matches.
 _IN_NAME: Final = (8, 5)
 _IN_LABEL: Final = (4, 3)
 _IN_DESCRIPTION: Final = (2, 1)
 _ENDING: Final = 6  # above a prefix, because an "Esstisch" is a table and a "Tischdecke" is not
-_WORD: Final = 1000  # for each word that a similar product matches: more than all other weights together
-_EXACT_CODE: Final = 1000  # more than all words of a search together
+_WORD: Final = 1000  # per word matched by a similar product; exceeds all other weights combined
+_EXACT_CODE: Final = 1000  # exceeds the combined weight of all query words
 
 
 class Entry(Struct, frozen=True, gc=False):
-    """A product as a list shows it. `sku`, `price` and `former_price` are those of its cheapest variant.
-    `counted_skus` is None if a variant needs no stock. Variants that are not for sale count only if no other is."""
+    """A product's listing data. Inactive variants are ignored unless all are inactive.
+
+    `sku`, `price` and `former_price` come from the cheapest variant. `counted_skus` is None if any variant's stock is
+    untracked.
+    """
 
     id: int
     handle: str
@@ -100,21 +102,21 @@ _KEYS: Final[Mapping[Sort, Callable[[Entry], Key]]] = {
 
 
 class Place(NamedTuple):
-    """The place of a product in a sorted list. It stays valid while products come and go."""
+    """A position in a sorted listing, which stays valid as products are added and removed."""
 
     relevance: int
     key: Key
 
 
 class Postings(Generic[K]):
-    """The slots that have each key. Most keys, such as barcodes, have one slot, and need no bitmap."""
+    """Maps keys to slots. Most keys, such as barcodes, have a single slot, which is stored without a bitmap."""
 
     def __init__(self) -> None:
         self._slots: dict[K, int | BitMap] = {}
         self._keys = SortedList()
 
     def change(self, slot: int, before: set[K], after: set[K]) -> None:
-        """Give a slot the keys `after`. It must have the keys `before`."""
+        """Replace a slot's keys. `before` must be its current keys."""
         known = self._slots
         for key in after - before:
             slots = known.get(key)
@@ -140,23 +142,23 @@ class Postings(Generic[K]):
         self._keys.remove(key)
 
     def having(self, keys: Iterable[K]) -> BitMap:
-        """Return the slots that have one of the keys."""
+        """Return the slots that match any of the keys."""
         found = [slots for slots in map(self._slots.get, keys) if slots is not None]
         single = BitMap([slot for slot in found if isinstance(slot, int)])
         return BitMap.union(single, *[slots for slots in found if isinstance(slots, BitMap)])
 
     def counts(self) -> Iterator[tuple[K, int]]:
-        """Iterate over the keys, each with the number of its slots."""
+        """Iterate over `(key, slot count)` pairs."""
         return ((key, 1 if isinstance(slots, int) else len(slots)) for key, slots in self._slots.items())
 
     def between(self, lowest: K | None, highest: K | None) -> Iterator[K]:
-        """Iterate over the keys from `lowest` to `highest`, both included. A bound may be None."""
+        """Iterate over the keys from `lowest` to `highest` inclusive. None means unbounded."""
         keys: Iterator[K] = self._keys.irange(lowest, highest)
         return keys
 
 
 class Terms(Postings[str]):
-    """The slots that have each term."""
+    """Postings for text terms, with prefix and typo lookup."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -171,14 +173,16 @@ class Terms(Postings[str]):
         self.vocabulary.remove(key)
 
     def beginning_with(self, beginning: str) -> BitMap:
-        """Return the slots with a term that begins so. Terms that go on with a digit have their own limit, so that
-        thousands of SKUs such as `ts0001` do not hide `tshirt`."""
+        """Return the slots with a term that starts with `prefix`.
+
+        Terms that continue with a digit are limited separately, so that SKUs like `ts0001` cannot crowd out `tshirt`.
+        """
         ranges = (beginning, beginning + "9" + _LAST), (beginning + ":", beginning + _LAST)  # ":" follows "9"
         return self.having(term for one in ranges for term in islice(self.between(*one), EXPANSIONS_MAX))
 
 
 class NameTerms(Terms):
-    """Terms that are also found by their endings, which are the prefixes of the reversed terms."""
+    """Terms that also support suffix lookup, through a sorted list of reversed terms."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -194,13 +198,13 @@ class NameTerms(Terms):
         self._reversed.discard(key[::-1])
 
     def ending_with(self, ending: str) -> BitMap:
-        """Return the slots with a compound that ends so. `ring` ends "Ohrring", but leaves too little of "Hering"."""
+        """Return the slots with a compound ending in `suffix`. `ring` matches "Ohrring", but not the shorter "Hering"."""
         terms = islice(self._reversed.irange(ending[::-1], ending[::-1] + _LAST), EXPANSIONS_MAX)
         return self.having(term[::-1] for term in terms if PART_CHARS_MIN <= len(ending) <= len(term) - PART_CHARS_MIN)
 
 
 class Found(NamedTuple):
-    """The slots that a text finds. `by_relevance` divides them by their relevance."""
+    """The slots that match a query. `by_relevance` partitions them by score."""
 
     slots: BitMap
     by_relevance: dict[int, BitMap]
@@ -212,14 +216,16 @@ class Found(NamedTuple):
 
 
 class SearchIndex:
-    """`all`, `active` (for sale) and `unanalysed` (unknown to `find`) are sets of slots. Do not change them.
+    """The product index. Callers must treat these attributes as read-only:
 
-    `goods` are the products for sale that need shipping, and so a manufacturer. `brands` has only these. `unconfirmed`
-    has the ids of the products with a prior price to confirm."""
+    - `all`, `active` (for sale) and `unanalysed` (not yet visible to `find`): sets of slots.
+    - `goods`: active products that are shipped and therefore need a manufacturer. `brands` covers only these.
+    - `unconfirmed`: the ids of products with an unconfirmed prior price.
+    """
 
     def __init__(self, analyser: Analyser) -> None:
         self._analyser = analyser
-        self._slots: dict[int, int] = {}  # by the product's id
+        self._slots: dict[int, int] = {}  # by product id
         self._entries: dict[int, Entry] = {}  # by slot
         self.all, self.active, self.unanalysed = BitMap(), BitMap(), BitMap()
         self._names, self._labels, self._descriptions, self._codes = NameTerms(), Terms(), Terms(), Terms()
@@ -233,22 +239,22 @@ class SearchIndex:
         )
         self._extremes = Postings[Extreme]()
         self._sorted: dict[Sort, SortedKeyList] = {}
-        self._category_ids: dict[int, int] = {}  # by a slot of their own
+        self._category_ids: dict[int, int] = {}  # by category slot, which is separate from product slots
         self._category_terms = Terms()
 
     def add(self, product: Product) -> None:
-        """Add a product to the lists. No text finds it until it is passed to `analyse` or `change`."""
+        """Add a product to the listings. It is not searchable until passed to `analyse` or `change`."""
         slot = self._slots.setdefault(product.id, len(self._slots))
         self.unanalysed.add(slot)
         self._change_lists(slot, None, product)
 
     def analyse(self, product: Product) -> None:
-        """Index the words of a product from `add`. Do nothing if `change` has replaced or removed it since."""
+        """Index the text of a product passed to `add`, unless `change` has since replaced or removed it."""
         if (slot := self._slots[product.id]) in self.unanalysed:
             self._change_terms(slot, None, product)
 
     def change(self, before: Product | None, after: Product | None) -> None:
-        """Add, replace or remove a product. `before` must be the product as the index has it."""
+        """Add, replace or remove a product. `before` must be the currently indexed version."""
         product = after or before
         if product is not None:
             slot = self._slots.setdefault(product.id, len(self._slots))
@@ -285,18 +291,21 @@ class SearchIndex:
                 self.unconfirmed.add(after.id)
 
     def brand_name(self, code: str) -> str:
-        """Return a key of `brands` as one of its products spells it."""
+        """Return the display name for a key of `brands`, taken from one of its products."""
         return self._entries[self.brands.having([code]).min()].brand
 
     def name_categories(self, names: Mapping[int, str]) -> None:
-        """Set the text by which each category is found, by its id."""
+        """Set the searchable text for each category id."""
         self._category_ids, self._category_terms = dict(enumerate(names)), Terms()
         for slot, name in enumerate(names.values()):
             self._category_terms.change(slot, set(), self._analyser.terms(name))
 
     def find(self, text: str, among: BitMap, *, include_similar: bool = False) -> Found:
-        """Return those of the slots `among` that have all words of a text, or a SKU or barcode that begins with it.
-        If there are none, correct typos. With `include_similar`, add the closest products if there are only few."""
+        """Return the slots in `scope` that match every word of `text`, or whose SKU or barcode starts with it.
+
+        If nothing matches, retry with typo correction. With `include_similar`, pad a short result with the closest
+        products.
+        """
         levels = self._with_words(self._analyser.wanted(text), among)
         if not levels and not text.isascii():
             levels = self._with_words(self._analyser.wanted(text, single_characters=True), among)
@@ -307,7 +316,7 @@ class SearchIndex:
         if code := code_of(text):
             exact = self._codes.having([code]) & among
             levels = {relevance: slots - exact for relevance, slots in levels.items()}
-            # A mere word is not looked for in SKUs: `hat` would find the SKU "HATCHET-1".
+            # Plain words are not matched as SKU prefixes, or `hat` would find "HATCHET-1".
             begun = BitMap() if code.isalpha() else self._codes.beginning_with(code) & among
             levels |= {_EXACT_CODE: exact, 0: begun - found - exact}
             found |= begun | exact
@@ -316,9 +325,11 @@ class SearchIndex:
         return Found(BitMap().union(*levels.values()), levels)
 
     def _similar(self, text: str, among: BitMap, *, has_exact: bool, is_loose: bool) -> dict[int, BitMap]:
-        """Return the closest slots by a negative relevance, which grows with the number of words that they match.
-        They must match all words in a similar spelling. With `is_loose`, parts of words count too, and a third of the
-        Chinese characters is enough, or half of the words if no product matches exactly."""
+        """Return fuzzy matches grouped by negative relevance, which rises with the number of words matched.
+
+        By default every word must match, allowing for typos. With `is_loose`, parts of words also count, and it is
+        enough to match a third of the Chinese characters or, if there are no exact results, half of the words.
+        """
         wanted = self._analyser.wanted(without_noun_suffixes(text) if is_loose else text)
         words = [word for word in wanted if word.is_required]
         if not 0 < len(words) <= _SIMILAR_WORDS_MAX:
@@ -333,7 +344,7 @@ class SearchIndex:
         needed = len(words) / (2 if is_loose and not has_exact and len(text.split()) > 1 else 1)
         levels = {0: among}
         for word in words:
-            if is_loose and word.is_ideograph:  # only the last character of a run is a term, and it names the thing
+            if is_loose and word.is_ideograph:  # only a run's last character is a term, and it is the head noun
                 needed = len(words) / 3
                 places = self._names.having([word.text]), self._names.beginning_with(word.text)
                 matches[word] += zip((_ENDING, _IN_LABEL[0]), places, strict=True)
@@ -349,7 +360,7 @@ class SearchIndex:
         return closest
 
     def _respelled(self, word: Wanted, *, is_suspect: bool) -> Matches:
-        """Match the similar terms of names with the same first two letters, and any typo of a suspect word."""
+        """Match similar name terms with the same first two letters and, if `is_suspect`, any term one typo away."""
         kinds = (self._names, self._labels, self._category_terms, self._descriptions) if is_suspect else ()
         similar = {term for terms in kinds for text in word.spellings for term in terms.vocabulary.similar(text)}
         for text in word.spellings:
@@ -359,8 +370,10 @@ class SearchIndex:
         return [(weight - 1, slots) for weight, slots in self._places_of(corrected)] if similar - word.whole else ()
 
     def _compounds(self, word: Wanted, *, is_suspect: bool) -> Matches:
-        """Match the names that end with a word, or contain its longest known first and last part. One part is enough
-        for a suspect word: `teetasse` is close to "Kaffeetasse"."""
+        """Match names that end with the word, or contain both its longest known prefix and suffix.
+
+        If `is_suspect`, either part is enough, so that `teetasse` finds "Kaffeetasse".
+        """
 
         def longest(parts: Iterable[str], containing: Callable[[str], BitMap]) -> BitMap:
             for part in parts:
@@ -378,26 +391,26 @@ class SearchIndex:
                 yield from zip(_IN_LABEL, (last, first), strict=True)
 
     def with_last(self, slots: BitMap, product_ids: Iterable[int]) -> Found:
-        """Return a list of those slots that still exist, in which the given products come last."""
+        """Return the `slots` that still exist, with the given products ranked last."""
         last = BitMap(map(self._slots.__getitem__, product_ids))
         return Found(slots & self.all, {0: slots - last, -1: last})
 
     def find_in_names(self, text: str, among: BitMap) -> Found:
-        """Return those of the slots `among` whose names contain all words of a text. This needs no `analyse`."""
+        """Return the slots in `scope` whose names contain every word of `text`. Works before `analyse` has run."""
         entries = self._entries
         for word in set(words_of(text)):
             among = BitMap([slot for slot in among if word in entries[slot].sort_name])
         return Found(among, {0: among})
 
     def extremes(self) -> Iterator[tuple[Extreme, int]]:
-        """Yield the lowest key of `extremes_of` for each currency, tax class and kind, with the id of its product."""
+        """Yield the lowest `extremes_of` key and its product id for each currency, tax class and kind."""
         lowest = None
         while key := next(self._extremes.between(lowest, None), None):
             yield key, self._entries[self._extremes.having([key]).min()].id
             lowest = (*key[:3], PRICE_MAX + 1)
 
     def in_order(self, found: Found, sort: Sort, after: Place | None) -> Iterator[tuple[Place, Entry]]:
-        """Iterate over the products that come after a place. The index must not change meanwhile."""
+        """Yield the results that follow `after`, in order. The index must not change during iteration."""
         levels = found.by_relevance if sort is Sort.RELEVANCE else {0: found.slots - found.last, -1: found.last}
         ordered = self.sorted_by(sort)
         for relevance in sorted(levels, reverse=True):
@@ -413,18 +426,18 @@ class SearchIndex:
                 yield Place(relevance, ordered.key(slot)), self._entries[slot]
 
     def for_sale(self, product_ids: Iterable[int]) -> list[Entry]:
-        """Return those of the products that exist and are for sale, in the same order."""
+        """Return the entries for these products in the given order, skipping missing and inactive ones."""
         slots = (self._slots[one] for one in product_ids if one in self._slots)
         return [self._entries[slot] for slot in slots if slot in self.active]
 
     def by_age(self, start: int, stop: int) -> list[Entry]:
-        """Return a slice of all products, the oldest first. It is the same in each process, unlike their slots."""
+        """Return a slice of all products, oldest first. Unlike slot order, this is the same in every process."""
         newest = self.sorted_by(Sort.NEWEST)
         slots = newest.islice(max(0, len(newest) - stop), max(0, len(newest) - start), reverse=True)
         return [self._entries[slot] for slot in slots]
 
     def _with_words(self, words: list[Wanted], among: BitMap) -> dict[int, BitMap]:
-        """Return the slots that have all required words, by their relevance."""
+        """Return the slots that match all required words, grouped by relevance."""
         levels = {0: among} if words else {}
         for word in words:
             levels = _raised(levels, [*self._places_of(word), *([] if word.is_required else [(0, among)])])
@@ -433,9 +446,9 @@ class SearchIndex:
         return levels
 
     def _places_of(self, word: Wanted) -> Matches:
-        """Yield the slots that have a word in each kind of place, with the weight of that place."""
+        """Yield `(weight, slots)` for each field and type of match."""
         if self._analyser.forms_compounds and word.is_required:
-            for text in word.spellings:  # a stem ranks lower, because that of `reise` also ends "Basmatireis"
+            for text in word.spellings:  # stems rank lower: the stem of `reise` also matches "Basmatireis"
                 yield _ENDING if len(text) >= len(word.text) else _IN_LABEL[0], self._names.ending_with(text)
         for terms, (whole, begun) in (
             (self._names, _IN_NAME),
@@ -459,12 +472,12 @@ class SearchIndex:
         return terms.union(words_of(" ".join(variant.sku for variant in product.variants)))
 
     def _terms_of_description(self, product: Product) -> set[str]:
-        # Tags seldom take more than three quarters of a description.
+        # Markup rarely takes up more than three quarters of a description.
         text = plain_text(product.description[: 4 * TEXT_CHARS_MAX])
         return self._analyser.terms(text[:TEXT_CHARS_MAX])
 
     def sorted_by(self, sort: Sort) -> SortedKeyList:
-        """Return all slots in this order. They are sorted on first use, which is much faster than inserting each."""
+        """Return all slots in this order. Sorting on first use is much faster than inserting one at a time."""
         sort = Sort.NAME if sort is Sort.RELEVANCE else sort
         if sort not in self._sorted:
             key, entries = _KEYS[sort], self._entries
@@ -473,7 +486,7 @@ class SearchIndex:
 
 
 def _raised(levels: dict[int, BitMap], matches: Matches) -> dict[int, BitMap]:
-    """Add the weight of its best match to the relevance of each slot, and drop the slots without a match."""
+    """Add each slot's best match weight to its relevance, dropping slots that do not match."""
     raised: defaultdict[int, BitMap] = defaultdict(BitMap)
     seen = BitMap()
     for weight, slots in sorted(matches, key=lambda match: -match[0]):
@@ -486,7 +499,7 @@ def _raised(levels: dict[int, BitMap], matches: Matches) -> dict[int, BitMap]:
 
 
 def extremes_of(product: Product) -> dict[Extreme, Variant]:
-    """Return the variants for sale, under keys that sort the cheapest, the dearest and the heaviest first."""
+    """Return the active variants, under keys that sort the cheapest, most expensive and heaviest first."""
     return {
         (product.currency, one.tax_class, kind, value): one
         for one in product.variants

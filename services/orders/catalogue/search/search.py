@@ -1,16 +1,16 @@
-"""Lists of products: by words, category, price and stock, with a count and an order.
+"""Sorted, paginated product listings, filtered by text, category, price and stock.
 
-Each process has an index of all products in its memory (`index.py`). It reads them when it starts, and then follows
-their changes with a watch. So the store has no index records, and the search adds no cost to a sale.
+Each process loads all products into an in-memory index (`index.py`) at startup and keeps it current with a watch. The
+store holds no index records, and search adds no cost to a sale.
 
-It reads them twice: a short pass for the lists, and a long one for the words. Meanwhile, a query with `allow_partial`
-gets the products that were read so far, and its words are looked for only in names.
+Loading takes two passes: a quick one for listings and a slow one for text. In the meantime, a query with
+`allow_partial` sees the products loaded so far, and matches names only.
 
-Any other list is never stale. Each transaction that writes a product also writes the key `PRODUCTS_CHANGED`. A search
-reads the revision of this key, and waits until the index has reached it. For anonymous requests it may be a second old.
+All other results are up to date. Every product write also touches `PRODUCTS_CHANGED`, and a search waits for the index
+to reach that key's revision. For anonymous requests, the revision may be a second old.
 
-Stock changes with each sale, so it is not in the index. A page reads the stock of its own products, and of at most
-`VARIANTS_READ_MAX` variants. If that is not enough, the page has fewer products, and its cursor continues after them.
+Stock is not indexed, because it changes with every sale. Each page reads the stock of its own products, up to
+`VARIANTS_READ_MAX` variants. A page that hits this limit is short, and its cursor resumes where it stopped.
 """
 
 from __future__ import annotations
@@ -61,16 +61,16 @@ from services.shared.store.records import StaleReads, body_of, revision_of
 
 log = structlog.get_logger()
 
-VARIANTS_READ_MAX: Final = 1000  # for one page: one request to the store, and room for 24 products with 40 variants
-_SITEMAP_PART: Final = 1000  # products. Anybody may ask for a part, so it must cost no more than a search
-WAIT_S: Final = 5.0  # for the index. Then the caller is asked to try again, before its own time is over
-_PARTIAL_AFTER_S: Final = 1.0  # a small shop fills its index within this time, and so never shows a partial list
-_MENU_LEVEL_MAX: Final = 200  # categories below one parent. Nobody reads more, and the others are found by their names
-_EXTREMES_MAX: Final = 60  # for 20 pairs of currency and tax class. Each is a product of up to 400 KB to read
-_COVERS_TRIED: Final = 20  # products of a category, to find one with an image
-_SLICE_S: Final = 0.002  # of work on the index, after which other requests can run
-_OUTAGE_S: Final = 3600.0  # the watch outlasts such an outage of the store, so the index need not be filled again
-_PAUSE_S: Final = 0.5  # after a failure of the store: about as long as an election
+VARIANTS_READ_MAX: Final = 1000  # per page; fits in one request and covers 24 products of 40 variants
+_SITEMAP_PART: Final = 1000  # products; sitemaps are public, so a part must be as cheap as a search
+WAIT_S: Final = 5.0  # how long to wait for the index; shorter than the caller's timeout
+_PARTIAL_AFTER_S: Final = 1.0  # long enough to index a small shop, which then never shows partial results
+_MENU_LEVEL_MAX: Final = 200  # categories per parent; nobody reads more, and the rest remain searchable
+_EXTREMES_MAX: Final = 60  # covers 20 currency and tax class pairs; each extreme costs a read of up to 400 KB
+_COVERS_TRIED: Final = 20  # products examined to find a category's cover image
+_SLICE_S: Final = 0.002  # how long to index before yielding to other requests
+_OUTAGE_S: Final = 3600.0  # the watch survives outages up to this long, which avoids a rebuild
+_PAUSE_S: Final = 0.5  # roughly the duration of an election
 
 Words = Annotated[
     str,
@@ -78,22 +78,25 @@ Words = Annotated[
         min_length=1,
         max_length=SEARCH_CHARS_MAX,
         examples=["blue mugs"],
-        description="Words or their beginnings, a SKU, or a barcode. A product must have each word in its name, "
-        "description, brand, tags, categories, option values or SKUs. Endings, capitals, accents and hyphens do not "
-        "matter.",
+        description="Words, word prefixes, a SKU or a barcode. Every word must appear in the product's name, "
+        "description, brand, tags, categories, option values or SKUs. Inflection, case, accents and "
+        "hyphens are ignored.",
     ),
 ]
-InStock = Annotated[bool, Meta(description="True finds products that can be sold now, false the others.")]
+InStock = Annotated[bool, Meta(description="If true, list only available products. If false, only sold-out ones.")]
 IsActive = Annotated[bool, Meta(description="For staff. Customers see only active products.")]
 AllowPartial = Annotated[bool, Meta(description="Accept an incomplete list from a process that has just started.")]
-IncludeSimilar = Annotated[bool, Meta(description="If few products match `q`, follow them with the closest others.")]
+IncludeSimilar = Annotated[bool, Meta(description="If few products match `q`, append the most similar ones.")]
 SoldOutLast = Annotated[bool, Meta(description="Without `q`, move sold-out products from the first pages to the end.")]
-Stock = dict[int, int | None]  # the units that can be sold by product id, or None if they are not counted
+Stock = dict[int, int | None]  # sellable units by product id, or None if stock is not tracked
 
 
 class ProductsQuery(PageQuery, frozen=True):
-    """The conditions of a search. A product must meet all that are given. A category includes those below it. One
-    variant must have a price within the bounds. Prices are in minor units, so give `currency` with them."""
+    """Search filters, all of which must match.
+
+    A category includes its subcategories. At least one variant must be within the price range. Prices are in minor
+    units, so combine them with `currency`.
+    """
 
     q: Words | None = None
     category: Id | None = None
@@ -109,10 +112,11 @@ class ProductsQuery(PageQuery, frozen=True):
 
 
 class ProductSearch:
-    """Finds products. One per process, in which `run` must be running. `language` chooses the stemmer.
+    """Product search. One instance per process, with `run` as a background task. `language` selects the stemmer.
 
-    `was_filled` is set when the index is first complete, and stays set. A later refill may hit all processes at once,
-    as after a restore. If none of them were ready then, the shop could not sell either."""
+    `ready` is set when the index is first complete, and is never cleared. All processes may rebuild simultaneously, for
+    example after a restore, and the shop would stop selling if they all reported not ready.
+    """
 
     def __init__(self, store: kvstore.Client, categories: Categories, language: str) -> None:
         self._store = store
@@ -120,15 +124,17 @@ class ProductSearch:
         self._categories = categories
         self._analyser = Analyser(language)
         self._index = SearchIndex(self._analyser)
-        self._revision = -1  # up to which the index has all changes, or -1 while it is being filled
+        self._revision = -1  # the last revision applied to the index, or -1 while loading
         self._has_advanced = asyncio.Condition()
         self.was_filled = asyncio.Event()
         self._slice_ends_s = 0.0
-        self._tree: Tree | None = None  # whose names the index has
+        self._tree: Tree | None = None  # the tree whose names are indexed
 
     async def page(self, query: ProductsQuery, *, is_staff: bool, may_be_stale: bool = False) -> ProductList:
-        """Return a page of the products that meet the query. Customers get only active products. Raises `Problem`:
-        `invalid_parameter` if the cursor is not valid, `search_not_ready`."""
+        """Return a page of matching products. Customers see only active products.
+
+        Raises `Problem`: `invalid_parameter` for a bad cursor, `search_not_ready`.
+        """
         after = _place_of(query.starting_after)
         tree, [changed] = await self._categories.tree_with([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
         is_partial = not await self._prepare(query, revision_of(changed))
@@ -154,7 +160,7 @@ class ProductSearch:
                     break
                 shown.append(body_of(ProductSummary, entry, available=available, is_similar=is_similar))
             after = place
-        if is_partial and not shown:  # an empty list would claim that the shop has no such product
+        if is_partial and not shown:  # an empty page would wrongly imply that nothing matches
             raise _not_ready()
         cursor = encode_cursor(msgspec.msgpack.encode(after)) if has_more else None
         count = len(found.slots) if query.in_stock is None and not is_partial else None
@@ -162,8 +168,10 @@ class ProductSearch:
         return ProductList(shown, has_more, cursor, count, menu, is_approximate, similar_count if count else 0)
 
     async def _sold_out_last(self, found: Found, query: ProductsQuery, stock: Stock, may_be_stale: bool) -> Found:
-        """Move the sold-out products among the first `VARIANTS_READ_MAX` variants of a list to its end. Only a page
-        that may reach the end reads the stock of all these variants."""
+        """Move the sold-out products among the first `VARIANTS_READ_MAX` variants to the end of the listing.
+
+        The stock of all those variants is read only for a page that might reach the end.
+        """
         index, after = self._index, _place_of(query.starting_after)
 
         def listed(start: Place | None, size: int | None) -> list[Entry]:
@@ -178,7 +186,7 @@ class ProductSearch:
         return index.with_last(found.slots, (product_id for product_id in movable if stock.get(product_id) == 0))
 
     async def _read_stock(self, entries: list[Entry], stock: Stock, may_be_stale: bool) -> None:
-        """Add the products that `stock` does not contain yet."""
+        """Load the stock of any entries that are missing from `stock`."""
         entries = [entry for entry in entries if entry.id not in stock]
         keys = [on_hand_key(sku) for entry in entries for sku in entry.counted_skus or ()]
         records: list[kvstore.Record | None] = []
@@ -190,8 +198,10 @@ class ProductSearch:
     async def featured(
         self, product_ids: Sequence[int], category_ids: Sequence[int], *, may_be_stale: bool
     ) -> tuple[list[ProductSummary], list[CategoryTile]]:
-        """Return those of these products that are for sale, and those of these categories that exist. Without
-        `category_ids`, take the first top categories with products. A process that is starting may omit products."""
+        """Return summaries and tiles for the home page, skipping inactive products and unknown categories.
+
+        `category_ids` defaults to the first non-empty top-level categories. Products may be missing during startup.
+        """
         tree, [changed] = await self._categories.tree_with([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
         if self._revision >= 0:
             await self._reach(revision_of(changed))
@@ -206,7 +216,7 @@ class ProductSearch:
         for one in category_ids or [top.id for top in islice(self._menu(tree, index.active, None), TILES_MAX)]:
             if one in tree.by_id:
                 pictures = newest_pictures(index.active & self._in_category(tree, one))
-                # Prefer an image that the home page does not show yet, and the oldest: it is rarely a new arrival.
+                # Prefer an image not yet on the home page, then the oldest, which is unlikely to be a new arrival.
                 shown.add(cover := min(reversed(pictures), key=shown.__contains__, default=""))
                 tiles.append(CategoryTile(one, tree.by_id[one].name, cover))
         stock: Stock = {}
@@ -214,8 +224,10 @@ class ProductSearch:
         return [body_of(ProductSummary, entry, available=stock[entry.id], is_similar=False) for entry in entries], tiles
 
     async def _prepare(self, query: ProductsQuery, revision: int) -> bool:
-        """Wait until the index can answer a query. Return false if it is still being filled, and the query allows
-        that. Raises `Problem` `search_not_ready`."""
+        """Wait until the index can serve a query. Raises `Problem` `search_not_ready`.
+
+        Return False if the index is still loading and the query allows partial results.
+        """
 
         def is_filled() -> bool:
             return self._revision >= 0 and not (query.q and self._index.unanalysed)
@@ -228,35 +240,37 @@ class ProductSearch:
         return is_filled()
 
     async def fresh_index(self) -> SearchIndex:
-        """Return the index, once it has all changes so far. Raises `Problem` `search_not_ready`."""
+        """Return the index once it has caught up. Raises `Problem` `search_not_ready`."""
         await self._reach(revision_of(await self._store.get(PRODUCTS_CHANGED)))
         return self._index
 
     async def index_if_fresh(self) -> SearchIndex | None:
-        """Return the same as `fresh_index`, or None if that would take more than a moment."""
+        """Return the index if it catches up within `_PARTIAL_AFTER_S`, otherwise None."""
         revision = revision_of(await self._store.get(PRODUCTS_CHANGED))
         await self._until(lambda: self._revision >= revision, _PARTIAL_AFTER_S)
         return self._index if self._revision >= revision else None
 
     async def sitemap(self, part: int) -> SitemapPart:
-        """Return a part of the catalogue, counted from 1. Raises `Problem`: `not_found`, `search_not_ready`."""
+        """Return one part of the sitemap, numbered from 1. Raises `Problem`: `not_found`, `search_not_ready`."""
         await self.fresh_index()
         parts = math.ceil(len(self._index.all) / _SITEMAP_PART) or 1
         if not 1 <= part <= parts:
-            raise Problem("not_found", f"The sitemap has only the parts from 1 to {parts}")
+            raise Problem("not_found", f"The sitemap part must be between 1 and {parts}")
         entries = self._index.by_age((part - 1) * _SITEMAP_PART, part * _SITEMAP_PART)
         return SitemapPart([one.handle for one in entries if one.is_active], parts)
 
     async def extreme_items(self) -> list[Item]:
-        """Return the cheapest, the dearest and the heaviest variant for sale of each currency and tax class, as far as
-        the index knows them now. Raises `KvError`."""
+        """Return the cheapest, most expensive and heaviest active item per currency and tax class.
+
+        This does not wait for the index to catch up. Raises `KvError`.
+        """
         ids = dict(islice(self._index.extremes(), _EXTREMES_MAX))
         products = filter(None, map(_product_in, await self._store.get_many(map(product_key, set(ids.values())))))
         found = {key: (one, variant) for one in products for key, variant in extremes_of(one).items() if key in ids}
         return [item_of(*one) for one in found.values()]
 
     def _find(self, query: ProductsQuery, is_staff: bool) -> Found:
-        """Return the products that meet all conditions but those on category and stock."""
+        """Apply every filter except category and stock."""
         index = self._index
         slots = (index.all if is_staff else index.active).copy()
         if query.is_active is not None:
@@ -301,20 +315,20 @@ class ProductSearch:
     # --- keeping the index fresh --------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Fill the index, and follow all changes of products. It goes on after failures of the store."""
+        """Load the index and apply product changes, rebuilding it after a store error."""
         while True:
             try:
                 revision = await self._fill()
                 async with asyncio.TaskGroup() as tasks:
                     tasks.create_task(self._analyse(revision))
                     await self._follow()
-            except* kvstore.KvError as errors:  # the changes may be forgotten, or the store may be a restored one
-                log.warning("the search has failed, and reads all products again", error=str(errors.exceptions[0]))
+            except* kvstore.KvError as errors:  # the history may have been compacted, or the store restored
+                log.warning("search indexing failed, rebuilding the index", error=str(errors.exceptions[0]))
             self._index, self._tree, self._revision = SearchIndex(self._analyser), None, -1
             await asyncio.sleep(_PAUSE_S)
 
     async def _fill(self) -> int:
-        """Add all products to the lists of the empty index, and return the revision at which they were read."""
+        """Add all products to the empty index, and return the revision at which they were read."""
         revision = (await self._store.range(PRODUCTS_CHANGED)).revision
         await self._read_all(revision, self._index.add)
         await self._advance(revision)
@@ -326,10 +340,10 @@ class ProductSearch:
             self._index.sorted_by(sort)
         await self._read_all(revision, self._index.analyse)
         self.was_filled.set()
-        await self._advance(0)  # only to wake the searches that wait
+        await self._advance(0)  # wake waiting searches without changing the revision
 
     async def _read_all(self, revision: int, take: Callable[[Product], None]) -> None:
-        if revision:  # otherwise the store is empty, and 0 would mean the newest revision
+        if revision:  # 0 means an empty store, but `scan` would treat it as "latest"
             async for record in self._store.scan(prefix=PRODUCTS, revision=revision):
                 if product := _product_in(record):
                     take(product)
@@ -356,40 +370,40 @@ class ProductSearch:
             self._has_advanced.notify_all()
 
     async def _reach(self, revision: int) -> None:
-        """Wait until the index has all changes up to a revision. Raises `Problem` `search_not_ready`."""
+        """Wait until the index reaches `revision`. Raises `Problem` `search_not_ready`."""
         await self._until(lambda: self._revision >= revision, WAIT_S)
         if self._revision < revision:
             raise _not_ready()
 
     async def _until(self, is_met: Callable[[], bool], timeout_s: float) -> None:
-        """Wait until a condition on the index is met, or until the time is over."""
+        """Wait for `predicate`, returning silently on timeout."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s), self._has_advanced:
                 await self._has_advanced.wait_for(is_met)
 
 
 def _available(entry: Entry, levels: Iterator[kvstore.Record | None]) -> int | None:
-    """Return the units of a product that can be sold, or None if they are not counted. Consumes its stock `levels`."""
+    """Consume the product's records from `levels`, and return its sellable units, or None if they are not tracked."""
     return None if entry.counted_skus is None else sum(map(available_in, islice(levels, len(entry.counted_skus))))
 
 
 def _not_ready() -> Problem:
-    return Problem("search_not_ready", "This process is still reading the products: try again")
+    return Problem("search_not_ready", "The search index is still loading: try again")
 
 
 def _product_in(record: kvstore.Record | None) -> Product | None:
-    """Return the product in a record. A damaged record counts as none, so that it cannot stop all lists."""
+    """Decode a product. Return None for a damaged record, so that it cannot break every listing."""
     if record is None:
         return None
     try:
         return decode_product(record.value)
     except msgspec.DecodeError as error:
-        log.error("the search leaves out a damaged product", key=repr(record.key), error=str(error))
+        log.error("skipping a damaged product in the search index", key=repr(record.key), error=str(error))
         return None
 
 
 def _affordable(ordered: Iterator[tuple[Place, Entry]]) -> tuple[list[tuple[Place, Entry]], bool]:
-    """Return the first products, as many as a page may read the stock of, and whether there are more."""
+    """Return the leading products that fit within `VARIANTS_READ_MAX`, and whether more remain."""
     taken: list[tuple[Place, Entry]] = []
     variants = 0
     for place, entry in ordered:
@@ -401,10 +415,10 @@ def _affordable(ordered: Iterator[tuple[Place, Entry]]) -> tuple[list[tuple[Plac
 
 
 def _place_of(cursor: str | None) -> Place | None:
-    """Return the place in a cursor. Raises `Problem` `invalid_parameter`."""
+    """Decode a cursor into a position. Raises `Problem` `invalid_parameter`."""
     if cursor is None:
         return None
     try:
         return msgspec.msgpack.decode(key_after_cursor(cursor)[:-1], type=Place)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        raise parameter_problem("starting_after", "invalid_cursor", "This is not the next_cursor of a page") from None
+        raise parameter_problem("starting_after", "invalid_cursor", "Use the next_cursor of a previous page") from None

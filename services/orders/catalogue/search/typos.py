@@ -1,4 +1,4 @@
-"""Finds the terms that are one typo away from a word: a letter is added, missing, wrong, or swapped with the next."""
+"""Finds terms within one typo of a word: an insertion, deletion, substitution or transposition."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ from rapidfuzz.distance import OSA
 
 _LETTERS_MIN: Final = 3  # a shorter word is one typo away from too many others
 _SIMILARITY_MIN: Final = 0.71  # allows two edits in seven letters, and three in eleven
-_GROUPS: Final = 2**15  # halves share a group by their hash, because a list for each would need much more memory
+_GROUPS: Final = 2**15  # word halves are hashed into buckets, as one list per half would use far more memory
 
 
 class Vocabulary:
-    """A set of terms, grouped so that a lookup compares a word with only a small part of them. One typo changes the
-    length by at most one, and leaves the first or the last half as it is.
+    """A set of terms, bucketed so that a lookup scans only a few of them.
 
-    Terms with digits are ignored, because a similar number or SKU is a different product."""
+    A single typo changes the length by at most one and leaves either the first or the last half intact. Terms with
+    digits are ignored, because a similar number or SKU denotes a different product.
+    """
 
     def __init__(self) -> None:
         self._groups: defaultdict[int, list[str]] = defaultdict(list)
@@ -45,8 +46,8 @@ def spelled_like(word: str, terms: Iterable[str]) -> set[str]:
 
 
 def _groups_of(word: str, length: int) -> tuple[int, ...]:
-    """Return the groups of the terms of this length that begin or end like a word."""
+    """Return the buckets for terms of this length that share the word's first or last half."""
     if len(word) < _LETTERS_MIN or not word.isalpha():
         return ()
-    half = (length - 1) // 2  # a letter stays between the halves, so that a swap cannot change both
+    half = (length - 1) // 2  # leave a gap so that a transposition cannot affect both halves
     return hash((length, word[:half])) % _GROUPS, hash((word[-half:], length)) % _GROUPS

@@ -1,6 +1,6 @@
-"""The words by which people find products, in every script.
+"""Multilingual tokenisation for product search.
 
-| text | is found by |
+| text | matching queries |
 |---|---|
 | "Hoodie" | `hoodies`, `hood` |
 | "Łóżko" | `lozko` |
@@ -10,12 +10,12 @@
 | "蓝色陶瓷杯子" | `杯子`, `蓝色杯子` |
 | "무선 이어폰" | `무선이어폰` |
 
-A word is a run of letters, digits and their marks. It is *folded*: capitals become small letters, accents are removed,
-and wide letters and foreign digits become the usual ones. The index has *terms*: words, their other spellings, and
-their stems, which come from the Snowball stemmer of the shop's language.
+A word is a run of letters, digits and combining marks. Words are *folded*: lower-cased and stripped of accents, with
+full-width letters and non-Latin digits converted to ASCII. The index stores *terms*: words, their alternative
+spellings, and their Snowball stems in the shop's language.
 
-Some scripts put no spaces between words, and Koreans may leave them out. In these scripts the terms are the pairs of
-neighbouring characters, and the last character of a run. So each character begins a term.
+Some scripts do not separate words with spaces, and Korean users often omit them. For these *unspaced* scripts, the
+terms are character bigrams plus the last character of each run, so that every character starts a term.
 """
 
 from __future__ import annotations
@@ -40,22 +40,22 @@ _LETTERS: Final = re.compile(r"[^\W\d_]+")
 _IDEOGRAPH: Final = re.compile("[\u3400-\u9fff]")
 _JOINED: Final = str.maketrans("", "", _APOSTROPHES)
 _APART: Final = str.maketrans(dict.fromkeys(_APOSTROPHES + "™℠", " "))
-# "Müsli" as `muesli`, and Indian words without the dot below a letter (nukta).
+# Spells "Müsli" as `muesli`, and drops the nukta (a dot below the letter) in Indic scripts.
 _RESPELLED: Final = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "ø": "oe", "å": "aa"}) | str.maketrans(
     "", "", _APOSTROPHES + "\u093c\u09bc\u0a3c\u0abc\u0b3c\u0cbc"
 )
-# People type these between the words that count: "hoodies for men". A product need not have them.
+# Optional in a query, like the "for" in "hoodies for men".
 _STOP_WORDS: Final = frozenset(("a", "an", "and", "for", "in", "of", "the", "with", "的"))
 _GERMAN_STOP_WORDS: Final = "am auf aus das dem den der die ein eine fuer fur im mit und von zu zum zur"  # folded
 _COMPOUNDING: Final = ("da", "de", "et", "fi", "hu", "nb", "nl", "nn", "no", "sv")  # "coffee cup" is one word in these
 _NOUN_SUFFIXES: Final = re.compile("(?<=[\u3400-\u9fff])[子头頭儿兒](?=[男女]|[^\u3400-\u9fff]|$)")  # 枕头 is 枕
-_TOKENS_CACHED: Final = 32_768  # about 10 MB: the usual words of a language, with the signs around them
-_TOKEN_CHARS_CACHED: Final = 24  # longer ones are whole Chinese sentences, which seldom come again
+_TOKENS_CACHED: Final = 32_768  # about 10 MB; covers a language's common words with adjacent punctuation
+_TOKEN_CHARS_CACHED: Final = 24  # longer tokens are whole Chinese sentences, which rarely recur
 _JOINED_CHARS_MAX: Final = 2  # "T Shirt" is also `tshirt`, and "500 ml" `500ml`
-PART_CHARS_MIN: Final = 3  # of a word that is split. Shorter parts are mostly there by chance
-# Arabic and Persian keyboards have two forms of some letters. The last sign only makes an Arabic word look longer.
+PART_CHARS_MIN: Final = 3  # per part of a compound; shorter matches are mostly coincidental
+# Arabic and Persian keyboards produce different forms of some letters. The last entry, tatweel, is only decorative.
 _ALIKE: Final = {"ى": "ي", "ی": "ي", "ک": "ك", "ة": "ه", "ـ": ""}
-# Scripts without spaces between words: the Unicode names of their characters begin like this.
+# Prefixes of the Unicode character names in unspaced scripts.
 _WITHOUT_BLANKS: Final = (
     "CJK ", "IDEOGRAPHIC ", "HIRAGANA ", "KATAKANA", "BOPOMOFO ", "HANGUL ", "THAI ", "LAO ", "KHMER ", "MYANMAR ",
     "TIBETAN ",
@@ -64,8 +64,11 @@ _CHARACTERS_CACHED: Final = 16_384  # about 2 MB; a shop uses only a few scripts
 
 
 class Wanted(NamedTuple):
-    """One word of a search, or one character in a script without spaces. A product has it if it has one of the terms
-    `whole`, or a term with one of the `beginnings`. `spellings` are its folded `text`, its stem, and `oel` for "Öl"."""
+    """One word of a query, or one character in an unspaced script.
+
+    It matches any term in `exact`, and any term that starts with one of `prefixes`. `spellings` contains the folded
+    `text`, its stem and its alternative spelling, such as `oel` for "Öl".
+    """
 
     whole: frozenset[str]
     beginnings: frozenset[str]
@@ -79,8 +82,11 @@ class Wanted(NamedTuple):
 
 
 class Analyser:
-    """Turns texts into terms. `language` is a tag such as `de` or `pt-BR`. If Snowball has no stemmer for it, as for
-    Chinese, the English one is used: such shops often have English words in their names."""
+    """Converts text into terms. `language` is a tag such as `de` or `pt-BR`.
+
+    Languages without a Snowball stemmer, such as Chinese, use the English one, because their product names often
+    include English words.
+    """
 
     def __init__(self, language: str) -> None:
         language = re.split("[-_]", language.lower())[0]
@@ -93,14 +99,12 @@ class Analyser:
         self._cached = lru_cache(_TOKENS_CACHED)(self._terms_of_token)
 
     def terms(self, text: str) -> set[str]:
-        """Return the terms of a text."""
         tokens = set(text.lower().split())
         long = {token for token in tokens if len(token) > _TOKEN_CHARS_CACHED}
         return set().union(*map(self._cached, tokens - long), *map(self._terms_of_token, long))
 
     def terms_of_name(self, name: str) -> set[str]:
-        """Return the terms of a name. A very short word is also joined with its neighbours, and a word with digits is
-        also split at them."""
+        """Return a name's terms, also joining very short words to their neighbours and splitting words at digits."""
         words = words_of(name)
         parts = [part for word in words if not word.isalpha() for part in _LETTERS_OR_DIGITS.findall(word)]
         terms = self.terms(" ".join((name, *parts)))
@@ -110,10 +114,11 @@ class Analyser:
         return terms
 
     def wanted(self, text: str, *, single_characters: bool = False) -> list[Wanted]:
-        """Return what a product must have to be found by a text that somebody has typed.
+        """Parse a query into the words to match.
 
-        Two neighbours are also found as one word: `t shirt` finds "Tshirt". A character of a script without spaces
-        needs one of its neighbours beside it. With `single_characters`, a Chinese character is enough by itself."""
+        Adjacent words also match when joined, so `t shirt` finds "Tshirt". A character in an unspaced script must match
+        together with a neighbour, unless it is Chinese and `single_characters` is set.
+        """
         words = words_of(text)
         parts = [part for word in words for run in _scripts(word) for part in (run if _is_dense(run) else [run])]
         is_alone = {run for word in words for run in _scripts(word) if len(run) == 1}
@@ -138,7 +143,7 @@ class Analyser:
         return list(dict.fromkeys(wanted))
 
     def apart(self, text: str, is_term: Callable[[str], bool]) -> str:
-        """Return the words of a text. An unknown word is split if both parts are terms: `lunch box`."""
+        """Fold `text`, splitting each unknown word that consists of two known terms: `lunchbox` becomes `lunch box`."""
 
         def is_known(word: str) -> bool:
             return is_term(word) or is_term(self._stemmer.stemWord(word))
@@ -152,8 +157,8 @@ class Analyser:
         return " ".join(map(split, words_of(text)))
 
     def _terms_of_token(self, token: str) -> tuple[str, ...]:
-        """Return the terms of a text in lower case that has no spaces."""
-        if plain := _PLAIN_WORD.fullmatch(token):  # most tokens need nothing else
+        """Return the terms of a lower-case token that contains no spaces."""
+        if plain := _PLAIN_WORD.fullmatch(token):  # fast path
             return plain[1], self._stemmer.stemWord(plain[1])
         token = unicodedata.normalize("NFC", token)
         words: set[str] = set()
@@ -169,8 +174,10 @@ class Analyser:
         return tuple(terms - {""})
 
     def _stems(self, text: str) -> dict[str, list[str]]:
-        """Return the folded stem of each word that folding changes, by the folded word. A stemmer knows some endings
-        only with their accents, such as the Russian "ый"."""
+        """Map each word that folding alters, in folded form, to its folded stem.
+
+        Stemming comes first, because some endings, such as Russian "ый", are recognised only with their accents.
+        """
         stems = {}
         for word in () if text.isascii() else _LETTERS.findall(text):
             if not _is_dense(word) and (folded := code_of(word)) != word:
@@ -179,42 +186,40 @@ class Analyser:
 
 
 def without_noun_suffixes(text: str) -> str:
-    """Return a text without the Chinese suffixes that unrelated nouns share."""
+    """Strip the Chinese suffixes that unrelated nouns share."""
     return _NOUN_SUFFIXES.sub("", text)
 
 
 def words_of(text: str) -> list[str]:
-    """Return the folded words of a text, in their order."""
+    """Split `text` into folded words."""
     return _runs(text.translate(_JOINED))
 
 
 def code_of(text: str) -> str:
-    """Return a SKU or a barcode as one folded word: "TS 01/Red" is `ts01red`."""
+    """Fold a SKU or barcode into one word: "TS 01/Red" becomes `ts01red`."""
     return "".join(_runs(text))
 
 
 def _runs(text: str) -> list[str]:
     if text.isascii():
         return _ASCII_RUN.findall(text.lower())
-    # Decompose again after case folding: it may join a letter with its accent.
+    # Decompose again, because case folding can produce composed characters.
     decomposed = unicodedata.normalize("NFKD", unicodedata.normalize("NFKD", text).casefold())
     return unicodedata.normalize("NFC", "".join(map(_folded, decomposed))).split()
 
 
 def _scripts(word: str) -> Iterable[str]:
-    """Split a word where a script without spaces begins or ends: "nokia手机" has two runs."""
+    """Split a word at the boundaries of unspaced scripts: "nokia手机" gives two runs."""
     return [word] if word.isascii() else ["".join(run) for _, run in groupby(word, _has_no_blanks)]
 
 
 def _is_dense(run: str) -> bool:
-    """Return whether a run begins in a script without spaces."""
     return not run.isascii() and _has_no_blanks(run[0])
 
 
 @lru_cache(_CHARACTERS_CACHED)
 def _folded(character: str) -> str:
-    """Return the text that replaces a character in a folded word, or a blank if the character separates words. The
-    character comes from a decomposed text in lower case."""
+    """Fold one character of decomposed, lower-case text. Word separators become a space."""
     if character in _ALIKE:
         return _ALIKE[character]
     category, name = unicodedata.category(character), unicodedata.name(character, "")
@@ -234,9 +239,11 @@ def _folded(character: str) -> str:
 
 
 def _is_accent(mark: str) -> bool:
-    """Return whether a word can be typed without the mark. These are overlays, Hebrew and Arabic points, and marks
-    above or below a letter, by their canonical combining class. Other marks belong to the spelling of a syllable, as in
-    Hindi, Thai and Japanese."""
+    """Return whether a combining mark may be omitted when typing.
+
+    This covers overlays, Hebrew and Arabic points, and marks above or below a letter. Other marks, as in Hindi, Thai
+    and Japanese, are part of a syllable's spelling.
+    """
     combining = unicodedata.combining(mark)
     return combining == 1 or 10 <= combining <= 36 or combining >= 200
 
@@ -247,5 +254,4 @@ def _is_mark(character: str) -> bool:
 
 @lru_cache(_CHARACTERS_CACHED)
 def _has_no_blanks(character: str) -> bool:
-    """Return whether the character's script puts no spaces between words."""
     return unicodedata.name(character, "").startswith(_WITHOUT_BLANKS)
