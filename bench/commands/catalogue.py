@@ -31,7 +31,7 @@ from demo.seed.assortment import CATEGORIES
 from demo.seed.load import load_prices
 from demo.seed.products import product
 from services.orders.catalogue.categories import Categories
-from services.orders.catalogue.inputs import product_of
+from services.orders.catalogue.inputs import build_product
 from services.orders.catalogue.writes import product_write
 from services.orders.records.products import PRODUCTS_CHANGED, on_hand_key, total_key
 from services.shared.auth.tokens import Role
@@ -166,7 +166,7 @@ def _puts(count: int, category_ids: dict[tuple[str, ...], int]) -> Iterator[kvst
     ids = Ids()
     for seeded in (product(SEED, number) for number in range(1, count + 1)):
         given = replace(seeded.product, category_ids=(category_ids[seeded.category],))
-        for one in product_write(product_of(given, None, ids.next(), now_ms(), 0), None).operations:
+        for one in product_write(build_product(given, None, ids.next(), now_ms(), 0), None).operations:
             if isinstance(one, kvstore.Put) and one.key != PRODUCTS_CHANGED:
                 yield one
         for sku in dict.fromkeys(sku for sku, _, _ in seeded.stock):

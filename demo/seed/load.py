@@ -35,9 +35,9 @@ from services.contracts.shop import TextName
 from services.orders.api.invoices import InvoicingInput, validate_invoicing
 from services.orders.api.prices_and_coupons import CouponInput, PriceTablesInput, validate_coupon, validate_tables
 from services.orders.catalogue.categories import Categories
-from services.orders.catalogue.inputs import PictureInput, handle_from, input_of, product_of
+from services.orders.catalogue.inputs import PictureInput, build_product, slugify, to_input
 from services.orders.catalogue.prior_prices import with_confirmed_prices
-from services.orders.catalogue.resizing import ResizedImage, image_of
+from services.orders.catalogue.resizing import ResizedImage, resize_image
 from services.orders.catalogue.writes import ProductWrite, StoredProduct, product_write
 from services.orders.records.compliance import StoredManufacturer, manufacturer_key
 from services.orders.records.home import HOME_KEY, StoredHome
@@ -94,7 +94,7 @@ async def load_products(store: kvstore.Client, seed: int, count: int, loaded: Lo
     def write_of(each: SeedProduct) -> ProductWrite:
         now, given = now_ms(), replace(each.product, category_ids=(category_ids[each.category],))
         adjustments = [Adjustment(ids.next(), sku, delta, reason, NOBODY, now) for sku, delta, reason in each.stock]
-        made = with_confirmed_prices(product_of(given, None, ids.next(), now, NOBODY))
+        made = with_confirmed_prices(build_product(given, None, ids.next(), now, NOBODY))
         return product_write(made, None, adjustments=adjustments)
 
     async def write(batch: list[SeedProduct]) -> int:
@@ -131,7 +131,7 @@ async def load_manufacturers(store: kvstore.Client) -> None:
     """Give a made-up manufacturer to each brand, if none of them has one. Raises `KvError`."""
     makers = {
         manufacturer_key(brand): StoredManufacturer(
-            f"{brand} GmbH", "Musterstraße 2, 10115 Berlin", "DE", f"info@{handle_from(brand)}.example"
+            f"{brand} GmbH", "Musterstraße 2, 10115 Berlin", "DE", f"info@{slugify(brand)}.example"
         )
         for category in CATEGORIES
         for brand in category.makers
@@ -152,12 +152,12 @@ async def load_images(store: kvstore.Client, seed: int, count: int, loaded: Load
 
     async def write_of(before: StoredProduct, motifs: dict[str, Motif]) -> ProductWrite:
         files = {sku: await image(motif) for sku, motif in motifs.items()}
-        given, hashes = input_of(before.product), dict.fromkeys(one.hash for one in files.values())
+        given, hashes = to_input(before.product), dict.fromkeys(one.hash for one in files.values())
         variants = tuple(
             replace(one, picture=files[one.sku].hash) if one.sku in files else one for one in given.variants
         )
         given = replace(given, pictures=tuple(map(PictureInput, hashes)), variants=variants)
-        return product_write(product_of(given, before.product, 0, now_ms(), NOBODY), before, files=[*files.values()])
+        return product_write(build_product(given, before.product, 0, now_ms(), NOBODY), before, files=[*files.values()])
 
     async def write(batch: list[dict[str, Motif]]) -> int:
         by_sku = {next(iter(motifs)): motifs for motifs in batch}
@@ -178,7 +178,7 @@ async def load_images(store: kvstore.Client, seed: int, count: int, loaded: Load
 @cache  # a benchmark fills many shops. There are only some 700 motifs, of 10 KB each
 def seed_image(motif: Motif) -> ResizedImage:
     """Draw a motif, and return its files."""
-    return image_of(draw(motif))
+    return resize_image(draw(motif))
 
 
 def wanted_images(seed: int, number: int) -> dict[str, Motif]:

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from demo.seed.products import tag_of
 from services.contracts.addresses import AddressInput
-from services.orders.catalogue.search.words import words_of
+from services.orders.catalogue.search.words import tokenise
 from services.users.api.bodies import Registration
 
 _ADDRESSES: Final = (1, 1, 1, 2, 2, 3)
@@ -132,6 +132,6 @@ def _digits(chance: random.Random, pattern: str) -> str:
 
 def _plain(name: str) -> str:
     """Return a name in ASCII, for an email."""
-    folded = "".join(words_of(name))
+    folded = "".join(tokenise(name))
     assert folded.isascii(), name
     return folded

@@ -16,7 +16,7 @@ from msgspec import Struct
 from demo.seed.assortment import CATEGORIES, OPTIONS, SERIES, Thing
 from demo.seed.prices import REDUCED
 from services.contracts.prices import STANDARD_CLASS
-from services.orders.catalogue.inputs import ProductInput, handle_from
+from services.orders.catalogue.inputs import ProductInput, slugify
 
 _CURRENCY: Final = "EUR"
 # Shares of products that are no longer sold, have no stock, had damaged units, or had a stock count.
@@ -66,7 +66,7 @@ def product(seed: int, number: int) -> SeedProduct:
     variants = [own | shared for own in _variants(chance, thing, sku)]
     fields = {
         "name": name,
-        "handle": handle_from(f"{name} {tag_of(seed)} {number}"),
+        "handle": slugify(f"{name} {tag_of(seed)} {number}"),
         "currency": _CURRENCY,
         "description": f"<p>{thing.praise}.</p><p>From the {series} series by {html.escape(maker)}.</p>",
         "brand": maker,

@@ -65,7 +65,7 @@ async def run_import(
                 shown = bar.add_task("", total=file.rows)
                 async with aclosing(importer.batches(file)) as batches:
                     async for batch in batches:
-                        before, report = report.counts.rows_done, report.after(batch)
+                        before, report = report.counts.rows_done, report.with_batch(batch)
                         done = report.counts.rows_done
                         _print(batch.remarks if as_json else _worth_a_line(batch.remarks, report), as_json)
                         _print_changes(batch.changes if is_dry_run else (), as_json)

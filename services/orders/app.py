@@ -192,7 +192,7 @@ def create_app(
     app = new_app(store, api, access_log)
     allow_origins(app, settings.cors_origins)
     app[GATE] = Gate(SLOTS, app[METRICS].registry)
-    app[STATE].warmed_up = search.was_filled
+    app[STATE].warmed_up = search.ready
     app.cleanup_ctx.append(partial(check_keys_on_startup, store, Service.ORDERS))
     app.cleanup_ctx.append(partial(kept_migrated, store, MIGRATIONS))
     app.cleanup_ctx.append(beside(partial(watch_for_restores, store)))

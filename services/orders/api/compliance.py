@@ -110,7 +110,7 @@ class ComplianceApi:
         index = await self._search.index_if_fresh()
         if index is None:
             return EuDuties(None, None, bool(languages), has_net_prices)
-        incomplete_count = len(index.goods) - len(index.brands.having(completed_brands))
+        incomplete_count = len(index.goods) - len(index.brands.lookup(completed_brands))
         return EuDuties(incomplete_count, len(index.unconfirmed), bool(languages), has_net_prices)
 
     @get("/v1/catalogue/brands", {200: list[BrandBody]}, access=Access.STAFF, problems=("search_not_ready",))

@@ -85,7 +85,7 @@ class HomeApi:
 
         The body is a JPEG, PNG or WebP file. It is stripped of metadata, and scaled down to fit 1000 × 1000 pixels.
         """
-        file = (await self._images.resized(body)).files["large"]
+        file = (await self._images.resize(body)).files["large"]
         return await self._update(call, [kvstore.Put(BANNER_KEY, file)], banner=logo_hash(file))
 
     @delete("/v1/shop/banner", {200: HomeSettings}, access=Access.ADMIN)

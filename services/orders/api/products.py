@@ -24,7 +24,7 @@ from services.contracts.catalogue.products import (
 from services.contracts.catalogue.unit_prices import NetQuantity
 from services.contracts.metadata import Metadata
 from services.contracts.prices import STANDARD_CLASS
-from services.orders.catalogue.catalogue import Catalogue, no_product, refusal_of
+from services.orders.catalogue.catalogue import Catalogue, product_not_found, translate_write_error
 from services.orders.catalogue.categories import Categories
 from services.orders.catalogue.images import Images
 from services.orders.catalogue.inputs import (
@@ -40,7 +40,7 @@ from services.orders.catalogue.inputs import (
     ProductInput,
     VariantInput,
     Weight,
-    input_of,
+    to_input,
 )
 from services.orders.catalogue.resizing import Size
 from services.orders.catalogue.search.search import ProductSearch, ProductsQuery
@@ -107,7 +107,7 @@ class ProductApi:
             write = await self._catalogue.prepare(body, None, call.staff)
 
             def to_problem(error: kvstore.Refused) -> Problem:
-                problem = refusal_of(write, error)
+                problem = translate_write_error(write, error)
                 if not isinstance(problem, Problem):
                     raise problem
                 return problem
@@ -153,7 +153,7 @@ class ProductApi:
         async def prepare() -> ProductWrite:
             before = await self._catalogue.product(id)
             if before is None:
-                raise no_product(str(id))
+                raise product_not_found(str(id))
             check_match(call.request, before.revision)
             return await self._catalogue.prepare(body, before, call.staff)
 
@@ -191,7 +191,7 @@ class ProductApi:
         """Return the product with its ETag, if the caller may see it. Raises `Problem` `not_found`."""
         is_staff = is_from_staff(call)
         if stored is None or not (is_staff or _is_for_sale(stored.product)):
-            raise no_product(name)
+            raise product_not_found(name)
         body = await self._body(stored.product, is_staff=is_staff, may_be_stale=_is_anonymous(call))
         if not is_staff:
             await alert_if_reserved(
@@ -204,7 +204,9 @@ class ProductApi:
     async def _body(self, product: Product, *, is_staff: bool, may_be_stale: bool = False) -> ProductBody:
         visible = [variant for variant in product.variants if variant.is_active or is_staff]
         keys = (manufacturer_key(product.brand), *(on_hand_key(variant.sku) for variant in visible))
-        tree, (manufacturer, *levels) = await self._catalogue.categories.tree_with(keys, may_be_stale=may_be_stale)
+        tree, (manufacturer, *levels) = await self._catalogue.categories.tree_and_records(
+            keys, may_be_stale=may_be_stale
+        )
         variants = tuple(
             body_of(VariantBody, variant, available=available_in(level) if variant.is_counted else None)
             for variant, level in zip(visible, levels, strict=True)
@@ -260,7 +262,7 @@ class SkuApi:
 
         async def prepare() -> ProductWrite:
             nonlocal is_new
-            canonical_sku, spelling_unchanged = await self._catalogue.spelling(sku)
+            canonical_sku, spelling_unchanged = await self._catalogue.canonical_sku_with_check(sku)
             before = await self._catalogue.by_sku(canonical_sku)
             check_match(call.request, before.revision if before else 0)
             is_new = before is None
@@ -287,7 +289,7 @@ class SkuApi:
         stored = await self._catalogue.by_sku(sku)
         body = None if stored is None else await self._body(stored.product, sku)
         if stored is None or body is None or not (body.is_active or is_from_staff(call)):
-            raise no_product(sku)
+            raise product_not_found(sku)
         return etag_response(call.request, encode(body), stored.revision)
 
     async def _to_product_input(self, call: Call, sku: str, body: SkuInput, before: Product | None) -> ProductInput:
@@ -300,7 +302,7 @@ class SkuApi:
             category_ids = ()
         elif not categories or categories[0].name != body.category:
             category_ids = (await self._catalogue.categories.ensure([body.category], call.staff),)
-        base = input_of(before) if before else ProductInput(body.name, body.currency, (VariantInput(sku, 0),))
+        base = to_input(before) if before else ProductInput(body.name, body.currency, (VariantInput(sku, 0),))
         variant_fields = {
             name: getattr(body, name) for name in ("price", "is_counted", "customer_limit", "tax_class", "weight_g")
         }
@@ -340,7 +342,7 @@ class CategoryApi:
         The whole tree is returned in one page, sorted by name, with each category before its subcategories.
         """
         tree = await self._categories.tree()
-        return json_response(encode(Page(list(tree.bodies(list(tree.in_order()))), False, None)))
+        return json_response(encode(Page(list(tree.bodies(list(tree.descendants()))), False, None)))
 
     @post("/v1/categories", {201: CategoryBody}, access=Access.STAFF, idempotent=True, problems=_CATEGORY_PROBLEMS)
     async def create_category(self, call: Call, body: CategoryInput) -> Response:

@@ -41,7 +41,7 @@ from services.contracts.shop import (
     TextName,
     logo_hash,
 )
-from services.orders.catalogue.logos import Background, logo_of, logo_on
+from services.orders.catalogue.logos import Background, adapt_logo, resize_logo
 from services.orders.checkout.unpaid_budget import BUDGET_KEY, StoredBudget, budget_in
 from services.orders.emails.template_values import TEST_EMAIL
 from services.orders.prices.unsellable import ShopSurvey
@@ -193,7 +193,7 @@ class ShopApi:
         record = await self._store.get(LOGO_KEY)
         if record is None:
             raise Problem("not_found", "The shop has no logo")
-        file = await asyncio.to_thread(logo_on, query.background, record.value) if query.background else record.value
+        file = await asyncio.to_thread(adapt_logo, query.background, record.value) if query.background else record.value
         return web.Response(body=file, content_type=_PNG, headers={"ETag": f'"{logo_hash(record.value)}"'})
 
     @put(
@@ -210,7 +210,7 @@ class ShopApi:
         Transparency is preserved.
         """
         async with self._resize_lock:
-            file = await asyncio.to_thread(logo_of, body)
+            file = await asyncio.to_thread(resize_logo, body)
         return await self._change_shop(call, [kvstore.Put(LOGO_KEY, file)], logo=logo_hash(file))
 
     @delete("/v1/shop/logo", {200: ShopBody}, access=Access.ADMIN)

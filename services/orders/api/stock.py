@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from services.contracts.catalogue.products import AdjustmentBody, AvailabilityBody, Sku
 from services.orders.api.products import is_from_staff
-from services.orders.catalogue.catalogue import Catalogue, StockLevel, no_product
+from services.orders.catalogue.catalogue import Catalogue, StockLevel, product_not_found
 from services.orders.catalogue.stock_counts import UNITS_MAX, CountInput, CountsBody, StockCounts
 from services.shared.api.endpoints import Access, Call, Condition, Query, get, post
 from services.shared.api.etags import etag_response
@@ -123,7 +123,7 @@ class StockApi:
         sku = await self._catalogue.canonical_sku(sku)
         level = (await self._catalogue.stocks([sku], for_staff=is_staff)).get(sku)
         if level is None or not (level.item.is_active or is_staff):
-            raise no_product(sku)
+            raise product_not_found(sku)
         return etag_response(call.request, encode(_stock_body(level, is_staff)), *level.version)
 
     @get("/v1/stock", {200: (list[StockBody], list[AvailabilityBody])}, scope=Scope.WRITE_STOCK)
@@ -147,7 +147,7 @@ class StockApi:
         """
         page = await self._catalogue.adjustments(await self._catalogue.canonical_sku(sku), query)
         if page is None:
-            raise no_product(sku)
+            raise product_not_found(sku)
         return json_response(encode(page))
 
 

@@ -24,9 +24,9 @@ import kvstore
 from services.contracts import events
 from services.contracts.catalogue.products import AdjustmentBody
 from services.orders.catalogue.categories import Categories
-from services.orders.catalogue.inputs import ProductInput, product_of
+from services.orders.catalogue.inputs import ProductInput, build_product
 from services.orders.catalogue.resizing import ResizedImage
-from services.orders.catalogue.writes import NOTHING, ProductWrite, StoredProduct, adjustment_operations, product_write
+from services.orders.catalogue.writes import EMPTY, ProductWrite, StoredProduct, adjustment_operations, product_write
 from services.orders.records.products import (
     STOCK_MAX,
     Adjustment,
@@ -59,7 +59,7 @@ from services.shared.store.owners import Service
 from services.shared.store.records import StaleReads, body_of, encode, read_ranges, record_of, revision_of
 
 _CACHED_MAX: Final = 10_000  # about 10 MB; enough for all frequently bought variants
-_NUMBERED_MAX: Final = 5  # duplicate names get `mug`, `mug-2` … `mug-5`, then the product id as a suffix
+_HANDLE_SUFFIX_MAX: Final = 5  # duplicate names get `mug`, `mug-2` … `mug-5`, then the product id as a suffix
 # The records that make up a `StockLevel`. Its `version` starts with their revisions.
 _PUBLIC_KEYS: Final = (item_key, on_hand_key)
 _STAFF_KEYS: Final = (*_PUBLIC_KEYS, reserved_key, total_key)
@@ -102,7 +102,7 @@ class Catalogue:
         self._reads = StaleReads(store)
         self._audit = AuditLog(store, Service.ORDERS)
         self._cached: FIFOCache[str, StoredItem] = FIFOCache(_CACHED_MAX)
-        self._id_of_handle: FIFOCache[str, int] = FIFOCache(_CACHED_MAX)
+        self._ids_by_handle: FIFOCache[str, int] = FIFOCache(_CACHED_MAX)
         self._ids = Ids()
         self.categories = Categories(store)
 
@@ -115,21 +115,21 @@ class Catalogue:
 
     async def by_handle(self, handle: str, *, may_be_stale: bool = False) -> StoredProduct | None:
         """Return the product with this handle, falling back to the handle's previous owner, or None."""
-        guess = self._id_of_handle.get(handle, 0)  # usually correct, which saves a second read
-        keys = [handle_key(handle), former_handle_key(handle), product_key(guess)]
-        present, former, guessed = await self._reads.get_many(keys, may_be_stale=may_be_stale)
-        if (record := present or former) is None:
+        cached_id = self._ids_by_handle.get(handle, 0)  # usually correct, which saves a second read
+        keys = [handle_key(handle), former_handle_key(handle), product_key(cached_id)]
+        current, former, prefetched = await self._reads.get_many(keys, may_be_stale=may_be_stale)
+        if (record := current or former) is None:
             return None
-        product_id = self._id_of_handle[handle] = int(record.value)
-        if product_id != guess or guessed is None:
+        product_id = self._ids_by_handle[handle] = int(record.value)
+        if product_id != cached_id or prefetched is None:
             return await self.product(product_id)
-        return StoredProduct(decode_product(guessed.value), guessed.mod_revision)
+        return StoredProduct(decode_product(prefetched.value), prefetched.mod_revision)
 
     async def by_sku(self, sku: str) -> StoredProduct | None:
         """Return the product that owns this SKU (case-sensitive), or None."""
         record = await self._store.get(item_key(sku))
         stored = None if record is None else await self.product(decode_item(record.value).product_id)
-        return stored if stored is not None and any(one.sku == sku for one in stored.product.variants) else None
+        return stored if stored is not None and any(variant.sku == sku for variant in stored.product.variants) else None
 
     async def canonical_sku(self, sku: str) -> str:
         """Return the stored SKU that matches `sku` ignoring case, or `sku` itself if there is no unique match."""
@@ -137,42 +137,42 @@ class Catalogue:
 
     async def canonical_skus(self, skus: Sequence[str]) -> list[str]:
         """Return the `canonical_sku` for each of up to 1,000 SKUs, in at most one round trip."""
-        unknown = [sku for sku in skus if sku not in self._cached]
-        prefixes = map(spellings_of, unknown)
-        reads = [kvstore.Range(one, kvstore.prefix_end(one), limit=2, keys_only=True) for one in prefixes]
-        found = zip(unknown, await read_ranges(self._store, reads), strict=True)
-        spelt = {sku: sku_in(alike[0].key.rpartition(b"/")[2]) for sku, alike in found if len(alike) == 1}
-        return [spelt.get(sku, sku) for sku in skus]
+        uncached = [sku for sku in skus if sku not in self._cached]
+        prefixes = map(spellings_of, uncached)
+        reads = [kvstore.Range(prefix, kvstore.prefix_end(prefix), limit=2, keys_only=True) for prefix in prefixes]
+        results = zip(uncached, await read_ranges(self._store, reads), strict=True)
+        canonical = {sku: sku_in(matches[0].key.rpartition(b"/")[2]) for sku, matches in results if len(matches) == 1}
+        return [canonical.get(sku, sku) for sku in skus]
 
-    async def spelling(self, sku: str) -> tuple[str, kvstore.Compare]:
+    async def canonical_sku_with_check(self, sku: str) -> tuple[str, kvstore.Compare]:
         """Return the `canonical_sku`, and a comparison that fails if another case variant of it is added."""
         start = spellings_of(sku)
         end = kvstore.prefix_end(start)
-        found = await self._store.range(start, end, limit=2, keys_only=True)
-        own = sku_in(found.records[0].key.removeprefix(start)) if found.count == 1 else sku
-        return own, kvstore.Compare(start, kvstore.Target.COUNT, kvstore.Relation.EQUAL, found.count, end)
+        matches = await self._store.range(start, end, limit=2, keys_only=True)
+        canonical = sku_in(matches.records[0].key.removeprefix(start)) if matches.count == 1 else sku
+        return canonical, kvstore.Compare(start, kvstore.Target.COUNT, kvstore.Relation.EQUAL, matches.count, end)
 
     # --- writing products ---------------------------------------------------------------------------------------------
 
     async def save(
         self,
-        given: ProductInput,
+        data: ProductInput,
         before: StoredProduct | None,
         by: StaffRequest | None,
         *,
-        stock: Mapping[str, int] = NOTHING,
+        stock: Mapping[str, int] = EMPTY,
         reason: str = "",
     ) -> StoredProduct:
         """Create a product or replace `before`. Shorthand for `prepare` followed by `commit`."""
-        return await self.commit(await self.prepare(given, before, by, stock=stock, reason=reason), by)
+        return await self.commit(await self.prepare(data, before, by, stock=stock, reason=reason), by)
 
     async def prepare(
         self,
-        given: ProductInput,
+        data: ProductInput,
         before: StoredProduct | None,
         by: StaffRequest | None,
         *,
-        stock: Mapping[str, int] = NOTHING,
+        stock: Mapping[str, int] = EMPTY,
         reason: str = "",
         files: Sequence[ResizedImage] = (),
         stock_unchanged: Sequence[kvstore.Compare] = (),
@@ -185,17 +185,17 @@ class Catalogue:
         `product_too_large`.
         """
         old, now, user_id = before.product if before else None, now_ms(), by.user_id if by else 0
-        product = product_of(given, old, self._ids.next(), now, user_id, is_imported=is_imported)
-        assert stock.keys() <= {one.sku for one in product.variants}
+        product = build_product(data, old, self._ids.next(), now, user_id, is_imported=is_imported)
+        assert stock.keys() <= {variant.sku for variant in product.variants}
         if old is None or old.handle != product.handle:
-            product = replace(product, handle=await self._free_handle(product, is_chosen=bool(given.handle)))
+            product = replace(product, handle=await self._unique_handle(product, is_explicit=bool(data.handle)))
         await self._check_images(product, old, files)
-        added = [
+        adjustments = [
             Adjustment(self._ids.next(), sku, delta, reason, user_id, now) for sku, delta in stock.items() if delta
         ]
-        removed = await self._removed_items(product, old)
+        removed = await self._reused_item_revisions(product, old)
         return product_write(
-            product, before, adjustments=added, stock_unchanged=stock_unchanged, files=files, removed=removed
+            product, before, adjustments=adjustments, stock_unchanged=stock_unchanged, files=files, removed=removed
         )
 
     async def commit(self, write: ProductWrite, by: StaffRequest | None) -> StoredProduct:
@@ -211,13 +211,13 @@ class Catalogue:
         read = kvstore.Range(product_key(write.product.id), keys_only=True)  # gives the revision even without a write
         try:
             result = await self._store.txn(compare, [*operations, read], by.marks if by is not None else ())
-        except kvstore.Refused as refusal:
-            raise refusal_of(write, refusal) from None
+        except kvstore.Refused as error:
+            raise translate_write_error(write, error) from None
         if not result.succeeded:
             if by is not None:
                 by.check(result.ranges)
             raise _contended()
-        self.forget(one.sku for one in write.product.variants)
+        self.forget(variant.sku for variant in write.product.variants)
         stored = StoredProduct(write.product, result.ranges[-1].records[0].mod_revision)
         return await self.commit(write.then(stored), by) if write.then else stored
 
@@ -235,9 +235,9 @@ class Catalogue:
                     raise
         raise _contended()
 
-    async def _free_handle(self, product: Product, *, is_chosen: bool) -> str:
+    async def _unique_handle(self, product: Product, *, is_explicit: bool) -> str:
         """Return an available handle, adding a numeric suffix if necessary unless the handle was set explicitly."""
-        numbers = () if is_chosen else (*range(2, _NUMBERED_MAX + 1), product.id)
+        numbers = () if is_explicit else (*range(2, _HANDLE_SUFFIX_MAX + 1), product.id)
         handles = [product.handle, *(f"{product.handle}-{number}" for number in numbers)]
         for handle, record in zip(handles, await self._store.get_many(map(handle_key, handles)), strict=True):
             if record is None or int(record.value) == product.id:  # it matches only if our read was stale
@@ -245,26 +245,26 @@ class Catalogue:
         detail = f"Another product already uses the handle {product.handle}"
         raise field_problem("/handle", "handle_taken", detail, problem="handle_taken")
 
-    async def _removed_items(self, product: Product, old: Product | None) -> dict[str, int]:
+    async def _reused_item_revisions(self, product: Product, old: Product | None) -> dict[str, int]:
         """Return the revisions of the existing items that new variants reuse. Raises `Problem` `sku_taken`."""
-        held = {one.sku for one in old.variants} if old else set()
-        new = {one.sku: at for at, one in enumerate(product.variants) if one.sku not in held}
+        old_skus = {variant.sku for variant in old.variants} if old else set()
+        new_skus = {variant.sku: index for index, variant in enumerate(product.variants) if variant.sku not in old_skus}
         revisions = {}
-        for record in filter(None, await self._store.get_many(map(item_key, new))):
+        for record in filter(None, await self._store.get_many(map(item_key, new_skus))):
             item = decode_item(record.value)
             if not item.is_removed and item.product_id != product.id:
                 detail = f"The SKU {item.sku} belongs to another product: {item.name}"
-                raise field_problem(f"/variants/{new[item.sku]}/sku", "sku_taken", detail, problem="sku_taken")
+                raise field_problem(f"/variants/{new_skus[item.sku]}/sku", "sku_taken", detail, problem="sku_taken")
             revisions[item.sku] = record.mod_revision
         return revisions
 
     async def _check_images(self, product: Product, old: Product | None, files: Sequence[ResizedImage]) -> None:
-        known = {one.hash for one in files} | {one.hash for one in (old.pictures if old else ())}
-        new = {one.hash: at for at, one in enumerate(product.pictures) if one.hash not in known}
-        reads = [kvstore.Range(image_file_key(name, "small"), keys_only=True) for name in new]
-        for at, found in zip(new.values(), await read_ranges(self._store, reads), strict=True):
-            if not found:
-                raise field_problem(f"/pictures/{at}/hash", "not_found", "x")
+        known = {image.hash for image in files} | {image.hash for image in (old.pictures if old else ())}
+        new_hashes = {image.hash: index for index, image in enumerate(product.pictures) if image.hash not in known}
+        reads = [kvstore.Range(image_file_key(image_hash, "small"), keys_only=True) for image_hash in new_hashes]
+        for index, records in zip(new_hashes.values(), await read_ranges(self._store, reads), strict=True):
+            if not records:
+                raise field_problem(f"/pictures/{index}/hash", "not_found", "x")
 
     # --- item cache ---------------------------------------------------------------------------------------------------
 
@@ -296,15 +296,15 @@ class Catalogue:
         """
         if not skus:
             return {}
-        kinds = _STAFF_KEYS if for_staff else _PUBLIC_KEYS
-        found = await self._store.txn(success=[kvstore.Range(key_of(sku)) for sku in skus for key_of in kinds])
-        in_flight = await read_in_flight(self._store, found.revision) if for_staff else NOTHING
-        records, levels = list(map(record_of, found.ranges)), {}
-        for at, sku in enumerate(skus):
-            stored, *counters = own = records[at * len(kinds) : (at + 1) * len(kinds)]
+        key_funcs = _STAFF_KEYS if for_staff else _PUBLIC_KEYS
+        result = await self._store.txn(success=[kvstore.Range(key_func(sku)) for sku in skus for key_func in key_funcs])
+        in_flight = await read_in_flight(self._store, result.revision) if for_staff else EMPTY
+        records, levels = list(map(record_of, result.ranges)), {}
+        for index, sku in enumerate(skus):
+            stored, *counters = sku_records = records[index * len(key_funcs) : (index + 1) * len(key_funcs)]
             if stored is None:
                 continue
-            item, version = decode_item(stored.value), tuple(map(revision_of, own))
+            item, version = decode_item(stored.value), tuple(map(revision_of, sku_records))
             on_hand, *others = (int(counter.value) if counter else 0 for counter in counters)
             if for_staff:
                 reserved, total = others[0] + in_flight[sku], others[1]
@@ -319,27 +319,27 @@ class Catalogue:
         Raises `Problem`: `not_found`, `insufficient_stock`, `stock_too_large`, `precondition_failed`.
         """
 
-        def refused(refusal: kvstore.Refused) -> Problem:
-            if refusal.code != "out_of_range":
-                raise refusal
+        def to_problem(error: kvstore.Refused) -> Problem:
+            if error.code != "out_of_range":
+                raise error
             return _out_of_range(sku, delta)
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             record = await self._store.get(item_key(sku))
             if record is None:
-                raise no_product(sku)
+                raise product_not_found(sku)
             unchanged: list[kvstore.Compare] = []
             if command.check_match is not None:
                 version = (await self.stocks([sku], for_staff=True))[sku].version
                 command.check_match((etag(*version), etag(*version[: len(_PUBLIC_KEYS)])))
-                unchanged += (kvstore.unchanged(key(sku), at) for key, at in zip(_STAFF_KEYS, version, strict=False))
+                unchanged += (kvstore.unchanged(key(sku), rev) for key, rev in zip(_STAFF_KEYS, version, strict=False))
             adjustment = Adjustment(self._ids.next(), sku, delta, reason, user_id, now_ms())
             target = events.product(decode_item(record.value).product_id)
             return Attempt(
                 Response(201, encode(body_of(AdjustmentBody, adjustment))),
                 compare=[kvstore.absent(adjustment_key(sku, adjustment.id)), *unchanged],
                 success=adjustment_operations(adjustment),
-                refused=refused,
+                refused=to_problem,
                 change=Change(target=target, after={"sku": sku, "adjustment": adjustment.id, "delta": delta}),
             )
 
@@ -354,20 +354,20 @@ class Catalogue:
         return page.with_items(body_of(AdjustmentBody, decode_adjustment(record.value)) for record in page.data)
 
 
-def refusal_of(write: ProductWrite, refusal: kvstore.Refused) -> Exception:
+def translate_write_error(write: ProductWrite, error: kvstore.Refused) -> Exception:
     """Return the `Problem` for a rejected write, or `error` itself if the write did not cause it."""
-    if refusal.code == "out_of_range" and isinstance(add := write.operations[refusal.operation[0]], kvstore.Add):
+    if error.code == "out_of_range" and isinstance(add := write.operations[error.operation[0]], kvstore.Add):
         return _out_of_range(sku_in(add.key.split(b"/")[-2]), add.delta)
-    if refusal.code in ("request_too_large", "too_many_operations"):
+    if error.code in ("request_too_large", "too_many_operations"):
         return Problem("product_too_large", "Too many variant and image changes: split them into two updates")
-    return refusal
+    return error
 
 
 def _contended() -> Problem:
     return Problem("contended", "The product was modified concurrently: try again")
 
 
-def no_product(sku: str) -> Problem:
+def product_not_found(sku: str) -> Problem:
     return Problem("not_found", f"There is no product {sku[:100]!r}")
 
 

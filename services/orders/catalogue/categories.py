@@ -41,15 +41,15 @@ class Tree:
         category = self.by_id.get(category_id)
         return () if category is None else (*self.path(category.parent_id), category)
 
-    def below(self, category_id: int) -> set[int]:
+    def subtree(self, category_id: int) -> set[int]:
         """Return the ids of a category and all its descendants."""
-        return {category_id, *self.in_order(category_id)}
+        return {category_id, *self.descendants(category_id)}
 
-    def in_order(self, parent_id: int = 0) -> Iterator[int]:
+    def descendants(self, parent_id: int = 0) -> Iterator[int]:
         """Yield descendant ids depth-first, with siblings sorted by name."""
         for child in self.children(parent_id):
             yield child
-            yield from self.in_order(child)
+            yield from self.descendants(child)
 
     def children(self, parent_id: int) -> list[int]:
         """Return the ids of a category's children, sorted by name. Top-level categories have parent 0."""
@@ -59,35 +59,35 @@ class Tree:
     def find(self, names: Sequence[str], parent_id: int = 0) -> int | None:
         """Return the id of the category with this path of names, or None."""
         for name in names:
-            found = self._children.get(parent_id, {}).get(name)
-            if found is None:
+            child_id = self._children.get(parent_id, {}).get(name)
+            if child_id is None:
                 return None
-            parent_id = found
+            parent_id = child_id
         return parent_id
 
     def body(self, category: Category) -> CategoryBody:
         """Return the API representation of a category."""
-        path = (*(one.name for one in self.path(category.parent_id)), category.name)
+        path = (*(ancestor.name for ancestor in self.path(category.parent_id)), category.name)
         return CategoryBody(category.id, category.name, category.parent_id, path)
 
     def bodies(self, category_ids: Sequence[int]) -> tuple[CategoryBody, ...]:
         """Return the API representations of these categories, skipping unknown ids."""
-        return tuple(self.body(self.by_id[one]) for one in category_ids if one in self.by_id)
+        return tuple(self.body(self.by_id[id_]) for id_ in category_ids if id_ in self.by_id)
 
     def check(self, category: Category) -> None:
         """Validate a new or changed category against the tree.
 
         Raises `Problem`: `invalid_body`, `category_taken`, `too_many_categories`.
         """
-        above = self.path(category.parent_id)
-        if category.parent_id and not above:
+        ancestors = self.path(category.parent_id)
+        if category.parent_id and not ancestors:
             raise field_problem("/parent_id", "not_found", "There is no such category")
-        if any(one.id == category.id for one in above):
+        if any(ancestor.id == category.id for ancestor in ancestors):
             raise field_problem("/parent_id", "not_combinable", "A category cannot be its own subcategory")
         if self.find([category.name], category.parent_id) not in (None, category.id):
             detail = f"A category named {category.name} already exists under this parent"
             raise field_problem("/name", "category_taken", detail, problem="category_taken")
-        if len(above) + self._height(category.id) > DEPTH_MAX:
+        if len(ancestors) + self._height(category.id) > DEPTH_MAX:
             raise Problem("too_many_categories", f"Categories may have at most {DEPTH_MAX} levels")
         if category.id not in self.by_id and len(self.by_id) >= CATEGORIES_MAX:
             raise Problem("too_many_categories", f"A shop may have at most {CATEGORIES_MAX} categories: delete some")
@@ -105,36 +105,36 @@ class Categories:
         self._audit = AuditLog(store, Service.ORDERS)
         self._tree = Tree({}, 0)
         self._ids = Ids()
-        self._reading = asyncio.Lock()  # only one request reloads a stale tree
-        self._changing = asyncio.Lock()  # avoids conflicts within this process
+        self._reload_lock = asyncio.Lock()  # only one request reloads a stale tree
+        self._write_lock = asyncio.Lock()  # avoids conflicts within this process
 
     async def tree(self) -> Tree:
         """Return the current tree."""
-        return (await self.tree_with(()))[0]
+        return (await self.tree_and_records(()))[0]
 
-    async def tree_with(
+    async def tree_and_records(
         self, keys: Iterable[bytes], *, may_be_stale: bool = False
     ) -> tuple[Tree, list[kvstore.Record | None]]:
         """Return the current tree and the records at `keys`, which are read together with the tree's version."""
-        known = self._tree.version
-        marker, *others = await self._reads.get_many([VERSION_KEY, *keys], may_be_stale=may_be_stale)
+        cached_version = self._tree.version
+        marker, *records = await self._reads.get_many([VERSION_KEY, *keys], may_be_stale=may_be_stale)
         version = revision_of(marker)
-        async with self._reading:
-            if version > self._tree.version or version < known:  # the version drops after a restore
-                records = await self._read_all()
-                self._tree = Tree({one.id: one for one in records}, version)
-        return self._tree, others
+        async with self._reload_lock:
+            if version > self._tree.version or version < cached_version:  # the version drops after a restore
+                categories = await self._read_all()
+                self._tree = Tree({category.id: category for category in categories}, version)
+        return self._tree, records
 
     async def _read_all(self) -> list[Category]:
         """Read all categories at a single revision."""
         categories: list[Category] = []
         start, revision = CATEGORIES, 0
         while True:
-            found = await self._store.range(start, kvstore.prefix_end(CATEGORIES), limit=500, revision=revision)
-            categories += (decode_category(record.value) for record in found.records)
-            if not found.more:
+            page = await self._store.range(start, kvstore.prefix_end(CATEGORIES), limit=500, revision=revision)
+            categories += (decode_category(record.value) for record in page.records)
+            if not page.more:
                 return categories
-            start, revision = found.records[-1].key + b"\0", revision or found.revision
+            start, revision = page.records[-1].key + b"\0", revision or page.revision
 
     async def ensure(self, names: Sequence[str], by: StaffRequest | None) -> int:
         """Return the id of the category at this path, creating it and any missing ancestors.
@@ -143,16 +143,16 @@ class Categories:
         """
         if len(names) > DEPTH_MAX:
             raise Problem("too_many_categories", f"Categories may have at most {DEPTH_MAX} levels")
-        async with self._changing:
+        async with self._write_lock:
             for _ in range(PUT_ATTEMPTS + len(names)):
                 tree, parent_id = await self.tree(), 0
                 for name in names:
-                    found = tree.find([name], parent_id)
-                    if found is None:
+                    child_id = tree.find([name], parent_id)
+                    if child_id is None:
                         new = Category(self._ids.next(), name, parent_id)
                         await self._write(tree, new.id, new, by)
                         break
-                    parent_id = found
+                    parent_id = child_id
                 else:
                     return parent_id
         raise _contended()
@@ -172,12 +172,12 @@ class Categories:
 
         Raises `Problem`: `not_found`, `category_not_empty`, `contended`, `invalid_token`, and those of `Tree.check`.
         """
-        async with self._changing:
+        async with self._write_lock:
             for _ in range(PUT_ATTEMPTS):
                 tree = await self.tree()
                 if category_id not in tree.by_id:
                     raise Problem("not_found", "There is no such category")
-                if category is None and any(tree.in_order(category_id)):
+                if category is None and any(tree.descendants(category_id)):
                     raise Problem("category_not_empty", "Move or delete its subcategories first")
                 if await self._write(tree, category_id, category, by):
                     return tree
@@ -188,7 +188,7 @@ class Categories:
         compare, operations, change = _transaction(tree, category_id, category)
         result = await self._audit.commit(by, change, compare, operations)
         if result.succeeded and result.revision > self._tree.version:  # saves repeated reloads during an import
-            others = {one.id: one for one in tree.by_id.values() if one.id != category_id}
+            others = {other.id: other for other in tree.by_id.values() if other.id != category_id}
             self._tree = Tree(others | ({category_id: category} if category else {}), result.revision)
         return result.succeeded
 

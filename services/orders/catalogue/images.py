@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.catalogue.products import IMAGES_MAX
-from services.orders.catalogue.catalogue import Catalogue, no_product
-from services.orders.catalogue.inputs import PictureInput, input_of
+from services.orders.catalogue.catalogue import Catalogue, product_not_found
+from services.orders.catalogue.inputs import PictureInput, to_input
 from services.orders.catalogue.resizing import ResizedImage, Size, resize_upload
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
 from services.orders.records.products import image_file_key
@@ -26,11 +26,11 @@ class Images:
         self._store = store
         self._reads = StaleReads(store)
         self._catalogue = catalogue
-        self._resizing = asyncio.Lock()  # one resize can take a full core and several hundred MB
+        self._resize_lock = asyncio.Lock()  # one resize can take a full core and several hundred MB
 
-    async def resized(self, upload: bytes) -> ResizedImage:
+    async def resize(self, upload: bytes) -> ResizedImage:
         """Resize an upload in a worker thread. Raises `Problem` `invalid_picture`."""
-        async with self._resizing:
+        async with self._resize_lock:
             return await asyncio.to_thread(resize_upload, upload)
 
     async def add(
@@ -48,21 +48,23 @@ class Images:
         An image that is already attached keeps its position. Raises `Problem`: `not_found`, `invalid_picture`,
         `product_too_large`, `contended`, `invalid_token`.
         """
-        image = upload if isinstance(upload, ResizedImage) else await self.resized(upload)
+        image = upload if isinstance(upload, ResizedImage) else await self.resize(upload)
 
         async def prepare() -> ProductWrite:
             before = await self._catalogue.product(product_id)
             if before is None:
-                raise no_product(str(product_id))
-            given = input_of(before.product)
-            images = {one.hash: one for one in given.pictures or ()}
-            held = images.get(image.hash, PictureInput(image.hash))
-            images[image.hash] = PictureInput(image.hash, alt or held.alt, held.source or source)
+                raise product_not_found(str(product_id))
+            data = to_input(before.product)
+            images = {picture.hash: picture for picture in data.pictures or ()}
+            existing = images.get(image.hash, PictureInput(image.hash))
+            images[image.hash] = PictureInput(image.hash, alt or existing.alt, existing.source or source)
             if len(images) > IMAGES_MAX:
                 raise Problem("product_too_large", f"A product may have at most {IMAGES_MAX} images: remove one")
-            variants = tuple(replace(one, picture=image.hash) if one.sku in skus else one for one in given.variants)
-            given = replace(given, pictures=tuple(images.values()), variants=variants)
-            return await self._catalogue.prepare(given, before, by, files=[image])
+            variants = tuple(
+                replace(variant, picture=image.hash) if variant.sku in skus else variant for variant in data.variants
+            )
+            data = replace(data, pictures=tuple(images.values()), variants=variants)
+            return await self._catalogue.prepare(data, before, by, files=[image])
 
         return await self._catalogue.change(prepare, by)
 

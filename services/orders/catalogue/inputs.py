@@ -37,7 +37,7 @@ from services.shared.store.ids import Id
 from services.shared.store.records import body_of
 
 _HASH: Final = "[0-9a-f]{16}"
-_MADE_HANDLE_CHARS_MAX: Final = 80  # enough to recognise the product in a URL
+_GENERATED_HANDLE_CHARS_MAX: Final = 80  # enough to recognise the product in a URL
 
 Label = Annotated[str, Meta(min_length=1, max_length=TEXT_CHARS_MAX, pattern=PRINTABLE)]
 Line = Annotated[str, Meta(max_length=TEXT_CHARS_MAX, pattern=LINE_PATTERN)]
@@ -130,7 +130,7 @@ class ProductInput(RequestBody, frozen=True):
     safety_information: Annotated[str, Meta(max_length=SAFETY_CHARS_MAX, pattern=ANY_LINES)] | None = None
 
 
-def input_of(product: Product) -> ProductInput:
+def to_input(product: Product) -> ProductInput:
     """Return the input that would leave `product` unchanged."""
     fields = {name: getattr(product, name) for name in ProductInput.__struct_fields__}
     fields["variants"] = tuple(body_of(VariantInput, variant, picture=variant.picture) for variant in product.variants)
@@ -138,44 +138,44 @@ def input_of(product: Product) -> ProductInput:
     return ProductInput(**fields)
 
 
-def handle_from(name: str) -> str:
+def slugify(name: str) -> str:
     """Return a handle for a name: "Men's T-Shirt" gives `mens-t-shirt`, and "茶具 2" gives `茶具-2`."""
-    plain = unicodedata.normalize("NFKC", name).lower().replace("'", "").replace("\u2019", "")
-    words = "".join(one if unicodedata.category(one)[0] in "LMN" else " " for one in plain).split()
-    return "-".join(words)[:_MADE_HANDLE_CHARS_MAX].rstrip("-") or "product"
+    normalised = unicodedata.normalize("NFKC", name).lower().replace("'", "").replace("\u2019", "")
+    words = "".join(char if unicodedata.category(char)[0] in "LMN" else " " for char in normalised).split()
+    return "-".join(words)[:_GENERATED_HANDLE_CHARS_MAX].rstrip("-") or "product"
 
 
-def product_of(
-    given: ProductInput, before: Product | None, new_id: int, at_ms: int, user_id: int, *, is_imported: bool = False
+def build_product(
+    data: ProductInput, before: Product | None, new_id: int, at_ms: int, user_id: int, *, is_imported: bool = False
 ) -> Product:
     """Build a product record, or return `before` itself if `data` changes nothing.
 
     `new_id` is used only if `before` is None. Raises `Problem` `invalid_body`.
     """
-    if given.currency not in MINOR_DIGITS and (before is None or before.currency != given.currency):
-        raise field_problem("/currency", "invalid_value", f"{given.currency} is not a current ISO 4217 currency")
-    _check_options(given)
-    images = _images(given, before)
-    is_clean = before is not None and given.description == before.description
-    warnings = before.safety_information if before else ""
+    if data.currency not in MINOR_DIGITS and (before is None or before.currency != data.currency):
+        raise field_problem("/currency", "invalid_value", f"{data.currency} is not a current ISO 4217 currency")
+    _check_options(data)
+    images = _build_images(data, before)
+    is_clean = before is not None and data.description == before.description
+    old_safety_text = before.safety_information if before else ""
     product = Product(
         id=before.id if before else new_id,
-        handle=given.handle or (before.handle if before else handle_from(given.name)),
-        name=given.name,
-        currency=given.currency,
-        variants=_variants(given, before, {image.hash for image in images}),
+        handle=data.handle or (before.handle if before else slugify(data.name)),
+        name=data.name,
+        currency=data.currency,
+        variants=_build_variants(data, before, {image.hash for image in images}),
         created_ms=before.created_ms if before else at_ms,
         updated_ms=before.updated_ms if before else at_ms,
-        description=given.description if is_clean else clean_html(given.description),
-        brand=given.brand,
-        tags=tuple(dict.fromkeys(given.tags)),
-        category_ids=tuple(dict.fromkeys(given.category_ids)),
-        options=given.options,
+        description=data.description if is_clean else clean_html(data.description),
+        brand=data.brand,
+        tags=tuple(dict.fromkeys(data.tags)),
+        category_ids=tuple(dict.fromkeys(data.category_ids)),
+        options=data.options,
         pictures=images,
-        is_active=given.is_active,
+        is_active=data.is_active,
         changed_by=before.changed_by if before else user_id,
-        metadata=merged_metadata(before.metadata if before else {}, given.metadata),
-        safety_information=warnings if given.safety_information is None else given.safety_information,
+        metadata=merged_metadata(before.metadata if before else {}, data.metadata),
+        safety_information=old_safety_text if data.safety_information is None else data.safety_information,
     )
     product = with_history(product, before, at_ms, is_imported=is_imported)
     if before is not None and product == before:
@@ -183,51 +183,53 @@ def product_of(
     return msgspec.structs.replace(product, updated_ms=at_ms, changed_by=user_id)
 
 
-def _check_options(given: ProductInput) -> None:
-    _refuse_repeated(given.options, "/options/{}", "Two options have the same name")
-    _refuse_repeated((one.sku for one in given.variants), "/variants/{}/sku", "Two variants have the same SKU")
-    if not given.options and len(given.variants) > 1:
+def _check_options(data: ProductInput) -> None:
+    _reject_duplicates(data.options, "/options/{}", "Two options have the same name")
+    _reject_duplicates((variant.sku for variant in data.variants), "/variants/{}/sku", "Two variants have the same SKU")
+    if not data.options and len(data.variants) > 1:
         raise field_problem("/options", "not_combinable", "Add an option, such as size, to distinguish the variants")
-    for at, variant in enumerate(given.variants):
-        if len(variant.options) != len(given.options):
-            detail = f"The variant {variant.sku} needs {len(given.options)} values, one for each option"
-            raise field_problem(f"/variants/{at}/options", "not_combinable", detail)
-    values = (one.options for one in given.variants)
-    _refuse_repeated(values, "/variants/{}/options", "Two variants have the same option values")
+    for index, variant in enumerate(data.variants):
+        if len(variant.options) != len(data.options):
+            detail = f"The variant {variant.sku} needs {len(data.options)} values, one for each option"
+            raise field_problem(f"/variants/{index}/options", "not_combinable", detail)
+    values = (variant.options for variant in data.variants)
+    _reject_duplicates(values, "/variants/{}/options", "Two variants have the same option values")
 
 
-def _refuse_repeated(values: Iterable[Hashable], pointer: str, detail: str) -> None:
+def _reject_duplicates(values: Iterable[Hashable], pointer: str, detail: str) -> None:
     seen = set()
-    for at, value in enumerate(values):
+    for index, value in enumerate(values):
         if value in seen:
-            raise field_problem(pointer.format(at), "duplicate", detail)
+            raise field_problem(pointer.format(index), "duplicate", detail)
         seen.add(value)
 
 
-def _images(given: ProductInput, before: Product | None) -> tuple[ProductImage, ...]:
-    held = before.pictures if before else ()
-    if given.pictures is None:
-        return held
-    _refuse_repeated((one.hash for one in given.pictures), "/pictures/{}/hash", "The image is listed twice")
-    sources = {one.hash: one.source for one in held}
-    return tuple(ProductImage(one.hash, one.alt, one.source or sources.get(one.hash, "")) for one in given.pictures)
+def _build_images(data: ProductInput, before: Product | None) -> tuple[ProductImage, ...]:
+    existing = before.pictures if before else ()
+    if data.pictures is None:
+        return existing
+    _reject_duplicates((image.hash for image in data.pictures), "/pictures/{}/hash", "The image is listed twice")
+    sources = {image.hash: image.source for image in existing}
+    return tuple(
+        ProductImage(image.hash, image.alt, image.source or sources.get(image.hash, "")) for image in data.pictures
+    )
 
 
-def _variants(given: ProductInput, before: Product | None, hashes: set[str]) -> tuple[Variant, ...]:
+def _build_variants(data: ProductInput, before: Product | None, hashes: set[str]) -> tuple[Variant, ...]:
     """Build the variant records, clearing references to images that were removed from the product."""
-    held = {one.sku: one for one in before.variants} if before else {}
-    known = {"", *hashes, *(one.hash for one in (before.pictures if before else ()))}
+    existing = {variant.sku: variant for variant in before.variants} if before else {}
+    known = {"", *hashes, *(picture.hash for picture in (before.pictures if before else ()))}
     variants = []
-    for at, one in enumerate(given.variants):
-        if len(one.sku.encode()) > SKU_BYTES_MAX:
+    for index, variant in enumerate(data.variants):
+        if len(variant.sku.encode()) > SKU_BYTES_MAX:
             detail = f"A SKU must be at most {SKU_BYTES_MAX} bytes long in UTF-8"
-            raise field_problem(f"/variants/{at}/sku", "too_many_bytes", detail)
-        old = held.get(one.sku) or Variant(one.sku, one.price)
-        image = old.picture if one.picture is None else one.picture
+            raise field_problem(f"/variants/{index}/sku", "too_many_bytes", detail)
+        old = existing.get(variant.sku) or Variant(variant.sku, variant.price)
+        image = old.picture if variant.picture is None else variant.picture
         if image not in known:
-            raise field_problem(f"/variants/{at}/picture", "not_combinable", "Choose one of the product's images")
-        quantity = old.net_quantity if one.net_quantity is None else one.net_quantity
+            raise field_problem(f"/variants/{index}/picture", "not_combinable", "Choose one of the product's images")
+        quantity = old.net_quantity if variant.net_quantity is None else variant.net_quantity
         variants.append(
-            Variant(**asdict(one) | {"picture": image if image in hashes else "", "net_quantity": quantity})
+            Variant(**asdict(variant) | {"picture": image if image in hashes else "", "net_quantity": quantity})
         )
     return tuple(variants)

@@ -12,6 +12,6 @@ class Limits(Struct, frozen=True, kw_only=True):
 
     order_units: int = QUANTITY_MAX
 
-    def in_order(self, customer_limit: int) -> int:
+    def max_quantity(self, customer_limit: int) -> int:
         """Return a product's maximum quantity per order. `customer_limit` is the product's own limit, or 0."""
         return min(customer_limit, self.order_units) if customer_limit else self.order_units

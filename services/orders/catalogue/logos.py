@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 from PIL import Image, ImageChops, ImageFilter
 
-from services.orders.catalogue.resizing import image_of_upload
+from services.orders.catalogue.resizing import decode_upload
 
 Background = Literal["light", "dark"]
 
@@ -17,31 +17,31 @@ _FAINT: Final = {"light": slice(215, 256), "dark": slice(0, 90)}  # grey levels 
 _WHITE_MIN: Final = 240  # allows for JPEG noise
 
 
-def logo_of(upload: bytes) -> bytes:
+def resize_logo(upload: bytes) -> bytes:
     """Convert an upload to a PNG logo, preserving transparency. Raises `Problem` `invalid_picture`."""
-    image = image_of_upload(upload, keeps_alpha=True)
+    image = decode_upload(upload, keep_alpha=True)
     image.thumbnail(_PIXELS, Image.Resampling.LANCZOS)
     return _png(image)
 
 
 @lru_cache(2)
-def logo_on(background: Background, file: bytes) -> bytes:
+def adapt_logo(background: Background, file: bytes) -> bytes:
     """Return the logo unchanged or, if it would be hard to see, with its lightness inverted and its hues preserved."""
     image = Image.open(io.BytesIO(file), formats=["PNG"]).convert("RGBA")
     *bands, alpha = image.split()
-    low, grey = reduce(ImageChops.darker, bands), image.convert("L")
+    min_channel, grey = reduce(ImageChops.darker, bands), image.convert("L")
     lighter, darker = grey.point(lambda value: 255 - 2 * value), grey.point(lambda value: 2 * value - 255)
     inverted = [ImageChops.subtract(ImageChops.add(band, lighter), darker) for band in bands]
     opaque = alpha.point(lambda value: 255 * (value > 127))
     if 0 in opaque.tobytes():  # only the outline touches the background
         outline, body = grey.histogram(opaque.filter(ImageFilter.FIND_EDGES)), grey.histogram(opaque)
         faint_outline, faint_body = (sum(part[_FAINT[background]]) / (sum(part) or 1) for part in (outline, body))
-        is_on_plate = faint_outline > 0.98 and faint_outline - faint_body > 0.03
-        should_invert = faint_outline > 0.25 and not is_on_plate
+        has_own_background = faint_outline > 0.98 and faint_outline - faint_body > 0.03
+        should_invert = faint_outline > 0.25 and not has_own_background
     else:  # a mostly white border counts as transparent, because 3.0.0 flattened logos onto white
-        border = low.histogram(opaque.filter(ImageFilter.FIND_EDGES))
+        border = min_channel.histogram(opaque.filter(ImageFilter.FIND_EDGES))
         should_invert = background == "dark" and sum(border[_WHITE_MIN:]) > sum(border) / 2
-        alpha = low.point(lambda value: 4 * (_WHITE_MIN - value))
+        alpha = min_channel.point(lambda value: 4 * (_WHITE_MIN - value))
     return _png(Image.merge("RGBA", [*inverted, alpha])) if should_invert else file
 
 

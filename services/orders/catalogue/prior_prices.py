@@ -29,16 +29,16 @@ def with_history(product: Product, before: Product | None, at_ms: int, *, is_imp
     """Return the product with its variants' price histories updated for this write."""
     if before is None:  # an imported or already discounted product was previously sold elsewhere
         new = PriceHistory(at_ms)
-        histories = [None if is_imported or one.is_reduced else new for one in product.variants]
+        histories = [None if is_imported or variant.is_reduced else new for variant in product.variants]
     else:  # a new SKU may be a renamed variant, so its history is unknown
-        held = {one.sku: one for one in before.variants if before.currency == product.currency}
+        existing = {variant.sku: variant for variant in before.variants if before.currency == product.currency}
         histories = [
-            _next_history(before, held[one.sku], one, product.is_active and one.is_active, at_ms)
-            if one.sku in held
+            _next_history(before, existing[variant.sku], variant, product.is_active and variant.is_active, at_ms)
+            if variant.sku in existing
             else None
-            for one in product.variants
+            for variant in product.variants
         ]
-    variants = (replace(one, history=history) for one, history in zip(product.variants, histories, strict=True))
+    variants = (replace(variant, history=history) for variant, history in zip(product.variants, histories, strict=True))
     return replace(product, variants=tuple(variants))
 
 
@@ -54,14 +54,14 @@ def _next_history(before: Product, old: Variant, new: Variant, is_for_sale: bool
         return (
             replace(history, confirmed=0) if history.confirmed and new.former_price != old.former_price else old.history
         )
-    past = [one for one in history.past if one[1] > at_ms - PERIOD_MS]
+    past = [entry for entry in history.past if entry[1] > at_ms - PERIOD_MS]
     if was_for_sale:  # an earlier price that is not lower can never be the lowest again
-        past = [*(one for one in past if one[0] < old.price), (old.price, at_ms)]
+        past = [*(entry for entry in past if entry[0] < old.price), (old.price, at_ms)]
     if len(past) > PAST_PRICES_MAX:  # merging entries can only lower the prior price, which is safe
         past[-2:] = [(past[-2][0], at_ms)]
     history = replace(history, since_ms=at_ms, past=tuple(past))
-    is_running = was_for_sale and is_for_sale and bool(old.prior_price or old.price_to_confirm)
-    if is_running and new.is_reduced and new.price < old.price:
+    is_sale_ongoing = was_for_sale and is_for_sale and bool(old.prior_price or old.price_to_confirm)
+    if is_sale_ongoing and new.is_reduced and new.price < old.price:
         return history
     is_complete = bool(past) and history.known_from_ms <= at_ms - PERIOD_MS
     return replace(history, lowest=past[0][0] if past else None, is_complete=is_complete, confirmed=0)
@@ -69,15 +69,15 @@ def _next_history(before: Product, old: Variant, new: Variant, is_for_sale: bool
 
 def has_unconfirmed_price(product: Product) -> bool:
     """Return whether any variant for sale has an unconfirmed prior price."""
-    return product.is_active and any(one.is_active and one.price_to_confirm for one in product.variants)
+    return product.is_active and any(variant.is_active and variant.price_to_confirm for variant in product.variants)
 
 
 def with_confirmed_prices(product: Product) -> Product:
     """Return the product with the prior prices of its active variants confirmed."""
     variants = (
-        replace(one, history=replace(_history_of(product, one), confirmed=one.price_to_confirm))
-        if one.is_active and one.price_to_confirm
-        else one
-        for one in product.variants
+        replace(variant, history=replace(_history_of(product, variant), confirmed=variant.price_to_confirm))
+        if variant.is_active and variant.price_to_confirm
+        else variant
+        for variant in product.variants
     )
     return replace(product, variants=tuple(variants))

@@ -35,7 +35,7 @@ _QUALITIES: Final = (75, 60, 30, 5)  # tried in order until the file is small en
 _EFFORT: Final = 2  # 0 to 6; higher values save a few bytes, but `seed` encodes hundreds of images
 
 # The transposition that corrects each EXIF orientation.
-_UPRIGHT: Final = {
+_TRANSPOSITIONS: Final = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
     4: Image.Transpose.FLIP_TOP_BOTTOM,
@@ -59,17 +59,17 @@ def resize_upload(upload: bytes) -> ResizedImage:
     The result is upright, in sRGB and flattened onto white. Only the first frame of an animation is used. Raises
     `Problem` `invalid_picture`.
     """
-    return image_of(image_of_upload(upload))
+    return resize_image(decode_upload(upload))
 
 
-def image_of_upload(upload: bytes, *, keeps_alpha: bool = False) -> Image.Image:
+def decode_upload(upload: bytes, *, keep_alpha: bool = False) -> Image.Image:
     """Validate, decode and normalise an upload. Raises `Problem` `invalid_picture`."""
     decoder = _decoder_for(upload)
     try:
         with decoder(io.BytesIO(upload)) as image:  # this reads only the header
             if image.width * image.height > PIXELS_MAX or max(image.size) > SIDE_PIXELS_MAX:
                 raise _too_many_pixels()
-            return _plain(image, keeps_alpha)
+            return _normalise(image, keep_alpha)
     except Problem:
         raise
     except Image.DecompressionBombError:
@@ -79,13 +79,13 @@ def image_of_upload(upload: bytes, *, keeps_alpha: bool = False) -> Image.Image:
         raise Problem("invalid_picture", detail) from error
 
 
-def image_of(image: Image.Image) -> ResizedImage:
+def resize_image(image: Image.Image) -> ResizedImage:
     """Encode an RGB image in each size, without upscaling. Raises `Problem` `invalid_picture`."""
-    files = {size: _encoded(_fitted(image, side), FILE_BYTES_MAX[size]) for size, side in SIDES.items()}
-    return image_of_files(files)
+    files = {size: _encode_webp(_shrink_to_fit(image, side), FILE_BYTES_MAX[size]) for size, side in SIDES.items()}
+    return image_from_files(files)
 
 
-def image_of_files(files: dict[Size, bytes]) -> ResizedImage:
+def image_from_files(files: dict[Size, bytes]) -> ResizedImage:
     """Build an image from encoded files. The small file must come first, because order affects the hash."""
     return ResizedImage(hashlib.blake2b(b"".join(files.values()), digest_size=8).hexdigest(), files)
 
@@ -108,18 +108,21 @@ def _too_many_pixels() -> Problem:
     return Problem("invalid_picture", f"An image may have at most {limits}. Make it smaller")
 
 
-def _plain(image: Image.Image, keeps_alpha: bool) -> Image.Image:
+def _normalise(image: Image.Image, keep_alpha: bool) -> Image.Image:
     """Decode an image to upright RGB or RGBA pixels, scaled down to fit the largest size."""
     side = max(SIDES.values())
     image.draft(None, (side, side))  # a JPEG can be decoded at a fraction of its size
     image.load()
-    turn, profile = _UPRIGHT.get(image.getexif().get(Base.Orientation, 1)), image.info.get("icc_profile")
+    transposition, profile = (
+        _TRANSPOSITIONS.get(image.getexif().get(Base.Orientation, 1)),
+        image.info.get("icc_profile"),
+    )
     if image.mode == "I;16":  # `convert` alone would clip values above 255 to white
         image = image.point(lambda value: value / 257).convert("L")
         image.info.pop("transparency", None)  # this 16-bit grey value would now match the wrong pixels
     alpha = None
-    if image.has_transparency_data and keeps_alpha:
-        image = _fitted(image if image.mode == "RGBA" else image.convert("RGBA"), side)
+    if image.has_transparency_data and keep_alpha:
+        image = _shrink_to_fit(image if image.mode == "RGBA" else image.convert("RGBA"), side)
         image, alpha = image.convert("RGB"), image.getchannel("A")
     elif image.has_transparency_data:
         with_alpha = image if image.mode == "RGBA" else image.convert("RGBA")
@@ -127,14 +130,14 @@ def _plain(image: Image.Image, keeps_alpha: bool) -> Image.Image:
         image.paste(with_alpha, mask=with_alpha)
     elif image.mode not in ("RGB", "CMYK", "L"):
         image = image.convert("RGB")
-    image = _in_srgb(_fitted(image, side), profile)
+    image = _to_srgb(_shrink_to_fit(image, side), profile)
     if alpha is not None:
         image.putalpha(alpha)
     image.info.clear()
-    return image if turn is None else image.transpose(turn)
+    return image if transposition is None else image.transpose(transposition)
 
 
-def _in_srgb(image: Image.Image, profile: bytes | None) -> Image.Image:
+def _to_srgb(image: Image.Image, profile: bytes | None) -> Image.Image:
     """Return a copy in sRGB, which browsers assume for files without a colour profile."""
     if not profile:
         return image.convert("RGB")
@@ -148,7 +151,7 @@ def _in_srgb(image: Image.Image, profile: bytes | None) -> Image.Image:
     return converted
 
 
-def _fitted(image: Image.Image, side: int) -> Image.Image:
+def _shrink_to_fit(image: Image.Image, side: int) -> Image.Image:
     scale = side / max(image.size)
     if scale >= 1:
         return image
@@ -158,7 +161,7 @@ def _fitted(image: Image.Image, side: int) -> Image.Image:
     return image.resize(size, Image.Resampling.LANCZOS, reducing_gap=2.0)
 
 
-def _encoded(image: Image.Image, bytes_max: int) -> bytes:
+def _encode_webp(image: Image.Image, bytes_max: int) -> bytes:
     for quality in _QUALITIES:
         file = io.BytesIO()
         image.save(file, "WEBP", quality=quality, method=_EFFORT)

@@ -80,15 +80,15 @@ class StockCounts:
             records = await self._store.get_many(key(count.sku) for count in counts for key in _KEYS)
             results, adjustments = [], []
             compare: list[kvstore.Compare] = []
-            for at, count in enumerate(counts):
-                sku, (item, *counters) = count.sku, records[at * len(_KEYS) : (at + 1) * len(_KEYS)]
+            for index, count in enumerate(counts):
+                sku, (item, *counters) = count.sku, records[index * len(_KEYS) : (index + 1) * len(_KEYS)]
                 if item is None:
                     detail = f"There is no product {sku}: correct or remove this SKU"
-                    raise field_problem(f"/counts/{at}/sku", "unknown_product", detail, problem="unknown_product")
+                    raise field_problem(f"/counts/{index}/sku", "unknown_product", detail, problem="unknown_product")
                 on_hand, total = (int(counter.value) if counter else 0 for counter in counters[:2])
                 if count.expected not in (None, total):
                     detail = f"The shop now expects {total} units of {sku} on the shelf: count them again"
-                    raise field_problem(f"/counts/{at}/expected", "stock_changed", detail, problem="stock_changed")
+                    raise field_problem(f"/counts/{index}/expected", "stock_changed", detail, problem="stock_changed")
                 if count.expected is not None:
                     compare.append(kvstore.unchanged(total_key(sku), revision_of(counters[1])))
                 if delta := count.on_shelf - total:
@@ -96,13 +96,15 @@ class StockCounts:
                     compare.append(kvstore.absent(adjustment_key(sku, adjustments[-1].id)))
                     compare.append(kvstore.unchanged(shrinkage_key(sku), revision_of(counters[2])))
                 results.append(CountBody(sku, delta, on_hand + delta))
-            writes = adjustment_operations(*adjustments, may_be_short=True) if adjustments else []
-            writes += (kvstore.Add(shrinkage_key(one.sku), max(0, -one.delta)) for one in adjustments)
-            if any(one.on_hand < 0 for one in results):
+            writes = adjustment_operations(*adjustments, allow_negative=True) if adjustments else []
+            writes += (
+                kvstore.Add(shrinkage_key(adjustment.sku), max(0, -adjustment.delta)) for adjustment in adjustments
+            )
+            if any(result.on_hand < 0 for result in results):
                 writes.append(put_alert(Alarm.STOCK_SHORT))
             else:  # if a concurrent sale causes a shortage, the retry raises the alert
-                compare += (_has_on_hand(one.sku, -one.delta) for one in adjustments if one.delta < 0)
-            change = Change(target="stock", after={"deltas": {one.sku: one.delta for one in adjustments}})
+                compare += (_has_on_hand(adj.sku, -adj.delta) for adj in adjustments if adj.delta < 0)
+            change = Change(target="stock", after={"deltas": {adj.sku: adj.delta for adj in adjustments}})
             return Attempt(Response(200, encode(CountsBody(results))), compare, writes, change=change)
 
         return await command.run(self._store, prepare)

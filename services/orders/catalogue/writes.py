@@ -47,12 +47,21 @@ from services.shared.store.records import encode
 PRODUCT_BYTES_MAX: Final = 400 * 1024
 # A transaction allows 1,024 operations and comparisons. 250 new variants take 500, and each adjustment takes four.
 _ADJUSTMENTS_WITH_PRODUCT_MAX: Final = 125
-NOTHING: Final[Mapping[str, int]] = MappingProxyType({})
+EMPTY: Final[Mapping[str, int]] = MappingProxyType({})
 
 # Audited fields.
-_OF_PRODUCT: Final = ("name", "handle", "currency", "description", "brand", "category_ids", "is_active", "changed_by")
-_OF_VARIANT: Final = ("price", "former_price", "tax_class", "weight_g", "customer_limit", "is_counted")
-_IF_SET: Final = ("net_quantity", "prior_price")
+_PRODUCT_FIELDS: Final = (
+    "name",
+    "handle",
+    "currency",
+    "description",
+    "brand",
+    "category_ids",
+    "is_active",
+    "changed_by",
+)
+_VARIANT_FIELDS: Final = ("price", "former_price", "tax_class", "weight_g", "customer_limit", "is_counted")
+_OPTIONAL_VARIANT_FIELDS: Final = ("net_quantity", "prior_price")
 
 
 class StoredProduct(Struct, frozen=True):
@@ -85,7 +94,7 @@ def product_write(
     adjustments: Sequence[Adjustment] = (),
     stock_unchanged: Sequence[kvstore.Compare] = (),
     files: Sequence[ResizedImage] = (),
-    removed: Mapping[str, int] = NOTHING,
+    removed: Mapping[str, int] = EMPTY,
 ) -> ProductWrite:
     """Build the transaction that creates `product` or replaces `before` with it.
 
@@ -106,11 +115,11 @@ def product_write(
         write.operations.append(EVENT_LOG.append(of_product(product, skus, is_new=old is None)))
         if len(adjustments) > _ADJUSTMENTS_WITH_PRODUCT_MAX:
             then = partial(product_write, product, adjustments=adjustments, stock_unchanged=stock_unchanged)
-            return replace(write, change=_change(old, product, ()), then=then)
+            return replace(write, change=_audit_change(old, product, ()), then=then)
     if adjustments:
         write.compare.extend(stock_unchanged)
         write.operations.extend(adjustment_operations(*adjustments))
-    return replace(write, change=_change(old, product, adjustments))
+    return replace(write, change=_audit_change(old, product, adjustments))
 
 
 def _write_handle(write: ProductWrite, old: Product | None) -> None:
@@ -125,33 +134,38 @@ def _write_handle(write: ProductWrite, old: Product | None) -> None:
 
 def _write_items(write: ProductWrite, old: Product | None, removed: Mapping[str, int]) -> list[str]:
     """Add writes for the changed items, and return their SKUs."""
-    held, items = _items(old), _items(write.product)
-    write.compare.extend(kvstore.unchanged(item_key(sku), removed.get(sku, 0)) for sku in items if sku not in held)
-    changed = [item for item in items.values() if item != held.get(item.sku)]
+    old_items, items = _items(old), _items(write.product)
+    write.compare.extend(kvstore.unchanged(item_key(sku), removed.get(sku, 0)) for sku in items if sku not in old_items)
+    changed = [item for item in items.values() if item != old_items.get(item.sku)]
     changed += [
-        replace(one, is_active=False, is_removed=True, picture="") for one in held.values() if one.sku not in items
+        replace(item, is_active=False, is_removed=True, picture="")
+        for item in old_items.values()
+        if item.sku not in items
     ]
     write.operations.extend(kvstore.Put(item_key(item.sku), encode(item)) for item in changed)
     return [item.sku for item in changed]
 
 
 def _items(product: Product | None) -> dict[str, Item]:
-    return {one.sku: item_of(product, one) for one in product.variants} if product is not None else {}
+    return {variant.sku: item_of(product, variant) for variant in product.variants} if product is not None else {}
 
 
 def _write_images(write: ProductWrite, old: Product | None, files: Sequence[ResizedImage]) -> None:
-    product, sent = write.product, {image.hash: image for image in files}
-    held, shown = {one.hash for one in old.pictures} if old else set(), {one.hash for one in product.pictures}
-    for name in sorted(shown - held):
-        write.operations.append(kvstore.Put(image_user_key(name, product.id), b""))
-        if name in sent:
-            write.operations.extend(file_operations(sent[name]))
+    product, uploads = write.product, {image.hash: image for image in files}
+    old_hashes, new_hashes = (
+        {image.hash for image in old.pictures} if old else set(),
+        {image.hash for image in product.pictures},
+    )
+    for image_hash in sorted(new_hashes - old_hashes):
+        write.operations.append(kvstore.Put(image_user_key(image_hash, product.id), b""))
+        if image_hash in uploads:
+            write.operations.extend(file_operations(uploads[image_hash]))
         else:
-            key = image_file_key(name, "small")
+            key = image_file_key(image_hash, "small")
             write.compare.append(kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.GREATER, 0))
-    for name in sorted(held - shown):
-        users, records = image_users_of(name), image_records_of(name)
-        is_last = kvstore.Compare(users, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 1, kvstore.prefix_end(users))
+    for name in sorted(old_hashes - new_hashes):
+        refs, records = image_users_of(name), image_records_of(name)
+        is_last = kvstore.Compare(refs, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 1, kvstore.prefix_end(refs))
         delete_all = kvstore.Delete(records, kvstore.prefix_end(records))
         write.operations.append(
             kvstore.Txn((is_last,), (delete_all,), (kvstore.Delete(image_user_key(name, product.id)),))
@@ -163,51 +177,55 @@ def file_operations(image: ResizedImage) -> list[kvstore.Operation]:
     return [kvstore.Put(image_file_key(image.hash, size), file) for size, file in image.files.items()]
 
 
-def adjustment_operations(*adjustments: Adjustment, may_be_short: bool = False) -> list[kvstore.Operation]:
+def adjustment_operations(*adjustments: Adjustment, allow_negative: bool = False) -> list[kvstore.Operation]:
     """Return the writes for one or more adjustments.
 
     They fail with `out_of_range` if the stock on hand would exceed `STOCK_MAX` or, unless `allow_negative` is set, drop
     below 0.
     """
     sums: dict[str, int] = {}  # a transaction may write a key only once
-    for one in adjustments:
-        sums[one.sku] = sums.get(one.sku, 0) + one.delta
+    for adjustment in adjustments:
+        sums[adjustment.sku] = sums.get(adjustment.sku, 0) + adjustment.delta
     return [
         *(
-            kvstore.Add(on_hand_key(sku), delta, min=None if may_be_short or delta >= 0 else 0, max=STOCK_MAX)
+            kvstore.Add(on_hand_key(sku), delta, min=None if allow_negative or delta >= 0 else 0, max=STOCK_MAX)
             for sku, delta in sums.items()
         ),
         *(kvstore.Add(total_key(sku), delta) for sku, delta in sums.items()),
-        EVENT_LOG.append(*(stock_changed(one.sku, one.delta, adjustment_id=one.id) for one in adjustments)),
-        *(kvstore.Put(adjustment_key(one.sku, one.id), encode(one)) for one in adjustments),
+        EVENT_LOG.append(*(stock_changed(adj.sku, adj.delta, adjustment_id=adj.id) for adj in adjustments)),
+        *(kvstore.Put(adjustment_key(adj.sku, adj.id), encode(adj)) for adj in adjustments),
     ]
 
 
-def _change(old: Product | None, product: Product, adjustments: Sequence[Adjustment]) -> Change:
+def _audit_change(old: Product | None, product: Product, adjustments: Sequence[Adjustment]) -> Change:
     """Build the audit entry. `variants` maps SKUs to their changed fields, or to null where a variant does not exist."""
-    before, after = difference(old, product, _OF_PRODUCT)
-    held = {one.sku: one for one in old.variants} if old else {}
-    was: dict[str, Any] = {}
-    now: dict[str, Any] = {}
+    before, after = difference(old, product, _PRODUCT_FIELDS)
+    old_variants = {variant.sku: variant for variant in old.variants} if old else {}
+    variants_before: dict[str, Any] = {}
+    variants_after: dict[str, Any] = {}
     for variant in product.variants:
-        previous = held.pop(variant.sku, None)
-        optional = [name for name in _IF_SET if getattr(previous, name, None) or getattr(variant, name)]
-        fields = difference(previous, variant, (*_OF_VARIANT, "needs_shipping", "is_active", *optional))
+        previous = old_variants.pop(variant.sku, None)
+        optional = [
+            name for name in _OPTIONAL_VARIANT_FIELDS if getattr(previous, name, None) or getattr(variant, name)
+        ]
+        fields = difference(previous, variant, (*_VARIANT_FIELDS, "needs_shipping", "is_active", *optional))
         if fields[1]:
-            was[variant.sku], now[variant.sku] = fields[0] or None, fields[1]
-    for sku, variant in held.items():
-        was[sku], now[sku] = {"price": variant.price}, None
-    if now:
-        after["variants"] = now
+            variants_before[variant.sku], variants_after[variant.sku] = fields[0] or None, fields[1]
+    for sku, variant in old_variants.items():
+        variants_before[sku], variants_after[sku] = {"price": variant.price}, None
+    if variants_after:
+        after["variants"] = variants_after
         if old is not None:
-            before["variants"] = was
+            before["variants"] = variants_before
     if old is not None and old.pictures != product.pictures:
-        before["pictures"], after["pictures"] = ([one.hash for one in each.pictures] for each in (old, product))
+        before["pictures"], after["pictures"] = (
+            [image.hash for image in version.pictures] for version in (old, product)
+        )
     if old is not None and old.metadata != product.metadata:
         before["metadata"], after["metadata"] = old.metadata, product.metadata
     if old is not None and old.safety_information != product.safety_information:
         texts = difference(old, product, ("safety_information",))
         before, after = before | texts[0], after | texts[1]
     if adjustments:
-        after["adjustments"] = {str(one.id): one.delta for one in adjustments}
+        after["adjustments"] = {str(adjustment.id): adjustment.delta for adjustment in adjustments}
     return Change(target=events.product(product.id), before=before, after=after)

@@ -157,7 +157,7 @@ def _line(line: CartLine, offer: _Offer | None, currency: str, limits: Limits) -
         total, wrong = None, LineProblem.TOTAL_TOO_LARGE
     elif line.name and line.name != product.name:
         wrong = LineProblem.PRODUCT_CHANGED
-    elif line.quantity > limits.in_order(product.customer_limit):
+    elif line.quantity > limits.max_quantity(product.customer_limit):
         wrong = LineProblem.TOO_MANY_PIECES
     elif available is not None and line.quantity > available:
         wrong = LineProblem.INSUFFICIENT_STOCK

@@ -31,7 +31,7 @@ import kvstore
 from services.contracts.carts import CartState
 from services.contracts.orders import LINES_MAX, LineItem
 from services.contracts.states import ENDED_EARLY
-from services.orders.catalogue.catalogue import no_product
+from services.orders.catalogue.catalogue import product_not_found
 from services.orders.records.orders import decode_order, order_key
 from services.orders.records.products import Item, decode_item, item_key
 from services.shared.api.paging import Page, PageQuery, read_page
@@ -288,7 +288,7 @@ def _line_for(sku: str, quantity: int, product: Item | None, lines: dict[str, Ca
     """Return the line of a product for a cart that has these lines and this currency. Raises `Problem`: `not_found`,
     `product_unavailable`, `mixed_currencies`, `too_many_lines`."""
     if product is None:
-        raise no_product(sku)
+        raise product_not_found(sku)
     if not product.is_active:
         raise Problem("product_unavailable", f"{sku} is not for sale any more")
     others = len(lines) - (sku in lines)

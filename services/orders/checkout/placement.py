@@ -383,7 +383,7 @@ class OrderPlacement:
                 detail = f"The order is in {currency}, and {product.sku} is sold in {product.currency}"
                 raise Problem("mixed_currencies", detail if cart is None else f"{detail} now: use another cart for it")
             quantity = demand[product.sku]
-            limit = self._limits.in_order(product.customer_limit)
+            limit = self._limits.max_quantity(product.customer_limit)
             if quantity > limit:
                 detail = f"An order may have at most {limit} units of {{}}"
                 raise _line_problem("too_many_pieces", detail, {product.sku}, requested, "quantity")

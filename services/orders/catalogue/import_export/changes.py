@@ -10,18 +10,18 @@ from msgspec.structs import asdict
 from services.contracts.catalogue.imports import FieldChange
 from services.contracts.currencies import amount_text
 from services.orders.catalogue.import_export.entries import Entry
-from services.orders.catalogue.import_export.merging import Merged, known_images, sources_of
+from services.orders.catalogue.import_export.merging import Merged, image_rows, known_images
 from services.orders.records.products import Product
 
-_OF_PRODUCT: Final = ("name", "description", "brand", "tags", "currency", "options", "is_active", "safety_information")
+_COMPARED: Final = ("name", "description", "brand", "tags", "currency", "options", "is_active", "safety_information")
 _Fields = dict[str, dict[str, object]]  # by SKU; product-level fields are under ""
 
 
-def changes(
+def field_changes(
     entry: Entry,
     merged: Merged,
     products: tuple[Product, Product],
-    categories: Sequence[tuple[str, ...]],
+    old_categories: Sequence[tuple[str, ...]],
     stock: Mapping[str, tuple[int, int]],
 ) -> list[FieldChange]:
     """Return the differences between `products`, an (old, new) pair.
@@ -30,44 +30,44 @@ def changes(
     """
     old, new = map(_fields, products)
     known = known_images(entry, merged.given)
-    coming = [source for source in sources_of(entry) if source not in known]
-    new[""]["pictures"] = (*_image_names(products[1]).values(), *coming)
+    pending = [source for source in image_rows(entry) if source not in known]
+    new[""]["pictures"] = (*_image_names(products[1]).values(), *pending)
     if products[0].category_ids != products[1].category_ids:
-        for fields, paths in ((old, categories), (new, entry.categories or ())):
+        for fields, paths in ((old, old_categories), (new, entry.categories or ())):
             fields[""]["categories"] = tuple(map(" > ".join, paths))
-    for sku, one in merged.variants.items():
+    for sku, variant in merged.variants.items():
         if sku in old:
             old[sku]["stock"], new[sku]["stock"] = stock[sku]
-            new[sku] |= {"picture": one.picture} if one.picture in coming else {}
-    rows = {sku: one.row for sku, one in merged.variants.items()}
+            new[sku] |= {"picture": variant.picture} if variant.picture in pending else {}
+    rows = {sku: variant.row for sku, variant in merged.variants.items()}
     return [
-        FieldChange.of(rows.get(sku, entry.rows[0]), products[0].name, sku, name, _text(was), _text(new[sku][name]))
+        FieldChange.of(rows.get(sku, entry.rows[0]), products[0].name, sku, name, _text(value), _text(new[sku][name]))
         for sku, fields in old.items()
-        for name, was in fields.items()
-        if was != new[sku][name]
+        for name, value in fields.items()
+        if value != new[sku][name]
     ]
 
 
 def _image_names(product: Product) -> dict[str, str]:
-    return {one.hash: one.source or one.hash for one in product.pictures}
+    return {image.hash: image.source or image.hash for image in product.pictures}
 
 
 def _fields(product: Product) -> _Fields:
     images = _image_names(product)
-    own = {name: getattr(product, name) for name in _OF_PRODUCT} | {
-        "variants": tuple(one.sku for one in product.variants),
+    product_fields = {name: getattr(product, name) for name in _COMPARED} | {
+        "variants": tuple(variant.sku for variant in product.variants),
         "pictures": tuple(images.values()),
-        "picture_texts": tuple(one.alt for one in product.pictures if one.alt),
+        "picture_texts": tuple(image.alt for image in product.pictures if image.alt),
     }
-    return {"": own} | {
-        one.sku: asdict(one)
+    return {"": product_fields} | {
+        variant.sku: asdict(variant)
         | {
-            "price": amount_text(one.price, product.currency),
-            "former_price": amount_text(one.former_price, product.currency) if one.former_price else "",
+            "price": amount_text(variant.price, product.currency),
+            "former_price": amount_text(variant.former_price, product.currency) if variant.former_price else "",
             "history": None,  # derived from the prices
-            "picture": images.get(one.picture, ""),
+            "picture": images.get(variant.picture, ""),
         }
-        for one in product.variants
+        for variant in product.variants
     }
 
 

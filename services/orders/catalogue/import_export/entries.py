@@ -16,7 +16,12 @@ from services.contracts.catalogue.imports import Remark, RemarkCode
 from services.contracts.catalogue.unit_prices import net_quantity_of
 from services.contracts.currencies import MINOR_DIGITS
 
-GRAMS: Final = {"g": Decimal(1), "kg": Decimal(1000), "lb": Decimal("453.59237"), "oz": Decimal("28.349523125")}
+GRAMS_PER_UNIT: Final = {
+    "g": Decimal(1),
+    "kg": Decimal(1000),
+    "lb": Decimal("453.59237"),
+    "oz": Decimal("28.349523125"),
+}
 # Spreadsheets localise TRUE and FALSE, and some programs add decimals to every number.
 _NO: Final = re.compile(r"(0|-1)([.,]0+)?|false|no?|falsch|faux|falso|onwaar|ложь|否|draft|private", re.IGNORECASE)
 _YES: Final = re.compile(r"1([.,]0+)?|2|true|y(es)?|wahr|vrai|verdade(ro|iro)|vero|waar|истина|是", re.IGNORECASE)
@@ -24,8 +29,8 @@ _YES: Final = re.compile(r"1([.,]0+)?|2|true|y(es)?|wahr|vrai|verdade(ro|iro)|ve
 _NUMBER: Final = re.compile(
     r"[^\d.,-]{0,4}(-?)(\d{0,15}|[1-9]\d{0,2}([.,' ])\d{3}(?:\3\d{3}){0,3})(?:(?!\3)[.,](\d{0,20}))?[^\d.,-]{0,4}"
 )
-_SCALES: Final = re.compile(r"\d\s*(?:[万萬千百亿億%¢]|[kK]\Z)")  # suffixes that scale a number
-_ABBREVIATED: Final = re.compile(r"(?<=[^\W\d]|/)\.")  # the full stop in `Rs.500`
+_MULTIPLIER: Final = re.compile(r"\d\s*(?:[万萬千百亿億%¢]|[kK]\Z)")  # suffixes that scale a number
+_ABBREVIATION_DOT: Final = re.compile(r"(?<=[^\W\d]|/)\.")  # the full stop in `Rs.500`
 _DECIMAL_MARK: Final = re.compile(r"\d([.,])(?:\d{1,2}|\d{4,})\D*\Z")
 _THOUSANDS: Final = re.compile(r"(?<!\d)(?<![.,])([1-9]\d{0,2})[.,](\d{3})(?![\d.,])")
 
@@ -33,7 +38,7 @@ _THOUSANDS: Final = re.compile(r"(?<!\d)(?<![.,])([1-9]\d{0,2})[.,](\d{3})(?![\d
 class Row(Struct):
     """A row of an import file.
 
-    - `number`: the spreadsheet row number, where the header is row 1.
+    - `parse_number`: the spreadsheet row number, where the header is row 1.
     - `cells`: values by internal column name. Blank cells are omitted, and an empty string clears the field.
     - `decimal_mark`: the decimal separator of the file's prices, or empty if it is ambiguous.
     - `columns`: the original title of each recognised column.
@@ -85,7 +90,7 @@ class VariantEntry(Struct):
     lacks_handle: bool = False  # the product was inferred from the row's title or position
 
     @property
-    def says_nothing(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether the row carries only product-level data."""
         return not (self.fields or any(self.options)) and (self.stock, self.on_shelf, self.picture) == (None,) * 3
 
@@ -126,20 +131,20 @@ class Entry(Struct):
     def warn(self, row: int, code: RemarkCode, value: str = "") -> None:
         self.remarks.append(Remark.of(row, code, value, is_refusal=False))
 
-    def refuse(self, row: int, refused: Refused) -> None:
-        self.remarks.append(Remark.of(row, refused.code, refused.value, is_refusal=True))
+    def reject(self, row: int, error: Refused) -> None:
+        self.remarks.append(Remark.of(row, error.code, error.value, is_refusal=True))
 
-    def refuse_all(self, refused: Refused) -> None:
+    def reject_all(self, error: Refused) -> None:
         """Reject the whole product. Rows that were already rejected keep their original reason."""
         self.variants = []
         self.remarks = [remark for remark in self.remarks if remark.is_refusal]
         for row in sorted(set(self.rows) - {remark.row for remark in self.remarks}):
-            self.refuse(row, refused)
+            self.reject(row, error)
 
 
-def given(row: Row, **readers: Callable[[str], Any]) -> dict[str, Any]:
+def parse_cells(row: Row, **parsers: Callable[[str], Any]) -> dict[str, Any]:
     """Parse each named cell that is present in the row."""
-    return {name: read(row[name]) for name, read in readers.items() if name in row.cells}
+    return {name: parse(row[name]) for name, parse in parsers.items() if name in row.cells}
 
 
 def is_valid(value: str, kind: object) -> bool:
@@ -161,50 +166,50 @@ def is_yes_or_no(cell: str) -> bool:
     return bool(_YES.fullmatch(cell) or _NO.fullmatch(cell))
 
 
-def line(cell: str) -> str:
+def clean_line(cell: str) -> str:
     """Replace line breaks and control characters with spaces, and strip the result."""
     return re.sub(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufffe\uffff]+", " ", cell).strip()
 
 
-def lines(cell: str) -> str:
+def clean_lines(cell: str) -> str:
     """Apply `clean_line` to each line of a cell."""
-    return "\n".join(map(line, cell.splitlines()))
+    return "\n".join(map(clean_line, cell.splitlines()))
 
 
-def parts(cell: str, separator: str = ",") -> list[str]:
+def split_list(cell: str, separator: str = ",") -> list[str]:
     """Split a cell at separators that are not escaped as in `a\\, b`. Backslashes are preserved."""
-    found = re.findall(rf"(?:\\.|[^{separator}])+", cell, re.DOTALL)
-    return [part.strip() for part in found if part.strip()]
+    parts = re.findall(rf"(?:\\.|[^{separator}])+", cell, re.DOTALL)
+    return [part.strip() for part in parts if part.strip()]
 
 
-def unescaped(part: str) -> str:
-    return line(re.sub(r"\\([\\,>])", r"\1", part))
+def unescape(part: str) -> str:
+    return clean_line(re.sub(r"\\([\\,>])", r"\1", part))
 
 
-def escaped(text: str) -> str:
+def escape(text: str) -> str:
     return re.sub(r"[\\,>]", r"\\\g<0>", text)
 
 
-def names(cell: str) -> tuple[str, ...]:
+def parse_names(cell: str) -> tuple[str, ...]:
     """Return the distinct names in a comma-separated list."""
-    return tuple(dict.fromkeys(map(unescaped, parts(cell))))
+    return tuple(dict.fromkeys(map(unescape, split_list(cell))))
 
 
-def paths(cell: str) -> list[tuple[str, ...]]:
+def parse_paths(cell: str) -> list[tuple[str, ...]]:
     """Return the categories in a cell such as `Clothing > Shirts, Sale`."""
-    return [path for one in parts(cell) if (path := tuple(map(unescaped, parts(one, ">"))))]
+    return [path for part in split_list(cell) if (path := tuple(map(unescape, split_list(part, ">"))))]
 
 
-def number(cell: str) -> Decimal:
+def parse_number(cell: str) -> Decimal:
     """Parse a number such as `1234.5`, `1.234,50` or `€ 3,-`. A lone separator is a decimal mark. Raises `Refused`."""
-    text = _ABBREVIATED.sub("", unicodedata.normalize("NFKC", cell).replace(",-", ""))
-    found = _NUMBER.fullmatch(text)
-    if found is None or not (found[2] or found[4]) or _SCALES.search(text):
+    text = _ABBREVIATION_DOT.sub("", unicodedata.normalize("NFKC", cell).replace(",-", ""))
+    match = _NUMBER.fullmatch(text)
+    if match is None or not (match[2] or match[4]) or _MULTIPLIER.search(text):
         raise Refused("invalid_number", cell)
-    return Decimal(f"{found[1]}0{''.join(filter(str.isdecimal, found[2]))}.{found[4] or 0}")
+    return Decimal(f"{match[1]}0{''.join(filter(str.isdecimal, match[2]))}.{match[4] or 0}")
 
 
-def whole(value: Decimal) -> int:
+def round_half_up(value: Decimal) -> int:
     return int(value.to_integral_value(ROUND_HALF_UP))
 
 
@@ -213,12 +218,12 @@ def decimal_marks(cell: str) -> list[str]:
     return _DECIMAL_MARK.findall(cell[:100])
 
 
-def currency_in(row: Row) -> str:
+def parse_currency(row: Row) -> str:
     """Return the row's currency code, or an empty string."""
     return row["currency"].upper().replace("RMB", "CNY") if len(row["currency"]) == 3 else ""
 
 
-def amount(entry: Entry, row: Row, column: str, currency: str) -> int:
+def parse_price(entry: Entry, row: Row, column: str, currency: str) -> int:
     """Return a price in minor units, or 0 if the cell is empty. Raises `Refused`.
 
     An ambiguous price such as `1,299` follows the file's decimal mark, and means 1299 if that is unknown. In a currency
@@ -231,40 +236,40 @@ def amount(entry: Entry, row: Row, column: str, currency: str) -> int:
     elif digits and plain != cell and not row.decimal_mark:
         entry.warn(row.number, "price_unclear", cell)
         plain = plain if "," in cell else cell
-    exact = number(plain or "0").scaleb(digits)
+    exact = parse_number(plain or "0").scaleb(digits)
     if exact < 0:
         raise Refused("invalid_number", cell)
-    if exact != whole(exact):
+    if exact != round_half_up(exact):
         entry.warn(row.number, "price_rounded", cell)
-    return whole(exact)
+    return round_half_up(exact)
 
 
-def stock_of(entry: Entry, row: Row, column: str = "stock") -> int | None:
+def parse_stock(entry: Entry, row: Row, column: str = "stock") -> int | None:
     """Return the row's stock, or None if the cell is empty. Raises `Refused`."""
     if not row[column]:
         return None
-    count = number(_THOUSANDS.sub(r"\1\2", row[column]) if "," in row[column] else row[column])
+    count = parse_number(_THOUSANDS.sub(r"\1\2", row[column]) if "," in row[column] else row[column])
     if count < 0:
         entry.warn(row.number, "negative_stock", row[column])
     return max(int(count), 0)
 
 
-def net_quantity(entry: Entry, row: Row, unit: str) -> dict[str, str]:
-    """Return the `net_quantity` field if the row gives a valid one. `1,000` is skipped as ambiguous."""
+def parse_net_quantity(entry: Entry, row: Row, unit: str) -> dict[str, str]:
+    """Return the `parse_net_quantity` field if the row gives a valid one. `1,000` is skipped as ambiguous."""
     cell = row["net_amount"]
     if not cell:
         return {"net_quantity": ""} if "net_amount" in row.cells else {}
     with suppress(Refused):
         if "," not in cell or not _THOUSANDS.search(cell):
-            return {"net_quantity": net_quantity_of(value, unit) if (value := number(cell)) else ""}
+            return {"net_quantity": net_quantity_of(value, unit) if (value := parse_number(cell)) else ""}
     entry.warn(row.number, "value_left_out", f"{cell} {unit}")
     return {}
 
 
-def weight(entry: Entry, row: Row, unit: str) -> dict[str, int]:
+def parse_weight(entry: Entry, row: Row, unit: str) -> dict[str, int]:
     """Return the `weight_g` field if the row gives a valid weight."""
     try:
-        grams = max(whole(number(row["weight"] or "0") * GRAMS[unit]), 0)
+        grams = max(round_half_up(parse_number(row["weight"] or "0") * GRAMS_PER_UNIT[unit]), 0)
     except Refused:
         entry.warn(row.number, "value_left_out", row["weight"])
         return {}

@@ -18,8 +18,8 @@ from services.contracts.catalogue.products import OPTIONS_MAX
 from services.contracts.catalogue.unit_prices import UNITS
 from services.contracts.currencies import decimal_text
 from services.orders.catalogue.categories import Categories, Tree
-from services.orders.catalogue.import_export.entries import escaped
-from services.orders.catalogue.import_export.sheet import defused
+from services.orders.catalogue.import_export.entries import escape
+from services.orders.catalogue.import_export.sheet import escape_formula
 from services.orders.catalogue.import_export.shopify import COLUMNS
 from services.orders.records.damage import readable
 from services.orders.records.products import (
@@ -34,13 +34,13 @@ from services.orders.records.products import (
 from services.shared.store.records import revision_of
 
 BYTE_ORDER_MARK: Final = "\ufeff".encode()
-_PAGE_PRODUCTS: Final = 100  # bounds how long the export blocks other requests
-_READS_AT_ONCE: Final = 1000  # a transaction has at most 1,024 operations
+_PAGE_SIZE: Final = 100  # bounds how long the export blocks other requests
+_READ_BATCH_SIZE: Final = 1000  # a transaction has at most 1,024 operations
 # `Published` is omitted because it overlaps with `Status`: editing only one of the two might have no effect.
-_LEFT_OUT: Final = ("type", "taxonomy", "published", "backorders", "taxable", "gift_card", "option #", "value #")
-_HEADER: Final = {name: titles.split("|")[0] for name, titles in COLUMNS.items() if name not in _LEFT_OUT} | {
-    name.replace("#", str(at)): COLUMNS[name].replace("#", str(at))
-    for at in range(1, OPTIONS_MAX + 1)
+_OMITTED: Final = ("type", "taxonomy", "published", "backorders", "taxable", "gift_card", "option #", "value #")
+_HEADER: Final = {name: titles.split("|")[0] for name, titles in COLUMNS.items() if name not in _OMITTED} | {
+    name.replace("#", str(number)): COLUMNS[name].replace("#", str(number))
+    for number in range(1, OPTIONS_MAX + 1)
     for name in ("option #", "value #")
 }
 REMARKS_HEADER: Final = BYTE_ORDER_MARK + b"Row,Result,Code,Value,Reason,Old,New\r\n"
@@ -53,76 +53,76 @@ class _Code(str):
     __slots__ = ()
 
 
-async def export(store: kvstore.Client, name_image: Callable[[str], str]) -> AsyncIterator[bytes]:
+async def export(store: kvstore.Client, image_location: Callable[[str], str]) -> AsyncIterator[bytes]:
     """Yield the CSV file in chunks. `image_location` maps an image hash to a URL or file name."""
-    yield BYTE_ORDER_MARK + _lines([_HEADER.values()])
+    yield BYTE_ORDER_MARK + _encode_rows([_HEADER.values()])
     categories, start, has_more = Categories(store), PRODUCTS, True
     while has_more:
-        page = await store.range(start, kvstore.prefix_end(PRODUCTS), limit=_PAGE_PRODUCTS)
+        page = await store.range(start, kvstore.prefix_end(PRODUCTS), limit=_PAGE_SIZE)
         products, tree = await readable(store, page.records, decode_product), await categories.tree()
         skus = [variant.sku for product in products for variant in product.variants]
         stock: dict[bytes, kvstore.Record | None] = {}
-        for at in range(0, len(skus), _READS_AT_ONCE):
-            some = skus[at : at + _READS_AT_ONCE]
-            for keys in (list(map(on_hand_key, some)), list(map(total_key, some))):
+        for offset in range(0, len(skus), _READ_BATCH_SIZE):
+            batch = skus[offset : offset + _READ_BATCH_SIZE]
+            for keys in (list(map(on_hand_key, batch)), list(map(total_key, batch))):
                 stock.update(zip(keys, await store.get_many(keys), strict=True))
-        rows = (row for product in products for row in _rows(product, tree, stock, name_image))
-        yield _lines([row.get(name, "") for name in _HEADER] for row in rows)
+        rows = (row for product in products for row in _product_rows(product, tree, stock, image_location))
+        yield _encode_rows([row.get(name, "") for name in _HEADER] for row in rows)
         if has_more := page.more:
             start = page.records[-1].key + b"\0"
 
 
 def remark_lines(remarks: Iterable[Remark | FieldChange]) -> bytes:
     """Encode remarks and changes as the CSV rows that follow `REMARKS_HEADER`."""
-    return _lines(
-        (one.row, "refused" if one.is_refusal else "warning", one.code, one.value, REASONS[one.code], "", "")
-        if isinstance(one, Remark)
-        else (one.row, "change", one.field, one.sku or one.product, "", one.old, one.new)
-        for one in remarks
+    return _encode_rows(
+        (note.row, "refused" if note.is_refusal else "warning", note.code, note.value, REASONS[note.code], "", "")
+        if isinstance(note, Remark)
+        else (note.row, "change", note.field, note.sku or note.product, "", note.old, note.new)
+        for note in remarks
     )
 
 
-def _lines(rows: Iterable[Iterable[object]]) -> bytes:
+def _encode_rows(rows: Iterable[Iterable[object]]) -> bytes:
     """Encode rows as CSV. Rows that contain a semicolon or tab are quoted, because some spreadsheets split on those."""
     text = io.StringIO()
     plain, quoting = csv.writer(text), csv.writer(text, quoting=csv.QUOTE_ALL)
     for row in rows:
-        cells = [_cell(value) if value != "" else "" for value in row]
+        cells = [_format_cell(value) if value != "" else "" for value in row]
         joined = "".join(cells)
         (quoting if ";" in joined or "\t" in joined else plain).writerow(cells)
     return text.getvalue().encode()
 
 
-def _cell(value: object) -> str:
-    return f"'{value}" if isinstance(value, _Code) and value.isdecimal() else defused(str(value))
+def _format_cell(value: object) -> str:
+    return f"'{value}" if isinstance(value, _Code) and value.isdecimal() else escape_formula(str(value))
 
 
-def _rows(
-    product: Product, tree: Tree, stock: dict[bytes, kvstore.Record | None], name_image: Callable[[str], str]
+def _product_rows(
+    product: Product, tree: Tree, stock: dict[bytes, kvstore.Record | None], image_location: Callable[[str], str]
 ) -> Iterator[Cells]:
-    paths = (" > ".join(map(escaped, body.path)) for body in tree.bodies(product.category_ids))
-    first: Cells = {
+    paths = (" > ".join(map(escape, body.path)) for body in tree.bodies(product.category_ids))
+    product_cells: Cells = {
         "name": product.name,
         "description": product.description,
         "brand": product.brand,
         "safety_information": product.safety_information,
-        "tags": ", ".join(map(escaped, product.tags)),
+        "tags": ", ".join(map(escape, product.tags)),
         "status": "active" if product.is_active else "draft",
         "categories": ", ".join(paths),
-        **{f"option {at}": name for at, name in enumerate(product.options or ("Title",), 1)},
+        **{f"option {number}": name for number, name in enumerate(product.options or ("Title",), 1)},
     }
-    for place, (variant, image) in enumerate(zip_longest(product.variants, product.pictures), 1):
-        row: Cells = {"handle": product.handle, **(first if place == 1 else {})}
+    for position, (variant, image) in enumerate(zip_longest(product.variants, product.pictures), 1):
+        row: Cells = {"handle": product.handle, **(product_cells if position == 1 else {})}
         if variant is not None:
-            row |= _variant(variant, product.currency, stock[on_hand_key(variant.sku)])
+            row |= _variant_cells(variant, product.currency, stock[on_hand_key(variant.sku)])
             row["expected_on_shelf"] = available_in(stock[total_key(variant.sku)])
-            row["variant_picture"] = variant.picture and name_image(variant.picture)
+            row["variant_picture"] = variant.picture and image_location(variant.picture)
         if image is not None:
-            row |= {"picture": name_image(image.hash), "position": place, "alt": image.alt}
+            row |= {"picture": image_location(image.hash), "position": position, "alt": image.alt}
         yield row
 
 
-def _variant(variant: Variant, currency: str, on_hand: kvstore.Record | None) -> Cells:
+def _variant_cells(variant: Variant, currency: str, on_hand: kvstore.Record | None) -> Cells:
     amount, _, unit = variant.net_quantity.partition(" ")
     measures = {"net_amount": amount, "net_unit": unit, "base_amount": 1, "base_unit": UNITS[unit][0]} if unit else {}
     return {
@@ -140,5 +140,5 @@ def _variant(variant: Variant, currency: str, on_hand: kvstore.Record | None) ->
         "tax_class": variant.tax_class,
         "customer_limit": variant.customer_limit,
         "is_active": str(variant.is_active).lower(),
-        **{f"value {at}": value for at, value in enumerate(variant.options or ("Default Title",), 1)},
+        **{f"value {number}": value for number, value in enumerate(variant.options or ("Default Title",), 1)},
     }

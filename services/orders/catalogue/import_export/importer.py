@@ -35,20 +35,20 @@ from services.contracts.catalogue.products import PRODUCT_CATEGORIES_MAX, SKU_CH
 from services.contracts.catalogue.slugs import slugs_of
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.images import Images
-from services.orders.catalogue.import_export.changes import changes
+from services.orders.catalogue.import_export.changes import field_changes
 from services.orders.catalogue.import_export.entries import Entry, Refused, is_valid
 from services.orders.catalogue.import_export.image_sources import ImageSources
 from services.orders.catalogue.import_export.merging import (
     Merged,
+    image_rows,
     known_images,
-    merged,
-    sources_of,
+    merge_entry,
     stored_source,
     with_images,
 )
-from services.orders.catalogue.import_export.product_file import ProductFile, made_up_sku
-from services.orders.catalogue.import_export.sheet import unpacked
-from services.orders.catalogue.inputs import Label, handle_from, input_of
+from services.orders.catalogue.import_export.product_file import ProductFile, generate_sku
+from services.orders.catalogue.import_export.sheet import open_csv
+from services.orders.catalogue.inputs import Label, slugify, to_input
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
 from services.orders.prices.pricing import Pricing
 from services.orders.prices.unsellable import Surveyor
@@ -71,17 +71,17 @@ from services.shared.store.audit_log import PUT_ATTEMPTS, StaffRequest
 from services.shared.store.ids import timestamp
 from services.shared.store.records import read_ranges, revision_of
 
-REASON: Final = "Import"
+ADJUSTMENT_REASON: Final = "Import"
 # A batch ends at either limit. Its products are written concurrently, so this bounds how long orders are delayed.
 _BATCH_PRODUCTS: Final = 32
 _BATCH_ROWS: Final = 500
 _SKUS_READ_MAX: Final = 1000  # per product, to fit in one request
-_SAME_ID_MAX: Final = 8  # SKUs examined to find a renamed product; they usually all belong to one
-_SHOWN_MAX: Final = 10  # per remark code in a `Report`
+_RENAME_CANDIDATES_MAX: Final = 8  # SKUs examined to find a renamed product; they usually all belong to one
+_REMARKS_SHOWN_MAX: Final = 10  # per remark code in a `Report`
 _CHANGES_SHOWN_MAX: Final = 100  # a `Report` is rewritten after each batch, so it must stay small
-_NOT_KEPT: Final = re.compile(r"<(script|iframe|object|embed|img|video)\b", re.IGNORECASE)
-_CHANGED_MEANWHILE: Final = frozenset({"contended", "sku_taken", "handle_taken", "insufficient_stock"})
-_REFUSALS: Final[dict[str, RemarkCode]] = {"product_too_large": "too_large", "invalid_body": "invalid_value"}
+_STRIPPED_TAGS: Final = re.compile(r"<(script|iframe|object|embed|img|video)\b", re.IGNORECASE)
+_CONFLICT_CODES: Final = frozenset({"contended", "sku_taken", "handle_taken", "insufficient_stock"})
+_REJECTIONS: Final[dict[str, RemarkCode]] = {"product_too_large": "too_large", "invalid_body": "invalid_value"}
 
 
 class Batch(Struct, frozen=True):
@@ -94,7 +94,7 @@ class Batch(Struct, frozen=True):
     survey: Survey
 
 
-class _Written(Struct, frozen=True):
+class _ProductResult(Struct, frozen=True):
     """The result of importing one product. `stock` pairs each imported item with its new quantity on hand."""
 
     merged: Merged
@@ -113,25 +113,29 @@ class Report(Struct, frozen=True):
     changed_fields: dict[str, int] = {}
     survey: Survey = field(default_factory=Survey)
 
-    def after(self, batch: Batch) -> Report:
+    def with_batch(self, batch: Batch) -> Report:
         counts = Counts(*map(sum, zip(astuple(self.counts), astuple(batch.counts), strict=True)))
-        remarks, more, seen = list(self.remarks), Counter(self.more_remarks), Counter(one.code for one in self.remarks)
+        remarks, omitted, seen = (
+            list(self.remarks),
+            Counter(self.more_remarks),
+            Counter(remark.code for remark in self.remarks),
+        )
         for remark in batch.remarks:
             seen[remark.code] += 1
-            if seen[remark.code] <= _SHOWN_MAX:
+            if seen[remark.code] <= _REMARKS_SHOWN_MAX:
                 remarks.append(remark)
             else:
-                more[remark.code] += 1
-        shown = [*self.changes, *batch.changes][:_CHANGES_SHOWN_MAX]
-        fields = dict(Counter(self.changed_fields) + Counter(one.field for one in batch.changes))
-        return Report(replace(counts, rows=batch.counts.rows), remarks, dict(more), shown, fields, batch.survey)
+                omitted[remark.code] += 1
+        changes = [*self.changes, *batch.changes][:_CHANGES_SHOWN_MAX]
+        fields = dict(Counter(self.changed_fields) + Counter(change.field for change in batch.changes))
+        return Report(replace(counts, rows=batch.counts.rows), remarks, dict(omitted), changes, fields, batch.survey)
 
 
 async def open_file(content: BinaryIO, currency: str, at_ms: int, encoding: str = "") -> ProductFile:
     """Parse a CSV or ZIP file in a thread. The caller must close the result. Raises `Problem` `invalid_file`."""
 
     def read() -> ProductFile:
-        with unpacked(content) as file:
+        with open_csv(content) as file:
             return ProductFile(file, currency, timestamp(at_ms)[:10], encoding)
 
     return await asyncio.to_thread(read)
@@ -149,7 +153,7 @@ class Importer:
         store: kvstore.Client,
         sources: ImageSources,
         by: StaffRequest | None,
-        began_ms: int,
+        started_ms: int,
         *,
         is_dry_run: bool = False,
     ) -> None:
@@ -158,127 +162,143 @@ class Importer:
         self._images = Images(store, self._catalogue)
         self._sources = sources
         self._by = by
-        self._began_ms = began_ms
+        self._started_ms = started_ms
         self._is_dry_run = is_dry_run
         self._categories: dict[tuple[str, ...], int] = {}  # cleared for each batch
 
     async def batches(
         self, file: ProductFile, after: int = 0, survey: Survey | None = None
     ) -> AsyncGenerator[Batch, None]:
-        """Import the products that follow position `after`, yielding each batch once it is written.
+        """Import the products that follow position `with_batch`, yielding each batch once it is written.
 
         `survey` covers the products already imported. Raises `KvError`, or `Problem` `invalid_token` if the staff
         session has ended.
         """
         tables, survey = (await Pricing(self._store).read()).tables, survey or Survey()
         if not after:
-            unread = _in_lines(file.unread_columns)
-            remarks = [Remark.of(1, "unread_columns", some, is_refusal=False) for some in unread]
+            unread = _wrap_names(file.unread_columns)
+            remarks = [Remark.of(1, "unread_columns", columns, is_refusal=False) for columns in unread]
             yield Batch(1, Counts(rows=file.rows, warnings=len(remarks)), remarks, [], survey)
-        places = file.entries(after)
-        while some := _next_batch(places):
+        entries = file.entries(after)
+        while batch := _next_batch(entries):
             counts, remarks = Counts(rows=file.rows), []
             self._categories.clear()
             locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-            tasks = [asyncio.create_task(self._import(file, entry, counts, locks)) for _, entry in some]
+            tasks = [asyncio.create_task(self._import(file, entry, counts, locks)) for _, entry in batch]
             try:
-                written = [one for one in await asyncio.gather(*tasks) if one is not None]
+                results = [result for result in await asyncio.gather(*tasks) if result is not None]
             finally:
                 for task in tasks:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
-            for _, entry in some:
-                refused = {one.row for one in entry.remarks if one.is_refusal}
-                own = [one for one in dict.fromkeys(entry.remarks) if one.is_refusal or one.row not in refused]
-                remarks += sorted(own, key=lambda one: one.row)
+            for _, entry in batch:
+                rejected_rows = {remark.row for remark in entry.remarks if remark.is_refusal}
+                relevant = [
+                    remark
+                    for remark in dict.fromkeys(entry.remarks)
+                    if remark.is_refusal or remark.row not in rejected_rows
+                ]
+                remarks += sorted(relevant, key=lambda remark: remark.row)
                 counts.rows_done += len(entry.rows)
-                counts.rows_refused += len(refused)
-                counts.warnings += sum(not one.is_refusal for one in own)
+                counts.rows_refused += len(rejected_rows)
+                counts.warnings += sum(not remark.is_refusal for remark in relevant)
             surveyor = Surveyor(tables, survey)
-            for item, on_hand in (pair for one in written for pair in one.stock):
+            for item, on_hand in (pair for result in results for pair in result.stock):
                 surveyor.add(item, on_hand)
             survey = surveyor.survey
-            yield Batch(some[-1][0], counts, remarks, [change for one in written for change in one.changes], survey)
+            yield Batch(
+                batch[-1][0], counts, remarks, [change for result in results for change in result.changes], survey
+            )
 
     async def _import(
         self, file: ProductFile, entry: Entry, counts: Counts, locks: dict[int, asyncio.Lock]
-    ) -> _Written | None:
+    ) -> _ProductResult | None:
         """Import one product and update `counts`. Entries that match the same product share a lock in `locks`."""
         if not entry.variants:
             return None
         try:
-            written = await self._write(file, entry, locks)
-        except Refused as refused:
-            entry.refuse_all(refused)
+            result = await self._write(file, entry, locks)
+        except Refused as error:
+            entry.reject_all(error)
             return None
-        write = written.write
-        has_new_images = await self._add_images(entry, written.merged, write.product.id)
-        if not write.revision or (not write.operations and write.product.created_ms > self._began_ms):
+        write = result.write
+        has_new_images = await self._add_images(entry, result.merged, write.product.id)
+        if not write.revision or (not write.operations and write.product.created_ms > self._started_ms):
             counts.created += 1
         elif write.operations or has_new_images:
             counts.updated += 1
         else:
             counts.unchanged += 1
-        return written
+        return result
 
-    async def _write(self, file: ProductFile, entry: Entry, locks: dict[int, asyncio.Lock]) -> _Written:
+    async def _write(self, file: ProductFile, entry: Entry, locks: dict[int, asyncio.Lock]) -> _ProductResult:
         """Write a product without its new images. Raises `Refused`."""
-        self._clean(entry)
+        self._sanitise_description(entry)
         category_ids, remarks = await self._category_ids(entry), entry.remarks
         for _ in range(PUT_ATTEMPTS):
             entry.remarks = list(remarks)
-            product_id, taken = await self._find(file, entry)
+            product_id, taken_skus = await self._match_product(file, entry)
             try:
                 async with locks[product_id] if product_id else asyncio.Lock():
                     before = await self._catalogue.product(product_id) if product_id else None
-                    written = await self._prepare(entry, before, taken, category_ids)
+                    result = await self._prepare(entry, before, taken_skus, category_ids)
                     if not self._is_dry_run:
-                        await self._catalogue.commit(written.write, self._by)
-                    return written
+                        await self._catalogue.commit(result.write, self._by)
+                    return result
             except Problem as problem:
-                if problem.code in _REFUSALS or problem.code == "stock_too_large":
-                    raise Refused(_REFUSALS.get(problem.code, "invalid_value"), entry.fields.get("name", "")) from None
-                if problem.code not in _CHANGED_MEANWHILE:
+                if problem.code in _REJECTIONS or problem.code == "stock_too_large":
+                    raise Refused(
+                        _REJECTIONS.get(problem.code, "invalid_value"), entry.fields.get("name", "")
+                    ) from None
+                if problem.code not in _CONFLICT_CODES:
                     raise
         raise Refused("contended")
 
     async def _prepare(
-        self, entry: Entry, before: StoredProduct | None, taken: set[str], category_ids: list[int] | None
-    ) -> _Written:
+        self, entry: Entry, before: StoredProduct | None, taken_skus: set[str], category_ids: list[int] | None
+    ) -> _ProductResult:
         name, is_single = entry.fields.get("name"), not entry.options and not entry.handle
-        is_other = name != before.product.name if before is not None and (name or entry.foreign_id) else False
-        if is_single and is_other and before is not None and before.product.options:
+        name_differs = name != before.product.name if before is not None and (name or entry.foreign_id) else False
+        if is_single and name_differs and before is not None and before.product.options:
             # The row describes a single variant, such as "Tee - S", and must not overwrite product-level fields.
             if entry.fields or entry.pictures or category_ids is not None:
                 entry.warn(entry.rows[0], "no_place", name or ", ".join(map(str, entry.fields.values())))
             entry.fields, entry.pictures, category_ids = {}, {}, None
-        product = merged(entry, before.product if before else None, taken, category_ids)
-        given = with_images(entry, product, known_images(entry, product.given))
+        product = merge_entry(entry, before.product if before else None, taken_skus, category_ids)
+        data = with_images(entry, product, known_images(entry, product.given))
         if before is None:
-            given = replace(given, handle=entry.handle)
-        elif not entry.handle and given.name != before.product.name:
+            data = replace(data, handle=entry.handle)
+        elif not entry.handle and data.name != before.product.name:
             entry.warn(entry.rows[0], "renamed", before.product.name)
         stock, compare = await self._stock_changes(entry, product)
         deltas = {sku: new - old for sku, (old, new) in stock.items() if new != old}
         # Changing the quantity implies that stock should be tracked.
-        counted = {sku for sku in deltas if product.variants[sku].defaults.get("is_counted")}
-        variants = (replace(one, is_counted=True) if one.sku in counted else one for one in given.variants)
-        given = replace(given, variants=tuple(variants))
-        # A later import may overwrite an imported quantity, but not a physical count.
-        reason = REASON if all(product.variants[sku].on_shelf is None for sku in deltas) else "stock count"
-        write = await self._catalogue.prepare(
-            given, before, self._by, stock=deltas, reason=reason, stock_unchanged=compare, is_imported=True
+        tracked = {sku for sku in deltas if product.variants[sku].defaults.get("is_counted")}
+        variants = (
+            replace(variant, is_counted=True) if variant.sku in tracked else variant for variant in data.variants
         )
-        items = [(item_of(write.product, one), stock[one.sku][1]) for one in write.product.variants if one.sku in stock]
+        data = replace(data, variants=tuple(variants))
+        # A later import may overwrite an imported quantity, but not a physical count.
+        reason = ADJUSTMENT_REASON if all(product.variants[sku].on_shelf is None for sku in deltas) else "stock count"
+        write = await self._catalogue.prepare(
+            data, before, self._by, stock=deltas, reason=reason, stock_unchanged=compare, is_imported=True
+        )
+        items = [
+            (item_of(write.product, variant), stock[variant.sku][1])
+            for variant in write.product.variants
+            if variant.sku in stock
+        ]
         if before is None:
             if not entry.handle:
                 write.operations.extend(_former_handles(write))
-            return _Written(product, write, [], items)
-        paths = [one.path for one in (await self._catalogue.categories.tree()).bodies(before.product.category_ids)]
-        return _Written(product, write, changes(entry, product, (before.product, write.product), paths, stock), items)
+            return _ProductResult(product, write, [], items)
+        paths = [body.path for body in (await self._catalogue.categories.tree()).bodies(before.product.category_ids)]
+        return _ProductResult(
+            product, write, field_changes(entry, product, (before.product, write.product), paths, stock), items
+        )
 
     @staticmethod
-    def _clean(entry: Entry) -> None:
+    def _sanitise_description(entry: Entry) -> None:
         """Sanitise the description before its length is validated."""
         if text := entry.fields.get("description"):
             try:
@@ -286,8 +306,8 @@ class Importer:
             except Problem:
                 entry.warn(entry.rows[0], "value_left_out", entry.fields.pop("description"))
             else:
-                if found := _NOT_KEPT.search(text):
-                    entry.warn(entry.rows[0], "description_cleaned", f"{found[0]}>")
+                if match := _STRIPPED_TAGS.search(text):
+                    entry.warn(entry.rows[0], "description_cleaned", f"{match[0]}>")
 
     async def _category_ids(self, entry: Entry) -> list[int] | None:
         """Return the ids of an entry's categories, creating any that are missing."""
@@ -299,10 +319,10 @@ class Importer:
                 if len(ids) >= PRODUCT_CATEGORIES_MAX or not all(is_valid(name, Label) for name in path):
                     raise Problem("too_many_categories", "Too many categories, or an invalid category name")
                 if path not in self._categories:
-                    found = (await self._catalogue.categories.tree()).find(path)
-                    if found is None and not self._is_dry_run:
-                        found = await self._catalogue.categories.ensure(path, self._by)
-                    self._categories[path] = found or 1  # 1 is a placeholder id for dry runs
+                    category_id = (await self._catalogue.categories.tree()).find(path)
+                    if category_id is None and not self._is_dry_run:
+                        category_id = await self._catalogue.categories.ensure(path, self._by)
+                    self._categories[path] = category_id or 1  # 1 is a placeholder id for dry runs
                 ids.append(self._categories[path])
             except Problem as problem:
                 if problem.code not in ("too_many_categories", "contended"):
@@ -310,12 +330,16 @@ class Importer:
                 entry.warn(entry.rows[0], "value_left_out", " > ".join(path))
         return ids if ids or not entry.categories else None
 
-    async def _find(self, file: ProductFile, entry: Entry) -> tuple[int, set[str]]:
+    async def _match_product(self, file: ProductFile, entry: Entry) -> tuple[int, set[str]]:
         """Return the matching product's id (0 if there is none), and the entry's SKUs that belong to other products."""
-        skus = [one.sku if one.sku and not one.is_repeated else made_up_sku(entry, one) for one in entry.variants]
+        skus = [row.sku if row.sku and not row.is_repeated else generate_sku(entry, row) for row in entry.variants]
         keys = [item_key(sku) for sku in skus[:_SKUS_READ_MAX] if len(sku) <= SKU_CHARS_MAX]
         by_handle, *records = await self._store.get_many([handle_key(entry.handle), *keys])
-        items = [item for item in (decode_item(one.value) for one in records if one is not None) if not item.is_removed]
+        items = [
+            item
+            for item in (decode_item(record.value) for record in records if record is not None)
+            if not item.is_removed
+        ]
         product_id = int(by_handle.value) if by_handle is not None else 0
         if not product_id and items:
             owner = await self._catalogue.product(items[0].product_id) if entry.handle else None
@@ -323,24 +347,24 @@ class Importer:
                 entry.fields.get("name") in (None, "", owner.product.name) and not file.has_handle(owner.product.handle)
             ):
                 product_id = items[0].product_id
-        elif not product_id and entry.sku_prefix and not all(one.sku for one in entry.variants):
+        elif not product_id and entry.sku_prefix and not all(variant.sku for variant in entry.variants):
             product_id = await self._find_renamed(entry)
         if not product_id and entry.foreign_id and not entry.options and "price" not in entry.variants[0].fields:
-            product_id = await self._find_variable(entry.fields.get("name", ""))
+            product_id = await self._find_variable_product(entry.fields.get("name", ""))
         return product_id, {item.sku for item in items if item.product_id != product_id}
 
-    async def _find_variable(self, name: str) -> int:
+    async def _find_variable_product(self, name: str) -> int:
         """Return the id of the product with options that matches both `name` and the handle derived from it, or 0."""
-        record = await self._store.get(handle_key(handle_from(name)))
+        record = await self._store.get(handle_key(slugify(name)))
         owner = await self._catalogue.product(int(record.value)) if record is not None else None
         return owner.product.id if owner is not None and owner.product.options and owner.product.name == name else 0
 
     async def _find_renamed(self, entry: Entry) -> int:
         """Return the id of the product whose SKUs were generated for this entry under an earlier name, or 0."""
-        found = await self._store.range(prefix=ITEMS + entry.sku_prefix.encode(), limit=_SAME_ID_MAX)
-        for product_id in dict.fromkeys(decode_item(one.value).product_id for one in found.records):
+        page = await self._store.range(prefix=ITEMS + entry.sku_prefix.encode(), limit=_RENAME_CANDIDATES_MAX)
+        for product_id in dict.fromkeys(decode_item(record.value).product_id for record in page.records):
             owner = await self._catalogue.product(product_id)
-            if owner is not None and _looks_alike(entry, owner.product):
+            if owner is not None and _content_matches(entry, owner.product):
                 return product_id
         return 0
 
@@ -348,54 +372,55 @@ class Importer:
         self, entry: Entry, product: Merged
     ) -> tuple[dict[str, tuple[int, int]], list[kvstore.Compare]]:
         """Return each SKU's old and new stock, and comparisons that guard against concurrent changes."""
-        wanted = {sku: one.stock for sku, one in product.variants.items() if one.stock is not None}
+        target = {sku: variant.stock for sku, variant in product.variants.items() if variant.stock is not None}
         levels = await self._store.get_many(map(on_hand_key, product.variants))
         records = dict(zip(product.variants, levels, strict=True))
-        held = {sku: int(record.value) if record else 0 for sku, record in records.items()}
-        wanted = {sku: count for sku, count in wanted.items() if count or held[sku] >= 0}  # 0 keeps a shortfall
+        current = {sku: int(record.value) if record else 0 for sku, record in records.items()}
+        target = {sku: count for sku, count in target.items() if count or current[sku] >= 0}  # 0 keeps a shortfall
         counts = {sku: variant.on_shelf for sku, variant in product.variants.items() if variant.on_shelf is not None}
         counters = zip(counts, await self._store.get_many(map(total_key, counts)), strict=True)
         totals = {sku: int(counter.value) if counter else 0 for sku, counter in counters}
-        wanted |= {sku: held[sku] + count - totals[sku] for sku, count in counts.items()}
-        other = {sku: record for sku, count in wanted.items() if (record := records[sku]) and held[sku] != count}
-        prefixes = map(adjustments_of, other)
+        target |= {sku: current[sku] + count - totals[sku] for sku, count in counts.items()}
+        differing = {sku: record for sku, count in target.items() if (record := records[sku]) and current[sku] != count}
+        prefixes = map(adjustments_of, differing)
         newest = await read_ranges(
-            self._store, [kvstore.Range(one, kvstore.prefix_end(one), limit=1) for one in prefixes]
+            self._store, [kvstore.Range(prefix, kvstore.prefix_end(prefix), limit=1) for prefix in prefixes]
         )
-        for (sku, record), found in zip(other.items(), newest, strict=True):
+        for (sku, record), adjustments in zip(differing.items(), newest, strict=True):
             is_imported = any(
-                one.mod_revision == record.mod_revision and decode_adjustment(one.value).reason == REASON
-                for one in found
+                adjustment.mod_revision == record.mod_revision
+                and decode_adjustment(adjustment.value).reason == ADJUSTMENT_REASON
+                for adjustment in adjustments
             )
             variant = product.variants[sku]
             is_stale = not is_imported and record.mod_revision != variant.stock_revision
             if sku in counts:  # sales do not affect the shelf count
-                is_adjusted = any(0 < variant.stock_revision < adjustment.mod_revision for adjustment in found)
+                is_adjusted = any(0 < variant.stock_revision < adjustment.mod_revision for adjustment in adjustments)
                 is_stale = is_adjusted or variant.expected_on_shelf not in (None, totals[sku])
             if is_stale:
                 entry.warn(variant.row, "stock_kept", record.value.decode())
-                del wanted[sku]
-            elif wanted[sku] < 0:
+                del target[sku]
+            elif target[sku] < 0:
                 entry.warn(variant.row, "count_too_low", str(counts[sku]))
-                wanted[sku] = min(0, held[sku])
-        changed = [sku for sku, count in wanted.items() if count != held[sku]]
-        stock = {sku: (count, wanted.get(sku, count)) for sku, count in held.items()}
+                target[sku] = min(0, current[sku])
+        changed = [sku for sku, count in target.items() if count != current[sku]]
+        stock = {sku: (count, target.get(sku, count)) for sku, count in current.items()}
         return stock, [kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in changed]
 
     async def _add_images(self, entry: Entry, product: Merged, product_id: int) -> bool:
         """Add the images that the product is missing, and return whether any were added."""
         hashes, added = known_images(entry, product.given), False
 
-        async def put_in_order() -> ProductWrite:
+        async def prepare_reorder() -> ProductWrite:
             before = await self._catalogue.product(product_id)
             assert before is not None, "products are never deleted"
-            given = input_of(before.product)
-            held = {one.hash for one in given.pictures or ()}
-            shown = {source: one for source, one in hashes.items() if one in held}
-            given = with_images(entry, replace(product, given=given), shown)
-            return await self._catalogue.prepare(given, before, self._by)
+            data = to_input(before.product)
+            stored_hashes = {picture.hash for picture in data.pictures or ()}
+            attached = {source: image_hash for source, image_hash in hashes.items() if image_hash in stored_hashes}
+            data = with_images(entry, replace(product, given=data), attached)
+            return await self._catalogue.prepare(data, before, self._by)
 
-        for source, row in sources_of(entry).items():
+        for source, row in image_rows(entry).items():
             try:
                 if source not in hashes and self._is_dry_run:
                     self._sources.check(source)
@@ -403,26 +428,26 @@ class Importer:
                     image = await self._sources.get(source)
                     await self._images.add(product_id, image, self._by, source=stored_source(source))
                     hashes[source], added = image.hash, True
-            except Refused as refused:
-                entry.warn(row, refused.code, refused.value)
+            except Refused as error:
+                entry.warn(row, error.code, error.value)
             except Problem as problem:
-                _warn_of(problem, entry, row, source)
+                _warn_image_skipped(problem, entry, row, source)
         if added:
             try:
-                added = (await self._catalogue.change(put_in_order, self._by)).product.updated_ms > self._began_ms
+                added = (await self._catalogue.change(prepare_reorder, self._by)).product.updated_ms > self._started_ms
             except Problem as problem:
-                _warn_of(problem, entry, entry.rows[0], "")
+                _warn_image_skipped(problem, entry, entry.rows[0], "")
         return added
 
 
-def _warn_of(problem: Problem, entry: Entry, row: int, source: str) -> None:
+def _warn_image_skipped(problem: Problem, entry: Entry, row: int, source: str) -> None:
     """Warn that an image was not saved. Re-raise `problem` if it is not specific to this product."""
     if problem.code not in ("contended", "product_too_large"):
         raise problem
     entry.warn(row, "contended" if problem.code == "contended" else "value_left_out", source)
 
 
-def _in_lines(names: list[str]) -> list[str]:
+def _wrap_names(names: list[str]) -> list[str]:
     """Join names with commas into lines that fit in a remark, without splitting any name."""
     lines: list[str] = []
     for name in filter(None, names):
@@ -433,28 +458,28 @@ def _in_lines(names: list[str]) -> list[str]:
     return lines
 
 
-def _looks_alike(entry: Entry, product: Product) -> bool:
+def _content_matches(entry: Entry, product: Product) -> bool:
     """Return whether the descriptions and images match, where both sides have them. At least one must be comparable."""
-    description, sources = entry.fields.get("description"), {one.source for one in product.pictures}
-    signs = [description == product.description] if description and product.description else []
+    description, sources = entry.fields.get("description"), {image.source for image in product.pictures}
+    checks = [description == product.description] if description and product.description else []
     if sources and entry.pictures:
-        signs.append(not sources.isdisjoint(map(stored_source, entry.pictures)))
-    return bool(signs) and all(signs)
+        checks.append(not sources.isdisjoint(map(stored_source, entry.pictures)))
+    return bool(checks) and all(checks)
 
 
-def _next_batch(places: Iterator[tuple[int, Entry]]) -> list[tuple[int, Entry]]:
-    some, rows = [], 0
-    for place, entry in places:
-        some.append((place, entry))
+def _next_batch(entries: Iterator[tuple[int, Entry]]) -> list[tuple[int, Entry]]:
+    batch, rows = [], 0
+    for position, entry in entries:
+        batch.append((position, entry))
         rows += len(entry.rows)
-        if len(some) >= _BATCH_PRODUCTS or rows >= _BATCH_ROWS:
+        if len(batch) >= _BATCH_PRODUCTS or rows >= _BATCH_ROWS:
             break
-    return some
+    return batch
 
 
 def _former_handles(write: ProductWrite) -> list[kvstore.Operation]:
     """Return writes that register a new product's WooCommerce slugs as former handles, unless already registered."""
     product = write.product
-    number = product.handle.removeprefix(handle_from(product.name))  # both systems call a second "Mug" `mug-2`
-    keys = map(former_handle_key, sorted({slug + number for slug in slugs_of(product.name)} - {product.handle}))
+    suffix = product.handle.removeprefix(slugify(product.name))  # both systems call a second "Mug" `mug-2`
+    keys = map(former_handle_key, sorted({slug + suffix for slug in slugs_of(product.name)} - {product.handle}))
     return [kvstore.Txn((kvstore.absent(key),), (kvstore.Put(key, b"%d" % product.id),), ()) for key in keys]

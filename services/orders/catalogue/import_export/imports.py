@@ -49,13 +49,13 @@ IMPORT_JOB: Final = "import-products"
 LATEST: Final = b"orders/import/latest"
 _FILES: Final = b"orders/import/file/"
 _REMARKS: Final = b"orders/import/remarks/"
-_PART_BYTES: Final = 512 * 1024  # half the maximum value size
-_PART_REMARKS: Final = 250  # also applies to changes; at most 700 KB
+_CHUNK_BYTES: Final = 512 * 1024  # half the maximum value size
+_REMARKS_PER_CHUNK: Final = 250  # also applies to changes; at most 700 KB
 _CHANGES: Final = b"/changes"
 _CHANGES_KEPT_MAX: Final = 100_000  # per import, because the download is built in memory
-_DELETED_AT_ONCE: Final = 32  # up to 16 MiB of file chunks
-_LOOK_EVERY_S: Final = 2.0  # bounds how long an import takes to notice a stop request
-UNATTENDED_MS: Final = TOKEN_TTL_S * 1000 // 2
+_DELETE_BATCH_SIZE: Final = 32  # up to 16 MiB of file chunks
+_HEARTBEAT_INTERVAL_S: Final = 2.0  # bounds how long an import takes to notice a stop request
+HEARTBEAT_TIMEOUT_MS: Final = TOKEN_TTL_S * 1000 // 2
 _ATTEMPTS_MAX: Final = 16  # a running import writes its record a few times a second
 
 
@@ -81,14 +81,14 @@ class Import(Struct, frozen=True, tag_field="v", tag=1):
 
     @property
     def is_running(self) -> bool:
-        return self.state is ImportState.RUNNING and now_ms() - self.looked_ms < UNATTENDED_MS
+        return self.state is ImportState.RUNNING and now_ms() - self.looked_ms < HEARTBEAT_TIMEOUT_MS
 
     def body(self) -> ImportBody:
         state = ImportState.STOPPED if self.state is ImportState.RUNNING and not self.is_running else self.state
         report, created_at = self.report, timestamp(self.created_ms)
-        told = report.counts, report.remarks, report.more_remarks, self.failure
+        result = report.counts, report.remarks, report.more_remarks, self.failure
         effects = report.changes, report.changed_fields, report.survey
-        return ImportBody(self.id, state, self.is_dry_run, self.currency, *told, self.user_id, created_at, *effects)
+        return ImportBody(self.id, state, self.is_dry_run, self.currency, *result, self.user_id, created_at, *effects)
 
 
 decode_import: Final = msgspec.json.Decoder(Import).decode
@@ -127,11 +127,11 @@ class Imports:
         busy = Problem("import_running", "Another import is running: wait for it to finish, or stop it")
         if latest is not None and latest.is_running:
             raise busy
-        new = _started(Import(self._ids.next(), currency, is_dry_run, now_ms()), by)
-        own, unchanged = _keys_of(_FILES, new.id), kvstore.unchanged(LATEST, revision)
-        for at in range(0, len(content), _PART_BYTES):
-            part = await asyncio.to_thread(zlib.compress, content[at : at + _PART_BYTES], 1)
-            put = kvstore.Put(b"%b%010d" % (own, at), part)
+        new = _as_running(Import(self._ids.next(), currency, is_dry_run, now_ms()), by)
+        prefix, unchanged = _key_prefix(_FILES, new.id), kvstore.unchanged(LATEST, revision)
+        for offset in range(0, len(content), _CHUNK_BYTES):
+            chunk = await asyncio.to_thread(zlib.compress, content[offset : offset + _CHUNK_BYTES], 1)
+            put = kvstore.Put(b"%b%010d" % (prefix, offset), chunk)
             if not (await self._store.txn([*by.signed_in, unchanged], [put])).succeeded:
                 break  # the write below fails for the same reason and reports it
         if not await self._write(new, revision, by):
@@ -144,27 +144,29 @@ class Imports:
         Raises `Problem`: `not_found`, `contended`, `invalid_token`.
         """
         for _ in range(_ATTEMPTS_MAX):
-            found, revision = await self.read(import_id)
-            state = found.body().state
-            if state is ImportState.DONE and found.is_dry_run:
-                found = Import(found.id, found.currency, False, now_ms())
+            current, revision = await self.read(import_id)
+            state = current.body().state
+            if state is ImportState.DONE and current.is_dry_run:
+                current = Import(current.id, current.currency, False, now_ms())
             elif state is not ImportState.STOPPED:
-                return found
-            if await self._write(found := _started(found, by), revision, by):
-                return found
+                return current
+            if await self._write(current := _as_running(current, by), revision, by):
+                return current
         raise Problem("contended", "The import was modified concurrently: try again")
 
     async def stop(self, import_id: int, by: StaffRequest) -> Import:
         """Stop an import, if it is running. Raises `Problem`: `not_found`, `contended`, `invalid_token`."""
         for _ in range(_ATTEMPTS_MAX):
-            found, revision = await self.read(import_id)
-            if not found.is_running or await self._write(found := _ended(found, ImportState.STOPPED), revision, by):
-                return found
+            current, revision = await self.read(import_id)
+            if not current.is_running or await self._write(
+                current := _as_ended(current, ImportState.STOPPED), revision, by
+            ):
+                return current
         raise Problem("contended", "The import was modified concurrently: try again")
 
     async def remarks(self, import_id: int) -> AsyncIterator[list[Remark] | list[FieldChange]]:
         """Yield an import's remarks and changes in chunks."""
-        prefix = _keys_of(_REMARKS, import_id)
+        prefix = _key_prefix(_REMARKS, import_id)
         async for record in self._store.scan(prefix, kvstore.prefix_end(prefix)):
             yield (_decode_changes if record.key.endswith(_CHANGES) else _decode_remarks)(zlib.decompress(record.value))
 
@@ -178,56 +180,56 @@ class Imports:
 
     async def _delete(self, start: bytes, end: bytes, unchanged: kvstore.Compare) -> None:
         """Delete a range in batches, because a large file exceeds the limit for one request."""
-        while found := (await self._store.range(start, end, limit=_DELETED_AT_ONCE, keys_only=True)).records:
-            if not (await self._store.txn([unchanged], [kvstore.Delete(start, found[-1].key + b"\0")])).succeeded:
+        while records := (await self._store.range(start, end, limit=_DELETE_BATCH_SIZE, keys_only=True)).records:
+            if not (await self._store.txn([unchanged], [kvstore.Delete(start, records[-1].key + b"\0")])).succeeded:
                 return
 
     # --- the job ------------------------------------------------------------------------------------------------------
 
     async def run(self, job: unstable.JobRun) -> None:
         """Import the rest of the file."""
-        found, revision = await self.latest()
-        if found is not None:  # delete files left by earlier imports and interrupted uploads
-            await self._delete(_FILES, _keys_of(_FILES, found.id), kvstore.unchanged(LATEST, revision))
-        if found is not None and str(found.id) == job.job.subject and found.is_running:
-            if not found.place:  # any remarks are left over from an earlier import or a dry run
+        latest, revision = await self.latest()
+        if latest is not None:  # delete files left by earlier imports and interrupted uploads
+            await self._delete(_FILES, _key_prefix(_FILES, latest.id), kvstore.unchanged(LATEST, revision))
+        if latest is not None and str(latest.id) == job.job.subject and latest.is_running:
+            if not latest.place:  # any remarks are left over from an earlier import or a dry run
                 await self._delete(_REMARKS, kvstore.prefix_end(_REMARKS), kvstore.unchanged(LATEST, revision))
-            assert found.starter is not None, "a running import always has a starter"
-            run = _Run(self._store, found, revision, found.starter)
+            assert latest.starter is not None, "a running import always has a starter"
+            run = _Run(self._store, latest, revision, latest.starter)
             try:
-                await run.to_the_end()
+                await run.execute()
             except _Stopped:
                 await run.end(ImportState.STOPPED)
             except Problem as problem:
                 if problem.code not in ("invalid_file", "invalid_token"):
                     raise
-                is_broken = problem.code == "invalid_file"
-                await run.end(*((ImportState.FAILED, problem.detail) if is_broken else (ImportState.STOPPED, "")))
+                is_invalid = problem.code == "invalid_file"
+                await run.end(*((ImportState.FAILED, problem.detail) if is_invalid else (ImportState.STOPPED, "")))
             else:
                 await run.end(ImportState.DONE)
-        found, revision = await self.latest()
-        if found is not None and found.state is ImportState.DONE and not found.is_dry_run:
-            await self._delete(_FILES, _keys_of(_FILES, found.id + 1), kvstore.unchanged(LATEST, revision))
+        latest, revision = await self.latest()
+        if latest is not None and latest.state is ImportState.DONE and not latest.is_dry_run:
+            await self._delete(_FILES, _key_prefix(_FILES, latest.id + 1), kvstore.unchanged(LATEST, revision))
         await job.finish()
 
 
 class _Run:
     """One attempt at an import."""
 
-    def __init__(self, store: kvstore.Client, found: Import, revision: int, by: StaffRequest) -> None:
+    def __init__(self, store: kvstore.Client, current: Import, revision: int, by: StaffRequest) -> None:
         self._store = store
-        self._import = found
+        self._import = current
         self._revision = revision
         self._by = by
-        self._writing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
 
-    async def to_the_end(self) -> None:
+    async def execute(self) -> None:
         """Run the import to completion. Raises `_Stopped`, or `Problem`: `invalid_file`, `invalid_token`."""
-        await self._record()
-        tasks = asyncio.create_task(self._work()), asyncio.create_task(self._keep_looking())
+        await self._save_progress()
+        tasks = asyncio.create_task(self._work()), asyncio.create_task(self._heartbeat_loop())
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            async with self._writing:  # cancelling mid-write would leave the revision unknown
+            async with self._write_lock:  # cancelling mid-write would leave the revision unknown
                 for task in tasks:
                     task.cancel()
         finally:
@@ -238,42 +240,42 @@ class _Run:
 
     async def end(self, state: ImportState, failure: str = "") -> None:
         """Record the final state, unless staff have since changed the import."""
-        put = kvstore.Put(LATEST, encode(_ended(self._import, state, failure)))
+        put = kvstore.Put(LATEST, encode(_as_ended(self._import, state, failure)))
         await self._store.txn([kvstore.unchanged(LATEST, self._revision)], [put])
 
-    async def _keep_looking(self) -> None:
+    async def _heartbeat_loop(self) -> None:
         while True:
-            await asyncio.sleep(_LOOK_EVERY_S)
-            await self._record()
+            await asyncio.sleep(_HEARTBEAT_INTERVAL_S)
+            await self._save_progress()
 
     async def _work(self) -> None:
-        found = self._import
+        current = self._import
         with tempfile.TemporaryFile() as content:
             await self._copy_file(content)
-            file = await open_file(content, found.currency, found.created_ms)
+            file = await open_file(content, current.currency, current.created_ms)
         with closing(file):
             async with image_sources() as sources:
-                importer = Importer(self._store, sources, self._by, found.created_ms, is_dry_run=found.is_dry_run)
-                async with aclosing(importer.batches(file, found.place, found.report.survey)) as batches:
+                importer = Importer(self._store, sources, self._by, current.created_ms, is_dry_run=current.is_dry_run)
+                async with aclosing(importer.batches(file, current.place, current.report.survey)) as batches:
                     async for batch in batches:
-                        await self._keep_remarks(batch)
-                        await self._record(place=batch.place, report=self._import.report.after(batch))
+                        await self._save_remarks(batch)
+                        await self._save_progress(place=batch.place, report=self._import.report.with_batch(batch))
 
-    async def _keep_remarks(self, batch: Batch) -> None:
-        room = max(_CHANGES_KEPT_MAX - sum(self._import.report.changed_fields.values()), 0)
-        for told, ending in ((batch.remarks, b""), (batch.changes[:room], _CHANGES)):
-            for at in range(0, len(told), _PART_REMARKS):
-                key = b"%b%010d/%06d%b" % (_keys_of(_REMARKS, self._import.id), batch.place, at, ending)
-                await self._store.put(key, zlib.compress(encode(told[at : at + _PART_REMARKS]), 1))
+    async def _save_remarks(self, batch: Batch) -> None:
+        remaining = max(_CHANGES_KEPT_MAX - sum(self._import.report.changed_fields.values()), 0)
+        for items, suffix in ((batch.remarks, b""), (batch.changes[:remaining], _CHANGES)):
+            for offset in range(0, len(items), _REMARKS_PER_CHUNK):
+                key = b"%b%010d/%06d%b" % (_key_prefix(_REMARKS, self._import.id), batch.place, offset, suffix)
+                await self._store.put(key, zlib.compress(encode(items[offset : offset + _REMARKS_PER_CHUNK]), 1))
 
     async def _copy_file(self, content: BinaryIO) -> None:
-        prefix = _keys_of(_FILES, self._import.id)
+        prefix = _key_prefix(_FILES, self._import.id)
         async for record in self._store.scan(prefix, kvstore.prefix_end(prefix)):
             await asyncio.to_thread(content.write, zlib.decompress(record.value))
 
-    async def _record(self, **progress: object) -> None:
+    async def _save_progress(self, **progress: object) -> None:
         """Save progress and refresh the heartbeat, provided that the session is still valid. Raises `_Stopped`."""
-        async with self._writing:
+        async with self._write_lock:
             if not self._import.is_running:
                 raise _Stopped
             new = replace(self._import, looked_ms=now_ms(), **progress)
@@ -284,15 +286,15 @@ class _Run:
             self._import, self._revision = new, result.revision
 
 
-def _started(found: Import, by: StaffRequest) -> Import:
+def _as_running(current: Import, by: StaffRequest) -> Import:
     """Return a running copy. The record is unencrypted, so the IP address is kept only in the audit log."""
     starter = replace(by, origin=replace(by.origin, address="", user_agent=""))
-    return replace(found, state=ImportState.RUNNING, user_id=by.user_id, starter=starter, looked_ms=now_ms())
+    return replace(current, state=ImportState.RUNNING, user_id=by.user_id, starter=starter, looked_ms=now_ms())
 
 
-def _ended(found: Import, state: ImportState, failure: str = "") -> Import:
-    return replace(found, state=state, failure=failure, starter=None)
+def _as_ended(current: Import, state: ImportState, failure: str = "") -> Import:
+    return replace(current, state=state, failure=failure, starter=None)
 
 
-def _keys_of(prefix: bytes, import_id: int) -> bytes:
+def _key_prefix(prefix: bytes, import_id: int) -> bytes:
     return b"%b%016d/" % (prefix, import_id)

@@ -17,14 +17,14 @@ from msgspec.structs import asdict, replace
 
 from services.contracts.catalogue.products import IMAGES_MAX, SKU_BYTES_MAX, VARIANTS_MAX
 from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS
-from services.orders.catalogue.import_export.entries import Entry, Refused, VariantEntry, line
-from services.orders.catalogue.import_export.image_sources import hash_in
-from services.orders.catalogue.import_export.product_file import made_up_sku
-from services.orders.catalogue.inputs import ProductInput, VariantInput, input_of
+from services.orders.catalogue.import_export.entries import Entry, Refused, VariantEntry, clean_line
+from services.orders.catalogue.import_export.image_sources import exported_hash
+from services.orders.catalogue.import_export.product_file import generate_sku
+from services.orders.catalogue.inputs import ProductInput, VariantInput, to_input
 from services.orders.records.products import Product
 
 # An invalid value in one of these fields is skipped with a warning instead of rejecting the row.
-_DISPENSABLE: Final = frozenset(
+_OPTIONAL_FIELDS: Final = frozenset(
     {"barcode", "weight_g", "former_price", "net_quantity", "brand", "tags", "description", "category_ids"}
 )
 _PRICES: Final = frozenset({"price", "former_price", "currency"})
@@ -38,22 +38,24 @@ class Merged(Struct):
     variants: dict[str, VariantEntry]
 
 
-def merged(entry: Entry, before: Product | None, taken: Container[str], category_ids: list[int] | None) -> Merged:
+def merge_entry(
+    entry: Entry, before: Product | None, taken_skus: Container[str], category_ids: list[int] | None
+) -> Merged:
     """Merge `entry` into `before`, adding per-row remarks to `entry`.
 
     `taken_skus` belong to other products. Raises `Refused` if no row can be imported.
     """
     if before is None and entry.missing_parent is not None:
         raise Refused("no_parent", entry.missing_parent)
-    old = input_of(before) if before is not None else None
+    old = to_input(before) if before is not None else None
     old_skus = {variant.sku for variant in old.variants} if old else set()
-    currency, rows = _priced(entry, old, _without_guesses(entry, old_skus))
-    merger = _VariantMerger(entry, old, rows, taken, currency)
+    currency, rows = _resolve_currency(entry, old, _applicable_rows(entry, old_skus))
+    merger = _VariantMerger(entry, old, rows, taken_skus, currency)
     for row in rows:
         try:
             merger.add(row)
-        except Refused as refused:
-            entry.refuse(row.row, refused)
+        except Refused as error:
+            entry.reject(row.row, error)
     if rows and not merger.imported:
         raise Refused("invalid_value")  # each row already carries its own reason
     repriced_skus = {sku for sku, row in merger.imported.items() if "price" in row.fields}
@@ -66,17 +68,22 @@ def merged(entry: Entry, before: Product | None, taken: Container[str], category
         fields["category_ids"] = category_ids
     if not (old and old.is_active) and not any(variant["price"] or variant["is_active"] for variant in variants):
         fields["is_active"] = False
-    return Merged(_product(entry, old, fields), merger.imported)
+    return Merged(_merge_product_fields(entry, old, fields), merger.imported)
 
 
 class _VariantMerger:
     """Applies an entry's rows to a product's variants. `imported` holds the accepted rows by SKU."""
 
     def __init__(
-        self, entry: Entry, old: ProductInput | None, rows: list[VariantEntry], taken: Container[str], currency: str
+        self,
+        entry: Entry,
+        old: ProductInput | None,
+        rows: list[VariantEntry],
+        taken_skus: Container[str],
+        currency: str,
     ) -> None:
         self._entry = entry
-        self._taken = taken
+        self._taken_skus = taken_skus
         self._currency = currency
         self._is_update = old is not None
         self._names, self._old_names = _option_names(entry, old.options if old else ())
@@ -87,7 +94,7 @@ class _VariantMerger:
         # A variant whose SKU is not in the file can still be matched by its options.
         file_skus = {row.sku for row in rows if not row.is_repeated}
         self._skus_by_options = {
-            _key(fields["options"]): sku for sku, fields in self._variants.items() if sku not in file_skus
+            _options_key(fields["options"]): sku for sku, fields in self._variants.items() if sku not in file_skus
         }
         self._imported_options: set[frozenset[tuple[str, str]]] = set()
         self.imported: dict[str, VariantEntry] = {}
@@ -103,9 +110,9 @@ class _VariantMerger:
             raise Refused("other_currency", self._currency)
         if sku not in self._variants and len(self._variants) >= VARIANTS_MAX:
             raise Refused("too_large")
-        self._variants[sku] = _variant(self._entry, row, sku, self._variants.get(sku)) | {"options": options}
+        self._variants[sku] = _merge_variant(self._entry, row, sku, self._variants.get(sku)) | {"options": options}
         self.imported[sku] = row
-        self._imported_options.add(_key(options))
+        self._imported_options.add(_options_key(options))
 
     def option_names(self) -> tuple[str, ...]:
         """Return the merged product's option names."""
@@ -124,7 +131,9 @@ class _VariantMerger:
         return [fields | {"options": [fields["options"].get(name, "") for name in option_names]} for fields in ordered]
 
     def _has_usable_sku(self, row: VariantEntry) -> bool:
-        return bool(row.sku) and not row.is_repeated and row.sku not in self._taken and row.sku not in self.imported
+        return (
+            bool(row.sku) and not row.is_repeated and row.sku not in self._taken_skus and row.sku not in self.imported
+        )
 
     def _is_complete(self, row: VariantEntry, options: dict[str, str]) -> bool:
         """Return whether the row has enough data to add a variant to an existing product."""
@@ -134,7 +143,7 @@ class _VariantMerger:
     def _reject_if_foreign(self, row: VariantEntry) -> None:
         """Drop the row's images and raise `Refused` if it belongs to another product."""
         entry, old_skus = self._entry, self._old_skus
-        if old_skus and row.lacks_handle and row.sku in self._taken and made_up_sku(entry, row) not in old_skus:
+        if old_skus and row.lacks_handle and row.sku in self._taken_skus and generate_sku(entry, row) not in old_skus:
             entry.pictures = {source: number for source, number in entry.pictures.items() if number != row.row}
             row.picture = None
             raise Refused("unknown_variant", row.sku)
@@ -143,8 +152,8 @@ class _VariantMerger:
         """Return the row's option values, with its SKU appended if they repeat an earlier row's. Raises `Refused`."""
         options = dict(zip(self._names, row.options or [row.sku] * len(self._names), strict=True))
         if self._has_usable_sku(row) and row.sku in self._old_skus:
-            options = self._variants[row.sku]["options"] | (dict(_key(options)) if row.options else {})
-        if _key(options) in self._imported_options:
+            options = self._variants[row.sku]["options"] | (dict(_options_key(options)) if row.options else {})
+        if _options_key(options) in self._imported_options:
             if not (self._has_usable_sku(row) and self._names):
                 raise Refused("repeated_variant", ", ".join(row.options))
             last_name = self._names[-1]
@@ -154,9 +163,9 @@ class _VariantMerger:
 
     def _resolve_sku(self, row: VariantEntry, options: dict[str, str]) -> str:
         """Return the SKU of the variant that the row creates or updates. Raises `Refused`."""
-        matching_sku = self._skus_by_options.get(_key(options))
+        matching_sku = self._skus_by_options.get(_options_key(options))
         if not self._has_usable_sku(row):
-            sku = matching_sku or made_up_sku(self._entry, row)
+            sku = matching_sku or generate_sku(self._entry, row)
             self._entry.warn(row.row, "repeated_sku" if row.sku else "missing_sku", sku)
             return sku
         if not matching_sku:
@@ -167,10 +176,10 @@ class _VariantMerger:
         return matching_sku
 
 
-def _product(entry: Entry, old: ProductInput | None, own: dict[str, Any]) -> ProductInput:
+def _merge_product_fields(entry: Entry, old: ProductInput | None, overrides: dict[str, Any]) -> ProductInput:
     """Apply the entry's fields and then `overrides` to `old`. Raises `Refused`."""
     before = msgspec.to_builtins(old) if old else {}
-    fields = before | {name: value for name, value in entry.fields.items() if name != "name" or value} | own
+    fields = before | {name: value for name, value in entry.fields.items() if name != "name" or value} | overrides
     if not fields.get("name"):
         raise Refused("no_name")
     text = entry.fields.get("description")
@@ -179,7 +188,7 @@ def _product(entry: Entry, old: ProductInput | None, own: dict[str, Any]) -> Pro
             fields["description"] = old.description
         if text not in fields["description"]:
             entry.warn(entry.rows[0], "summary_kept", text)
-    return msgspec.convert(_valid(entry, entry.rows[0], fields, before, ProductInput), ProductInput)
+    return msgspec.convert(_validate(entry, entry.rows[0], fields, before, ProductInput), ProductInput)
 
 
 def _option_names(entry: Entry, old: tuple[str, ...]) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -190,126 +199,134 @@ def _option_names(entry: Entry, old: tuple[str, ...]) -> tuple[tuple[str, ...], 
     """
     if not entry.options and len(entry.variants) > 1 and entry.fields.get("name") and old in ((), ("SKU",)):
         return ("SKU",), old
-    places = entry.places or range(len(entry.options) if len(entry.options) >= len(old) else 0)
+    indexes = entry.places or range(len(entry.options) if len(entry.options) >= len(old) else 0)
     names, renamed = list[str](), list(old)
-    for at, name in enumerate(entry.options):
-        place = places[at] if places else len(old)
-        is_same = 0 <= place < len(old) and name not in old and old[place] not in entry.options
-        own = name or (old[place] if is_same else f"Option {place + 1}")
-        names.append(f"{own} {at + 1}" if own in names else own)
-        if is_same and names[-1] not in renamed:
-            renamed[place] = names[-1]
+    for position, name in enumerate(entry.options):
+        index = indexes[position] if indexes else len(old)
+        is_existing = 0 <= index < len(old) and name not in old and old[index] not in entry.options
+        resolved = name or (old[index] if is_existing else f"Option {index + 1}")
+        names.append(f"{resolved} {position + 1}" if resolved in names else resolved)
+        if is_existing and names[-1] not in renamed:
+            renamed[index] = names[-1]
     return tuple(names), tuple(renamed)
 
 
-def _key(values: Mapping[str, str]) -> frozenset[tuple[str, str]]:
+def _options_key(values: Mapping[str, str]) -> frozenset[tuple[str, str]]:
     return frozenset(pair for pair in values.items() if pair[1])
 
 
-def _without_guesses(entry: Entry, held: set[str]) -> list[VariantEntry]:
+def _applicable_rows(entry: Entry, old_skus: set[str]) -> list[VariantEntry]:
     """Return the entry's variants, undoing inferences that hold only for a new product or a complete file."""
     by_row: defaultdict[int, list[VariantEntry]] = defaultdict(list)
-    for one in entry.variants:
-        if not (held and one.says_nothing and one.sku not in held):
-            by_row[one.row].append(one)
-    said: list[VariantEntry] = []
+    for variant in entry.variants:
+        if not (old_skus and variant.is_empty and variant.sku not in old_skus):
+            by_row[variant.row].append(variant)
+    rows: list[VariantEntry] = []
     for first, *others in by_row.values():
-        if first.unfilled is not None and first.sku in held and held.isdisjoint(one.sku for one in others):
-            said.append(replace(first.unfilled, is_repeated=first.is_repeated))  # blank is not "any value" here
+        if first.unfilled is not None and first.sku in old_skus and old_skus.isdisjoint(other.sku for other in others):
+            rows.append(replace(first.unfilled, is_repeated=first.is_repeated))  # blank is not "any value" here
         else:
-            said += [first, *others]
-    if len(said) < len(held) and (sharing := [one for one in said if one.is_stock_shared]):
+            rows += [first, *others]
+    if len(rows) < len(old_skus) and (sharing := [row for row in rows if row.is_stock_shared]):
         entry.warn(sharing[0].row, "shared_stock_kept")  # they would also get the unlisted variants' share
-        return [replace(one, stock=None) if one.is_stock_shared else one for one in said]
-    return said
+        return [replace(row, stock=None) if row.is_stock_shared else row for row in rows]
+    return rows
 
 
-def _priced(entry: Entry, old: ProductInput | None, said: list[VariantEntry]) -> tuple[str, list[VariantEntry]]:
+def _resolve_currency(
+    entry: Entry, old: ProductInput | None, rows: list[VariantEntry]
+) -> tuple[str, list[VariantEntry]]:
     """Return the product's currency and the rows, stripped of their prices if the file's currency is not adopted.
 
     An existing product changes currency only if the file states one explicitly.
     """
-    currency = next((one.fields["currency"] for one in said if "currency" in one.fields), entry.currency)
-    if old is None or currency == old.currency or (entry.says_currency and any("price" in one.fields for one in said)):
-        return currency, said
-    if any(_PRICES.intersection(one.fields) for one in said):
+    currency = next((row.fields["currency"] for row in rows if "currency" in row.fields), entry.currency)
+    if old is None or currency == old.currency or (entry.says_currency and any("price" in row.fields for row in rows)):
+        return currency, rows
+    if any(_PRICES.intersection(row.fields) for row in rows):
         entry.warn(entry.rows[0], "currency_kept", old.currency)
     return old.currency, [
-        replace(one, fields={name: value for name, value in one.fields.items() if name not in _PRICES}, lone_price="")
-        for one in said
+        replace(row, fields={name: value for name, value in row.fields.items() if name not in _PRICES}, lone_price="")
+        for row in rows
     ]
 
 
-def _variant(entry: Entry, one: VariantEntry, sku: str, old: dict[str, Any] | None) -> dict[str, Any]:
+def _merge_variant(entry: Entry, row: VariantEntry, sku: str, old: dict[str, Any] | None) -> dict[str, Any]:
     """Return a variant's merged fields. It stays inactive until it has a price. Raises `Refused`."""
-    new: dict[str, Any] = {"sku": sku, "price": 0, "is_counted": False, "is_active": "price" in one.fields}
-    before = old or new | one.defaults
-    fields = before | one.fields | {"options": one.options}
+    new: dict[str, Any] = {"sku": sku, "price": 0, "is_counted": False, "is_active": "price" in row.fields}
+    before = old or new | row.defaults
+    fields = before | row.fields | {"options": row.options}
     fields.pop("currency", None)
     if fields.pop("is_taxed", False) and fields.get("tax_class") == UNTAXED_CLASS:  # other classes are already taxable
         fields["tax_class"] = STANDARD_CLASS
-    if before["price"] and one.lone_price:
-        fields |= _with_lone_price(entry, one, before["price"], before["former_price"])
+    if before["price"] and row.lone_price:
+        fields |= _merge_sole_price(entry, row, before["price"], before["former_price"])
     elif not before["price"] and not before["is_active"]:
-        fields["is_active"] = "price" in one.fields and (one.defaults | one.fields).get(
+        fields["is_active"] = "price" in row.fields and (row.defaults | row.fields).get(
             "is_active", bool(fields["price"])
         )
-        if "price" not in one.fields:
-            entry.warn(one.row, "no_price")
+        if "price" not in row.fields:
+            entry.warn(row.row, "no_price")
     if fields["is_active"] and not fields["price"] and (before["price"] or old is None):
-        entry.warn(one.row, "free")
+        entry.warn(row.row, "free")
     if len(sku.encode()) > SKU_BYTES_MAX:
         raise Refused("invalid_value", sku)
-    return _valid(entry, one.row, fields, before, VariantInput)
+    return _validate(entry, row.row, fields, before, VariantInput)
 
 
-def _with_lone_price(entry: Entry, one: VariantEntry, price: int, former_price: int) -> dict[str, int]:
+def _merge_sole_price(entry: Entry, row: VariantEntry, price: int, former_price: int) -> dict[str, int]:
     """Return a variant's prices when its row gives only the regular price or only the sale price."""
     regular, sale = (former_price, price) if former_price > price else (price, 0)
-    if one.lone_price == "sale":
-        sale = one.fields.get("price", 0)
+    if row.lone_price == "sale":
+        sale = row.fields.get("price", 0)
     else:
-        regular = one.fields["price"]
+        regular = row.fields["price"]
         if 0 < sale < regular:
-            entry.warn(one.row, "sale_kept")
+            entry.warn(row.row, "sale_kept")
     return {"price": sale, "former_price": regular} if 0 < sale < regular else {"price": regular, "former_price": 0}
 
 
-def _valid(entry: Entry, row: int, fields: dict[str, Any], old: dict[str, Any], kind: type[Struct]) -> dict[str, Any]:
+def _validate(
+    entry: Entry, row: int, fields: dict[str, Any], old: dict[str, Any], kind: type[Struct]
+) -> dict[str, Any]:
     """Validate and return `fields`, reverting invalid optional ones to `old`. Raises `Refused` for any other error."""
     while True:
         try:
             msgspec.convert(fields, kind)
         except msgspec.ValidationError as error:
-            found = re.search(r"at `\$\.(\w+)", str(error))
-            name = found[1] if found is not None else ""
+            match = re.search(r"at `\$\.(\w+)", str(error))
+            name = match[1] if match is not None else ""
             value = fields.pop(name, "")
-            shown = ", ".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
-            if name not in _DISPENSABLE:
-                raise Refused("invalid_value", shown) from None
+            text = ", ".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
+            if name not in _OPTIONAL_FIELDS:
+                raise Refused("invalid_value", text) from None
             if old.get(name, value) != value:
                 fields[name] = old[name]
-            entry.warn(row, "value_left_out", shown)
+            entry.warn(row, "value_left_out", text)
         else:
             return fields
 
 
-def sources_of(entry: Entry) -> dict[str, int]:
+def image_rows(entry: Entry) -> dict[str, int]:
     """Map each of the entry's image sources to its row number, in display order."""
-    own = {one.picture: one.row for one in entry.variants if one.picture and one.picture not in entry.pictures}
-    return dict(list((entry.pictures | own).items())[:IMAGES_MAX])
+    variant_images = {
+        row.picture: row.row for row in entry.variants if row.picture and row.picture not in entry.pictures
+    }
+    return dict(list((entry.pictures | variant_images).items())[:IMAGES_MAX])
 
 
 def stored_source(source: str) -> str:
     """Return an image's URL or file name in the truncated form that is stored."""
-    return line(source)[-_SOURCE_CHARS_MAX:]
+    return clean_line(source)[-_SOURCE_CHARS_MAX:]
 
 
-def known_images(entry: Entry, given: ProductInput) -> dict[str, str]:
+def known_images(entry: Entry, data: ProductInput) -> dict[str, str]:
     """Map each of the entry's image sources to its hash, if the product already has that image."""
-    hashes = {name: one.hash for one in given.pictures or () for name in (one.source, one.hash) if name}
-    found = {one: hashes.get(hash_in(one)) or hashes.get(stored_source(one)) for one in sources_of(entry)}
-    return {source: known for source, known in found.items() if known}
+    hashes = {name: image.hash for image in data.pictures or () for name in (image.source, image.hash) if name}
+    matches = {
+        source: hashes.get(exported_hash(source)) or hashes.get(stored_source(source)) for source in image_rows(entry)
+    }
+    return {source: image_hash for source, image_hash in matches.items() if image_hash}
 
 
 def with_images(entry: Entry, product: Merged, hashes: Mapping[str, str]) -> ProductInput:
@@ -317,15 +334,16 @@ def with_images(entry: Entry, product: Merged, hashes: Mapping[str, str]) -> Pro
 
     Images that the file does not list keep their positions. `hashes` maps sources to the product's existing images.
     """
-    images = {one.hash: one for one in product.given.pictures or ()}
+    images = {picture.hash: picture for picture in product.given.pictures or ()}
     listed = dict.fromkeys(hashes[source] for source in entry.pictures if source in hashes)
     for source, alt in reversed(entry.alt_texts.items()):
         if source in hashes:
             images[hashes[source]] = replace(images[hashes[source]], alt=alt)
-    in_order = iter(listed)
-    named = {sku: one.picture and hashes.get(one.picture) for sku, one in product.variants.items()}
+    file_order = iter(listed)
+    assigned = {sku: row.picture and hashes.get(row.picture) for sku, row in product.variants.items()}
     variants = (
-        one if (image := named.get(one.sku)) is None else replace(one, picture=image) for one in product.given.variants
+        variant if (image := assigned.get(variant.sku)) is None else replace(variant, picture=image)
+        for variant in product.given.variants
     )
-    ordered = (images[next(in_order) if one in listed else one] for one in images)
+    ordered = (images[next(file_order) if image_hash in listed else image_hash] for image_hash in images)
     return replace(product.given, pictures=tuple(ordered), variants=tuple(variants))

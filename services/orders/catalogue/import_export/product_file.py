@@ -24,30 +24,30 @@ from services.orders.catalogue.import_export.entries import (
     Refused,
     Row,
     VariantEntry,
+    clean_line,
     decimal_marks,
     is_valid,
     is_yes_or_no,
-    line,
 )
-from services.orders.catalogue.inputs import Handle, handle_from
+from services.orders.catalogue.inputs import Handle, slugify
 from services.shared.problems import Problem
 
 _FILE_ROWS_MAX: Final = 1_000_000  # about the row limit of a spreadsheet
 # Cells other than lists and descriptions are truncated here. A truncated value is still too long to pass validation.
 _CELL_CHARS_MAX: Final = 4096
-_LONG: Final = frozenset({"description", "summary", "pictures", "tags", "categories"})
+_LONG_COLUMNS: Final = frozenset({"description", "summary", "pictures", "tags", "categories"})
 _HEADER_BYTES_MAX: Final = 2**20  # 200 bytes per column at the maximum column count
 _ROWS_MAX: Final = 2500  # per product; Shopify allows 2,048 variants and 250 images
 _CODES: Final = ("sku", "barcode", "parent")  # may be prefixed with an apostrophe to preserve leading zeros
 _PRICES: Final = ("price", "sale_price", "former_price")
-_CLEARABLE: Final = _LONG - {"pictures"} | {
+_CLEARABLE: Final = _LONG_COLUMNS - {"pictures"} | {
     "brand", "type", "taxonomy", "barcode", "former_price", "sale_price", "weight", "customer_limit", "tax_class",
     "tracker", "stock", "alt", "variant_picture", "net_amount", "safety_information",
 }  # fmt: skip
-_YES_OR_NO: Final = frozenset({"published", "is_active", "taxable", "needs_shipping", "gift_card"})
-_NOTHING: Final = frozenset({"", "0", "false", "FALSE"})
+_BOOLEANS: Final = frozenset({"published", "is_active", "taxable", "needs_shipping", "gift_card"})
+_EMPTY_VALUES: Final = frozenset({"", "0", "false", "FALSE"})
 _UNIT: Final = re.compile(r"[(（]")
-_NO_ROW: Final[list[str]] = []
+_END_OF_FILE: Final[list[str]] = []
 _decode = msgspec.msgpack.Decoder(dict[str, str]).decode
 # `rows.product` is the number of the product's main row. A malformed row is stored with the single cell `broken`.
 # `seen` records the rows in which each handle, SKU or parent reference occurs.
@@ -67,7 +67,7 @@ _FIND_PARENTS: Final = """
 """
 
 
-def _plain(name: str) -> str:
+def _normalise(name: str) -> str:
     return re.sub(r"[^\w#]|_", "", unicodedata.normalize("NFKC", name).casefold())
 
 
@@ -76,62 +76,74 @@ class Header:
 
     def __init__(self, cells: list[str] | None) -> None:
         self.cells = cells = cells or []
-        ours, theirs = _known(cells, shopify.COLUMNS), _known(cells, woocommerce.COLUMNS)
-        is_named = "name" in theirs.values()
-        self.is_shopify = "handle" in ours.values() or (
-            not is_named and ("name" in ours.values() or ("sku" in ours.values() and len(ours) > len(theirs)))
+        as_shopify, as_woocommerce = _match_titles(cells, shopify.COLUMNS), _match_titles(cells, woocommerce.COLUMNS)
+        has_woocommerce_name = "name" in as_woocommerce.values()
+        self.is_shopify = "handle" in as_shopify.values() or (
+            not has_woocommerce_name
+            and (
+                "name" in as_shopify.values()
+                or ("sku" in as_shopify.values() and len(as_shopify) > len(as_woocommerce))
+            )
         )
-        self.columns = ours if self.is_shopify else _by_position(cells, theirs)
-        found = set(self.columns.values())
-        is_update = "handle" in found or ("sku" in found and len(found) > 1)
-        if not is_update and not ("name" in found and found & {"price", "sale_price", "stock"}):
+        self.columns = as_shopify if self.is_shopify else _match_positions(cells, as_woocommerce)
+        names = set(self.columns.values())
+        is_update = "handle" in names or ("sku" in names and len(names) > 1)
+        if not is_update and not ("name" in names and names & {"price", "sale_price", "stock"}):
             detail = "The first row must contain column names, as in a Shopify or WooCommerce product export"
             raise Problem("invalid_file", f"{detail}. Export all columns and save the file as CSV")
-        self.titles = {name: cells[at] for at, name in self.columns.items()}
+        self.titles = {name: cells[index] for index, name in self.columns.items()}
         self.weight_unit = woocommerce.weight_unit(self.titles.get("weight", ""))
 
 
-def _known(cells: list[str], columns: Mapping[str, str]) -> dict[int, str]:
+def _match_titles(cells: list[str], columns: Mapping[str, str]) -> dict[int, str]:
     """Map header positions to internal column names. If several cells match a column, the first listed alias wins."""
-    names = {_plain(one): (name, rank) for name, some in columns.items() for rank, one in enumerate(some.split("|"))}
-    found: dict[str, tuple[int, int]] = {}
-    for at, cell in enumerate(cells):
+    names = {
+        _normalise(alias): (name, rank)
+        for name, aliases in columns.items()
+        for rank, alias in enumerate(aliases.split("|"))
+    }
+    best: dict[str, tuple[int, int]] = {}
+    for index, cell in enumerate(cells):
         text = "GTIN" if cell.startswith("GTIN") else cell[:200]
-        text = _plain(text) if _plain(re.sub(r"\d{1,2}", "#", text)) in names else _plain(re.split(r"[(（]", text)[0])
+        text = (
+            _normalise(text)
+            if _normalise(re.sub(r"\d{1,2}", "#", text)) in names
+            else _normalise(re.split(r"[(（]", text)[0])
+        )
         name, rank = names.get(re.sub(r"\d{1,2}", "#", text), ("", 0))
         if name and ".metafields." not in cell and ("#" not in name or re.search(r"\d", text)):
             name = name.replace("#", str(int(re.sub(r"\D", "", text) or 0)))
-            found[name] = min(found.get(name, (rank, at)), (rank, at))
-    return {at: name for name, (_, at) in found.items()}
+            best[name] = min(best.get(name, (rank, index)), (rank, index))
+    return {index: name for name, (_, index) in best.items()}
 
 
-def _by_position(cells: list[str], known: dict[int, str]) -> dict[int, str]:
+def _match_positions(cells: list[str], known: dict[int, str]) -> dict[int, str]:
     """Identify the remaining columns by position, for a full WooCommerce export with unrecognised titles."""
-    order = list(woocommerce.ORDER)
+    order = list(woocommerce.COLUMN_ORDER)
     if known.get(3) == "barcode":
         order.insert(3, "barcode")
     # The titles of the weight and the three dimensions include a unit. Older versions put them one column earlier.
     if [bool(_UNIT.search(cell)) for cell in cells[order.index("weight") - 1 :][:5:4]] == [True, False]:
-        del order[woocommerce.LOW_STOCK_AT + ("barcode" in order)]
+        del order[woocommerce.LOW_STOCK_INDEX + ("barcode" in order)]
     if len(cells) < len(order) or not _UNIT.search(cells[order.index("weight")]):
         return known
-    if any(order[at] != name for at, name in known.items() if at < len(order)):
+    if any(order[index] != name for index, name in known.items() if index < len(order)):
         return known
-    columns = {at: name for at, name in enumerate(order) if name != "-" and name not in known.values()} | known
+    columns = {index: name for index, name in enumerate(order) if name != "-" and name not in known.values()} | known
     # Each attribute has four numbered columns: its name, its values, and two that are ignored.
-    numbered = ((re.findall(r"\d{1,2}", cell), at) for at, cell in enumerate(cells) if at >= len(order))
-    for digits, run in groupby((one for one in numbered if ":" not in cells[one[1]]), key=lambda one: one[0]):
-        places = [at for _, at in run]
-        if len(digits) == 1 and len(places) >= 4 and f"option {digits[0]}" not in columns.values():
-            columns |= {places[0]: f"option {digits[0]}", places[1]: f"value {digits[0]}"}
+    numbered = ((re.findall(r"\d{1,2}", cell), index) for index, cell in enumerate(cells) if index >= len(order))
+    for digits, run in groupby((pair for pair in numbered if ":" not in cells[pair[1]]), key=lambda pair: pair[0]):
+        indexes = [index for _, index in run]
+        if len(digits) == 1 and len(indexes) >= 4 and f"option {digits[0]}" not in columns.values():
+            columns |= {indexes[0]: f"option {digits[0]}", indexes[1]: f"value {digits[0]}"}
     return columns
 
 
 def check_header(file: BinaryIO) -> None:
     """Raise `Problem` `invalid_file` unless the file starts with a recognised header."""
-    with sheet.unpacked(file) as content:
+    with sheet.open_csv(file) as content:
         start = io.BytesIO(content.read(_HEADER_BYTES_MAX))
-    rows = sheet.read_rows(start, sheet.encoding_of(start))
+    rows = sheet.read_rows(start, sheet.detect_encoding(start))
     try:
         Header(next(rows, None))
     finally:
@@ -146,7 +158,7 @@ class ProductFile:
     """
 
     def __init__(self, file: BinaryIO, currency: str, today: str, encoding: str = "") -> None:
-        self.encoding = encoding or sheet.encoding_of(file)
+        self.encoding = encoding or sheet.detect_encoding(file)
         self.rows = 0
         self._currency, self._today = currency, today
         self._unread: set[int] = set()
@@ -170,30 +182,30 @@ class ProductFile:
     @property
     def unread_columns(self) -> list[str]:
         """The titles of unrecognised columns that contain data."""
-        return [self.header.cells[at][:_CELL_CHARS_MAX] for at in sorted(self._unread)]
+        return [self.header.cells[index][:_CELL_CHARS_MAX] for index in sorted(self._unread)]
 
     def has_handle(self, handle: str) -> bool:
         return bool(self._first("handle", handle.casefold()))
 
     def entries(self, after: int = 0) -> Iterator[tuple[int, Entry]]:
         """Yield `(position, entry)` for each product that follows position `after`."""
-        found = self._database.execute(
+        cursor = self._database.execute(
             "SELECT product, number, cells FROM rows WHERE product > ? ORDER BY product, number", (after,)
         )
         mark = min(self._decimal_marks) if len(self._decimal_marks) == 1 else ""
-        for place, group in groupby(found, key=lambda one: one[0]):
+        for position, group in groupby(cursor, key=lambda row: row[0]):
             rows = [
                 Row(number, _decode(cells), mark, self.header.titles) for _, number, cells in islice(group, _ROWS_MAX)
             ]
-            entry = self._entry(rows)
+            entry = self._build_entry(rows)
             for _, number, _ in group:  # rows beyond the limit
                 entry.rows.append(number)
-                entry.refuse(number, Refused("too_large"))
-            yield place, entry
+                entry.reject(number, Refused("too_large"))
+            yield position, entry
 
     def _load(self, rows: Iterator[list[str] | None]) -> None:
-        width, product, is_regular = len(self.header.cells), 0, False
-        for number, (cells, following) in enumerate(pairwise(chain(rows, [_NO_ROW])), 2):
+        width, product, is_rectangular = len(self.header.cells), 0, False
+        for number, (cells, following) in enumerate(pairwise(chain(rows, [_END_OF_FILE])), 2):
             if number > _FILE_ROWS_MAX:
                 raise Problem(
                     "invalid_file", f"The file has more than {_FILE_ROWS_MAX} rows. Split it into smaller files"
@@ -202,21 +214,21 @@ class ProductFile:
                 continue
             self.rows += 1
             # Some programs omit trailing empty cells. If only the last row is short, the file was truncated.
-            is_cut = is_regular and following is _NO_ROW and len(cells or ()) <= max(self.header.columns)
-            if cells is None or any(cells[width:]) or is_cut:
+            is_truncated = is_rectangular and following is _END_OF_FILE and len(cells or ()) <= max(self.header.columns)
+            if cells is None or any(cells[width:]) or is_truncated:
                 self._insert(Row(number, {"broken": ""}), number)
                 continue
-            is_regular = len(cells) >= width and (is_regular or self.rows == 1)
-            row = self._row(number, cells[:width])
+            is_rectangular = len(cells) >= width and (is_rectangular or self.rows == 1)
+            row = self._parse_row(number, cells[:width])
             self._decimal_marks.update(mark for name in _PRICES for mark in decimal_marks(row[name]))
             if self.header.is_shopify:
-                if handle := shopify.handle_of(row):
+                if handle := shopify.parse_handle(row):
                     product = self._first("handle", handle.casefold(), number)
-                elif not shopify.continues(row):
+                elif not shopify.is_continuation(row):
                     product = 0
                 self._insert(row, product or number)
                 if product == number and not is_valid(handle, Handle):
-                    self._first("made", handle_from(handle), number)
+                    self._first("made", slugify(handle), number)
             elif woocommerce.is_variation(row):
                 self._insert(row, number, row["parent"])
             else:
@@ -226,24 +238,26 @@ class ProductFile:
                 for name in {row["sku"], row["id"], row["id"] and f"id:{row['id']}"} - {""}:
                     self._first("parent", name, number)
             if row["sku"] and (self.header.is_shopify or "variable" not in row["type"].lower()):
-                self._first("sku", line(row["sku"]), number)
+                self._first("sku", clean_line(row["sku"]), number)
 
-    def _row(self, number: int, cells: list[str]) -> Row:
+    def _parse_row(self, number: int, cells: list[str]) -> Row:
         columns, row = self.header.columns, Row(number, {}, columns=self.header.titles)
-        self._unread.update(at for at, cell in enumerate(cells) if cell not in _NOTHING and at not in columns)
-        for at, name in columns.items():
-            whole = cells[at] if at < len(cells) else ""
-            cell = whole.strip() if name in _LONG else whole.strip()[:_CELL_CHARS_MAX]
+        self._unread.update(
+            index for index, cell in enumerate(cells) if cell not in _EMPTY_VALUES and index not in columns
+        )
+        for index, name in columns.items():
+            raw = cells[index] if index < len(cells) else ""
+            cell = raw.strip() if name in _LONG_COLUMNS else raw.strip()[:_CELL_CHARS_MAX]
             if not cell:
                 continue
             if cell.lower() == sheet.CLEAR and name in _CLEARABLE:
                 row.cells[name] = ""
-            elif cell.lower() == sheet.CLEAR or (name in _YES_OR_NO and not is_yes_or_no(sheet.restored(cell))):
+            elif cell.lower() == sheet.CLEAR or (name in _BOOLEANS and not is_yes_or_no(sheet.unescape_formula(cell))):
                 row.cells["left_out"] = f"{row.columns[name]}: {cell}"
             elif name in _CODES:
                 row.cells[name] = cell[1:] if cell[:1] == "'" else re.sub(r'\A="([^"]*)"\Z', r"\1", cell)
             else:
-                row.cells[name] = sheet.restored(whole if name == "description" else cell)
+                row.cells[name] = sheet.unescape_formula(raw if name == "description" else cell)
         return row
 
     def _insert(self, row: Row, product: int, parent: str | None = None) -> None:
@@ -254,27 +268,27 @@ class ProductFile:
         """Return the first row that contains `text`, or 0. If `number` is given, record that occurrence first."""
         if number:
             self._database.execute("INSERT INTO seen VALUES (?, ?, ?)", (kind, text, number))
-        found = self._database.execute("SELECT min(number) FROM seen WHERE kind = ? AND text = ?", (kind, text))
-        return int(found.fetchone()[0] or 0)
+        cursor = self._database.execute("SELECT min(number) FROM seen WHERE kind = ? AND text = ?", (kind, text))
+        return int(cursor.fetchone()[0] or 0)
 
     def _count(self, text: str) -> int:
         """Count an occurrence of `text`, and return the number of earlier ones."""
-        counting = "INSERT INTO counts VALUES (?, 0) ON CONFLICT DO UPDATE SET count = count + 1 RETURNING count"
-        return int(self._database.execute(counting, (text,)).fetchone()[0])
+        sql = "INSERT INTO counts VALUES (?, 0) ON CONFLICT DO UPDATE SET count = count + 1 RETURNING count"
+        return int(self._database.execute(sql, (text,)).fetchone()[0])
 
-    def _entry(self, rows: list[Row]) -> Entry:
+    def _build_entry(self, rows: list[Row]) -> Entry:
         if "broken" in rows[0].cells:
             entry = Entry([rows[0].number])
-            entry.refuse_all(Refused("broken_row"))
+            entry.reject_all(Refused("broken_row"))
             return entry
         if self.header.is_shopify:
-            entry = shopify.entry_of(rows, self._currency)
+            entry = shopify.parse_entry(rows, self._currency)
             if not is_valid(entry.handle, Handle):  # "C Book" and "C++ Book" must get distinct handles
-                made = handle_from(entry.handle)
-                is_taken = self.has_handle(made) or self._first("made", made) != rows[0].number
-                entry.handle = f"{made}-{_ending(entry.handle)}" if is_taken else made
+                slug = slugify(entry.handle)
+                is_taken = self.has_handle(slug) or self._first("made", slug) != rows[0].number
+                entry.handle = f"{slug}-{_short_hash(entry.handle)}" if is_taken else slug
         else:
-            entry = woocommerce.entry_of(rows, self._currency, self.header.weight_unit, self._today)
+            entry = woocommerce.parse_entry(rows, self._currency, self.header.weight_unit, self._today)
         for row in rows if entry.variants else ():
             if row["left_out"]:
                 entry.warn(row.number, "value_left_out", row["left_out"])
@@ -285,13 +299,13 @@ class ProductFile:
         return entry
 
 
-def made_up_sku(entry: Entry, variant: VariantEntry) -> str:
+def generate_sku(entry: Entry, variant: VariantEntry) -> str:
     """Generate a deterministic SKU from the product and options. Without a SKU to extend, use `entry.sku_prefix`."""
     name = entry.handle or entry.fields.get("name", "")
     words = variant.sku or entry.sku_prefix + "-".join(re.findall(r"\w+", " ".join([name, *variant.options]).lower()))
-    ending = _ending([name, entry.foreign_id, variant.options])
-    return f"{sku_start(words, SKU_CHARS_MAX // 2)}-{ending}".lstrip("-")
+    suffix = _short_hash([name, entry.foreign_id, variant.options])
+    return f"{sku_start(words, SKU_CHARS_MAX // 2)}-{suffix}".lstrip("-")
 
 
-def _ending(known_as: object) -> str:
-    return hashlib.blake2b(msgspec.json.encode(known_as), digest_size=3).hexdigest()
+def _short_hash(value: object) -> str:
+    return hashlib.blake2b(msgspec.json.encode(value), digest_size=3).hexdigest()

@@ -25,10 +25,10 @@ _ROW_CHARS_MAX: Final = 2 * _CELL_CHARS_MAX  # a row of tiny cells needs 25 time
 _UNPACKED_BYTES_MAX: Final = 2**30  # about a million typical rows; bounds the temporary file
 _COLUMNS_MAX: Final = 5000  # WooCommerce plugins can add several hundred
 _SAMPLE_BYTES: Final = 256 * 1024  # enough to tell encodings apart
-_MARKS: Final = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
+_BYTE_ORDER_MARKS: Final = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
 # Chinese encodings are detected by counting the double-byte characters that fall in each one's most common ranges.
-_PAIRS: Final = re.compile(rb"(?:[\x81-\xfe][\x40-\xfe]){2,}")
-_USUAL: Final = {
+_DOUBLE_BYTE_RUN: Final = re.compile(rb"(?:[\x81-\xfe][\x40-\xfe]){2,}")
+_COMMON_CHARS: Final = {
     "gb18030": re.compile(rb"[\xa1-\xa3\xb0-\xd7][\xa1-\xfe]"),
     "cp950": re.compile(rb"[\xa1-\xc6][\x40-\x7e\xa1-\xfe]"),
 }
@@ -38,19 +38,19 @@ CLEAR: Final = "[clear]"  # clears a field, whereas an empty cell leaves it unch
 _END: Final = "\ufdd0"  # a Unicode noncharacter, used as an end-of-file sentinel
 
 
-def defused(cell: str) -> str:
+def escape_formula(cell: str) -> str:
     """Escape a cell so that spreadsheets do not evaluate it."""
     return f"'{cell}" if _FORMULA.match(cell) else cell
 
 
-def restored(cell: str) -> str:
+def unescape_formula(cell: str) -> str:
     """Remove the apostrophe that escapes a formula or number. "'Tis the season" is left unchanged."""
-    is_protected = cell.startswith("'") and (_FORMULA.match(cell, 1) or cell[1:].replace(".", "").isdecimal())
-    return cell[1:] if is_protected else cell
+    is_escaped = cell.startswith("'") and (_FORMULA.match(cell, 1) or cell[1:].replace(".", "").isdecimal())
+    return cell[1:] if is_escaped else cell
 
 
 @contextmanager
-def unpacked(file: BinaryIO) -> Iterator[BinaryIO]:
+def open_csv(file: BinaryIO) -> Iterator[BinaryIO]:
     """Open the single CSV file in a ZIP archive, or yield `file` if it is not one. Raises `Problem` `invalid_file`."""
     file.seek(0)
     if file.read(4) != b"PK\x03\x04":
@@ -60,22 +60,22 @@ def unpacked(file: BinaryIO) -> Iterator[BinaryIO]:
     try:
         with ZipFile(file) as archive:
             # Skip macOS metadata files. Other compression methods could exhaust memory in a single read.
-            found = [one for one in archive.infolist() if re.fullmatch(r"(?i)(?!__MACOSX/).*\.csv", one.filename)]
-            if len(found) != 1 or found[0].compress_type not in (ZIP_STORED, ZIP_DEFLATED):
+            files = [info for info in archive.infolist() if re.fullmatch(r"(?i)(?!__MACOSX/).*\.csv", info.filename)]
+            if len(files) != 1 or files[0].compress_type not in (ZIP_STORED, ZIP_DEFLATED):
                 raise Problem("invalid_file", "Save spreadsheets as CSV. A ZIP file must contain exactly one CSV file")
-            if found[0].file_size > _UNPACKED_BYTES_MAX:
+            if files[0].file_size > _UNPACKED_BYTES_MAX:
                 raise Problem("invalid_file", f"The CSV file exceeds {_UNPACKED_BYTES_MAX >> 20} MiB. Split it up")
-            with archive.open(found[0]) as member:
+            with archive.open(files[0]) as member:
                 yield cast(BinaryIO, member)
     except (BadZipFile, zlib.error, EOFError, RuntimeError, ValueError) as error:  # RuntimeError: it is encrypted
         raise Problem("invalid_file", "The ZIP file is damaged or encrypted. Create it again") from error
 
 
-def encoding_of(file: BinaryIO) -> str:
+def detect_encoding(file: BinaryIO) -> str:
     """Return the likely encoding of a file: UTF-8, UTF-16, GB 18030 (with GBK), Big5, or Windows-1252."""
     file.seek(0)
     start = file.read(4)
-    for mark, name in _MARKS.items():
+    for mark, name in _BYTE_ORDER_MARKS.items():
         if start.startswith(mark):
             return name
     if b"\0" in start:
@@ -86,13 +86,13 @@ def encoding_of(file: BinaryIO) -> str:
         if not line.isascii():
             sample += line
     text = sample.decode(errors="replace")
-    damaged = text.count("\ufffd")
-    if damaged * 10 <= len(text) - len(text.encode("ascii", "ignore")):
+    invalid_count = text.count("\ufffd")
+    if invalid_count * 10 <= len(text) - len(text.encode("ascii", "ignore")):
         return "utf-8"
-    pairs = [run[at : at + 2] for run in _PAIRS.findall(sample) for at in range(0, len(run), 2)]
-    usual = {name: sum(bool(pattern.match(pair)) for pair in pairs) for name, pattern in _USUAL.items()}
-    best = max(usual, key=usual.__getitem__)
-    return best if usual[best] * 4 >= len(sample) - len(sample.decode("ascii", "ignore")) else "cp1252"
+    pairs = [run[offset : offset + 2] for run in _DOUBLE_BYTE_RUN.findall(sample) for offset in range(0, len(run), 2)]
+    scores = {name: sum(bool(pattern.match(pair)) for pair in pairs) for name, pattern in _COMMON_CHARS.items()}
+    best = max(scores, key=scores.__getitem__)
+    return best if scores[best] * 4 >= len(sample) - len(sample.decode("ascii", "ignore")) else "cp1252"
 
 
 def read_rows(file: BinaryIO, encoding: str) -> Generator[list[str] | None, None, None]:

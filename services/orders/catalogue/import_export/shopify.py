@@ -14,7 +14,15 @@ from msgspec.structs import replace
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS
 from services.orders.catalogue.import_export import entries
-from services.orders.catalogue.import_export.entries import Entry, Refused, Row, VariantEntry, given, is_yes, line
+from services.orders.catalogue.import_export.entries import (
+    Entry,
+    Refused,
+    Row,
+    VariantEntry,
+    clean_line,
+    is_yes,
+    parse_cells,
+)
 
 # Internal column names and their accepted titles. Exports use the first title.
 COLUMNS: Final = {
@@ -60,33 +68,38 @@ COLUMNS: Final = {
     "on_shelf": "Counted on the shelf",
 }
 _ALT_CHARS_MAX: Final = 512
-_NO_VALUE: Final = "default title"
-_DEFAULT_VALUES: Final = (_NO_VALUE, "default", "")
+_DEFAULT_TITLE: Final = "default title"
+_DEFAULT_VALUES: Final = (_DEFAULT_TITLE, "default", "")
 
 
-def handle_of(row: Row) -> str:
+def parse_handle(row: Row) -> str:
     """Return the row's handle, falling back to its title. Return "" for a variant identified only by SKU."""
-    return line(row["handle"] or (row["name"] if _has_values(row) or not row["sku"] else ""))
+    return clean_line(row["handle"] or (row["name"] if _has_option_values(row) or not row["sku"] else ""))
 
 
-def continues(row: Row) -> bool:
+def is_continuation(row: Row) -> bool:
     """Return whether a row without a handle belongs to the product above it."""
-    return _has_values(row) or (not row["sku"] and "handle" in row.columns)
+    return _has_option_values(row) or (not row["sku"] and "handle" in row.columns)
 
 
-def _has_values(row: Row) -> bool:
-    return any(name.startswith("value ") and cell.lower() != _NO_VALUE for name, cell in row.cells.items())
+def _has_option_values(row: Row) -> bool:
+    return any(name.startswith("value ") and cell.lower() != _DEFAULT_TITLE for name, cell in row.cells.items())
 
 
-def entry_of(rows: list[Row], currency: str) -> Entry:
+def parse_entry(rows: list[Row], currency: str) -> Entry:
     """Return the product that these rows describe."""
-    said = {name: cell for row in reversed(rows) if row["handle"] for name, cell in row.cells.items()}
-    first = next((row for row in rows if row["name"]), replace(rows[0], cells=said | rows[0].cells))
-    entry = Entry([row.number for row in rows], "" if first["sku"] and not first["handle"] else handle_of(first))
-    own = next(filter(None, map(entries.currency_in, (first, *rows))), "")
-    entry.currency, entry.says_currency = own or currency, bool(own)
-    entry.fields = given(
-        first, name=line, description=str, brand=line, tags=entries.names, safety_information=entries.lines
+    combined = {name: cell for row in reversed(rows) if row["handle"] for name, cell in row.cells.items()}
+    first = next((row for row in rows if row["name"]), replace(rows[0], cells=combined | rows[0].cells))
+    entry = Entry([row.number for row in rows], "" if first["sku"] and not first["handle"] else parse_handle(first))
+    file_currency = next(filter(None, map(entries.parse_currency, (first, *rows))), "")
+    entry.currency, entry.says_currency = file_currency or currency, bool(file_currency)
+    entry.fields = parse_cells(
+        first,
+        name=clean_line,
+        description=str,
+        brand=clean_line,
+        tags=entries.parse_names,
+        safety_information=entries.clean_lines,
     )
     if "published" in first.cells or "status" in first.cells:
         entry.fields["is_active"] = is_yes(first["published"]) and first["status"].lower() in ("", "active", "unlisted")
@@ -94,95 +107,95 @@ def entry_of(rows: list[Row], currency: str) -> Entry:
         entry.fields["is_active"] = False
         entry.warn(first.number, "gift_card", first["name"])
     entry.categories = _categories(first)
-    with_image = [row for row in rows if row["picture"]]
-    if all(row["position"].isdecimal() for row in with_image):
-        with_image.sort(key=lambda row: int(row["position"][:9]))
-    entry.pictures = {row["picture"]: row.number for row in with_image}
-    entry.alt_texts = {row["picture"]: line(row["alt"])[:_ALT_CHARS_MAX] for row in rows if "alt" in row.cells}
-    places = sorted({int(name[6:]) for row in rows for name in row.cells if name.startswith("value ") and row[name]})
+    image_rows = [row for row in rows if row["picture"]]
+    if all(row["position"].isdecimal() for row in image_rows):
+        image_rows.sort(key=lambda row: int(row["position"][:9]))
+    entry.pictures = {row["picture"]: row.number for row in image_rows}
+    entry.alt_texts = {row["picture"]: clean_line(row["alt"])[:_ALT_CHARS_MAX] for row in rows if "alt" in row.cells}
+    numbers = sorted({int(name[6:]) for row in rows for name in row.cells if name.startswith("value ") and row[name]})
     if "currency" in first.columns:  # our own exports may include an option that no variant uses
-        named = (name for name, cell in first.cells.items() if cell and name.startswith("option "))
-        places = sorted({*places, *(int(name[7:]) for name in named)})
-    sold = _with_variant(rows, places) or [first]
+        option_columns = (name for name, cell in first.cells.items() if cell and name.startswith("option "))
+        numbers = sorted({*numbers, *(int(name[7:]) for name in option_columns)})
+    variant_rows = _variant_rows(rows, numbers) or [first]
     if (
-        places[:1] == [1]
-        and not any(row["handle"] or sold[0]["value 1"].lower() != _NO_VALUE for row in sold[1:])
+        numbers[:1] == [1]
+        and not any(row["handle"] or variant_rows[0]["value 1"].lower() != _DEFAULT_TITLE for row in variant_rows[1:])
         and first["option 1"].lower() in ("title", "")
-        and sold[0]["value 1"].lower() in _DEFAULT_VALUES
+        and variant_rows[0]["value 1"].lower() in _DEFAULT_VALUES
     ):
-        places = places[1:]
-    entry.options = tuple(line(first[f"option {at}"]) for at in places)
-    entry.places = tuple(at - 1 for at in places)
-    for row in sold:
+        numbers = numbers[1:]
+    entry.options = tuple(clean_line(first[f"option {number}"]) for number in numbers)
+    entry.places = tuple(number - 1 for number in numbers)
+    for row in variant_rows:
         try:
-            options = tuple(line(row[f"value {at}"]) for at in places)
-            entry.variants.append(_variant(entry, row, options, entries.currency_in(row) or entry.currency))
-        except Refused as refused:
-            entry.refuse(row.number, refused)
+            options = tuple(clean_line(row[f"value {number}"]) for number in numbers)
+            entry.variants.append(_parse_variant(entry, row, options, entries.parse_currency(row) or entry.currency))
+        except Refused as error:
+            entry.reject(row.number, error)
     return entry
 
 
-def _with_variant(rows: list[Row], places: list[int]) -> list[Row]:
+def _variant_rows(rows: list[Row], option_numbers: list[int]) -> list[Row]:
     """Return the rows that define a variant. Some programs repeat the variant or its price on each extra image row."""
-    sold: list[Row] = []
+    variant_rows: list[Row] = []
     seen: set[tuple[str, ...]] = set()
     for row in rows:
-        names = (row["sku"], *(row[f"value {at}"] for at in places))
-        is_image = row["picture"] and (names in seen or (seen and not any(names)))
-        if (any(names) or row["price"]) and not is_image:
-            sold.append(row)
-            seen.add(names)
-    return sold
+        key = (row["sku"], *(row[f"value {number}"] for number in option_numbers))
+        is_image = row["picture"] and (key in seen or (seen and not any(key)))
+        if (any(key) or row["price"]) and not is_image:
+            variant_rows.append(row)
+            seen.add(key)
+    return variant_rows
 
 
 def _categories(row: Row) -> list[tuple[str, ...]] | None:
     """Return the category paths. The merchant's own product type takes precedence over Shopify's taxonomy."""
     if "categories" in row.cells:
-        return entries.paths(row["categories"])
+        return entries.parse_paths(row["categories"])
     name = row.cells.get("type", row.cells.get("taxonomy"))
-    return None if name is None or name == "Uncategorized" else entries.paths(name.replace(",", "\\,"))
+    return None if name is None or name == "Uncategorized" else entries.parse_paths(name.replace(",", "\\,"))
 
 
-def _variant(entry: Entry, row: Row, options: tuple[str, ...], currency: str) -> VariantEntry:
+def _parse_variant(entry: Entry, row: Row, options: tuple[str, ...], currency: str) -> VariantEntry:
     """Parse the variant in a row. Raises `Refused`."""
     if currency not in MINOR_DIGITS:
         raise Refused("unknown_currency", currency)
-    fields: dict[str, Any] = given(row, barcode=line, is_active=is_yes, needs_shipping=is_yes)
-    fields |= entries.weight(entry, row, "g") | entries.net_quantity(entry, row, row["net_unit"])
+    fields: dict[str, Any] = parse_cells(row, barcode=clean_line, is_active=is_yes, needs_shipping=is_yes)
+    fields |= entries.parse_weight(entry, row, "g") | entries.parse_net_quantity(entry, row, row["net_unit"])
     if row["price"]:
-        fields |= {"price": entries.amount(entry, row, "price", currency), "currency": currency}
+        fields |= {"price": entries.parse_price(entry, row, "price", currency), "currency": currency}
     if "former_price" in row.cells:
-        fields["former_price"] = entries.amount(entry, row, "former_price", currency)
+        fields["former_price"] = entries.parse_price(entry, row, "former_price", currency)
     if "customer_limit" in row.cells:
-        fields["customer_limit"] = int(entries.number(row["customer_limit"] or "0"))
+        fields["customer_limit"] = int(entries.parse_number(row["customer_limit"] or "0"))
     if "tax_class" in row.cells:
         fields["tax_class"] = row["tax_class"] or STANDARD_CLASS
     elif not is_yes(row["taxable"]):
         fields["tax_class"] = UNTAXED_CLASS
     elif row["taxable"]:
         fields["is_taxed"] = True
-    one = VariantEntry(row.number, line(row["sku"]), options, fields, row.cells.get("variant_picture"))
-    one.lacks_handle = not row["handle"]
-    _read_stock(entry, row, one)
-    return one
+    variant = VariantEntry(row.number, clean_line(row["sku"]), options, fields, row.cells.get("variant_picture"))
+    variant.lacks_handle = not row["handle"]
+    _read_stock(entry, row, variant)
+    return variant
 
 
-def _read_stock(entry: Entry, row: Row, one: VariantEntry) -> None:
+def _read_stock(entry: Entry, row: Row, variant: VariantEntry) -> None:
     """Set the variant's stock fields. Raises `Refused`.
 
     Exports include a quantity even for untracked variants, so it implies tracking only if there is no tracker column.
     """
-    one.stock = entries.stock_of(entry, row)
-    one.on_shelf = entries.stock_of(entry, row, "on_shelf")
-    one.expected_on_shelf = entries.stock_of(entry, row, "expected_on_shelf")
-    one.stock_revision = int(row["stock_revision"]) if re.fullmatch(r"[0-9]{1,18}", row["stock_revision"]) else 0
+    variant.stock = entries.parse_stock(entry, row)
+    variant.on_shelf = entries.parse_stock(entry, row, "on_shelf")
+    variant.expected_on_shelf = entries.parse_stock(entry, row, "expected_on_shelf")
+    variant.stock_revision = int(row["stock_revision"]) if re.fullmatch(r"[0-9]{1,18}", row["stock_revision"]) else 0
     if "tracker" in row.cells or row.cells.get("stock") == "":
-        one.fields["is_counted"] = bool(row["tracker"]) and is_yes(row["tracker"])
-    elif (one.stock, one.on_shelf) != (None, None) and "tracker" not in row.columns:
-        one.defaults = {"is_counted": True}
-    is_counted = (one.defaults | one.fields).get("is_counted")
+        variant.fields["is_counted"] = bool(row["tracker"]) and is_yes(row["tracker"])
+    elif (variant.stock, variant.on_shelf) != (None, None) and "tracker" not in row.columns:
+        variant.defaults = {"is_counted": True}
+    is_counted = (variant.defaults | variant.fields).get("is_counted")
     if is_counted and row["backorders"].lower() in ("continue", "true"):
-        one.fields["is_counted"], one.defaults = False, {}
+        variant.fields["is_counted"], variant.defaults = False, {}
         entry.warn(row.number, "no_backorders")
-    elif is_counted and "stock" not in row.columns and one.on_shelf is None:  # omitted by multi-location shops
+    elif is_counted and "stock" not in row.columns and variant.on_shelf is None:  # omitted by multi-location shops
         entry.warn(row.number, "no_stock")

@@ -21,7 +21,15 @@ from services.contracts.catalogue.products import TEXT_CHARS_MAX
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS
 from services.orders.catalogue.import_export import entries
-from services.orders.catalogue.import_export.entries import Entry, Refused, Row, VariantEntry, given, is_yes, line
+from services.orders.catalogue.import_export.entries import (
+    Entry,
+    Refused,
+    Row,
+    VariantEntry,
+    clean_line,
+    is_yes,
+    parse_cells,
+)
 
 # Internal column names and their titles in English, Chinese (simplified and traditional), German, French and Spanish.
 # The main columns also include Russian.
@@ -68,15 +76,15 @@ COLUMNS: Final = {
 }
 # The column order, which is the same in every language. A dash marks an ignored column. Newer versions add a barcode
 # after the SKU.
-ORDER: Final = (  # noqa: SIM905
+COLUMN_ORDER: Final = (  # noqa: SIM905
     "id type sku name published - visibility summary description sale_starts sale_ends tax_status tax_class in_stock "
     "stock - backorders sold_alone weight - - - - - sale_price price categories tags - pictures - - parent - - - - - "
     "position"
 ).split()
-LOW_STOCK_AT: Final = ORDER.index("stock") + 1  # older versions lack this column
+LOW_STOCK_INDEX: Final = COLUMN_ORDER.index("stock") + 1  # older versions lack this column
 _UNITS: Final = {"kg": "kg|公斤|千克|кг", "lb": "lbs?|磅", "oz": "oz|盎司", "g": "g|克|公克|г"}
 _TAX_CLASSES: Final = {"": STANDARD_CLASS, "reduced-rate": "reduced", "zero-rate": UNTAXED_CLASS}
-_NOT_SOLD: Final[dict[str, RemarkCode]] = {
+_UNSUPPORTED_TYPES: Final[dict[str, RemarkCode]] = {
     "grouped": "grouped_product",
     "external": "external_product",
     "subscription": "subscription",
@@ -95,44 +103,46 @@ def is_variation(row: Row) -> bool:
     return "variation" in row["type"].lower() or (bool(row["parent"]) and not row["type"])
 
 
-def entry_of(rows: list[Row], currency: str, unit: str, today: str) -> Entry:
+def parse_entry(rows: list[Row], currency: str, unit: str, today: str) -> Entry:
     """Return the product that these rows describe. `today` is an ISO date."""
     entry = Entry([row.number for row in rows])
     parent = next((row for row in rows if not is_variation(row)), None)
     if parent is None:
         entry.missing_parent, parent = rows[0]["parent"], Row(rows[0].number, {"id": rows[0]["parent"]})
-    for word, code in _NOT_SOLD.items():
+    for word, code in _UNSUPPORTED_TYPES.items():
         if word in parent["type"].lower():
-            entry.refuse_all(Refused(code, parent["name"]))
+            entry.reject_all(Refused(code, parent["name"]))
             return entry
-    _describe(entry, parent)
-    own = next(filter(None, map(entries.currency_in, rows)), "")
-    entry.currency, entry.says_currency = own or currency, bool(own)
+    _read_product_fields(entry, parent)
+    file_currency = next(filter(None, map(entries.parse_currency, rows)), "")
+    entry.currency, entry.says_currency = file_currency or currency, bool(file_currency)
     variations = sorted((row for row in rows if row is not parent), key=_position)
-    chosen = [_attributes(row) for row in variations]
-    offered = {name: entries.names(values) for name, values in _attributes(parent).items()}
-    entry.options = tuple(dict.fromkeys(name for one in chosen for name in one if one[name] or offered.get(name)))
-    _warn_of_the_rest(entry, parent, variations, offered)
-    for row, values in zip(variations or [parent], chosen or [{}], strict=True):
+    selections = [_attributes(row) for row in variations]
+    choices = {name: entries.parse_names(values) for name, values in _attributes(parent).items()}
+    entry.options = tuple(
+        dict.fromkeys(name for values in selections for name in values if values[name] or choices.get(name))
+    )
+    _warn_unsupported(entry, parent, variations, choices)
+    for row, values in zip(variations or [parent], selections or [{}], strict=True):
         try:
-            variant = _variant(entry, row, parent, entries.currency_in(row) or entry.currency, unit, today)
-        except Refused as refused:
-            entry.refuse(row.number, refused)
+            variant = _parse_variant(entry, row, parent, entries.parse_currency(row) or entry.currency, unit, today)
+        except Refused as error:
+            entry.reject(row.number, error)
         else:
-            variant.options = tuple(entries.unescaped(values.get(name, "")) for name in entry.options)
+            variant.options = tuple(entries.unescape(values.get(name, "")) for name in entry.options)
             entry.variants.append(variant)
     if "variable" in parent["type"].lower() and not variations and not (parent["price"] or parent["sale_price"]):
-        entry.variants = [VariantEntry(parent.number, line(parent["sku"]), (), {})]
+        entry.variants = [VariantEntry(parent.number, clean_line(parent["sku"]), (), {})]
     _share_stock(entry, parent, variations)
-    _fill_any(entry, offered)
+    _expand_wildcards(entry, choices)
     return entry
 
 
-def _warn_of_the_rest(entry: Entry, parent: Row, variations: list[Row], offered: dict[str, tuple[str, ...]]) -> None:
+def _warn_unsupported(entry: Entry, parent: Row, variations: list[Row], choices: dict[str, tuple[str, ...]]) -> None:
     """Warn about values in recognised columns that the catalogue cannot represent."""
     if variations and parent["sku"]:
         entry.warn(parent.number, "no_place", parent["sku"])
-    for name, values in offered.items():
+    for name, values in choices.items():
         if values and name not in entry.options:
             entry.warn(parent.number, "no_place", f"{name}: {', '.join(values)}")
     for row in variations:
@@ -140,13 +150,13 @@ def _warn_of_the_rest(entry: Entry, parent: Row, variations: list[Row], offered:
             entry.warn(row.number, "no_place", row["description"])
 
 
-def _describe(entry: Entry, row: Row) -> None:
+def _read_product_fields(entry: Entry, row: Row) -> None:
     entry.foreign_id = row["id"] or f"{row['sku']} {row['twin']}"
-    entry.fields = given(row, name=_name, tags=lambda cell: entries.names(_name(cell)))
+    entry.fields = parse_cells(row, name=_decode_name, tags=lambda cell: entries.parse_names(_decode_name(cell)))
     if "brand" in row.cells:
-        entry.fields["brand"] = ", ".join(path[-1] for path in entries.paths(_name(row["brand"])))
+        entry.fields["brand"] = ", ".join(path[-1] for path in entries.parse_paths(_decode_name(row["brand"])))
     if "summary" in row.cells or "description" in row.cells:
-        entry.fields["description"] = "\n".join(map(_paragraphs, filter(None, [row["summary"], row["description"]])))
+        entry.fields["description"] = "\n".join(map(_to_html, filter(None, [row["summary"], row["description"]])))
         entry.lone_text = (
             "description" if "summary" not in row.cells else "" if "description" in row.cells else "summary"
         )
@@ -156,28 +166,32 @@ def _describe(entry: Entry, row: Row) -> None:
         entry.fields["is_active"] = False
         entry.warn(row.number, "hidden_product", row["name"])
     if "categories" in row.cells:
-        entry.categories = [tuple(map(_name, path)) for path in entries.paths(row["categories"])]
+        entry.categories = [tuple(map(_decode_name, path)) for path in entries.parse_paths(row["categories"])]
     if "pictures" in row.cells:
         entry.pictures = dict.fromkeys(_images(row), row.number)
 
 
-def _name(cell: str) -> str:
+def _decode_name(cell: str) -> str:
     """Decode HTML entities, because WordPress stores `&` as `&amp;`."""
-    return line(re.sub(r"&#?\w+;", lambda found: html.unescape(found[0]), cell))
+    return clean_line(re.sub(r"&#?\w+;", lambda match: html.unescape(match[0]), cell))
 
 
-def _paragraphs(cell: str) -> str:
+def _to_html(cell: str) -> str:
     """Add the paragraph tags that WordPress would add at render time."""
     text = re.sub(r"(?:\r?\n)?(?<!\\)\\n|\r\n", "\n", cell).replace("\\\\n", "\\n")
     blocks = [block.strip() for block in text.split("\n\n") if block.strip()]
-    has_layout = re.compile(r"</?(p|div|ul|ol|li|table|tr|td|h[1-6]|blockquote|script|style)\b", re.IGNORECASE).search
-    return "\n".join(one if has_layout(one) else "<p>" + one.replace("\n", "<br>") + "</p>" for one in blocks)
+    has_block_tag = re.compile(
+        r"</?(p|div|ul|ol|li|table|tr|td|h[1-6]|blockquote|script|style)\b", re.IGNORECASE
+    ).search
+    return "\n".join(
+        block if has_block_tag(block) else "<p>" + block.replace("\n", "<br>") + "</p>" for block in blocks
+    )
 
 
 def _images(row: Row) -> list[str]:
     """Return the row's image URLs or file names. A URL may itself contain commas."""
     separator = r",\s+|,(?=https?://)" if "://" in row["pictures"] else ","
-    return [entries.unescaped(part) for part in re.split(rf"(?<!\\)(?:{separator})", row["pictures"]) if part.strip()]
+    return [entries.unescape(part) for part in re.split(rf"(?<!\\)(?:{separator})", row["pictures"]) if part.strip()]
 
 
 def _position(row: Row) -> int:
@@ -185,22 +199,28 @@ def _position(row: Row) -> int:
 
 
 def _attributes(row: Row) -> dict[str, str]:
-    named = (name for name, cell in row.cells.items() if cell and name.startswith("option "))
-    return {_name(row[name]): _name(row[name.replace("option", "value")]) for name in named}
+    columns = (name for name, cell in row.cells.items() if cell and name.startswith("option "))
+    return {_decode_name(row[name]): _decode_name(row[name.replace("option", "value")]) for name in columns}
 
 
-def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, today: str) -> VariantEntry:
+def _parse_variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, today: str) -> VariantEntry:
     """Parse the variant in a row. Raises `Refused`."""
     if currency not in MINOR_DIGITS:
         raise Refused("unknown_currency", currency)
-    fields = given(row, barcode=line) | _prices(entry, row, currency, today) | entries.weight(entry, row, unit)
-    one = VariantEntry(row.number, line(row["sku"]), (), fields, defaults=entries.weight(entry, parent, unit))
-    measured = row if "net_amount" in row.cells else parent
-    fields |= entries.net_quantity(entry, measured, row["net_unit"] or parent["net_unit"])
+    fields = (
+        parse_cells(row, barcode=clean_line)
+        | _prices(entry, row, currency, today)
+        | entries.parse_weight(entry, row, unit)
+    )
+    variant = VariantEntry(
+        row.number, clean_line(row["sku"]), (), fields, defaults=entries.parse_weight(entry, parent, unit)
+    )
+    quantity_row = row if "net_amount" in row.cells else parent
+    fields |= entries.parse_net_quantity(entry, quantity_row, row["net_unit"] or parent["net_unit"])
     if "sale_price" in row.cells and not row["price"]:
-        one.lone_price = "sale"
+        variant.lone_price = "sale"
     elif "sale_price" not in row.cells and row["price"] and row.columns["price"].strip().lower() not in _PLAIN_PRICE:
-        one.lone_price = "regular"
+        variant.lone_price = "regular"
     if row["type"]:
         fields["needs_shipping"] = "virtual" not in row["type"].lower()
     name = (parent if row["tax_class"] == "parent" else row).cells.get("tax_class")
@@ -214,18 +234,18 @@ def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, toda
         fields["customer_limit"] = 1
     if row is not parent and "published" in row.cells:  # variations inherit -1 from a draft parent
         fields["is_active"] = is_yes(row["published"]) or row["published"] == "-1"
-    one.stock = None if row["stock"] == "parent" else entries.stock_of(entry, row)
-    if one.stock is not None:
+    variant.stock = None if row["stock"] == "parent" else entries.parse_stock(entry, row)
+    if variant.stock is not None:
         fields["is_counted"] = _is_counted(entry, row)
     elif not is_yes(row["in_stock"]):
-        one.stock, fields["is_counted"] = 0, True
+        variant.stock, fields["is_counted"] = 0, True
     elif row.cells.get("stock") == "":
         fields["is_counted"] = False
     if "downloadable" in row["type"]:
         entry.warn(row.number, "no_downloads", row["name"])
     if row is not parent:
-        one.picture = next(iter(_images(row)), None)
-    return one
+        variant.picture = next(iter(_images(row)), None)
+    return variant
 
 
 def _is_counted(entry: Entry, row: Row) -> bool:
@@ -244,32 +264,32 @@ def _prices(entry: Entry, row: Row, currency: str, today: str) -> dict[str, Any]
     """Return the prices that are valid today. Raises `Refused`."""
     if not row["price"] and not row["sale_price"]:
         return {}
-    regular, sale = (entries.amount(entry, row, column, currency) for column in ("price", "sale_price"))
-    starts, ends = _date(row["sale_starts"]), _date(row["sale_ends"])
+    regular, sale = (entries.parse_price(entry, row, column, currency) for column in ("price", "sale_price"))
+    starts, ends = _parse_date(row["sale_starts"]), _parse_date(row["sale_ends"])
     has_sale = bool(row["sale_price"]) and (not row["price"] or sale < regular) and today <= (ends or today)
-    is_unknown = bool(row["sale_starts"] and not starts) or bool(row["sale_ends"] and not ends)
+    has_invalid_date = bool(row["sale_starts"] and not starts) or bool(row["sale_ends"] and not ends)
     if has_sale and regular and not sale:
         has_sale = False
         entry.warn(row.number, "free_sale", row["sale_price"])
-    elif has_sale and is_unknown:
+    elif has_sale and has_invalid_date:
         entry.warn(row.number, "value_left_out", f"{row['sale_price']} ({row['sale_starts']} … {row['sale_ends']})")
     elif has_sale and (ends or starts > today):
         entry.warn(row.number, "sale_dates", f"{row['sale_starts']} … {row['sale_ends']}")
-    if has_sale and starts <= today and not is_unknown:
+    if has_sale and starts <= today and not has_invalid_date:
         return {"price": sale, "former_price": regular, "currency": currency}
-    ended = {"former_price": 0} if "sale_price" in row.cells else {}
-    return {"price": regular, "currency": currency, **ended} if row["price"] else {}
+    sale_reset = {"former_price": 0} if "sale_price" in row.cells else {}
+    return {"price": regular, "currency": currency, **sale_reset} if row["price"] else {}
 
 
-def _date(cell: str) -> str:
+def _parse_date(cell: str) -> str:
     """Convert a date, which a spreadsheet may have reformatted, to ISO format. Return "" if it is not recognised."""
-    found = re.match(r"(\d{1,4})([-/.])(\d{1,2})\2(\d{1,4})", re.sub("[年月]", "-", cell))
-    if found is None:
+    match = re.match(r"(\d{1,4})([-/.])(\d{1,2})\2(\d{1,4})", re.sub("[年月]", "-", cell))
+    if match is None:
         return ""
-    year, month, day = int(found[1]), int(found[3]), int(found[4])
-    if len(found[1]) < 4:
+    year, month, day = int(match[1]), int(match[3]), int(match[4])
+    if len(match[1]) < 4:
         year, day = day % 100 + 2000, year
-        if found[2] == "/" and day <= 12:  # the month comes first in the United States
+        if match[2] == "/" and day <= 12:  # the month comes first in the United States
             month, day = day, month
     return f"{year:04}-{month:02}-{day:02}"
 
@@ -280,48 +300,52 @@ def _share_stock(entry: Entry, parent: Row, variations: list[Row]) -> None:
     if not (variations and sharing and parent["stock"]):
         return
     try:
-        each, left = divmod(entries.stock_of(entry, parent) or 0, len(sharing))
-    except Refused as refused:
-        entry.refuse_all(refused)
+        share, remainder = divmod(entries.parse_stock(entry, parent) or 0, len(sharing))
+    except Refused as error:
+        entry.reject_all(error)
         return
     entry.warn(parent.number, "shared_stock", parent["stock"])
-    for at, variant in enumerate(sharing):
-        variant.stock, variant.is_stock_shared = each + (at < left), True
+    for index, variant in enumerate(sharing):
+        variant.stock, variant.is_stock_shared = share + (index < remainder), True
         variant.fields["is_counted"] = _is_counted(entry, parent)
 
 
-def _fill_any(entry: Entry, offered: dict[str, tuple[str, ...]]) -> None:
+def _expand_wildcards(entry: Entry, choices: dict[str, tuple[str, ...]]) -> None:
     """Expand each "any value" variation into one variant per value.
 
     The new variants split the stock, and the first keeps the SKU. If there are too many combinations, the variation
     remains a single variant that lists all values. It is inactive, because an order could not specify one.
     """
-    choices = [
-        [(value,) if value else offered.get(name, ()) for name, value in zip(entry.options, one.options, strict=True)]
-        for one in entry.variants
+    candidates = [
+        [(value,) if value else choices.get(name, ()) for name, value in zip(entry.options, row.options, strict=True)]
+        for row in entry.variants
     ]
-    is_few = sum(math.prod(map(len, one)) for one in choices) <= _COMBINATIONS_MAX
-    taken, filled = {one.options for one in entry.variants}, []
-    for one, values in zip(entry.variants, choices, strict=True):
-        free = [options for options in itertools.product(*values) if options not in taken] if is_few else []
-        if all(one.options):
-            filled.append(one)
-        elif free:
-            entry.warn(one.row, "any_value", one.sku)
-            if one.stock and len(free) > 1:
-                entry.warn(one.row, "shared_stock", str(one.stock))
-            taken.update(free)
-            for at, options in enumerate(free):
-                added = [value for value, own in zip(options, one.options, strict=True) if not own]
-                sku = "-".join([one.sku, *added]) if at and one.sku else one.sku
-                stock = None if one.stock is None else one.stock // len(free) + (at < one.stock % len(free))
-                filled.append(replace(one, sku=sku, options=options, stock=stock, unfilled=one))
+    can_expand = sum(math.prod(map(len, values)) for values in candidates) <= _COMBINATIONS_MAX
+    taken, expanded = {variant.options for variant in entry.variants}, []
+    for variant, values in zip(entry.variants, candidates, strict=True):
+        unused = [options for options in itertools.product(*values) if options not in taken] if can_expand else []
+        if all(variant.options):
+            expanded.append(variant)
+        elif unused:
+            entry.warn(variant.row, "any_value", variant.sku)
+            if variant.stock and len(unused) > 1:
+                entry.warn(variant.row, "shared_stock", str(variant.stock))
+            taken.update(unused)
+            for index, options in enumerate(unused):
+                added = [value for value, original in zip(options, variant.options, strict=True) if not original]
+                sku = "-".join([variant.sku, *added]) if index and variant.sku else variant.sku
+                stock = (
+                    None
+                    if variant.stock is None
+                    else variant.stock // len(unused) + (index < variant.stock % len(unused))
+                )
+                expanded.append(replace(variant, sku=sku, options=options, stock=stock, unfilled=variant))
         else:
-            if any(len(some) > 1 for some in values):
-                entry.warn(one.row, "any_value_kept", one.sku)
-                one.fields.pop("is_active", None)
-                one.defaults["is_active"] = False
-            filled.append(
-                replace(one, options=tuple(", ".join(some)[:TEXT_CHARS_MAX] for some in values), unfilled=one)
+            if any(len(names) > 1 for names in values):
+                entry.warn(variant.row, "any_value_kept", variant.sku)
+                variant.fields.pop("is_active", None)
+                variant.defaults["is_active"] = False
+            expanded.append(
+                replace(variant, options=tuple(", ".join(names)[:TEXT_CHARS_MAX] for names in values), unfilled=variant)
             )
-    entry.variants = filled
+    entry.variants = expanded

@@ -32,10 +32,10 @@ from services.orders.catalogue.search.typos import Vocabulary, spelled_like
 from services.orders.catalogue.search.words import (
     PART_CHARS_MIN,
     Analyser,
-    Wanted,
-    code_of,
+    QueryWord,
+    fold_code,
+    tokenise,
     without_noun_suffixes,
-    words_of,
 )
 from services.orders.records.compliance import brand_code
 from services.orders.records.products import Product, Variant
@@ -43,29 +43,29 @@ from services.orders.records.products import Product, Variant
 # (currency, tax class, kind of extreme, value), where the most extreme variant has the lowest value.
 Extreme = tuple[str, str, str, int]
 K = TypeVar("K", str, int, Extreme)
-Key = tuple[int, str, int]  # (numeric key, text key, product id)
+SortKey = tuple[int, str, int]  # (numeric key, text key, product id)
 Matches = Iterable[tuple[int, BitMap]]  # (weight, slots) for each way in which a word can match
 
 # Applies to the description and to all labels combined. Analysing more would block the process for too long.
 TEXT_CHARS_MAX: Final = 5000
 # A prefix expands to at most this many words, and as many numbers. For example, all German barcodes start with "4".
 EXPANSIONS_MAX: Final = 1000
-_DESCRIPTION_BEGINNING_MIN: Final = 4  # characters; otherwise `red` would match every mention of "reduced"
+_DESCRIPTION_PREFIX_MIN: Final = 4  # characters; otherwise `red` would match every mention of "reduced"
 _CORRECTED_WORDS_MAX: Final = 3  # per query, because each requires a scan for similar terms
-_FEW: Final = 4  # similar products are added if the exact matches do not fill one row
-_INCOMPLETE_ENOUGH: Final = 12  # with this many similar products, skip weaker ones that miss a word
+_EXACT_RESULTS_MIN: Final = 4  # similar products are added if the exact matches do not fill one row
+_SIMILAR_RESULTS_TARGET: Final = 12  # with this many similar products, skip weaker ones that miss a word
 _SIMILAR_WORDS_MAX: Final = 12  # longer queries only match exactly, as each word multiplies the relevance levels
 _DISTINCTIVE_CHARS: Final = 5  # shorter words resemble each other by chance: "boot" and "book"
 _SORTED_MAX: Final = 1000  # larger result sets are filtered from the presorted list instead of being sorted
 _SORT_CHARS_MAX: Final = 100  # the sort name must fit in a 512-byte cursor
-_LAST: Final = "\U0010ffff"
+_MAX_CHAR: Final = "\U0010ffff"
 # Weights for (whole word, prefix) matches.
-_IN_NAME: Final = (8, 5)
-_IN_LABEL: Final = (4, 3)
-_IN_DESCRIPTION: Final = (2, 1)
-_ENDING: Final = 6  # above a prefix, because an "Esstisch" is a table and a "Tischdecke" is not
-_WORD: Final = 1000  # per word matched by a similar product; exceeds all other weights combined
-_EXACT_CODE: Final = 1000  # exceeds the combined weight of all query words
+_NAME_WEIGHTS: Final = (8, 5)
+_LABEL_WEIGHTS: Final = (4, 3)
+_DESCRIPTION_WEIGHTS: Final = (2, 1)
+_SUFFIX_WEIGHT: Final = 6  # above a prefix, because an "Esstisch" is a table and a "Tischdecke" is not
+_WORD_WEIGHT: Final = 1000  # per word matched by a similar product; exceeds all other weights combined
+_EXACT_CODE_WEIGHT: Final = 1000  # exceeds the combined weight of all query words
 
 
 class Entry(Struct, frozen=True, gc=False):
@@ -93,7 +93,7 @@ class Entry(Struct, frozen=True, gc=False):
     brand: str
 
 
-_KEYS: Final[Mapping[Sort, Callable[[Entry], Key]]] = {
+_SORT_KEYS: Final[Mapping[Sort, Callable[[Entry], SortKey]]] = {
     Sort.NAME: lambda entry: (0, entry.sort_name, entry.id),
     Sort.PRICE: lambda entry: (entry.price, "", entry.id),
     Sort.PRICE_DESCENDING: lambda entry: (-entry.price, "", entry.id),
@@ -101,11 +101,11 @@ _KEYS: Final[Mapping[Sort, Callable[[Entry], Key]]] = {
 }
 
 
-class Place(NamedTuple):
+class Position(NamedTuple):
     """A position in a sorted listing, which stays valid as products are added and removed."""
 
     relevance: int
-    key: Key
+    key: SortKey
 
 
 class Postings(Generic[K]):
@@ -117,22 +117,22 @@ class Postings(Generic[K]):
 
     def change(self, slot: int, before: set[K], after: set[K]) -> None:
         """Replace a slot's keys. `before` must be its current keys."""
-        known = self._slots
+        slots_by_key = self._slots
         for key in after - before:
-            slots = known.get(key)
+            slots = slots_by_key.get(key)
             if isinstance(slots, BitMap):
                 slots.add(slot)
             elif slots is not None:
-                known[key] = BitMap((slots, slot))
+                slots_by_key[key] = BitMap((slots, slot))
             else:
-                known[key] = slot
+                slots_by_key[key] = slot
                 self._add_key(key)
         for key in before - after:
-            slots = known[key]
+            slots = slots_by_key[key]
             if isinstance(slots, BitMap) and len(slots) > 1:
                 slots.remove(slot)
             else:
-                del known[key]
+                del slots_by_key[key]
                 self._remove_key(key)
 
     def _add_key(self, key: K) -> None:
@@ -141,11 +141,11 @@ class Postings(Generic[K]):
     def _remove_key(self, key: K) -> None:
         self._keys.remove(key)
 
-    def having(self, keys: Iterable[K]) -> BitMap:
+    def lookup(self, keys: Iterable[K]) -> BitMap:
         """Return the slots that match any of the keys."""
-        found = [slots for slots in map(self._slots.get, keys) if slots is not None]
-        single = BitMap([slot for slot in found if isinstance(slot, int)])
-        return BitMap.union(single, *[slots for slots in found if isinstance(slots, BitMap)])
+        postings = [slots for slots in map(self._slots.get, keys) if slots is not None]
+        single = BitMap([slot for slot in postings if isinstance(slot, int)])
+        return BitMap.union(single, *[slots for slots in postings if isinstance(slots, BitMap)])
 
     def counts(self) -> Iterator[tuple[K, int]]:
         """Iterate over `(key, slot count)` pairs."""
@@ -172,13 +172,13 @@ class Terms(Postings[str]):
         super()._remove_key(key)
         self.vocabulary.remove(key)
 
-    def beginning_with(self, beginning: str) -> BitMap:
+    def with_prefix(self, prefix: str) -> BitMap:
         """Return the slots with a term that starts with `prefix`.
 
         Terms that continue with a digit are limited separately, so that SKUs like `ts0001` cannot crowd out `tshirt`.
         """
-        ranges = (beginning, beginning + "9" + _LAST), (beginning + ":", beginning + _LAST)  # ":" follows "9"
-        return self.having(term for one in ranges for term in islice(self.between(*one), EXPANSIONS_MAX))
+        ranges = (prefix, prefix + "9" + _MAX_CHAR), (prefix + ":", prefix + _MAX_CHAR)  # ":" follows "9"
+        return self.lookup(term for bounds in ranges for term in islice(self.between(*bounds), EXPANSIONS_MAX))
 
 
 class NameTerms(Terms):
@@ -197,20 +197,20 @@ class NameTerms(Terms):
         super()._remove_key(key)
         self._reversed.discard(key[::-1])
 
-    def ending_with(self, ending: str) -> BitMap:
+    def with_suffix(self, suffix: str) -> BitMap:
         """Return the slots with a compound ending in `suffix`. `ring` matches "Ohrring", but not the shorter "Hering"."""
-        terms = islice(self._reversed.irange(ending[::-1], ending[::-1] + _LAST), EXPANSIONS_MAX)
-        return self.having(term[::-1] for term in terms if PART_CHARS_MIN <= len(ending) <= len(term) - PART_CHARS_MIN)
+        terms = islice(self._reversed.irange(suffix[::-1], suffix[::-1] + _MAX_CHAR), EXPANSIONS_MAX)
+        return self.lookup(term[::-1] for term in terms if PART_CHARS_MIN <= len(suffix) <= len(term) - PART_CHARS_MIN)
 
 
-class Found(NamedTuple):
+class Results(NamedTuple):
     """The slots that match a query. `by_relevance` partitions them by score."""
 
     slots: BitMap
     by_relevance: dict[int, BitMap]
 
     @property
-    def last(self) -> BitMap:
+    def demoted(self) -> BitMap:
         """The slots with a negative relevance."""
         return self.slots & BitMap().union(*(slots for level, slots in self.by_relevance.items() if level < 0))
 
@@ -232,10 +232,10 @@ class SearchIndex:
         self.currencies, self.categories, self.prices = Postings[str](), Postings[int](), Postings[int]()
         self.goods, self.brands, self.unconfirmed = BitMap(), Postings[str](), SortedList()
         self._filters: tuple[tuple[Postings[Any], Callable[[Product], set[Any]]], ...] = (
-            (self.currencies, lambda one: {one.currency}),
-            (self.categories, lambda one: set(one.category_ids)),
-            (self.prices, lambda one: {variant.price for variant in _shown_variants(one)}),
-            (self.brands, lambda one: {brand_code(one.brand)} if _is_goods(one) else set()),
+            (self.currencies, lambda product: {product.currency}),
+            (self.categories, lambda product: set(product.category_ids)),
+            (self.prices, lambda product: {variant.price for variant in _listed_variants(product)}),
+            (self.brands, lambda product: {brand_code(product.brand)} if _is_shippable(product) else set()),
         )
         self._extremes = Postings[Extreme]()
         self._sorted: dict[Sort, SortedKeyList] = {}
@@ -246,34 +246,34 @@ class SearchIndex:
         """Add a product to the listings. It is not searchable until passed to `analyse` or `change`."""
         slot = self._slots.setdefault(product.id, len(self._slots))
         self.unanalysed.add(slot)
-        self._change_lists(slot, None, product)
+        self._update_listings(slot, None, product)
 
     def analyse(self, product: Product) -> None:
         """Index the text of a product passed to `add`, unless `change` has since replaced or removed it."""
         if (slot := self._slots[product.id]) in self.unanalysed:
-            self._change_terms(slot, None, product)
+            self._update_terms(slot, None, product)
 
     def change(self, before: Product | None, after: Product | None) -> None:
         """Add, replace or remove a product. `before` must be the currently indexed version."""
         product = after or before
         if product is not None:
             slot = self._slots.setdefault(product.id, len(self._slots))
-            self._change_terms(slot, None if slot in self.unanalysed else before, after)
-            self._change_lists(slot, before, after)
+            self._update_terms(slot, None if slot in self.unanalysed else before, after)
+            self._update_listings(slot, before, after)
 
-    def _change_terms(self, slot: int, before: Product | None, after: Product | None) -> None:
+    def _update_terms(self, slot: int, before: Product | None, after: Product | None) -> None:
         self.unanalysed.discard(slot)
-        kinds: tuple[tuple[Postings[Any], Callable[[Product], set[Any]]], ...] = (
-            (self._names, lambda one: self._analyser.terms_of_name(one.name)),
-            (self._labels, self._terms_of_labels),
-            (self._descriptions, self._terms_of_description),
+        fields: tuple[tuple[Postings[Any], Callable[[Product], set[Any]]], ...] = (
+            (self._names, lambda product: self._analyser.name_terms(product.name)),
+            (self._labels, self._label_terms),
+            (self._descriptions, self._description_terms),
             (self._codes, _codes_of),
-            (self._extremes, lambda one: set(extremes_of(one))),
+            (self._extremes, lambda product: set(extremes_of(product))),
         )
-        for postings, keys_of in kinds:
+        for postings, keys_of in fields:
             postings.change(slot, keys_of(before) if before else set(), keys_of(after) if after else set())
 
-    def _change_lists(self, slot: int, before: Product | None, after: Product | None) -> None:
+    def _update_listings(self, slot: int, before: Product | None, after: Product | None) -> None:
         for postings, keys_of in self._filters:
             postings.change(slot, keys_of(before) if before else set(), keys_of(after) if after else set())
         if before is not None:
@@ -282,152 +282,158 @@ class SearchIndex:
             self.unconfirmed.discard(before.id)
             del self._entries[slot]
         if after is not None:
-            entry = self._entries[slot] = _entry_of(after)
+            entry = self._entries[slot] = _build_entry(after)
             for slots in (*self._sorted.values(), self.all, *([self.active] if entry.is_active else [])):
                 slots.add(slot)
-            if _is_goods(after):
+            if _is_shippable(after):
                 self.goods.add(slot)
             if has_unconfirmed_price(after):
                 self.unconfirmed.add(after.id)
 
     def brand_name(self, code: str) -> str:
         """Return the display name for a key of `brands`, taken from one of its products."""
-        return self._entries[self.brands.having([code]).min()].brand
+        return self._entries[self.brands.lookup([code]).min()].brand
 
-    def name_categories(self, names: Mapping[int, str]) -> None:
+    def set_category_names(self, names: Mapping[int, str]) -> None:
         """Set the searchable text for each category id."""
         self._category_ids, self._category_terms = dict(enumerate(names)), Terms()
         for slot, name in enumerate(names.values()):
             self._category_terms.change(slot, set(), self._analyser.terms(name))
 
-    def find(self, text: str, among: BitMap, *, include_similar: bool = False) -> Found:
+    def find(self, text: str, scope: BitMap, *, include_similar: bool = False) -> Results:
         """Return the slots in `scope` that match every word of `text`, or whose SKU or barcode starts with it.
 
         If nothing matches, retry with typo correction. With `include_similar`, pad a short result with the closest
         products.
         """
-        levels = self._with_words(self._analyser.wanted(text), among)
+        levels = self._match_words(self._analyser.parse_query(text), scope)
         if not levels and not text.isascii():
-            levels = self._with_words(self._analyser.wanted(text, single_characters=True), among)
+            levels = self._match_words(self._analyser.parse_query(text, single_characters=True), scope)
         if not levels:
-            apart = self._analyser.apart(text, lambda term: self._names.having([term]).intersect(among))
-            levels = self._with_words(self._analyser.wanted(apart), among)
-        found = BitMap().union(*levels.values())
-        if code := code_of(text):
-            exact = self._codes.having([code]) & among
+            split_text = self._analyser.split_compounds(text, lambda term: self._names.lookup([term]).intersect(scope))
+            levels = self._match_words(self._analyser.parse_query(split_text), scope)
+        matched = BitMap().union(*levels.values())
+        if code := fold_code(text):
+            exact = self._codes.lookup([code]) & scope
             levels = {relevance: slots - exact for relevance, slots in levels.items()}
             # Plain words are not matched as SKU prefixes, or `hat` would find "HATCHET-1".
-            begun = BitMap() if code.isalpha() else self._codes.beginning_with(code) & among
-            levels |= {_EXACT_CODE: exact, 0: begun - found - exact}
-            found |= begun | exact
-        if len(found) < (_FEW if include_similar else 1) and not levels.get(_EXACT_CODE):
-            levels |= self._similar(text, among - found, has_exact=bool(found), is_loose=include_similar)
-        return Found(BitMap().union(*levels.values()), levels)
+            prefixed = BitMap() if code.isalpha() else self._codes.with_prefix(code) & scope
+            levels |= {_EXACT_CODE_WEIGHT: exact, 0: prefixed - matched - exact}
+            matched |= prefixed | exact
+        if len(matched) < (_EXACT_RESULTS_MIN if include_similar else 1) and not levels.get(_EXACT_CODE_WEIGHT):
+            levels |= self._find_similar(text, scope - matched, has_exact=bool(matched), is_loose=include_similar)
+        return Results(BitMap().union(*levels.values()), levels)
 
-    def _similar(self, text: str, among: BitMap, *, has_exact: bool, is_loose: bool) -> dict[int, BitMap]:
+    def _find_similar(self, text: str, scope: BitMap, *, has_exact: bool, is_loose: bool) -> dict[int, BitMap]:
         """Return fuzzy matches grouped by negative relevance, which rises with the number of words matched.
 
         By default every word must match, allowing for typos. With `is_loose`, parts of words also count, and it is
         enough to match a third of the Chinese characters or, if there are no exact results, half of the words.
         """
-        wanted = self._analyser.wanted(without_noun_suffixes(text) if is_loose else text)
-        words = [word for word in wanted if word.is_required]
+        query = self._analyser.parse_query(without_noun_suffixes(text) if is_loose else text)
+        words = [word for word in query if word.is_required]
         if not 0 < len(words) <= _SIMILAR_WORDS_MAX:
             return {}
-        matches = {word: list(self._places_of(word)) for word in words}
+        matches = {word: list(self._match_word(word)) for word in words}
         unknown = [word for word in words if not any(slots for _, slots in matches[word])]
         suspects = [] if has_exact else unknown or words  # a typo may have produced another word
-        spelled = [word for word in words if word.text.isalpha() and not word.is_ideograph]
-        for word in sorted(spelled, key=lambda word: (word not in unknown, -len(word.text)))[:_CORRECTED_WORDS_MAX]:
-            matches[word] += self._respelled(word, is_suspect=word in suspects)
-            matches[word] += self._compounds(word, is_suspect=word in suspects) if is_loose else ()
+        alphabetic = [word for word in words if word.text.isalpha() and not word.is_ideograph]
+        for word in sorted(alphabetic, key=lambda word: (word not in unknown, -len(word.text)))[:_CORRECTED_WORDS_MAX]:
+            matches[word] += self._match_typos(word, is_suspect=word in suspects)
+            matches[word] += self._match_compounds(word, is_suspect=word in suspects) if is_loose else ()
         needed = len(words) / (2 if is_loose and not has_exact and len(text.split()) > 1 else 1)
-        levels = {0: among}
+        levels = {0: scope}
         for word in words:
             if is_loose and word.is_ideograph:  # only a run's last character is a term, and it is the head noun
                 needed = len(words) / 3
-                places = self._names.having([word.text]), self._names.beginning_with(word.text)
-                matches[word] += zip((_ENDING, _IN_LABEL[0]), places, strict=True)
+                hits = self._names.lookup([word.text]), self._names.with_prefix(word.text)
+                matches[word] += zip((_SUFFIX_WEIGHT, _LABEL_WEIGHTS[0]), hits, strict=True)
             factor = 3 if word is words[-1] else 2  # `green mug` is closer to other mugs than to other green things
-            weighted = [(_WORD + factor * weight, slots) for weight, slots in matches[word]]
-            levels = _raised(levels, [*weighted, (0, among)])
+            weighted = [(_WORD_WEIGHT + factor * weight, slots) for weight, slots in matches[word]]
+            levels = _add_scores(levels, [*weighted, (0, scope)])
         closest: dict[int, BitMap] = {}
         for level in sorted(levels, reverse=True):
-            count, weight = divmod(level, _WORD)
-            is_close = count >= needed and weight > 3 * count * _IN_DESCRIPTION[0]  # descriptions are not enough
-            if count == len(words) or (is_close and sum(map(len, closest.values())) < _INCOMPLETE_ENOUGH):
-                closest[level - _WORD * (len(words) + 1)] = levels[level]
+            count, weight = divmod(level, _WORD_WEIGHT)
+            is_close = count >= needed and weight > 3 * count * _DESCRIPTION_WEIGHTS[0]  # descriptions are not enough
+            if count == len(words) or (is_close and sum(map(len, closest.values())) < _SIMILAR_RESULTS_TARGET):
+                closest[level - _WORD_WEIGHT * (len(words) + 1)] = levels[level]
         return closest
 
-    def _respelled(self, word: Wanted, *, is_suspect: bool) -> Matches:
+    def _match_typos(self, word: QueryWord, *, is_suspect: bool) -> Matches:
         """Match similar name terms with the same first two letters and, if `is_suspect`, any term one typo away."""
-        kinds = (self._names, self._labels, self._category_terms, self._descriptions) if is_suspect else ()
-        similar = {term for terms in kinds for text in word.spellings for term in terms.vocabulary.similar(text)}
+        fields = (self._names, self._labels, self._category_terms, self._descriptions) if is_suspect else ()
+        similar = {term for terms in fields for text in word.spellings for term in terms.vocabulary.similar(text)}
         for text in word.spellings:
             if len(text) >= _DISTINCTIVE_CHARS:
-                similar |= spelled_like(text, islice(self._names.between(text[:2], text[:2] + _LAST), EXPANSIONS_MAX))
-        corrected = word._replace(whole=frozenset(similar), beginnings=frozenset())
-        return [(weight - 1, slots) for weight, slots in self._places_of(corrected)] if similar - word.whole else ()
+                similar |= spelled_like(
+                    text, islice(self._names.between(text[:2], text[:2] + _MAX_CHAR), EXPANSIONS_MAX)
+                )
+        corrected = word._replace(exact=frozenset(similar), prefixes=frozenset())
+        return [(weight - 1, slots) for weight, slots in self._match_word(corrected)] if similar - word.exact else ()
 
-    def _compounds(self, word: Wanted, *, is_suspect: bool) -> Matches:
+    def _match_compounds(self, word: QueryWord, *, is_suspect: bool) -> Matches:
         """Match names that end with the word, or contain both its longest known prefix and suffix.
 
         If `is_suspect`, either part is enough, so that `teetasse` finds "Kaffeetasse".
         """
 
-        def longest(parts: Iterable[str], containing: Callable[[str], BitMap]) -> BitMap:
+        def longest(parts: Iterable[str], match_affix: Callable[[str], BitMap]) -> BitMap:
             for part in parts:
-                slots = self._names.having([part])
-                if slots := slots | containing(part) if len(part) >= _DISTINCTIVE_CHARS else slots:
+                slots = self._names.lookup([part])
+                if slots := slots | match_affix(part) if len(part) >= _DISTINCTIVE_CHARS else slots:
                     return slots
             return BitMap()
 
         for text in word.spellings:
             cuts = range(PART_CHARS_MIN, len(text) - PART_CHARS_MIN + 1)
-            first = longest((text[:cut] for cut in reversed(cuts)), self._names.beginning_with)
-            last = longest((text[cut:] for cut in cuts), self._names.ending_with)
-            yield _ENDING, self._names.ending_with(text) | (first & last)
+            first = longest((text[:cut] for cut in reversed(cuts)), self._names.with_prefix)
+            last = longest((text[cut:] for cut in cuts), self._names.with_suffix)
+            yield _SUFFIX_WEIGHT, self._names.with_suffix(text) | (first & last)
             if is_suspect:
-                yield from zip(_IN_LABEL, (last, first), strict=True)
+                yield from zip(_LABEL_WEIGHTS, (last, first), strict=True)
 
-    def with_last(self, slots: BitMap, product_ids: Iterable[int]) -> Found:
+    def demote(self, slots: BitMap, product_ids: Iterable[int]) -> Results:
         """Return the `slots` that still exist, with the given products ranked last."""
         last = BitMap(map(self._slots.__getitem__, product_ids))
-        return Found(slots & self.all, {0: slots - last, -1: last})
+        return Results(slots & self.all, {0: slots - last, -1: last})
 
-    def find_in_names(self, text: str, among: BitMap) -> Found:
+    def find_in_names(self, text: str, scope: BitMap) -> Results:
         """Return the slots in `scope` whose names contain every word of `text`. Works before `analyse` has run."""
         entries = self._entries
-        for word in set(words_of(text)):
-            among = BitMap([slot for slot in among if word in entries[slot].sort_name])
-        return Found(among, {0: among})
+        for word in set(tokenise(text)):
+            scope = BitMap([slot for slot in scope if word in entries[slot].sort_name])
+        return Results(scope, {0: scope})
 
     def extremes(self) -> Iterator[tuple[Extreme, int]]:
         """Yield the lowest `extremes_of` key and its product id for each currency, tax class and kind."""
         lowest = None
         while key := next(self._extremes.between(lowest, None), None):
-            yield key, self._entries[self._extremes.having([key]).min()].id
+            yield key, self._entries[self._extremes.lookup([key]).min()].id
             lowest = (*key[:3], PRICE_MAX + 1)
 
-    def in_order(self, found: Found, sort: Sort, after: Place | None) -> Iterator[tuple[Place, Entry]]:
+    def iter_sorted(self, results: Results, sort: Sort, after: Position | None) -> Iterator[tuple[Position, Entry]]:
         """Yield the results that follow `after`, in order. The index must not change during iteration."""
-        levels = found.by_relevance if sort is Sort.RELEVANCE else {0: found.slots - found.last, -1: found.last}
+        levels = (
+            results.by_relevance
+            if sort is Sort.RELEVANCE
+            else {0: results.slots - results.demoted, -1: results.demoted}
+        )
         ordered = self.sorted_by(sort)
         for relevance in sorted(levels, reverse=True):
             if after is not None and relevance > after.relevance:
                 continue
-            slots = levels[relevance] & found.slots
-            is_few = len(slots) <= _SORTED_MAX
-            candidates = sorted(slots, key=ordered.key) if is_few else ordered
+            slots = levels[relevance] & results.slots
+            is_small = len(slots) <= _SORTED_MAX
+            candidates = sorted(slots, key=ordered.key) if is_small else ordered
             start = 0
             if after is not None and relevance == after.relevance:
                 start = bisect_right(candidates, after.key, key=ordered.key)
-            for slot in candidates[start:] if is_few else filter(slots.__contains__, ordered.islice(start)):
-                yield Place(relevance, ordered.key(slot)), self._entries[slot]
+            for slot in candidates[start:] if is_small else filter(slots.__contains__, ordered.islice(start)):
+                yield Position(relevance, ordered.key(slot)), self._entries[slot]
 
     def for_sale(self, product_ids: Iterable[int]) -> list[Entry]:
         """Return the entries for these products in the given order, skipping missing and inactive ones."""
-        slots = (self._slots[one] for one in product_ids if one in self._slots)
+        slots = (self._slots[product_id] for product_id in product_ids if product_id in self._slots)
         return [self._entries[slot] for slot in slots if slot in self.active]
 
     def by_age(self, start: int, stop: int) -> list[Entry]:
@@ -436,42 +442,45 @@ class SearchIndex:
         slots = newest.islice(max(0, len(newest) - stop), max(0, len(newest) - start), reverse=True)
         return [self._entries[slot] for slot in slots]
 
-    def _with_words(self, words: list[Wanted], among: BitMap) -> dict[int, BitMap]:
+    def _match_words(self, words: list[QueryWord], scope: BitMap) -> dict[int, BitMap]:
         """Return the slots that match all required words, grouped by relevance."""
-        levels = {0: among} if words else {}
+        levels = {0: scope} if words else {}
         for word in words:
-            levels = _raised(levels, [*self._places_of(word), *([] if word.is_required else [(0, among)])])
+            levels = _add_scores(levels, [*self._match_word(word), *([] if word.is_required else [(0, scope)])])
             if not levels:
                 break
         return levels
 
-    def _places_of(self, word: Wanted) -> Matches:
+    def _match_word(self, word: QueryWord) -> Matches:
         """Yield `(weight, slots)` for each field and type of match."""
         if self._analyser.forms_compounds and word.is_required:
             for text in word.spellings:  # stems rank lower: the stem of `reise` also matches "Basmatireis"
-                yield _ENDING if len(text) >= len(word.text) else _IN_LABEL[0], self._names.ending_with(text)
-        for terms, (whole, begun) in (
-            (self._names, _IN_NAME),
-            (self._labels, _IN_LABEL),
-            (self._category_terms, _IN_LABEL),
-            (self._descriptions, _IN_DESCRIPTION),
+                yield (
+                    _SUFFIX_WEIGHT if len(text) >= len(word.text) else _LABEL_WEIGHTS[0],
+                    self._names.with_suffix(text),
+                )
+        for terms, (word_weight, prefix_weight) in (
+            (self._names, _NAME_WEIGHTS),
+            (self._labels, _LABEL_WEIGHTS),
+            (self._category_terms, _LABEL_WEIGHTS),
+            (self._descriptions, _DESCRIPTION_WEIGHTS),
         ):
-            places = [(whole, terms.having(word.whole))]
-            for beginning in word.beginnings:
-                is_short = beginning.isascii() and len(beginning) < _DESCRIPTION_BEGINNING_MIN
+            matches = [(word_weight, terms.lookup(word.exact))]
+            for prefix in word.prefixes:
+                is_short = prefix.isascii() and len(prefix) < _DESCRIPTION_PREFIX_MIN
                 if not (is_short and terms is self._descriptions):
-                    places.append((begun, terms.beginning_with(beginning)))
-            for weight, slots in places:
+                    matches.append((prefix_weight, terms.with_prefix(prefix)))
+            for weight, slots in matches:
                 if terms is self._category_terms:
-                    slots = self.categories.having(map(self._category_ids.__getitem__, slots))
+                    slots = self.categories.lookup(map(self._category_ids.__getitem__, slots))
                 yield weight, slots
 
-    def _terms_of_labels(self, product: Product) -> set[str]:
-        values = dict.fromkeys(value for variant in _shown_variants(product) for value in variant.options)
+    def _label_terms(self, product: Product) -> set[str]:
+        values = dict.fromkeys(value for variant in _listed_variants(product) for value in variant.options)
         terms = self._analyser.terms(" ".join((product.brand, *values, *product.tags))[:TEXT_CHARS_MAX])
-        return terms.union(words_of(" ".join(variant.sku for variant in product.variants)))
+        return terms.union(tokenise(" ".join(variant.sku for variant in product.variants)))
 
-    def _terms_of_description(self, product: Product) -> set[str]:
+    def _description_terms(self, product: Product) -> set[str]:
         # Markup rarely takes up more than three quarters of a description.
         text = plain_text(product.description[: 4 * TEXT_CHARS_MAX])
         return self._analyser.terms(text[:TEXT_CHARS_MAX])
@@ -480,61 +489,65 @@ class SearchIndex:
         """Return all slots in this order. Sorting on first use is much faster than inserting one at a time."""
         sort = Sort.NAME if sort is Sort.RELEVANCE else sort
         if sort not in self._sorted:
-            key, entries = _KEYS[sort], self._entries
+            key, entries = _SORT_KEYS[sort], self._entries
             self._sorted[sort] = SortedKeyList(self.all, key=lambda slot: key(entries[slot]))
         return self._sorted[sort]
 
 
-def _raised(levels: dict[int, BitMap], matches: Matches) -> dict[int, BitMap]:
+def _add_scores(levels: dict[int, BitMap], matches: Matches) -> dict[int, BitMap]:
     """Add each slot's best match weight to its relevance, dropping slots that do not match."""
-    raised: defaultdict[int, BitMap] = defaultdict(BitMap)
+    scored: defaultdict[int, BitMap] = defaultdict(BitMap)
     seen = BitMap()
     for weight, slots in sorted(matches, key=lambda match: -match[0]):
         if new := slots - seen:
             seen |= new
             for relevance, earlier in levels.items():
                 if both := earlier & new:
-                    raised[relevance + weight] |= both
-    return dict(raised)
+                    scored[relevance + weight] |= both
+    return dict(scored)
 
 
 def extremes_of(product: Product) -> dict[Extreme, Variant]:
     """Return the active variants, under keys that sort the cheapest, most expensive and heaviest first."""
     return {
-        (product.currency, one.tax_class, kind, value): one
-        for one in product.variants
-        if product.is_active and one.is_active
-        for kind, value in (("cheap", one.price), ("dear", -one.price), ("heavy", -one.weight_g * one.needs_shipping))
+        (product.currency, variant.tax_class, kind, value): variant
+        for variant in product.variants
+        if product.is_active and variant.is_active
+        for kind, value in (
+            ("cheap", variant.price),
+            ("dear", -variant.price),
+            ("heavy", -variant.weight_g * variant.needs_shipping),
+        )
     }
 
 
-def _shown_variants(product: Product) -> tuple[Variant, ...]:
+def _listed_variants(product: Product) -> tuple[Variant, ...]:
     return tuple(variant for variant in product.variants if variant.is_active) or product.variants
 
 
-def _is_goods(product: Product) -> bool:
-    return product.is_active and any(one.is_active and one.needs_shipping for one in product.variants)
+def _is_shippable(product: Product) -> bool:
+    return product.is_active and any(variant.is_active and variant.needs_shipping for variant in product.variants)
 
 
 def _codes_of(product: Product) -> set[str]:
-    return {code_of(code) for variant in product.variants for code in (variant.sku, variant.barcode) if code}
+    return {fold_code(code) for variant in product.variants for code in (variant.sku, variant.barcode) if code}
 
 
-def _entry_of(product: Product) -> Entry:
-    variants = _shown_variants(product)
+def _build_entry(product: Product) -> Entry:
+    variants = _listed_variants(product)
     cheapest = min(variants, key=lambda variant: variant.price)
     return Entry(
         id=product.id,
         handle=product.handle,
         name=product.name,
-        sort_name=" ".join(words_of(product.name))[:_SORT_CHARS_MAX],
+        sort_name=" ".join(tokenise(product.name))[:_SORT_CHARS_MAX],
         currency=product.currency,
         sku=cheapest.sku,
         price=cheapest.price,
         former_price=cheapest.former_price if cheapest.former_price > cheapest.price else 0,
         highest_price=max(variant.price for variant in variants),
         variants=len(variants),
-        counted_skus=tuple(one.sku for one in variants) if all(one.is_counted for one in variants) else None,
+        counted_skus=tuple(v.sku for v in variants) if all(v.is_counted for v in variants) else None,
         picture=product.pictures[0].hash if product.pictures else "",
         is_active=product.is_active and cheapest.is_active,
         net_quantity=cheapest.net_quantity,

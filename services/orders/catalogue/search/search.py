@@ -39,7 +39,7 @@ from services.contracts.catalogue.product_lists import (
 )
 from services.contracts.home import TILES_MAX, CategoryTile
 from services.orders.catalogue.categories import Categories, Tree
-from services.orders.catalogue.search.index import Entry, Found, Place, SearchIndex, extremes_of
+from services.orders.catalogue.search.index import Entry, Position, Results, SearchIndex, extremes_of
 from services.orders.catalogue.search.words import Analyser
 from services.orders.records.products import (
     PRODUCTS,
@@ -62,15 +62,15 @@ from services.shared.store.records import StaleReads, body_of, revision_of
 log = structlog.get_logger()
 
 VARIANTS_READ_MAX: Final = 1000  # per page; fits in one request and covers 24 products of 40 variants
-_SITEMAP_PART: Final = 1000  # products; sitemaps are public, so a part must be as cheap as a search
+_SITEMAP_PART_SIZE: Final = 1000  # products; sitemaps are public, so a part must be as cheap as a search
 WAIT_S: Final = 5.0  # how long to wait for the index; shorter than the caller's timeout
 _PARTIAL_AFTER_S: Final = 1.0  # long enough to index a small shop, which then never shows partial results
 _MENU_LEVEL_MAX: Final = 200  # categories per parent; nobody reads more, and the rest remain searchable
 _EXTREMES_MAX: Final = 60  # covers 20 currency and tax class pairs; each extreme costs a read of up to 400 KB
-_COVERS_TRIED: Final = 20  # products examined to find a category's cover image
-_SLICE_S: Final = 0.002  # how long to index before yielding to other requests
-_OUTAGE_S: Final = 3600.0  # the watch survives outages up to this long, which avoids a rebuild
-_PAUSE_S: Final = 0.5  # roughly the duration of an election
+_COVER_CANDIDATES: Final = 20  # products examined to find a category's cover image
+_TIME_SLICE_S: Final = 0.002  # how long to index before yielding to other requests
+_WATCH_TIMEOUT_S: Final = 3600.0  # the watch survives outages up to this long, which avoids a rebuild
+_RETRY_DELAY_S: Final = 0.5  # roughly the duration of an election
 
 Words = Annotated[
     str,
@@ -125,9 +125,9 @@ class ProductSearch:
         self._analyser = Analyser(language)
         self._index = SearchIndex(self._analyser)
         self._revision = -1  # the last revision applied to the index, or -1 while loading
-        self._has_advanced = asyncio.Condition()
-        self.was_filled = asyncio.Event()
-        self._slice_ends_s = 0.0
+        self._progress = asyncio.Condition()
+        self.ready = asyncio.Event()
+        self._slice_deadline_s = 0.0
         self._tree: Tree | None = None  # the tree whose names are indexed
 
     async def page(self, query: ProductsQuery, *, is_staff: bool, may_be_stale: bool = False) -> ProductList:
@@ -135,55 +135,59 @@ class ProductSearch:
 
         Raises `Problem`: `invalid_parameter` for a bad cursor, `search_not_ready`.
         """
-        after = _place_of(query.starting_after)
-        tree, [changed] = await self._categories.tree_with([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
-        is_partial = not await self._prepare(query, revision_of(changed))
-        self._use(tree)
+        after = _decode_cursor(query.starting_after)
+        tree, [changed] = await self._categories.tree_and_records([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
+        is_partial = not await self._wait_for_index(query, revision_of(changed))
+        self._index_categories(tree)
         index = self._index
-        found = self._find(query, is_staff)
-        menu = list(self._menu(tree, found.slots, query.category))
+        results = self._find(query, is_staff)
+        menu = list(self._menu(tree, results.slots, query.category))
         if query.category is not None:
-            found = found._replace(slots=found.slots & self._in_category(tree, query.category))
-        similar_count = len(found.last)
+            results = results._replace(slots=results.slots & self._in_category(tree, query.category))
+        similar_count = len(results.demoted)
         stock: Stock = {}
         if query.sold_out_last and query.q is None and query.in_stock is None:
-            found = await self._sold_out_last(found, query, stock, may_be_stale)
-        ordered = index.in_order(found, query.sort, after)
-        examined, has_more = _affordable(islice(ordered, query.limit + 1) if query.in_stock is None else ordered)
+            results = await self._demote_sold_out(results, query, stock, may_be_stale)
+        ordered = index.iter_sorted(results, query.sort, after)
+        examined, has_more = _take_within_budget(
+            islice(ordered, query.limit + 1) if query.in_stock is None else ordered
+        )
         await self._read_stock([entry for _, entry in examined], stock, may_be_stale)
-        shown: list[ProductSummary] = []
-        for place, entry in examined:
-            available, is_similar = stock[entry.id], bool(query.q) and place.relevance < 0
+        summaries: list[ProductSummary] = []
+        for position, entry in examined:
+            available, is_similar = stock[entry.id], bool(query.q) and position.relevance < 0
             if query.in_stock in (None, available != 0):
-                if len(shown) == query.limit:
+                if len(summaries) == query.limit:
                     has_more = True
                     break
-                shown.append(body_of(ProductSummary, entry, available=available, is_similar=is_similar))
-            after = place
-        if is_partial and not shown:  # an empty page would wrongly imply that nothing matches
+                summaries.append(body_of(ProductSummary, entry, available=available, is_similar=is_similar))
+            after = position
+        if is_partial and not summaries:  # an empty page would wrongly imply that nothing matches
             raise _not_ready()
         cursor = encode_cursor(msgspec.msgpack.encode(after)) if has_more else None
-        count = len(found.slots) if query.in_stock is None and not is_partial else None
-        is_approximate = 0 < similar_count == len(found.slots)
-        return ProductList(shown, has_more, cursor, count, menu, is_approximate, similar_count if count else 0)
+        count = len(results.slots) if query.in_stock is None and not is_partial else None
+        is_approximate = 0 < similar_count == len(results.slots)
+        return ProductList(summaries, has_more, cursor, count, menu, is_approximate, similar_count if count else 0)
 
-    async def _sold_out_last(self, found: Found, query: ProductsQuery, stock: Stock, may_be_stale: bool) -> Found:
+    async def _demote_sold_out(
+        self, results: Results, query: ProductsQuery, stock: Stock, may_be_stale: bool
+    ) -> Results:
         """Move the sold-out products among the first `VARIANTS_READ_MAX` variants to the end of the listing.
 
         The stock of all those variants is read only for a page that might reach the end.
         """
-        index, after = self._index, _place_of(query.starting_after)
+        index, after = self._index, _decode_cursor(query.starting_after)
 
-        def listed(start: Place | None, size: int | None) -> list[Entry]:
-            ordered = index.in_order(index.with_last(found.slots, ()), query.sort, start)
-            return [entry for _, entry in _affordable(islice(ordered, size))[0]]
+        def list_entries(start: Position | None, size: int | None) -> list[Entry]:
+            ordered = index.iter_sorted(index.demote(results.slots, ()), query.sort, start)
+            return [entry for _, entry in _take_within_budget(islice(ordered, size))[0]]
 
         for start, size in ((after, query.limit * 5 // 4), (after, query.limit * 3), (None, None)):
-            await self._read_stock(listed(start, size), stock, may_be_stale)
-            if len(stock) == len(found.slots) or sum(units != 0 for units in stock.values()) > query.limit:
+            await self._read_stock(list_entries(start, size), stock, may_be_stale)
+            if len(stock) == len(results.slots) or sum(units != 0 for units in stock.values()) > query.limit:
                 break
-        movable = stock if after is None else (entry.id for entry in listed(None, None))
-        return index.with_last(found.slots, (product_id for product_id in movable if stock.get(product_id) == 0))
+        movable = stock if after is None else (entry.id for entry in list_entries(None, None))
+        return index.demote(results.slots, (product_id for product_id in movable if stock.get(product_id) == 0))
 
     async def _read_stock(self, entries: list[Entry], stock: Stock, may_be_stale: bool) -> None:
         """Load the stock of any entries that are missing from `stock`."""
@@ -202,62 +206,62 @@ class ProductSearch:
 
         `category_ids` defaults to the first non-empty top-level categories. Products may be missing during startup.
         """
-        tree, [changed] = await self._categories.tree_with([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
+        tree, [changed] = await self._categories.tree_and_records([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
         if self._revision >= 0:
-            await self._reach(revision_of(changed))
+            await self._wait_for_revision(revision_of(changed))
         index, tiles = self._index, []
 
         def newest_pictures(slots: BitMap) -> list[str]:
-            newest = islice(index.in_order(Found(slots, {}), Sort.NEWEST, None), _COVERS_TRIED)
+            newest = islice(index.iter_sorted(Results(slots, {}), Sort.NEWEST, None), _COVER_CANDIDATES)
             return [entry.picture for _, entry in newest if entry.picture]
 
         entries = index.for_sale(product_ids)
-        shown = {entry.picture for entry in entries}.union(newest_pictures(index.active))
-        for one in category_ids or [top.id for top in islice(self._menu(tree, index.active, None), TILES_MAX)]:
-            if one in tree.by_id:
-                pictures = newest_pictures(index.active & self._in_category(tree, one))
+        used = {entry.picture for entry in entries}.union(newest_pictures(index.active))
+        for category_id in category_ids or [top.id for top in islice(self._menu(tree, index.active, None), TILES_MAX)]:
+            if category_id in tree.by_id:
+                pictures = newest_pictures(index.active & self._in_category(tree, category_id))
                 # Prefer an image not yet on the home page, then the oldest, which is unlikely to be a new arrival.
-                shown.add(cover := min(reversed(pictures), key=shown.__contains__, default=""))
-                tiles.append(CategoryTile(one, tree.by_id[one].name, cover))
+                used.add(cover := min(reversed(pictures), key=used.__contains__, default=""))
+                tiles.append(CategoryTile(category_id, tree.by_id[category_id].name, cover))
         stock: Stock = {}
         await self._read_stock(entries, stock, may_be_stale)
         return [body_of(ProductSummary, entry, available=stock[entry.id], is_similar=False) for entry in entries], tiles
 
-    async def _prepare(self, query: ProductsQuery, revision: int) -> bool:
+    async def _wait_for_index(self, query: ProductsQuery, revision: int) -> bool:
         """Wait until the index can serve a query. Raises `Problem` `search_not_ready`.
 
         Return False if the index is still loading and the query allows partial results.
         """
 
-        def is_filled() -> bool:
+        def is_loaded() -> bool:
             return self._revision >= 0 and not (query.q and self._index.unanalysed)
 
-        await self._until(is_filled, _PARTIAL_AFTER_S if query.allow_partial else WAIT_S)
+        await self._wait_until(is_loaded, _PARTIAL_AFTER_S if query.allow_partial else WAIT_S)
         if self._revision >= 0:
-            await self._reach(revision)
-        if not (is_filled() or query.allow_partial):
+            await self._wait_for_revision(revision)
+        if not (is_loaded() or query.allow_partial):
             raise _not_ready()
-        return is_filled()
+        return is_loaded()
 
     async def fresh_index(self) -> SearchIndex:
         """Return the index once it has caught up. Raises `Problem` `search_not_ready`."""
-        await self._reach(revision_of(await self._store.get(PRODUCTS_CHANGED)))
+        await self._wait_for_revision(revision_of(await self._store.get(PRODUCTS_CHANGED)))
         return self._index
 
     async def index_if_fresh(self) -> SearchIndex | None:
         """Return the index if it catches up within `_PARTIAL_AFTER_S`, otherwise None."""
         revision = revision_of(await self._store.get(PRODUCTS_CHANGED))
-        await self._until(lambda: self._revision >= revision, _PARTIAL_AFTER_S)
+        await self._wait_until(lambda: self._revision >= revision, _PARTIAL_AFTER_S)
         return self._index if self._revision >= revision else None
 
     async def sitemap(self, part: int) -> SitemapPart:
         """Return one part of the sitemap, numbered from 1. Raises `Problem`: `not_found`, `search_not_ready`."""
         await self.fresh_index()
-        parts = math.ceil(len(self._index.all) / _SITEMAP_PART) or 1
+        parts = math.ceil(len(self._index.all) / _SITEMAP_PART_SIZE) or 1
         if not 1 <= part <= parts:
             raise Problem("not_found", f"The sitemap part must be between 1 and {parts}")
-        entries = self._index.by_age((part - 1) * _SITEMAP_PART, part * _SITEMAP_PART)
-        return SitemapPart([one.handle for one in entries if one.is_active], parts)
+        entries = self._index.by_age((part - 1) * _SITEMAP_PART_SIZE, part * _SITEMAP_PART_SIZE)
+        return SitemapPart([entry.handle for entry in entries if entry.is_active], parts)
 
     async def extreme_items(self) -> list[Item]:
         """Return the cheapest, most expensive and heaviest active item per currency and tax class.
@@ -265,52 +269,57 @@ class ProductSearch:
         This does not wait for the index to catch up. Raises `KvError`.
         """
         ids = dict(islice(self._index.extremes(), _EXTREMES_MAX))
-        products = filter(None, map(_product_in, await self._store.get_many(map(product_key, set(ids.values())))))
-        found = {key: (one, variant) for one in products for key, variant in extremes_of(one).items() if key in ids}
-        return [item_of(*one) for one in found.values()]
+        products = filter(None, map(_try_decode, await self._store.get_many(map(product_key, set(ids.values())))))
+        extremes = {
+            key: (product, variant)
+            for product in products
+            for key, variant in extremes_of(product).items()
+            if key in ids
+        }
+        return [item_of(*pair) for pair in extremes.values()]
 
-    def _find(self, query: ProductsQuery, is_staff: bool) -> Found:
+    def _find(self, query: ProductsQuery, is_staff: bool) -> Results:
         """Apply every filter except category and stock."""
         index = self._index
         slots = (index.all if is_staff else index.active).copy()
         if query.is_active is not None:
             slots = slots & index.active if query.is_active else slots - index.active
         if query.currency is not None:
-            slots &= index.currencies.having([query.currency])
+            slots &= index.currencies.lookup([query.currency])
         if query.min_price is not None or query.max_price is not None:
-            slots &= index.prices.having(index.prices.between(query.min_price, query.max_price))
+            slots &= index.prices.lookup(index.prices.between(query.min_price, query.max_price))
         if query.q is None:
-            return Found(slots, {0: slots})
+            return Results(slots, {0: slots})
         if index.unanalysed:
             return index.find_in_names(query.q, slots)
         return index.find(query.q, slots, include_similar=query.include_similar)
 
     # --- categories ---------------------------------------------------------------------------------------------------
 
-    def _use(self, tree: Tree) -> None:
+    def _index_categories(self, tree: Tree) -> None:
         if tree is self._tree:
             return
         self._tree = tree
-        self._index.name_categories({one: " ".join(each.name for each in tree.path(one)) for one in tree.by_id})
+        self._index.set_category_names({id_: " ".join(node.name for node in tree.path(id_)) for id_ in tree.by_id})
 
     def _in_category(self, tree: Tree, category_id: int) -> BitMap:
-        return self._index.categories.having(tree.below(category_id) if category_id in tree.by_id else ())
+        return self._index.categories.lookup(tree.subtree(category_id) if category_id in tree.by_id else ())
 
-    def _menu(self, tree: Tree, slots: BitMap, chosen: int | None) -> Iterator[CategoryCount]:
-        opened = {one.id for one in tree.path(chosen or 0)}
+    def _menu(self, tree: Tree, slots: BitMap, selected_id: int | None) -> Iterator[CategoryCount]:
+        expanded = {category.id for category in tree.path(selected_id or 0)}
 
-        def level(parent_id: int, depth: int) -> Iterator[CategoryCount]:
+        def walk(parent_id: int, depth: int) -> Iterator[CategoryCount]:
             listed = 0
             for child in tree.children(parent_id):
-                if child in opened or listed < _MENU_LEVEL_MAX:
+                if child in expanded or listed < _MENU_LEVEL_MAX:
                     count = slots.intersection_cardinality(self._in_category(tree, child))
-                    if count or child in opened:
+                    if count or child in expanded:
                         listed += 1
                         yield CategoryCount(child, tree.by_id[child].name, depth, count)
-                if child in opened:
-                    yield from level(child, depth + 1)
+                if child in expanded:
+                    yield from walk(child, depth + 1)
 
-        return level(0, 0)
+        return walk(0, 0)
 
     # --- keeping the index fresh --------------------------------------------------------------------------------------
 
@@ -325,7 +334,7 @@ class ProductSearch:
             except* kvstore.KvError as errors:  # the history may have been compacted, or the store restored
                 log.warning("search indexing failed, rebuilding the index", error=str(errors.exceptions[0]))
             self._index, self._tree, self._revision = SearchIndex(self._analyser), None, -1
-            await asyncio.sleep(_PAUSE_S)
+            await asyncio.sleep(_RETRY_DELAY_S)
 
     async def _fill(self) -> int:
         """Add all products to the empty index, and return the revision at which they were read."""
@@ -339,47 +348,47 @@ class ProductSearch:
             await self._yield_if_due()
             self._index.sorted_by(sort)
         await self._read_all(revision, self._index.analyse)
-        self.was_filled.set()
+        self.ready.set()
         await self._advance(0)  # wake waiting searches without changing the revision
 
-    async def _read_all(self, revision: int, take: Callable[[Product], None]) -> None:
+    async def _read_all(self, revision: int, callback: Callable[[Product], None]) -> None:
         if revision:  # 0 means an empty store, but `scan` would treat it as "latest"
             async for record in self._store.scan(prefix=PRODUCTS, revision=revision):
-                if product := _product_in(record):
-                    take(product)
+                if product := _try_decode(record):
+                    callback(product)
                 await self._yield_if_due()
 
     async def _follow(self) -> None:
         start, end, first = PRODUCTS_CHANGED, kvstore.prefix_end(PRODUCTS), self._revision + 1
-        async with self._store.watch(start, end, from_revision=first, prev=True, timeout=_OUTAGE_S) as watch:
+        async with self._store.watch(start, end, from_revision=first, prev=True, timeout=_WATCH_TIMEOUT_S) as watch:
             async for events in watch.revisions():
                 for event in events:
                     if event.key.startswith(PRODUCTS):
-                        self._index.change(_product_in(event.prev), _product_in(event.record))
+                        self._index.change(_try_decode(event.prev), _try_decode(event.record))
                         await self._yield_if_due()
                 await self._advance(events[0].revision)
 
     async def _yield_if_due(self) -> None:
-        if time.monotonic() > self._slice_ends_s:
+        if time.monotonic() > self._slice_deadline_s:
             await asyncio.sleep(0)
-            self._slice_ends_s = time.monotonic() + _SLICE_S
+            self._slice_deadline_s = time.monotonic() + _TIME_SLICE_S
 
     async def _advance(self, revision: int) -> None:
-        async with self._has_advanced:
+        async with self._progress:
             self._revision = max(self._revision, revision)
-            self._has_advanced.notify_all()
+            self._progress.notify_all()
 
-    async def _reach(self, revision: int) -> None:
+    async def _wait_for_revision(self, revision: int) -> None:
         """Wait until the index reaches `revision`. Raises `Problem` `search_not_ready`."""
-        await self._until(lambda: self._revision >= revision, WAIT_S)
+        await self._wait_until(lambda: self._revision >= revision, WAIT_S)
         if self._revision < revision:
             raise _not_ready()
 
-    async def _until(self, is_met: Callable[[], bool], timeout_s: float) -> None:
+    async def _wait_until(self, predicate: Callable[[], bool], timeout_s: float) -> None:
         """Wait for `predicate`, returning silently on timeout."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s), self._has_advanced:
-                await self._has_advanced.wait_for(is_met)
+            async with asyncio.timeout(timeout_s), self._progress:
+                await self._progress.wait_for(predicate)
 
 
 def _available(entry: Entry, levels: Iterator[kvstore.Record | None]) -> int | None:
@@ -391,7 +400,7 @@ def _not_ready() -> Problem:
     return Problem("search_not_ready", "The search index is still loading: try again")
 
 
-def _product_in(record: kvstore.Record | None) -> Product | None:
+def _try_decode(record: kvstore.Record | None) -> Product | None:
     """Decode a product. Return None for a damaged record, so that it cannot break every listing."""
     if record is None:
         return None
@@ -402,23 +411,23 @@ def _product_in(record: kvstore.Record | None) -> Product | None:
         return None
 
 
-def _affordable(ordered: Iterator[tuple[Place, Entry]]) -> tuple[list[tuple[Place, Entry]], bool]:
+def _take_within_budget(ordered: Iterator[tuple[Position, Entry]]) -> tuple[list[tuple[Position, Entry]], bool]:
     """Return the leading products that fit within `VARIANTS_READ_MAX`, and whether more remain."""
-    taken: list[tuple[Place, Entry]] = []
+    taken: list[tuple[Position, Entry]] = []
     variants = 0
-    for place, entry in ordered:
+    for position, entry in ordered:
         variants += entry.variants
         if taken and variants > VARIANTS_READ_MAX:
             return taken, True
-        taken.append((place, entry))
+        taken.append((position, entry))
     return taken, False
 
 
-def _place_of(cursor: str | None) -> Place | None:
+def _decode_cursor(cursor: str | None) -> Position | None:
     """Decode a cursor into a position. Raises `Problem` `invalid_parameter`."""
     if cursor is None:
         return None
     try:
-        return msgspec.msgpack.decode(key_after_cursor(cursor)[:-1], type=Place)
+        return msgspec.msgpack.decode(key_after_cursor(cursor)[:-1], type=Position)
     except (msgspec.DecodeError, UnicodeDecodeError):
         raise parameter_problem("starting_after", "invalid_cursor", "Use the next_cursor of a previous page") from None

@@ -11,7 +11,7 @@ from rapidfuzz.distance import OSA
 
 _LETTERS_MIN: Final = 3  # a shorter word is one typo away from too many others
 _SIMILARITY_MIN: Final = 0.71  # allows two edits in seven letters, and three in eleven
-_GROUPS: Final = 2**15  # word halves are hashed into buckets, as one list per half would use far more memory
+_BUCKET_COUNT: Final = 2**15  # word halves are hashed into buckets, as one list per half would use far more memory
 
 
 class Vocabulary:
@@ -22,20 +22,20 @@ class Vocabulary:
     """
 
     def __init__(self) -> None:
-        self._groups: defaultdict[int, list[str]] = defaultdict(list)
+        self._buckets: defaultdict[int, list[str]] = defaultdict(list)
 
     def add(self, term: str) -> None:
-        for group in _groups_of(term, len(term)):
-            self._groups[group].append(term)
+        for bucket in _buckets_for(term, len(term)):
+            self._buckets[bucket].append(term)
 
     def remove(self, term: str) -> None:
-        for group in _groups_of(term, len(term)):
-            self._groups[group].remove(term)
+        for bucket in _buckets_for(term, len(term)):
+            self._buckets[bucket].remove(term)
 
     def similar(self, word: str) -> set[str]:
         """Return the terms that differ from a word by at most one typo."""
-        groups = [group for change in (-1, 0, 1) for group in _groups_of(word, len(word) + change)]
-        terms = [term for group in groups for term in self._groups.get(group, ())]
+        buckets = [bucket for delta in (-1, 0, 1) for bucket in _buckets_for(word, len(word) + delta)]
+        terms = [term for bucket in buckets for term in self._buckets.get(bucket, ())]
         return {match[0] for match in process.extract(word, terms, scorer=OSA.distance, score_cutoff=1, limit=None)}
 
 
@@ -45,9 +45,9 @@ def spelled_like(word: str, terms: Iterable[str]) -> set[str]:
     return {match[0] for match in matches if match[0].isalpha()}
 
 
-def _groups_of(word: str, length: int) -> tuple[int, ...]:
+def _buckets_for(word: str, length: int) -> tuple[int, ...]:
     """Return the buckets for terms of this length that share the word's first or last half."""
     if len(word) < _LETTERS_MIN or not word.isalpha():
         return ()
     half = (length - 1) // 2  # leave a gap so that a transposition cannot affect both halves
-    return hash((length, word[:half])) % _GROUPS, hash((word[-half:], length)) % _GROUPS
+    return hash((length, word[:half])) % _BUCKET_COUNT, hash((word[-half:], length)) % _BUCKET_COUNT

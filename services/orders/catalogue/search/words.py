@@ -38,10 +38,10 @@ _LETTERS_OR_DIGITS: Final = re.compile(r"[a-z]{2,}|[0-9]+")
 _PLAIN_WORD: Final = re.compile(rf"([a-z0-9]{{1,{WORD_CHARS_MAX}}})[.,:;!?]?")
 _LETTERS: Final = re.compile(r"[^\W\d_]+")
 _IDEOGRAPH: Final = re.compile("[\u3400-\u9fff]")
-_JOINED: Final = str.maketrans("", "", _APOSTROPHES)
-_APART: Final = str.maketrans(dict.fromkeys(_APOSTROPHES + "™℠", " "))
+_DROP_APOSTROPHES: Final = str.maketrans("", "", _APOSTROPHES)
+_SPLIT_AT_APOSTROPHES: Final = str.maketrans(dict.fromkeys(_APOSTROPHES + "™℠", " "))
 # Spells "Müsli" as `muesli`, and drops the nukta (a dot below the letter) in Indic scripts.
-_RESPELLED: Final = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "ø": "oe", "å": "aa"}) | str.maketrans(
+_ALT_SPELLINGS: Final = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "ø": "oe", "å": "aa"}) | str.maketrans(
     "", "", _APOSTROPHES + "\u093c\u09bc\u0a3c\u0abc\u0b3c\u0cbc"
 )
 # Optional in a query, like the "for" in "hoodies for men".
@@ -49,29 +49,29 @@ _STOP_WORDS: Final = frozenset(("a", "an", "and", "for", "in", "of", "the", "wit
 _GERMAN_STOP_WORDS: Final = "am auf aus das dem den der die ein eine fuer fur im mit und von zu zum zur"  # folded
 _COMPOUNDING: Final = ("da", "de", "et", "fi", "hu", "nb", "nl", "nn", "no", "sv")  # "coffee cup" is one word in these
 _NOUN_SUFFIXES: Final = re.compile("(?<=[\u3400-\u9fff])[子头頭儿兒](?=[男女]|[^\u3400-\u9fff]|$)")  # 枕头 is 枕
-_TOKENS_CACHED: Final = 32_768  # about 10 MB; covers a language's common words with adjacent punctuation
-_TOKEN_CHARS_CACHED: Final = 24  # longer tokens are whole Chinese sentences, which rarely recur
+_TOKEN_CACHE_SIZE: Final = 32_768  # about 10 MB; covers a language's common words with adjacent punctuation
+_CACHED_TOKEN_CHARS_MAX: Final = 24  # longer tokens are whole Chinese sentences, which rarely recur
 _JOINED_CHARS_MAX: Final = 2  # "T Shirt" is also `tshirt`, and "500 ml" `500ml`
 PART_CHARS_MIN: Final = 3  # per part of a compound; shorter matches are mostly coincidental
 # Arabic and Persian keyboards produce different forms of some letters. The last entry, tatweel, is only decorative.
-_ALIKE: Final = {"ى": "ي", "ی": "ي", "ک": "ك", "ة": "ه", "ـ": ""}
+_EQUIVALENT_LETTERS: Final = {"ى": "ي", "ی": "ي", "ک": "ك", "ة": "ه", "ـ": ""}
 # Prefixes of the Unicode character names in unspaced scripts.
-_WITHOUT_BLANKS: Final = (
+_UNSPACED_SCRIPTS: Final = (
     "CJK ", "IDEOGRAPHIC ", "HIRAGANA ", "KATAKANA", "BOPOMOFO ", "HANGUL ", "THAI ", "LAO ", "KHMER ", "MYANMAR ",
     "TIBETAN ",
 )  # fmt: skip
-_CHARACTERS_CACHED: Final = 16_384  # about 2 MB; a shop uses only a few scripts
+_CHAR_CACHE_SIZE: Final = 16_384  # about 2 MB; a shop uses only a few scripts
 
 
-class Wanted(NamedTuple):
+class QueryWord(NamedTuple):
     """One word of a query, or one character in an unspaced script.
 
     It matches any term in `exact`, and any term that starts with one of `prefixes`. `spellings` contains the folded
     `text`, its stem and its alternative spelling, such as `oel` for "Öl".
     """
 
-    whole: frozenset[str]
-    beginnings: frozenset[str]
+    exact: frozenset[str]
+    prefixes: frozenset[str]
     is_required: bool
     spellings: frozenset[str]
     text: str
@@ -96,16 +96,16 @@ class Analyser:
             self._stemmer = Stemmer.Stemmer(language, 0)
         except KeyError:
             self._stemmer = Stemmer.Stemmer("en", 0)
-        self._cached = lru_cache(_TOKENS_CACHED)(self._terms_of_token)
+        self._cached_token_terms = lru_cache(_TOKEN_CACHE_SIZE)(self._token_terms)
 
     def terms(self, text: str) -> set[str]:
         tokens = set(text.lower().split())
-        long = {token for token in tokens if len(token) > _TOKEN_CHARS_CACHED}
-        return set().union(*map(self._cached, tokens - long), *map(self._terms_of_token, long))
+        long = {token for token in tokens if len(token) > _CACHED_TOKEN_CHARS_MAX}
+        return set().union(*map(self._cached_token_terms, tokens - long), *map(self._token_terms, long))
 
-    def terms_of_name(self, name: str) -> set[str]:
+    def name_terms(self, name: str) -> set[str]:
         """Return a name's terms, also joining very short words to their neighbours and splitting words at digits."""
-        words = words_of(name)
+        words = tokenise(name)
         parts = [part for word in words if not word.isalpha() for part in _LETTERS_OR_DIGITS.findall(word)]
         terms = self.terms(" ".join((name, *parts)))
         for left, right in pairwise(words):
@@ -113,36 +113,38 @@ class Analyser:
                 terms.update((left + right, self._stemmer.stemWord(left + right)))
         return terms
 
-    def wanted(self, text: str, *, single_characters: bool = False) -> list[Wanted]:
+    def parse_query(self, text: str, *, single_characters: bool = False) -> list[QueryWord]:
         """Parse a query into the words to match.
 
         Adjacent words also match when joined, so `t shirt` finds "Tshirt". A character in an unspaced script must match
         together with a neighbour, unless it is Chinese and `single_characters` is set.
         """
-        words = words_of(text)
-        parts = [part for word in words for run in _scripts(word) for part in (run if _is_dense(run) else [run])]
-        is_alone = {run for word in words for run in _scripts(word) if len(run) == 1}
-        stems = self._stems(text.lower().translate(_JOINED))
-        respelled = {code_of(word): code_of(word.translate(_RESPELLED)) for word in _LETTERS.findall(text.lower())}
-        has_others = not self._stop_words.issuperset(parts)
-        wanted = []
-        for at, part in enumerate(parts):
-            pairs = {"".join(pair) for pair in pairwise(parts[max(at - 1, 0) : at + 2])}
-            beginnings: set[str] = set()
-            if not _is_dense(part):
-                whole = {part, *stems.get(part, ()), *pairs, *map(self._stemmer.stemWord, (part, *pairs))}
-                if len(part) > 1 or at == len(parts) - 1:  # the "t" of "t shirt" does not mean "tea"
-                    beginnings.add(part)
+        words = tokenise(text)
+        parts = [part for word in words for run in _script_runs(word) for part in (run if _is_unspaced(run) else [run])]
+        isolated_chars = {run for word in words for run in _script_runs(word) if len(run) == 1}
+        stems = self._stems(text.lower().translate(_DROP_APOSTROPHES))
+        respelled = {
+            fold_code(word): fold_code(word.translate(_ALT_SPELLINGS)) for word in _LETTERS.findall(text.lower())
+        }
+        has_content_words = not self._stop_words.issuperset(parts)
+        query = []
+        for index, part in enumerate(parts):
+            pairs = {"".join(pair) for pair in pairwise(parts[max(index - 1, 0) : index + 2])}
+            prefixes: set[str] = set()
+            if not _is_unspaced(part):
+                exact = {part, *stems.get(part, ()), *pairs, *map(self._stemmer.stemWord, (part, *pairs))}
+                if len(part) > 1 or index == len(parts) - 1:  # the "t" of "t shirt" does not mean "tea"
+                    prefixes.add(part)
             else:
-                whole = pairs
-                if part in is_alone or (single_characters and _IDEOGRAPH.match(part)):
-                    beginnings.add(part)
-            is_required = not (has_others and part in self._stop_words)
+                exact = pairs
+                if part in isolated_chars or (single_characters and _IDEOGRAPH.match(part)):
+                    prefixes.add(part)
+            is_required = not (has_content_words and part in self._stop_words)
             spellings = frozenset((part, self._stemmer.stemWord(part), respelled.get(part, part)))
-            wanted.append(Wanted(frozenset(whole), frozenset(beginnings), is_required, spellings, part))
-        return list(dict.fromkeys(wanted))
+            query.append(QueryWord(frozenset(exact), frozenset(prefixes), is_required, spellings, part))
+        return list(dict.fromkeys(query))
 
-    def apart(self, text: str, is_term: Callable[[str], bool]) -> str:
+    def split_compounds(self, text: str, is_term: Callable[[str], bool]) -> str:
         """Fold `text`, splitting each unknown word that consists of two known terms: `lunchbox` becomes `lunch box`."""
 
         def is_known(word: str) -> bool:
@@ -151,24 +153,26 @@ class Analyser:
         def split(word: str) -> str:
             cuts = range(PART_CHARS_MIN, len(word) - PART_CHARS_MIN + 1) if not is_known(word) else ()
             return next(
-                (f"{word[:at]} {word[at:]}" for at in cuts if is_known(word[:at]) and is_known(word[at:])), word
+                (f"{word[:cut]} {word[cut:]}" for cut in cuts if is_known(word[:cut]) and is_known(word[cut:])), word
             )
 
-        return " ".join(map(split, words_of(text)))
+        return " ".join(map(split, tokenise(text)))
 
-    def _terms_of_token(self, token: str) -> tuple[str, ...]:
+    def _token_terms(self, token: str) -> tuple[str, ...]:
         """Return the terms of a lower-case token that contains no spaces."""
         if plain := _PLAIN_WORD.fullmatch(token):  # fast path
             return plain[1], self._stemmer.stemWord(plain[1])
         token = unicodedata.normalize("NFC", token)
         words: set[str] = set()
-        for spelling in {token.translate(table) for table in (_JOINED, _APART, _RESPELLED)}:
-            parts = _runs(spelling)
+        for spelling in {
+            token.translate(table) for table in (_DROP_APOSTROPHES, _SPLIT_AT_APOSTROPHES, _ALT_SPELLINGS)
+        }:
+            parts = _fold_and_split(spelling)
             words.update(parts, map("".join, pairwise(parts)), ["".join(parts)])
         terms = {stem for stems in self._stems(token).values() for stem in stems}
-        for run in {run for word in words for run in _scripts(word)}:
-            if _is_dense(run):
-                terms.update(run[at : at + 2] for at in range(len(run)))
+        for run in {run for word in words for run in _script_runs(word)}:
+            if _is_unspaced(run):
+                terms.update(run[index : index + 2] for index in range(len(run)))
             else:
                 terms.update((run[:WORD_CHARS_MAX], self._stemmer.stemWord(run[:WORD_CHARS_MAX])))
         return tuple(terms - {""})
@@ -180,8 +184,8 @@ class Analyser:
         """
         stems = {}
         for word in () if text.isascii() else _LETTERS.findall(text):
-            if not _is_dense(word) and (folded := code_of(word)) != word:
-                stems[folded] = _runs(self._stemmer.stemWord(word[:WORD_CHARS_MAX]))
+            if not _is_unspaced(word) and (folded := fold_code(word)) != word:
+                stems[folded] = _fold_and_split(self._stemmer.stemWord(word[:WORD_CHARS_MAX]))
         return stems
 
 
@@ -190,38 +194,38 @@ def without_noun_suffixes(text: str) -> str:
     return _NOUN_SUFFIXES.sub("", text)
 
 
-def words_of(text: str) -> list[str]:
+def tokenise(text: str) -> list[str]:
     """Split `text` into folded words."""
-    return _runs(text.translate(_JOINED))
+    return _fold_and_split(text.translate(_DROP_APOSTROPHES))
 
 
-def code_of(text: str) -> str:
+def fold_code(text: str) -> str:
     """Fold a SKU or barcode into one word: "TS 01/Red" becomes `ts01red`."""
-    return "".join(_runs(text))
+    return "".join(_fold_and_split(text))
 
 
-def _runs(text: str) -> list[str]:
+def _fold_and_split(text: str) -> list[str]:
     if text.isascii():
         return _ASCII_RUN.findall(text.lower())
     # Decompose again, because case folding can produce composed characters.
     decomposed = unicodedata.normalize("NFKD", unicodedata.normalize("NFKD", text).casefold())
-    return unicodedata.normalize("NFC", "".join(map(_folded, decomposed))).split()
+    return unicodedata.normalize("NFC", "".join(map(_fold_char, decomposed))).split()
 
 
-def _scripts(word: str) -> Iterable[str]:
+def _script_runs(word: str) -> Iterable[str]:
     """Split a word at the boundaries of unspaced scripts: "nokia手机" gives two runs."""
-    return [word] if word.isascii() else ["".join(run) for _, run in groupby(word, _has_no_blanks)]
+    return [word] if word.isascii() else ["".join(run) for _, run in groupby(word, _is_unspaced_char)]
 
 
-def _is_dense(run: str) -> bool:
-    return not run.isascii() and _has_no_blanks(run[0])
+def _is_unspaced(run: str) -> bool:
+    return not run.isascii() and _is_unspaced_char(run[0])
 
 
-@lru_cache(_CHARACTERS_CACHED)
-def _folded(character: str) -> str:
+@lru_cache(_CHAR_CACHE_SIZE)
+def _fold_char(character: str) -> str:
     """Fold one character of decomposed, lower-case text. Word separators become a space."""
-    if character in _ALIKE:
-        return _ALIKE[character]
+    if character in _EQUIVALENT_LETTERS:
+        return _EQUIVALENT_LETTERS[character]
     category, name = unicodedata.category(character), unicodedata.name(character, "")
     if category == "Nd":
         return str(unicodedata.decimal(character))
@@ -252,6 +256,6 @@ def _is_mark(character: str) -> bool:
     return unicodedata.category(character)[0] == "M"
 
 
-@lru_cache(_CHARACTERS_CACHED)
-def _has_no_blanks(character: str) -> bool:
-    return unicodedata.name(character, "").startswith(_WITHOUT_BLANKS)
+@lru_cache(_CHAR_CACHE_SIZE)
+def _is_unspaced_char(character: str) -> bool:
+    return unicodedata.name(character, "").startswith(_UNSPACED_SCRIPTS)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.orders.catalogue.search.words import words_of
+from services.orders.catalogue.search.words import tokenise
 from tests.support.shop.shop import Person, Shop, problem
 
 
@@ -43,7 +43,7 @@ async def put(shop: Shop, staff: Person, sku: str, **fields: Any) -> dict[str, A
     ],
 )
 def test_words(text: str, words: tuple[str, ...]) -> None:
-    assert tuple(words_of(text)) == words
+    assert tuple(tokenise(text)) == words
 
 
 # --- putting ----------------------------------------------------------------------------------------------------------

@@ -19,7 +19,7 @@ import kvstore
 from services.admin.audit.run import audit
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.catalogue.resizing import FILE_BYTES_MAX, image_of, resize_upload
+from services.orders.catalogue.resizing import FILE_BYTES_MAX, resize_image, resize_upload
 from services.orders.records.products import PICTURES
 from services.shared.api import uploads
 from services.shared.problems import Problem
@@ -149,7 +149,7 @@ def test_a_photo_is_turned_upright_and_loses_its_metadata(kind: str) -> None:
 
 def test_noise_is_bounded_in_bytes() -> None:
     noise = Image.frombytes("RGB", (400, 400), random.Random(1).randbytes(3 * 400 * 400))
-    files = image_of(noise).files
+    files = resize_image(noise).files
     assert len(files["small"]) <= FILE_BYTES_MAX["small"] < len(files["large"]) <= FILE_BYTES_MAX["large"]
 
 

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from services.orders.catalogue.inputs import ProductInput, VariantInput, input_of, product_of
+from services.orders.catalogue.inputs import ProductInput, VariantInput, build_product, to_input
 from services.orders.catalogue.prior_prices import PAST_PRICES_MAX, with_confirmed_prices
 from services.orders.records.products import Product
 
@@ -16,7 +16,7 @@ DAY_MS = 24 * 3600 * 1000
 
 def saved(before: Product | None, day: int, price: int, former: int = 0, is_active: bool = True) -> Product:
     given = ProductInput("Tea", "EUR", (VariantInput("tea", price, former_price=former),), is_active=is_active)
-    return product_of(given, before, 1, (1000 + day) * DAY_MS, 0)
+    return build_product(given, before, 1, (1000 + day) * DAY_MS, 0)
 
 
 @pytest.mark.parametrize(
@@ -42,7 +42,7 @@ def test_the_prior_price(steps: list[tuple[int, ...]], prior: int, to_confirm: i
     for step in steps:
         product = saved(product, *step)
     assert (product.variants[0].prior_price, product.variants[0].price_to_confirm) == (prior, to_confirm)
-    assert product_of(input_of(product), product, 0, 2000 * DAY_MS, 0) is product
+    assert build_product(to_input(product), product, 0, 2000 * DAY_MS, 0) is product
 
 
 def test_a_product_of_an_earlier_release_needs_a_confirmation_until_30_days_are_known() -> None:

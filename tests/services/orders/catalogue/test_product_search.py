@@ -14,7 +14,7 @@ import kvstore
 from services.contracts.catalogue.product_lists import Sort
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.categories import Tree
-from services.orders.catalogue.inputs import ProductInput, VariantInput, input_of
+from services.orders.catalogue.inputs import ProductInput, VariantInput, to_input
 from services.orders.catalogue.search import search
 from services.orders.catalogue.search.search import ProductSearch, ProductsQuery
 from services.orders.records.products import product_key
@@ -114,7 +114,7 @@ async def test_a_list_shows_each_change_of_another_process_at_once(store: kvstor
             stored = await catalogue.by_sku("c")
             assert stored is not None
             category = await catalogue.categories.ensure((f"Shelf {name}",), None)
-            given = msgspec.structs.replace(input_of(stored.product), name=name, category_ids=(category,))
+            given = msgspec.structs.replace(to_input(stored.product), name=name, category_ids=(category,))
             await catalogue.save(given, stored, None)
             assert await initials(searching, q=f"shelf {name}") == name[0]
             assert await initials(searching, q=old) == ""
@@ -192,11 +192,11 @@ async def test_lists_work_and_stay_fresh_before_the_texts_are_analysed(
                 await initials(searching, q="recipe")
         cup = await catalogue.by_sku("c")
         assert cup is not None
-        await catalogue.save(msgspec.structs.replace(input_of(cup.product), name="Mug"), cup, None)
+        await catalogue.save(msgspec.structs.replace(to_input(cup.product), name="Mug"), cup, None)
         assert await initials(searching) == "ÉHMS"
-        assert not searching.was_filled.is_set()
+        assert not searching.ready.is_set()
         may_analyse.set()
-        await searching.was_filled.wait()
+        await searching.ready.wait()
         assert [await initials(searching, q=text) for text in ("kitchen", "mugs", "cup", "spades")] == [
             "M",
             "M",
@@ -253,5 +253,5 @@ async def test_a_partial_list_has_the_products_that_were_read_so_far(
         page = await searching.page(ProductsQuery(allow_partial=True), is_staff=False)
         assert ([one.name for one in page.data], page.count) == (["Cup"], None)
         may_continue.set()
-        await searching.was_filled.wait()
+        await searching.ready.wait()
         assert await initials(searching, allow_partial=True) == "CÉHS"

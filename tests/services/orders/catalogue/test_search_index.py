@@ -12,7 +12,7 @@ from rapidfuzz.distance import OSA
 
 from services.contracts.catalogue.product_lists import Sort
 from services.orders.catalogue.search import index as search_index
-from services.orders.catalogue.search.index import Found, SearchIndex
+from services.orders.catalogue.search.index import Results, SearchIndex
 from services.orders.catalogue.search.typos import Vocabulary
 from services.orders.catalogue.search.words import Analyser
 from services.orders.records.products import Product, Variant
@@ -33,7 +33,7 @@ def index_of(*products: Product, language: str = "en") -> SearchIndex:
 
 
 def ids(index: SearchIndex, text: str, sort: Sort = Sort.RELEVANCE) -> list[int]:
-    return [entry.id for _, entry in index.in_order(index.find(text, index.all), sort, None)]
+    return [entry.id for _, entry in index.iter_sorted(index.find(text, index.all), sort, None)]
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_what_people_type(language: str, name: str, finds: str, misses: str) -> 
 
     def is_found_as_typed(text: str) -> bool:
         found = index.find(text, index.all)
-        return bool(found.slots) and not found.last
+        return bool(found.slots) and not found.demoted
 
     assert [text for text in finds.split("|") if not is_found_as_typed(text)] == []
     assert [text for text in misses.split("|") if is_found_as_typed(text)] == []
@@ -110,11 +110,11 @@ CATALOGUES = {
 def test_exact_matches_are_followed_by_the_closest(language: str, text: str, expected: str) -> None:
     index = index_of(*itertools.starmap(product, enumerate(CATALOGUES[language].split("|"))), language=language)
     found = index.find(text, index.all, include_similar=True)
-    listed = index.in_order(found, Sort.RELEVANCE, None)
+    listed = index.iter_sorted(found, Sort.RELEVANCE, None)
     assert "|".join("~" * (place.relevance < 0) + entry.name for place, entry in listed) == expected
-    exact = found.slots - found.last  # the slots equal the ids
+    exact = found.slots - found.demoted  # the slots equal the ids
     for sort in Sort:
-        assert {entry.id for _, entry in list(index.in_order(found, sort, None))[: len(exact)]} == set(exact)
+        assert {entry.id for _, entry in list(index.iter_sorted(found, sort, None))[: len(exact)]} == set(exact)
     assert not exact or index.find(text, index.all).slots == exact
 
 
@@ -205,7 +205,7 @@ def test_each_place_is_searched_and_the_better_one_comes_first() -> None:
         product(8, "Z", Variant(sku="Olive", price=1), Variant(sku="TS 01/红", price=1, barcode="4006381333931")),
         product(9, "TS 01 红"),
     )
-    index.name_categories({77: "Food Olives"})
+    index.set_category_names({77: "Food Olives"})
     assert ids(index, "olive") == [8, 7, 6, 2, 3, 4, 5, 1]
     assert ids(index, "ts 01/红") == [8, 9]
     assert ids(index, "4006381333931") == ids(index, "400638") == [8]
@@ -239,17 +239,17 @@ def test_a_changed_index_is_like_a_new_one(monkeypatch: pytest.MonkeyPatch, sort
         for text in words:
             assert ids(index, text, sort) == ids(new, text, sort) != []
             found = index.find(text, index.all)
-            listed = list(index.in_order(found, sort, None))
+            listed = list(index.iter_sorted(found, sort, None))
             assert len(listed) == len(found.slots)
             for at, (place, _) in enumerate(listed):
-                assert list(index.in_order(found, sort, place)) == listed[at + 1 :]
-    cheap = index.prices.having(index.prices.between(None, 2))
-    prices = [entry.price for _, entry in index.in_order(Found(cheap, {}), Sort.PRICE, None)]
+                assert list(index.iter_sorted(found, sort, place)) == listed[at + 1 :]
+    cheap = index.prices.lookup(index.prices.between(None, 2))
+    prices = [entry.price for _, entry in index.iter_sorted(Results(cheap, {}), Sort.PRICE, None)]
     assert prices == sorted(one.variants[0].price for one in products.values() if one.variants[0].price <= 2)
 
 
 @pytest.mark.parametrize(("query", "first"), [("öl", "Rapsöl"), ("reise", "Reisetasche")])
 def test_short_and_stemmed_endings(query: str, first: str) -> None:
     index = index_of(product(1, "Basmatireis"), product(2, "Rapsöl"), product(3, "Reisetasche"), language="de")
-    _, entry = next(index.in_order(index.find(query, index.all), Sort.RELEVANCE, None))
+    _, entry = next(index.iter_sorted(index.find(query, index.all), Sort.RELEVANCE, None))
     assert entry.name == first

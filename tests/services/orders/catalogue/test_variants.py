@@ -15,7 +15,7 @@ from services.contracts.catalogue.descriptions import clean_html, plain_text
 from services.contracts.catalogue.products import IMAGES_MAX, SKU_BYTES_MAX, VARIANTS_MAX, escaped
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.categories import DEPTH_MAX, Categories
-from services.orders.catalogue.inputs import PictureInput, ProductInput, VariantInput, handle_from
+from services.orders.catalogue.inputs import PictureInput, ProductInput, VariantInput, slugify
 from services.orders.catalogue.resizing import ResizedImage
 from services.orders.records.products import PICTURES
 from services.orders.records.public_events import EVENT_LOG
@@ -212,6 +212,6 @@ def test_descriptions_keep_simple_html_and_nothing_that_runs() -> None:
     assert len(clean_html("<p>" + "".join(f"<b id={at}>" for at in range(300)) + "<p>x" * 300)) < 20_000
     with pytest.raises(Problem, match="tags"):
         clean_html("<b>" * 30_000)
-    assert [handle_from(name) for name in ("Men's T-Shirt", "茶具 2", "हिंदी", "?")] == [
+    assert [slugify(name) for name in ("Men's T-Shirt", "茶具 2", "हिंदी", "?")] == [
         "mens-t-shirt", "茶具-2", "हिंदी", "product",
     ]  # fmt: skip

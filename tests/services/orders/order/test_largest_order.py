@@ -14,7 +14,7 @@ from services.admin.audit.run import audit
 from services.contracts.catalogue.products import QUANTITY_MAX
 from services.contracts.orders import LINES_MAX, LineItem
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.catalogue.inputs import VariantInput, input_of
+from services.orders.catalogue.inputs import VariantInput, to_input
 from services.orders.order.order_store import OrderStore
 from services.orders.rules import fulfilment_rules as rules
 from services.orders.rules.draft import Draft
@@ -80,7 +80,7 @@ async def test_the_largest_order_with_the_most_parts(
         before = await catalogue.by_sku(SKUS[-1])
         assert before is not None
         await catalogue.save(
-            replace(input_of(before.product), variants=(VariantInput(SKUS[-1], 1_000_001),)), before, None
+            replace(to_input(before.product), variants=(VariantInput(SKUS[-1], 1_000_001),)), before, None
         )
         with_payment = {"cart_id": cart["id"], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
         other = await paid.did(buyer, "/v1/orders", with_payment)

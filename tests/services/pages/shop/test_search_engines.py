@@ -12,7 +12,7 @@ from yarl import URL
 
 from services.admin.audit.run import audit
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.catalogue.inputs import input_of
+from services.orders.catalogue.inputs import to_input
 from services.orders.catalogue.search import search
 from services.shared.auth.tokens import Role
 from tests.services.orders.catalogue.import_export.files import imported
@@ -36,7 +36,7 @@ async def change(pages: Pages, sku: str, **fields: Any) -> None:
     catalogue = Catalogue(pages.store)
     before = await catalogue.by_sku(sku)
     assert before is not None
-    await catalogue.save(replace(input_of(before.product), **fields), before, None)
+    await catalogue.save(replace(to_input(before.product), **fields), before, None)
 
 
 async def response_to(visitor: Visitor, address: str) -> str:
@@ -84,7 +84,7 @@ async def test_the_sitemap_has_each_product_for_sale_once(pages: Pages, monkeypa
     async def listed(path: str) -> list[str]:
         return re.findall(f"<loc>{ORIGIN}(.*)</loc>", (await guest.open(path)).html)
 
-    monkeypatch.setattr(search, "_SITEMAP_PART", 3)
+    monkeypatch.setattr(search, "_SITEMAP_PART_SIZE", 3)
     ids = await fill(pages.store)
     await change(pages, "pot", handle="<&>")
     await pages.serve(public_url=ORIGIN)

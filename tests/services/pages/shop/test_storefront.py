@@ -10,7 +10,7 @@ import pytest
 from PIL import Image, ImageDraw
 
 from services.contracts.shop import ShopBody
-from services.orders.catalogue.logos import logo_of, logo_on
+from services.orders.catalogue.logos import adapt_logo, resize_logo
 from services.orders.catalogue.search.index import SearchIndex
 from services.pages.serving.compression import gzipped, segment
 from services.shared.auth.tokens import Role
@@ -97,8 +97,8 @@ def test_a_logo_is_visible_on_both_backgrounds(ink: str, ground: str, on_light: 
     image, file = Image.new("RGBA", (9, 9), ground), io.BytesIO()
     image.paste(ink, (3, 3, 6, 6))
     image.save(file, "PNG")
-    logo = logo_of(file.getvalue())
-    light, dark = (Image.open(io.BytesIO(logo_on(background, logo))) for background in ("light", "dark"))
+    logo = resize_logo(file.getvalue())
+    light, dark = (Image.open(io.BytesIO(adapt_logo(background, logo))) for background in ("light", "dark"))
     assert [shown.crop((4, 4, 5, 5)).tobytes().hex() for shown in (light, dark)] == [on_light, on_dark]
     assert dark.getchannel("A").getbbox() == (3, 3, 6, 6)
 
@@ -154,7 +154,7 @@ def test_a_logo_changes_only_where_it_is_hard_to_see(ink: str, plate: str | None
     ImageDraw.Draw(image).rectangle((30, 15, 90, 25), ink)
     image.save(file, "PNG")
     for background, colour in (("light", "#ffffff"), ("dark", "#1c1f1d")):
-        shown = logo_on(background, file.getvalue())
+        shown = adapt_logo(background, file.getvalue())
         assert (shown != file.getvalue()) == (background == inverted_on)
         pixel = Image.open(io.BytesIO(shown)).getpixel((60, 20))
         assert plate or contrast(f"#{bytes(pixel[:3]).hex()}", colour) > 4.5

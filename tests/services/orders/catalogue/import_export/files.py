@@ -55,7 +55,7 @@ async def imported(
         with closing(file):
             importer = Importer(as_program(store, "orders"), sources, None, began_ms, is_dry_run=is_dry_run)
             async for batch in importer.batches(file):
-                report = report.after(batch)
+                report = report.with_batch(batch)
     return report
 
 

@@ -10,7 +10,7 @@ import pytest
 import kvstore
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.import_export import importer, imports
-from services.orders.catalogue.import_export.imports import IMPORT_JOB, UNATTENDED_MS
+from services.orders.catalogue.import_export.imports import HEARTBEAT_TIMEOUT_MS, IMPORT_JOB
 from services.orders.jobs import OrderJobs
 from services.orders.migrations import MIGRATIONS
 from services.shared.auth.tokens import Role
@@ -119,7 +119,7 @@ async def test_an_import_ends_with_the_session_that_started_it(
     # After a long outage, the mark of an ended session would be gone.
     await shop.orders.post(f"{path}/start", headers=other.headers)
     with monkeypatch.context() as patch:
-        patch.setattr(imports, "now_ms", lambda: now_ms() + UNATTENDED_MS)
+        patch.setattr(imports, "now_ms", lambda: now_ms() + HEARTBEAT_TIMEOUT_MS)
         await work(store)
         assert (await latest(shop, other))["state"] == "stopped"
         assert "p3" not in await products(store)

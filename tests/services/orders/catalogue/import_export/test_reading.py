@@ -13,7 +13,7 @@ from services.contracts.catalogue.imports import REASONS, RemarkCode
 from services.orders.catalogue.import_export import entries, sheet, woocommerce
 from services.orders.catalogue.import_export.entries import Entry, Refused, Row
 from services.orders.catalogue.import_export.product_file import ProductFile, check_header
-from services.orders.catalogue.import_export.sheet import defused, restored
+from services.orders.catalogue.import_export.sheet import escape_formula, unescape_formula
 from services.shared.problems import Problem
 from tests.services.orders.catalogue.import_export.files import SIMPLIFIED, TRADITIONAL
 
@@ -51,9 +51,12 @@ def test_an_english_header_does_not_tell_the_encoding(name: str, encoding: str) 
 
 
 def test_a_complete_export_in_an_unknown_language_is_read_by_the_order_of_its_columns() -> None:
-    header = [f"{'x' * at} (kg)" for at in range(len(woocommerce.ORDER))] + ["a 1", "b 1", "c 1", "d 1"]
+    header = [f"{'x' * at} (kg)" for at in range(len(woocommerce.COLUMN_ORDER))] + ["a 1", "b 1", "c 1", "d 1"]
     rows = [{"type": "variable", "sku": "a", "name": "Hat"}, {"type": "variation", "parent": "a", "price": "3"}]
-    lines = [header, *([row.get(name, "") for name in woocommerce.ORDER] + ["Size", "S", "", ""] for row in rows)]
+    lines = [
+        header,
+        *([row.get(name, "") for name in woocommerce.COLUMN_ORDER] + ["Size", "S", "", ""] for row in rows),
+    ]
     [entry] = read("\n".join(map(",".join, lines)).encode())
     assert (entry.fields["name"], entry.options, entry.variants[0].fields["price"]) == ("Hat", ("Size",), 300)
 
@@ -68,15 +71,15 @@ def test_a_complete_export_in_an_unknown_language_is_read_by_the_order_of_its_co
 )  # fmt: skip
 def test_prices(cell: str, cents: int | None) -> None:
     try:
-        assert entries.amount(Entry([2]), Row(2, {"price": cell}), "price", "EUR") == cents
+        assert entries.parse_price(Entry([2]), Row(2, {"price": cell}), "price", "EUR") == cents
     except Refused:
         assert cents is None
 
 
 @pytest.mark.parametrize("cell", ["=1+1", " @x", "-5", "+", "'", "'=1", "'12", "'Tis", "\tx"])
 def test_a_defused_cell_comes_back(cell: str) -> None:
-    assert defused(cell)[0] == "'"
-    assert restored(defused(cell)) == cell
+    assert escape_formula(cell)[0] == "'"
+    assert unescape_formula(escape_formula(cell)) == cell
 
 
 def test_what_is_no_product_file() -> None:
@@ -114,7 +117,7 @@ def test_a_sale_counts_only_if_it_is_known_to_last(ends: str, regular: str, cent
 
 
 def test_an_older_export_with_another_wording_keeps_its_sale_prices() -> None:
-    order = [name for at, name in enumerate(woocommerce.ORDER) if at != woocommerce.LOW_STOCK_AT]
+    order = [name for at, name in enumerate(woocommerce.COLUMN_ORDER) if at != woocommerce.LOW_STOCK_INDEX]
     header = [{"name": "名稱", "price": "原價", "weight": "重量 (kg)"}.get(name, "某") for name in order]
     row = [{"name": "茶", "sale_price": "5", "price": "9"}.get(name, "") for name in order]
     [entry] = read(f"{','.join(header)}\n{','.join(row)}\n".encode())
