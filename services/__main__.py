@@ -1,5 +1,4 @@
-"""`python -m services NAME`: a short way to the command of each service, and to those for operators. It loads only that
-one."""
+"""`python -m services NAME`: a single entry point for all service and operator commands, which are imported lazily."""
 
 from __future__ import annotations
 
@@ -11,7 +10,7 @@ from services.shared.installed import missing_packages_explained, quick_imports
 with missing_packages_explained():
     import click
 
-# For each name: the package, and the function in its command.py.
+# Command name -> (package, function in that package's command.py).
 _COMMANDS: Final = {
     **{service: (service, "main") for service in ("users", "orders", "pages")},
     "worker": ("orders", "worker"),
@@ -38,10 +37,10 @@ class _Lazy(click.Group):
 
 @click.group(cls=_Lazy, context_settings={"help_option_names": ["-h", "--help"]})
 def main() -> None:
-    """The shop: a user service, an order service with its workers, the pages, and commands for operators.
+    """The shop: a user service, an order service with its workers, the storefront, and operator commands.
 
-    You can run any number of instances of each process. `python -m services users` is the same as `python -m
-    services.users`, and `python -m services audit` the same as `python -m services.admin audit`.
+    You can run any number of instances of each process. `python -m services users` is equivalent to `python -m
+    services.users`, and `python -m services audit` to `python -m services.admin audit`.
     """
 
 

@@ -1,4 +1,4 @@
-"""Commands for operators. The services do not depend on them. Begin with `command.py`.
+"""Operator commands, declared in `command.py`. The services do not depend on this package.
 
-`audit/` is the auditor, `rights.py` defines the rights of each access key, and `own_shop/` implements `make shop`.
+`audit/` is the auditor, `permissions.py` defines what each access key may do, and `own_shop/` implements `make shop`.
 """

@@ -1,7 +1,7 @@
-"""`python -m services access`: gives each program of the shop an access key with the rights of `rights.py`.
+"""`python -m services access`: provisions an access key for each program, as specified in `permissions.py`.
 
-The command can run at any time. If a key exists, it gets the rights that it lacks, and keeps all others. So programs of
-the version before go on during an upgrade. With `drops_old`, it loses the rights that this version does not need.
+The command is safe to run at any time. By default it only adds permissions to existing keys, so that the previous
+version keeps working during an upgrade. `drop_old` also revokes those that this version does not need.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ OF_EVERY_SHOP: Final = tuple(name for name in RIGHTS if name not in NOT_IN_EVERY
 async def give_access(
     endpoints: str, programs: Sequence[str], secrets_in: Path | None = None, *, drops_old: bool = False
 ) -> list[str]:
-    """Create or update the access keys of these programs. Without any, take those of every shop. Return what was done,
-    with one line for each.
+    """Create or update the access keys of `programs` (default: `DEFAULT_PROGRAMS`), and return a status line for each.
 
-    With `secrets_in`, a key has a secret, in a file of that directory. Otherwise a certificate with the name of the key
-    proves it. Raises `KvError`, also if the store has no access keys yet. If some keys are done already, the next call
-    goes on with the others."""
+    With `secrets_dir`, each key authenticates with a secret stored in that directory; otherwise, with a certificate
+    issued to the key's name. Raises `KvError` on failure, including when the store has no access keys yet. It is safe
+    to call again after a partial failure.
+    """
     async with kvstore.connect(endpoints) as store:
         present = {key.name: key for key in await store.access_list()}
         if not present:
             raise kvstore.StartupError(
-                "this store has no access keys yet, and the first one must be yours: `kvstore access add admin "
-                "--admin`, with --certificate if you have a certificate of this name. Then run this again",
+                "this store has no access keys yet. Create your own first with `kvstore access add admin --admin` "
+                "(add --certificate if you have a certificate with that name), then run this command again",
                 code="admin_key_needed",
             )
         done = []
@@ -42,15 +42,13 @@ async def give_access(
             key, secret = present.get(name), access_key(secrets_in, name) if secrets_in is not None else ""
             if key is None:
                 await store.access_add(name, secret=secret, certificate=not secret, **RIGHTS[name].as_arguments())
-                proof = (
-                    f"its secret is in {secrets_in / name}" if secrets_in else "a certificate with this name proves it"
-                )
+                proof = f"its secret is in {secrets_in / name}" if secrets_in else "authenticates by certificate name"
                 done.append(f"{name:<6}  new: {proof}")
             elif secret and hashlib.sha256(secret.encode()).digest() not in [one.sha256 for one in key.secrets]:
                 raise kvstore.StartupError(
-                    f"the access key {name} exists, and {secrets_in}/{name} does not have its secret. Copy that file "
-                    f"from where the program works. Or remove the key (`kvstore access remove {name}`), and run this "
-                    "again"
+                    f"the access key {name} exists, but {secrets_in}/{name} does not contain its secret. Copy that "
+                    f"file from the host that runs the program, or remove the key (`kvstore access remove {name}`) "
+                    "and run this command again"
                 )
             else:
                 done.append(f"{name:<6}  {await _update(store, key, drops_old=drops_old)}")
@@ -58,11 +56,11 @@ async def give_access(
 
 
 async def _update(store: kvstore.Client, key: unstable.AccessKey, *, drops_old: bool) -> str:
-    """Give an access key the rights that it needs. Return what was done."""
+    """Grant an access key its required permissions, and return a summary of the changes."""
     needed = RIGHTS[key.name]
     held = Rights({b""}, {b""}) if key.admin else Rights(frozenset(key.read), frozenset(key.write))
     missing, unneeded = _beyond(needed, held), _beyond(held, needed)
-    # The audit log is protected at once, because no version needs to change it.
+    # Protect the audit log even without `drop_old`, because no version needs to modify it.
     is_open = not needed.append <= set(key.append) or (bool(needed.append) and key.retention_ms < KEPT_S * 1000)
     if drops_old and unneeded:
         await store.access_change(key.name, admin=False, **needed.as_arguments())
@@ -74,11 +72,11 @@ async def _update(store: kvstore.Client, key: unstable.AccessKey, *, drops_old: 
         told.append("may now only append to the audit log")
     if unneeded:
         told.append(f"may no longer {unneeded}" if drops_old else f"may still {unneeded}, until you use --drop-old")
-    return "; ".join(told) or "has its rights"
+    return "; ".join(told) or "is up to date"
 
 
 def _beyond(some: Rights, others: Rights) -> str:
-    """Return in words those of some rights that are not within the others."""
+    """Describe the permissions that `baseline` does not cover, e.g. "read a/ and write b/"."""
 
     def of(verb: str, prefixes: Prefixes, allowed: Iterable[bytes]) -> str:
         left = [one.decode() or "everything" for one in sorted(prefixes) if not one.startswith(tuple(allowed))]

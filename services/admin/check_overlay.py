@@ -1,4 +1,4 @@
-"""Checks an overlay as the pages and both services do at their start."""
+"""Validates an overlay with the same checks that the storefront and both services run at startup."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from services.users.email_jobs import EXAMPLES as OF_USERS
 
 
 def check_folder(folder: Path) -> None:
-    """Raise `CannotServe` `bad_overlay`, with a line for each mistake in an overlay."""
+    """Raise `CannotServe` (`bad_overlay`) if the overlay contains errors, listing one per line."""
     overlay = Overlay(folder)
     check_templates(overlay)
     Templates(overlay=overlay).check(OF_ORDERS | OF_USERS)
     if overlay.mistakes:
-        raise CannotServe("bad_overlay", "\n  ".join([f"correct these mistakes in {folder}:", *overlay.mistakes]))
+        raise CannotServe("bad_overlay", "\n  ".join([f"fix these errors in {folder}:", *overlay.mistakes]))

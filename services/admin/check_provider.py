@@ -1,5 +1,4 @@
-"""Runs `services/orders/providers/contract_tests.py` against one adapter, and prints the
-results."""
+"""Runs `services/orders/providers/contract_tests.py` against a provider adapter and prints the results."""
 
 from __future__ import annotations
 
@@ -13,7 +12,7 @@ from services.orders.providers.loading import OpenProvider
 from services.orders.providers.provider import ProviderRefused, ProviderUnknown, RequiresAction
 from services.shared.http.connections import outgoing
 
-_PATIENCE_S: Final = 600.0  # a person has to type a card
+_PATIENCE_S: Final = 600.0  # long enough to enter card details by hand
 
 
 class _WithPerson(Rig):
@@ -22,7 +21,7 @@ class _WithPerson(Rig):
 
 
 async def run_checks(open_provider: OpenProvider, **options: Any) -> bool:
-    """Run all checks, and return whether none has failed. `options` are those of `Rig`."""
+    """Run all checks, and return True if none failed. `options` are passed to `Rig`."""
     is_kept = True
     async with aiohttp.ClientSession(connector=outgoing()) as session:
         rig = _WithPerson(open_provider(session), reopen=open_provider, patience_s=_PATIENCE_S, **options)

@@ -1,4 +1,4 @@
-"""`python -m services.admin`: audit a shop, give access keys, test a payment provider, import and export products."""
+"""`python -m services.admin`: commands for audits, access keys, provider tests, and product import and export."""
 
 from __future__ import annotations
 
@@ -41,8 +41,7 @@ main.command_class = Command
 )
 @click.option(
     "--declined-cards", type=click.IntRange(0), default=DECLINED_CARDS, show_default=True,
-    help="The order service's limit. If the service runs more than three processes, multiply it by their number. 0: "
-    "no limit.",
+    help="The order service's limit on declined cards, or 0 for no limit. If the service runs more than three " "processes, multiply the limit by the number of processes.",
 )  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object.")
 @click.option("--list-checks", is_flag=True, help="List the checks without running them.")
@@ -59,7 +58,7 @@ def audit(
     The auditor checks that all records of both services are consistent. The shop can stay open, because the auditor
     reads a snapshot of each store.
 
-    Exit codes: 0 no violation; 1 violations, which are printed; 2 the audit failed.
+    Exit codes: 0 no violations; 1 violations, which are printed; 2 the audit failed.
     """
     from services.admin.audit.command import COULD_NOT, print_checks, run_audit
     from services.orders.providers.loading import load_providers
@@ -72,7 +71,7 @@ def audit(
         sys.exit(
             uvloop.run(run_audit(endpoints, users_endpoints, opened, as_json=as_json, declined_cards=declined_cards))
         )
-    except (CannotServe, OSError) as error:  # the usual exit code 1 would mean violations
+    except (CannotServe, OSError) as error:  # exit code 1 is reserved for violations
         drop_output()
         click.ClickException(str(error)).show()
         sys.exit(COULD_NOT)
@@ -100,7 +99,7 @@ def check_overlay(folder: Path) -> None:
     from services.admin.check_overlay import check_folder
 
     check_folder(folder)
-    click.echo("No mistake was found.")
+    click.echo("No errors found.")
 
 
 @main.command("check-provider")
@@ -138,7 +137,7 @@ def check_provider(provider: str, card: str, declined_card: str, **options: Any)
     help="Authenticate with secrets instead of certificates. Each secret is a private file in this directory, named "
     "after its program and created if missing. Refer to it with kvstore://host:port?secret_file=FILE",
 )  # fmt: skip
-@click.option("--drop-old", is_flag=True, help="Revoke the rights that only older versions needed.")
+@click.option("--drop-old", is_flag=True, help="Revoke permissions that only older versions needed.")
 @click.option(
     "--service", type=click.Choice(["users", "orders"]),
     help="Create only the keys needed on a cluster that is dedicated to this service.",
@@ -146,14 +145,14 @@ def check_provider(provider: str, card: str, declined_card: str, **options: Any)
 def access(
     endpoints: str, programs: tuple[str, ...], service: str | None, directory: Path | None, drop_old: bool
 ) -> None:
-    """Give each program an access key for its own records.
+    """Create an access key for each program.
 
     \b
       python -m services access                    users, orders, worker, pages, audit, backup
-      python -m services access redis              only the key of this program
+      python -m services access redis              only this program's key
       python -m services access --service users    on the user service's own cluster
 
-    It needs the URL of an admin key. Run it again before each upgrade to add the rights that the new version needs.
+    Requires a URL with an admin key. Run it before each upgrade to grant the permissions that the new version needs.
     After the upgrade, run it with --drop-old.
     """
     from services.admin.access_keys import give_access
@@ -162,7 +161,7 @@ def access(
     programs += PROGRAMS[Service(service)] if service else ()
     unknown = sorted(set(programs) - set(RIGHTS))
     if unknown:
-        raise click.UsageError(f"there is no program {unknown[0]}; choose from {', '.join(RIGHTS)}")
+        raise click.UsageError(f"unknown program {unknown[0]}; choose from {', '.join(RIGHTS)}")
     if service is not None:
         programs = tuple(dict.fromkeys((*PROGRAMS[Service(service)], *programs)))
     for line in uvloop.run(give_access(endpoints, programs, directory, drops_old=drop_old)):
@@ -174,24 +173,24 @@ def access(
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--dry-run", "is_dry_run", is_flag=True, help="Only report what would happen.")
 @click.option(
-    "--currency", default="", show_default="that of the shop's shipping or products, or EUR",
-    help="The currency of the prices, unless the file names one.",
+    "--currency", default="", show_default="the shop's shipping or product currency, or EUR",
+    help="The currency of the prices, unless the file specifies one.",
 )  # fmt: skip
 @click.option(
     "--encoding",
     default="",
-    show_default="found from the file",
+    show_default="auto-detected",
     help="The file's encoding, such as shift_jis or cp1251.",
 )
 @click.option(
     "--images", type=click.Path(exists=True, file_okay=False, path_type=Path), metavar="FOLDER",
-    help="Look for each image in this folder first, by file name.",
+    help="Look for each image in this directory first, by file name.",
 )  # fmt: skip
 @click.option(
     "--image-network", "image_networks", multiple=True, callback=parse_networks,
-    help="An internal address or network from which images may come, such as 10.1.0.0/16. May be repeated.",
+    help="Allow image downloads from this private address or network, such as 10.1.0.0/16. May be repeated.",
 )  # fmt: skip
-@click.option("--json", "as_json", is_flag=True, help="Print each remark as a line of JSON, and then the counts.")
+@click.option("--json", "as_json", is_flag=True, help="Print each message as a line of JSON, followed by the totals.")
 def import_products(endpoints: str, file: Path, **options: Any) -> None:
     """Import products from a CSV file exported by Shopify, WooCommerce or this shop.
 
@@ -205,7 +204,7 @@ def import_products(endpoints: str, file: Path, **options: Any) -> None:
     try:
         "".encode(options["encoding"] or "utf-8")
     except LookupError:
-        raise click.UsageError(f"there is no encoding {options['encoding']}") from None
+        raise click.UsageError(f"unknown encoding {options['encoding']}") from None
     sys.exit(1 if uvloop.run(run_import(endpoints, file, **options)).rows_refused else 0)
 
 
@@ -214,7 +213,7 @@ def import_products(endpoints: str, file: Path, **options: Any) -> None:
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @click.option(
     "--images", type=click.Path(file_okay=False, path_type=Path), metavar="FOLDER",
-    help="Also write the images into this folder. Another shop needs them for its import.",
+    help="Also export the images to this directory, for importing into another shop.",
 )  # fmt: skip
 def export_products(endpoints: str, file: Path, images: Path | None) -> None:
     """Export all products as a CSV file, which `import` can read."""

@@ -1,4 +1,4 @@
 """The auditor, `python -m services audit`: checks that all orders, payments and stock are consistent.
 
-Begin with `run.py`, which runs all checks. `findings.py` explains how to write a check.
+Start with `run.py`, which runs all checks. `findings.py` explains how to write a check.
 """

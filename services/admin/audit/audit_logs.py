@@ -1,8 +1,8 @@
-"""Checks that nobody has removed or changed an entry of an audit log.
+"""Detects audit log entries that have been deleted or modified.
 
-The access keys of the services cannot do that. An admin key can, and so can everybody in a store without access keys.
-An entry is written together with its origin and its indexes, and all of them expire together. If one of these records
-is missing, the others reveal that. If somebody deletes all parts, only `recorded_changes.py` may notice.
+The services' access keys cannot tamper with the log, but an admin key can, as can any client of a store without access
+keys. An entry, its origin and its index entries are written and expire together, so the absence of one is evident from
+the others. If all of them are deleted, only `recorded_changes.py` has a chance of detecting it.
 """
 
 from __future__ import annotations
@@ -15,26 +15,26 @@ from services.shared.store.audit_log import KEPT_S, after_moment, decode_entry, 
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 
-REMOVED: Final = declare("audit_entry_removed", "An audit log has each entry that one of its indexes names.")
+REMOVED: Final = declare("audit_entry_removed", "Every audit log entry that an index refers to exists.")
 CHANGED: Final = declare(
     "audit_entry_changed",
-    "An entry of an audit log was written once, and has its own network address, unless an erasure has deleted that.",
+    "Audit log entries are never rewritten, and keep their original network address unless the account was erased.",
 )
 
 
 async def check_log(view: View, service: Service) -> int:
-    """Check the audit log of a service. Returns the number of its entries."""
+    """Check a service's audit log, and return the number of entries."""
     entries, count = entries_of(service), 0
-    # From this key on, entries are past their TTL. The store may delete the parts of one at different revisions.
+    # Entries from this key onwards are past their TTL, and their records may be deleted at different revisions.
     expired = entries + after_moment(now_ms() - int(KEPT_S * 1000))
     for index in (b"about/", b"account/"):
         async for batch in batched(view.scan(log_of(service) + index, keys_only=True), READS_AT_ONCE):
-            # Each key ends with the time and the id of its entry.
+            # Each index key ends with the entry's timestamp and id.
             named = {entries + b"/".join(record.key.split(b"/")[-2:]): record.key for record in batch}
             for key, entry_record in zip(named, await view.get(list(named), keys_only=True), strict=True):
                 if entry_record is None and key < expired:
                     view.findings.add(
-                        REMOVED, key, f"the entry that {named[key].decode(errors='replace')} names", "none"
+                        REMOVED, key, f"the entry referenced by {named[key].decode(errors='replace')}", "none"
                     )
     async for batch in batched(view.scan(entries), READS_AT_ONCE):
         count += len(batch)
@@ -46,9 +46,9 @@ async def check_log(view: View, service: Service) -> int:
                 continue
             elif origin is not None:
                 if hash_of(origin.value) != entry.origin_hash:
-                    view.findings.add(CHANGED, record.key, "its own network address", "another one")
+                    view.findings.add(CHANGED, record.key, "the original network address", "a different one")
             elif record.key < expired and (
                 service is Service.ORDERS or await view.get([b"users/erased-user/%d" % entry.subject]) == [None]
             ):
-                view.findings.add(CHANGED, record.key, "its network address", "none")
+                view.findings.add(CHANGED, record.key, "a network address", "none")
     return count

@@ -1,15 +1,16 @@
-"""Checks that each erasure and each revoked session has arrived at the order service, and has its effect there.
+"""Checks that every account erasure and session revocation has reached the order service and taken effect.
 
-Two stores have no common revision, and an event may be on its way. So the auditor reads in this order:
+Separate stores share no revision, and events may be in flight, so the auditor reads in this order:
 
-1. How far the order service has acknowledged the events (`acknowledged`).
-2. The revision of the order service's store. It has the marks of all acknowledged events, unless it was restored.
-3. The revision of the user service's store. It has the cause of each of these marks.
+1. The last event that the order service has acknowledged (`read_delivery_progress`).
+2. The revision of the order service's store, which contains a marker for every acknowledged event unless the store has
+   been restored from a backup.
+3. The revision of the user service's store, which contains the change behind each of those markers.
 
-The checks begin with the user service's own records, and not with its events. So they also find an event that was never
-written. If the mark is missing, and no event for it is still to be sent, the event is lost.
+The checks start from the user service's records rather than its events, so they also catch an event that was never
+written. An event is considered lost if its marker is missing and it is not awaiting delivery.
 
-Both services forget a revoked session when its tokens have expired. So only those of the last ten minutes are checked.
+Both services drop a revoked session once its tokens expire, so only the last ten minutes of revocations are checked.
 """
 
 from __future__ import annotations
@@ -31,23 +32,26 @@ from services.shared.auth.tokens import TOKEN_TTL_S
 from services.shared.store.ids import now_ms
 from services.users.records import decode_erased
 
-# The order service gets an event within seconds, unless it is unavailable. After an hour, somebody has to look.
+# Events normally arrive within seconds. An hour's delay calls for investigation.
 OVERDUE_MS: Final = 3_600_000
 
-ERASURE_LOST: Final = declare("erasure_lost", "The order service knows each erasure, or its event is on its way.")
-ERASURE_LATE: Final = declare("erasure_late", "The event of an erasure is on its way for at most an hour.")
+ERASURE_LOST: Final = declare("erasure_lost", "Every erasure has reached the order service, or its event is in flight.")
+ERASURE_LATE: Final = declare("erasure_late", "No erasure event has been in flight for more than an hour.")
 SIGN_OUT_LOST: Final = declare(
     "sign_out_lost",
-    "The order service knows each revoked session that may still have a valid token, or its event is on its way.",
+    "Every session revocation whose tokens may still be valid has reached the order service, or its event is in "
+    "flight.",
 )
-ERASED_EXISTS: Final = declare("erased_account_exists", "No account exists that the order service knows as erased.")
+ERASED_EXISTS: Final = declare(
+    "erased_account_exists", "Accounts that the order service has marked as erased no longer exist."
+)
 ERASED_ORDERS: Final = declare(
-    "erased_customer_orders", "No order was placed after its customer's erasure had arrived."
+    "erased_customer_orders", "No order was placed after the order service learned of its customer's erasure."
 )
 
 _ERASED_AT_USERS: Final = b"users/erased-user/"
 _ERASED_AT_ORDERS: Final = b"orders/erased-user/"
-_ALL: Final = "*"  # in place of a session's id: all sessions from before a time
+_ALL: Final = "*"  # replaces a session id when all sessions before a timestamp are revoked
 _CLOCKS_DIFFER_S: Final = 60
 
 
@@ -62,31 +66,33 @@ _decode_events: Final = msgspec.json.Decoder(_EventRecord).decode
 
 
 class Acknowledged(Struct, frozen=True):
-    """`cursor` is the sequence up to which the user service has nothing more to send. `acknowledged` is the id of the
-    last event that it did send."""
+    """How far the user service has got in delivering its events to the order service.
+
+    Nothing remains to be sent up to the sequence `cursor`. `acknowledged` is the id of the last event delivered.
+    """
 
     cursor: str = ""
     acknowledged: str = ""
 
 
 class _OnTheirWay(NamedTuple):
-    """The users and the sessions whose events are still to be sent."""
+    """The ids of the users and sessions whose events await delivery."""
 
     erasures: set[str]
     sessions: set[str]
 
 
 async def acknowledged(store_of_users: kvstore.Client) -> Acknowledged:
-    """Return how far the order service has acknowledged the events. Call it before the revisions are chosen."""
+    """Return the event delivery progress. Call this before choosing the revisions to audit."""
     record = await store_of_users.get(b"users/events-progress/orders")
     try:
         return msgspec.json.decode(record.value, type=Acknowledged) if record is not None else Acknowledged()
     except msgspec.DecodeError:
-        return Acknowledged()  # the user service sends nothing either, so erasures are reported as late
+        return Acknowledged()  # delivery is stalled too, so erasures are reported as late
 
 
 async def check_between(orders: View, users: View, sent: Acknowledged, jobs: DurableJobs) -> dict[str, int]:
-    """Run all checks. Returns how many things of each kind there are."""
+    """Check erasures and session revocations, and return counts for the report."""
     waiting = await _on_their_way(orders, users, sent)
     erasures = sessions = missing = 0
     async for batch in batched(users.scan(_ERASED_AT_USERS), READS_AT_ONCE):
@@ -94,7 +100,7 @@ async def check_between(orders: View, users: View, sent: Acknowledged, jobs: Dur
         marks = await orders.get([_ERASED_AT_ORDERS + _last_part(one).encode() for one in batch], keys_only=True)
         for record in (record for record, mark in zip(batch, marks, strict=True) if mark is None):
             if _last_part(record) not in waiting.erasures:
-                users.findings.add(ERASURE_LOST, record.key, "a mark at the order service, or an event", "neither")
+                users.findings.add(ERASURE_LOST, record.key, "a marker in the order service, or an event", "neither")
                 continue
             missing += 1
             erased = users.decode(decode_erased, record)
@@ -108,7 +114,7 @@ async def check_between(orders: View, users: View, sent: Acknowledged, jobs: Dur
         if (_ALL if name.startswith(_ALL) else name) in waiting.sessions:
             missing += 1
         else:
-            users.findings.add(SIGN_OUT_LOST, record.key, "a mark at the order service, or an event", "neither")
+            users.findings.add(SIGN_OUT_LOST, record.key, "a marker in the order service, or an event", "neither")
     await _check_erased(orders, users, jobs)
     return {"erasures": erasures, "ended sessions": sessions, "events on their way": missing}
 
@@ -116,7 +122,7 @@ async def check_between(orders: View, users: View, sent: Acknowledged, jobs: Dur
 async def _on_their_way(orders: View, users: View, sent: Acknowledged) -> _OnTheirWay:
     [record] = await orders.get([b"orders/user-events"])
     position = record.value.decode(errors="replace") if record is not None else ""
-    # If the order service was restored, it asks for the events after its own position again.
+    # After a restore, the order service requests redelivery from its own position.
     after = position.rpartition("-")[0] if position < sent.acknowledged else sent.cursor
     waiting = _OnTheirWay(set(), set())
     for log in (b"users/event-lasting/", b"users/events/"):
@@ -133,7 +139,7 @@ async def _on_their_way(orders: View, users: View, sent: Acknowledged) -> _OnThe
 
 
 async def _ended_sessions(orders: View, users: View) -> AsyncIterator[tuple[kvstore.Record, bool]]:
-    """Yield each session that was revoked within the life of a token, and whether the order service knows that."""
+    """Yield (record, is_delivered) for each session revoked within the last token lifetime."""
     since_ms = now_ms() - TOKEN_TTL_S * 1000
     known = {_last_part(record) async for record in orders.scan(b"orders/ended-session/", keys_only=True)}
     all_before_s = max((int(name[1:]) for name in known if name.startswith(_ALL) and name[1:].isdecimal()), default=0)
@@ -144,7 +150,7 @@ async def _ended_sessions(orders: View, users: View) -> AsyncIterator[tuple[kvst
 
 
 async def _check_erased(orders: View, users: View, jobs: DurableJobs) -> None:
-    """Check the accounts and the orders of the customers whom the order service knows as erased."""
+    """Check the accounts and orders of customers that the order service has marked as erased."""
     async for marks in batched(orders.scan(_ERASED_AT_ORDERS, keys_only=True), READS_AT_ONCE):
         accounts = await users.get([b"users/user/" + _last_part(mark).encode() for mark in marks], keys_only=True)
         for mark, account in zip(marks, accounts, strict=True):

@@ -1,13 +1,12 @@
-"""Compares the payment provider's books with the store.
+"""Reconciles a payment provider's books with the store.
 
-Each charge on the books must belong to one payment, and each refund to one refund of an order, with the same amounts.
-All money in the store must be on the books.
+Each charge on the books must match exactly one payment, and each refund exactly one of an order's refunds. Conversely,
+all money recorded in the store must appear on the books.
 
-Both systems may change during the audit. So the auditor reads the order, then the charge, then the order's revision. If
-the order has not changed in between, both must agree, as far as unfinished payments allow. Otherwise the auditor reads
-both again.
+Both systems may change during the audit, so the auditor reads the order, then the charge, then the order's revision. If
+the revision has changed, it retries. Otherwise the two must agree, allowing for payments in flight.
 
-If other programs use the same account, their charges have other keys. The auditor only counts them.
+Charges that other applications create on the same account have keys in a different format, and are only counted.
 """
 
 from __future__ import annotations
@@ -27,42 +26,38 @@ from services.orders.records.orders import Payment, Refund, decode_order, decode
 
 CHARGE_UNKNOWN: Final = declare(
     "charge_unknown",
-    "Each charge on the provider's books belongs to a payment of an order that names it, or is refunded in full.",
+    "Every charge on the provider's books belongs to a payment that references it, or is fully refunded.",
 )
-CHARGE_TWICE: Final = declare(
-    "charge_twice", "A payment has at most one charge on the provider's books, and a refund at most one refund."
-)
+CHARGE_TWICE: Final = declare("charge_twice", "No payment or refund appears on the provider's books more than once.")
 CHARGE_AMOUNTS: Final = declare(
     "charge_amounts",
-    "The amounts of a charge (authorised, captured, refunded and charged back) agree with its payment.",
+    "A charge's authorised, captured, refunded and charged-back amounts match its payment.",
 )
 CHARGE_MISSING: Final = declare(
-    "charge_missing", "All payments that were authorised and all refunds that succeeded are on the provider's books."
+    "charge_missing", "All authorised payments and successful refunds are on the provider's books."
 )
 REFUND_UNKNOWN: Final = declare(
-    "refund_unknown", "Each refund on the provider's books belongs to a refund of an order."
+    "refund_unknown", "Every refund on the provider's books corresponds to an order's refund."
 )
 REFUND_AMOUNTS: Final = declare(
-    "refund_amounts_on_books", "The amount, charge and state of a refund on the books agree with the order's refund."
+    "refund_amounts_on_books", "The amount, charge and state of a refund on the books match the order's refund."
 )
 
 _KEY: Final = re.compile(r"([0-9]{1,16}):([0-9]{1,6}):(authorise|refund)(?:-([0-9]{1,6}))?")
-_ORDERS_AT_ONCE: Final = (
-    10  # three ranges each, whose results fit 1 MiB together: parts of an order have some 500 bytes
-)
-# How often an order is read again because it has changed. In a real shop, an order does not change so fast.
+_ORDERS_AT_ONCE: Final = 10
+# Attempts at a consistent read of an order. Real orders do not change fast enough to exhaust them.
 _READS_MAX: Final = 8
 
 NONE: Final = range(1)
-# States of a refund on the books, by its state in the order. For all other states, both are the same. A refund that was
-# settled outside is on the books only if it failed there, until 2.0.0.
+# A refund's state in the shop -> its allowed states on the books. Unlisted states must be equal. An externally settled
+# refund appears on the books only if it first failed at the provider, which was possible up to 2.0.0.
 _ON_BOOKS: Final[dict[str, tuple[str, ...]]] = {
     "pending": ("pending", "succeeded", "failed"), "settled_outside": ("failed",),
 }  # fmt: skip
 
 
 class OrderMoney(Struct, frozen=True):
-    """The payments and refunds of an order, by their numbers, at a revision of the order."""
+    """An order's payments and refunds, keyed by number, as of `revision`."""
 
     revision: int
     payments: dict[int, Payment]
@@ -79,8 +74,10 @@ E = TypeVar("E", bound=Entry)
 
 
 class BooksPass:
-    """One run over the provider's books. `charged` names the payments that must have a charge there, as
-    `order:attempt`. `refunded` names the refunds, as `order:number`."""
+    """A single pass over a provider's books.
+
+    `charged` lists the payments (`order:attempt`) and `refunded` the refunds (`order:number`) that must appear there.
+    """
 
     def __init__(
         self, store: kvstore.Client, books: Books, findings: Findings, charged: Iterable[str], refunded: Iterable[str]
@@ -126,7 +123,7 @@ class BooksPass:
             self.foreign += len(entries) - len(ours)
             for name, entry in ours.items():
                 if entry.key in seen:
-                    self._findings.add(CHARGE_TWICE, entry.key.encode(), "one on the books", f"also {name}")
+                    self._findings.add(CHARGE_TWICE, entry.key.encode(), "a single entry", f"duplicate {name}")
                 seen.add(entry.key)
             await self._page(ours, after, read, id_of, compare)
             after = id_of(entries[-1])
@@ -183,12 +180,12 @@ class BooksPass:
         found = await self._view.get([b"orders/order/%d" % order_id for order_id in ids], keys_only=True)
         return [record.mod_revision if record is not None else 0 for record in found]
 
-    # --- what must be on the books ------------------------------------------------------------------------------------
+    # --- Comparisons --------------------------------------------------------------------------------------------------
 
     def _compare_charge(self, entry: ChargeEntry, payment: Payment | None, order: OrderMoney | None) -> None:
         key, charge = entry.key.encode(), entry.charge
         if payment is None or order is None:
-            if not 0 < charge.captured == charge.refunded:  # a restore has lost it, and staff have refunded it
+            if not 0 < charge.captured == charge.refunded:  # staff fully refund charges orphaned by a restore
                 self._findings.add(CHARGE_UNKNOWN, key, "a payment for this charge", "no payment")
             return
         if payment.provider not in self._books.method.names_on_books:
@@ -202,7 +199,7 @@ class BooksPass:
         if may_be_late and 0 < charge.captured == charge.refunded:  # staff have refunded it at the provider
             return
         if payment.charge not in ("", charge.id):
-            self._findings.add(CHARGE_UNKNOWN, key, f"{payment.charge}, which the payment names", charge.id)
+            self._findings.add(CHARGE_UNKNOWN, key, f"the payment's charge {payment.charge}", charge.id)
         if payment.state == "created" or payment.failure == "withdrawn":
             self._findings.add(CHARGE_UNKNOWN, key, f"no charge, because the payment is {payment.state}", charge.id)
             return
@@ -210,7 +207,7 @@ class BooksPass:
         charged_back = order.disputes.open + order.disputes.lost if payment.captured else 0
         sure = sum(one.amount for one in back if one.state == "succeeded")
         pending = sum(one.amount for one in back if one.state == "pending")
-        twice = payment.given_twice  # this may be on the books as a refund or as a chargeback
+        twice = payment.given_twice  # the books may show this as either a refund or a chargeback
         authorised, captured = _expected(payment, charge)
         is_right = (
             charge.authorised in authorised
@@ -239,7 +236,7 @@ class BooksPass:
         refund = order.refunds.get(number) if order is not None else None
         key = entry.key.encode()
         if refund is None or order is None or refund.attempt != attempt:
-            self._findings.add(REFUND_UNKNOWN, key, "a refund of the order", "no refund")
+            self._findings.add(REFUND_UNKNOWN, key, "a matching refund on the order", "no refund")
             return
         payment = order.payments.get(attempt)
         if payment is not None and entry.user_id not in (0, payment.user_id):
@@ -252,7 +249,7 @@ class BooksPass:
 
 
 def _expected(payment: Payment, charge: Charge) -> tuple[range, range]:
-    """Return the amounts that may be authorised and captured on the books, by the state of the payment."""
+    """Return the ranges of authorised and captured amounts that the books may show, given the payment's state."""
     held, taken = payment.authorised, payment.captured
     match str(payment.state):
         case "authorising" | "unknown" | "requires_action" | "voiding" if _may_be_taken(payment, charge):
@@ -261,7 +258,7 @@ def _expected(payment: Payment, charge: Charge) -> tuple[range, range]:
             return range(payment.amount + 1), NONE
         case "voiding" | "voided":  # the customer may have approved it just before it was voided
             return range(payment.amount + 1), NONE
-        case "failed":  # somebody may have voided it at the provider
+        case "failed":  # it may have been voided directly at the provider
             return range(payment.amount + 1) if charge.is_voided else NONE, NONE
         case "capturing":
             return range(held, held + 1), range(taken, taken + payment.capture_amount + 1)
@@ -270,12 +267,12 @@ def _expected(payment: Payment, charge: Charge) -> tuple[range, range]:
 
 
 def _may_be_taken(payment: Payment, charge: Charge) -> bool:
-    """Return whether the provider has captured a payment at once, and the shop does not know the result yet."""
+    """Return whether the provider has automatically captured a payment whose result the shop has not yet seen."""
     return payment.capture == "automatic" and not payment.authorised and charge.captured > 0
 
 
 def _may_be_voided(payment: Payment, charge: Charge) -> bool:
-    """Return whether the state of the payment allows that its charge is voided, or is not."""
+    """Return whether `charge.is_voided` is consistent with the payment's state."""
     if payment.state == "voided":  # a charge that was never authorised needs no voiding
         return charge.is_voided or charge.authorised == 0
     return not charge.is_voided or payment.state in ("voiding", "failed", "requires_action", "authorising", "unknown")
@@ -286,7 +283,7 @@ def _words(amounts: range) -> str:
 
 
 def _parsed(key: str) -> tuple[int, int, int]:
-    """Return the order's id, the attempt and the refund's number from one of our keys."""
+    """Split a request key into (order id, attempt, refund number)."""
     match = _KEY.fullmatch(key)
     assert match is not None, key
     return int(match[1]), int(match[2]), int(match[4] or 1)

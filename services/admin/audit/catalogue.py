@@ -1,6 +1,6 @@
-"""Checks of the catalogue: items, handles and images must agree with the products, and the categories are a tree.
+"""Catalogue checks: items, handles and images must match the products, and the categories must form a tree.
 
-The auditor has its own rules for the content of an item. One entry for each variant is in memory.
+The expected content of each item is derived independently of the order service. Memory use is one entry per variant.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ from services.orders.records.products import (
 )
 
 ITEM: Final = declare(
-    "product_item", "Each SKU belongs to one product, and is sold with the price and the terms that this product shows."
+    "product_item", "Each SKU belongs to one product, and is sold at the price and on the terms that the product shows."
 )
-HANDLE: Final = declare("product_handle", "Each product is found by its handle, and each handle leads to its product.")
-IMAGE: Final = declare("product_picture", "The shop has the files of all images of products, and no others.")
-TREE: Final = declare("category_tree", "Each category leads up to the top, and no two at one place have the same name.")
+HANDLE: Final = declare("product_handle", "Every product's handle is indexed, and resolves to that product.")
+IMAGE: Final = declare("product_picture", "The stored image files are exactly those that products refer to.")
+TREE: Final = declare("category_tree", "Every category has a path to the root, and siblings have distinct names.")
 
 
 async def check_catalogue(view: View) -> tuple[int, set[str]]:
-    """Check all products and categories. Returns how many products there are, and the SKUs of all items."""
+    """Check all products and categories. Return the number of products and the SKUs of all items."""
     terms: dict[str, tuple[object, ...]] = {}
     handles: dict[bytes, bytes] = {}
     images: set[bytes] = set()
@@ -50,21 +50,21 @@ async def check_catalogue(view: View) -> tuple[int, set[str]]:
             continue
         count += 1
         if record.key != product_key(product.id):
-            view.findings.add(RECORD_KEY, record.key, f"product {product.id}", "another key")
+            view.findings.add(RECORD_KEY, record.key, f"product {product.id}", "a different key")
         if handles.setdefault(handle_key(product.handle), b"%d" % product.id) != b"%d" % product.id:
-            view.findings.add(HANDLE, record.key, "a handle of its own", product.handle)
+            view.findings.add(HANDLE, record.key, "a unique handle", product.handle)
         for image in product.pictures:
             images |= {image_file_key(image.hash, size) for size in ("small", "large")}
             images.add(image_user_key(image.hash, product.id))
         for variant in product.variants:
             if variant.sku in terms:
-                view.findings.add(ITEM, record.key, "SKUs of its own", variant.sku)
+                view.findings.add(ITEM, record.key, "unique SKUs", variant.sku)
             terms[variant.sku] = _shown(product, variant)
     skus = await _check_items(view, terms)
     ids = set(handles.values())
     async for record in view.scan(FORMER_HANDLES):
         if record.value not in ids:
-            view.findings.add(HANDLE, record.key, "the id of a product", record.value)
+            view.findings.add(HANDLE, record.key, "a product id", record.value)
     async for record in view.scan(HANDLES):
         if (expected := handles.pop(record.key, None)) != record.value:
             view.findings.add(HANDLE, record.key, expected or "no such handle", record.value)
@@ -95,10 +95,10 @@ async def _check_items(view: View, terms: dict[str, tuple[object, ...]]) -> set[
             continue
         skus.add(item.sku)
         if record.key != item_key(item.sku):
-            view.findings.add(RECORD_KEY, record.key, item.sku, "another key")
+            view.findings.add(RECORD_KEY, record.key, item.sku, "a different key")
         if item.sku not in terms:
             if item.is_active or not item.is_removed:
-                view.findings.add(ITEM, record.key, "a removed item", "one of no product")
+                view.findings.add(ITEM, record.key, "a removed item", "an item without a product")
         elif item.is_removed or _sold(item) != terms[item.sku]:
             view.findings.add(ITEM, record.key, terms[item.sku], "a removed item" if item.is_removed else _sold(item))
     for sku in sorted(terms.keys() - skus):
@@ -112,7 +112,7 @@ async def _check_categories(view: View) -> None:
     async for record in view.scan(CATEGORIES):
         if (category := view.decode(decode_category, record)) is not None:
             if (category.parent_id, category.name) in places:
-                view.findings.add(TREE, record.key, "a name of its own", category.name)
+                view.findings.add(TREE, record.key, "a unique name", category.name)
             places.add((category.parent_id, category.name))
             tree[category.id] = category
     for category in tree.values():
@@ -121,4 +121,4 @@ async def _check_categories(view: View) -> None:
             seen.add(above)
             above = tree[above].parent_id
         if above:
-            view.findings.add(TREE, category_key(category.id), "a way to the top", f"one that ends at {above}")
+            view.findings.add(TREE, category_key(category.id), "a path to the root", f"a path ending at {above}")

@@ -1,4 +1,4 @@
-"""Checks that no record has personal data in clear. The auditor needs no key for this."""
+"""Checks that no personal data is stored in plaintext. This requires no encryption key."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ from services.users.records import (
     User,
 )
 
-IN_CLEAR: Final = declare("personal_data_in_clear", "No record or key has personal data that is not encrypted.")
+IN_CLEAR: Final = declare("personal_data_in_clear", "No record or key contains unencrypted personal data.")
 
-# All kinds of records with personal data, by the prefixes of their keys.
+# Every record type that contains personal data, by key prefix.
 RECORDS: Final[dict[bytes, type[Struct]]] = {
     USERS: User,
     b"users/address/": Address,
@@ -60,13 +60,13 @@ _PSEUDONYM: Final = re.compile(rb"[0-9a-f]{32}")
 
 
 async def check_encrypted(views: Mapping[Service, View]) -> None:
-    """Report each record with personal data in clear, and each key of the email index that is not a pseudonym."""
+    """Report records with plaintext personal data, and email index keys that are not pseudonymised."""
     for prefix, kind in RECORDS.items():
         view = views[Service(prefix.partition(b"/")[0].decode())]
         async for record in view.scan(prefix):
             if view.decode(partial(is_clear, kind), record):
-                view.findings.add(IN_CLEAR, record.key, "encrypted fields", "clear text")
+                view.findings.add(IN_CLEAR, record.key, "encrypted fields", "plaintext")
     view = views[Service.USERS]
     async for record in view.scan(EMAILS):
-        if not _PSEUDONYM.fullmatch(record.key.removeprefix(EMAILS)):  # the report must not repeat the email
-            view.findings.add(IN_CLEAR, EMAILS, "a pseudonym", f"clear text, written at revision {record.mod_revision}")
+        if not _PSEUDONYM.fullmatch(record.key.removeprefix(EMAILS)):  # keep the email address out of the report
+            view.findings.add(IN_CLEAR, EMAILS, "a pseudonym", f"plaintext, written at revision {record.mod_revision}")

@@ -1,4 +1,4 @@
-"""The command `python -m services audit`: runs the auditor, and prints its report."""
+"""`python -m services audit`: runs the auditor and prints its report."""
 
 from __future__ import annotations
 
@@ -25,15 +25,17 @@ from services.shared.store.connecting import connect_service
 from services.shared.store.owners import Service
 
 CLEAN, VIOLATED, COULD_NOT = 0, 1, 2
-_CELL_CHARS: Final = 90  # longer texts in a column are wrapped
-_WIDTH_UNBOUNDED: Final = 100_000  # if the output is not a terminal, no text is cut
+_CELL_CHARS: Final = 90  # longer cells are wrapped
+_WIDTH_UNBOUNDED: Final = 100_000  # avoids truncation when the output is not a terminal
 
 
 async def run_audit(
     endpoints: str, users_endpoints: str, providers: Sequence[OpenProvider], *, as_json: bool, declined_cards: int
 ) -> int:
-    """Run the auditor, and print its report. `users_endpoints` is empty if both services have one store. Returns the
-    exit code: 0 no violation, 1 violations, 2 the audit failed."""
+    """Run the auditor, print its report, and return the exit code.
+
+    `users_endpoints` is empty if the two services share a store.
+    """
     try:
         async with (
             connect_service(endpoints, Service.ORDERS, is_command=True) as store,
@@ -64,32 +66,32 @@ async def run_audit(
 
 
 async def check_both_are_there(of_orders: kvstore.Client, of_users: kvstore.Client) -> None:
-    """Raise `CannotAudit` if only one service has records. With a wrong URL, half of the shop would look clean."""
+    """Raise `CannotAudit` if a service's records are missing, so that a wrong URL cannot produce a clean report."""
     has_orders, has_users = [
         bool((await store.range(prefix=service.prefix, limit=1, keys_only=True)).records)
         for store, service in ((of_orders, Service.ORDERS), (of_users, Service.USERS))
     ]
     if has_orders != has_users or not (has_orders or of_users is of_orders):
         raise CannotAudit(
-            f"the {'user' if has_orders else 'order'} service has no records in this store. If each service has its "
-            "own, give that of orders as --endpoints, and that of users as --users-endpoints"
+            f"the {'user' if has_orders else 'order'} service has no records in this store. If the services use "
+            "separate stores, pass the order service's as --endpoints and the user service's as --users-endpoints"
         )
 
 
 def print_checks() -> None:
-    """Print the code and the meaning of every check."""
-    _print_table(("code", "what must hold"), sorted(CODES.items()))
+    """Print the code and description of every check."""
+    _print_table(("code", "invariant"), sorted(CODES.items()))
 
 
 def print_report(report: Report) -> None:
-    """Print the violations, and a summary."""
+    """Print the violations, followed by a summary."""
     if report.violations:
         rows = [(one.code, one.key, one.expected, one.found) for one in report.violations]
         _print_table(("violation", "at", "expected", "found"), rows)
         total = sum(report.counts.values())
         if total > len(report.violations):
-            click.echo(f"The table above shows {len(report.violations)} of {total} violations. In all:")
-        _print_table(("violation", "times"), [(code, str(count)) for code, count in report.counts.items()])
+            click.echo(f"The table above shows {len(report.violations)} of {total} violations. Totals:")
+        _print_table(("violation", "count"), [(code, str(count)) for code, count in report.counts.items()])
     checked = ", ".join(f"{count:,} {what}" for what, count in report.checked.items())
     click.echo(f"Revision {report.revision:,} in {report.duration_s:.1f} s: {checked}.")
     if report.books_unsettled:
@@ -97,7 +99,7 @@ def print_report(report: Report) -> None:
             f"{report.books_unsettled} charges could not be compared with the books, because they kept changing."
         )
     books = "with the provider's books" if report.with_books else "without the provider's books"
-    verdict = "no violation" if report.is_clean else f"{sum(report.counts.values())} VIOLATIONS"
+    verdict = "no violations" if report.is_clean else f"{sum(report.counts.values())} VIOLATIONS"
     click.echo(f"{report.checks} checks, {books}: {verdict}.")
 
 
@@ -112,5 +114,5 @@ def _print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
 
 def _books(provider: Provider) -> Books:
     if not isinstance(provider, Books):
-        raise CannotAudit(f"the provider {provider.method.name} has no books to read: it does not implement `Books`")
+        raise CannotAudit(f"the provider {provider.method.name} does not implement `Books`")
     return provider

@@ -1,9 +1,9 @@
-"""Checks that store credit is conserved: no cent of it comes from nowhere, and none gets lost.
+"""Checks that store credit is conserved.
 
-1. Within the user service's store, at one revision: each balance is the sum of its statement. It is also what was
-   granted and refunded, less what is held and what was captured (`check_ledger`).
-2. Between the two stores: the ledger is a provider's books (`CreditBooks`). So `books.py` compares each hold with its
-   payment, and each refund and grant with its refund, in both directions.
+1. Within the user service's store, at one revision (`check_ledger`): each balance equals the sum of its statement, and
+   also equals grants plus refunds minus open holds and captures.
+2. Across the two stores: `CreditBooks` presents the ledger as a provider's books, which lets `books.py` match holds
+   with payments, and credit refunds and grants with order refunds, in both directions.
 """
 
 from __future__ import annotations
@@ -25,25 +25,26 @@ from services.users.credit import ACCOUNTS, ENTRIES, HOLDS, RECEIPTS, CreditAcco
 
 CREDIT_CONSERVED: Final = declare(
     "credit_conserved",
-    "An account's store credit is what was granted and refunded, less what was captured. Its open holds are held.",
+    "An account's store credit equals grants plus refunds minus captures. Its held amount is the sum of its open "
+    "holds.",
 )
 CREDIT_STATEMENT: Final = declare(
-    "credit_statement", "A statement of store credit has no gaps, and adds up to the balance. No hold takes it below 0."
+    "credit_statement", "A store credit statement has no gaps and adds up to the balance. No hold overdraws it."
 )
 
 T = TypeVar("T")
 
 
 async def _records(view: View, prefix: bytes, kind: type[T], after: str = "") -> AsyncGenerator[tuple[str, T], None]:
-    """Yield the records under a prefix, each with the rest of its key. Begin behind the key `prefix + after`."""
+    """Yield (key suffix, decoded value) for the records under `prefix`, starting after the key `prefix + after`."""
     async for record in view.scan(prefix, start=after.encode() + b"\0" if after else b""):
         if (found := view.decode(partial(msgspec.json.decode, type=kind), record)) is not None:
             yield record.key[len(prefix) :].decode(errors="replace"), found
 
 
 async def check_ledger(users: View) -> int:
-    """Check the ledger in itself. Returns the number of accounts with credit."""
-    # Each sum is by user and currency.
+    """Check the ledger's internal consistency, and return the number of credit accounts."""
+    # The amounts are keyed by (user, currency).
     owned: Counter[tuple[str, str]] = Counter()
     held: Counter[tuple[str, str]] = Counter()
     stated: Counter[tuple[str, str]] = Counter()
@@ -86,7 +87,10 @@ def _is_possible(hold: Hold) -> bool:
 
 
 class CreditBooks:
-    """The ledger as `Books`. `users` must read the present state. A grant is a refund that has no charge."""
+    """Adapts the credit ledger to the `Books` protocol. A grant appears as a refund without a charge.
+
+    `users` must read the latest state rather than a fixed revision.
+    """
 
     method = METHOD
 

@@ -1,8 +1,8 @@
-"""Checks of the auditor, and their findings.
+"""The registry of audit checks, and the violations that they find.
 
-A check is a function. It gets one subject, such as an order with all its parts, and yields a `Difference` for each
-thing that is wrong. It has a code that never changes, and its docstring says what must hold. A check calculates the
-right value from the records alone. It never calls the code of the services, because that code may have the same error.
+A check is a function that takes one subject, such as an order with its related records, and yields a `Difference` for
+each discrepancy. It has a stable code, and its docstring states the invariant, which `--list-checks` prints. Checks
+derive expected values from the records alone, because reusing the services' logic would reproduce its bugs.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from msgspec import Struct
 
-# The report shows at most 50 violations of each code, and counts the rest. They usually have the same cause.
+# Further violations with the same code are only counted, since they usually share a cause.
 KEPT_OF_CODE_MAX: Final = 50
-# The longest text for an expected or a found value: two or three lines of a terminal.
+# Expected and actual values are truncated to two or three terminal lines.
 TEXT_CHARS_MAX: Final = 300
 
 T = TypeVar("T")
 
 
 class Difference(NamedTuple):
-    """A wrong value at `key` of the store or of the provider's books."""
+    """An unexpected value at `key`, in the store or on a provider's books."""
 
     key: bytes
     expected: object
@@ -31,7 +31,7 @@ class Difference(NamedTuple):
 
 
 class Violation(Struct, frozen=True):
-    """A difference, as the report shows it."""
+    """A `Difference` formatted for the report."""
 
     code: str
     key: str
@@ -39,19 +39,21 @@ class Violation(Struct, frozen=True):
     found: str
 
 
-# All declared checks: what must hold, by code.
+# Check code -> description of its invariant.
 CODES: Final[dict[str, str]] = {}
 
 
 def declare(code: str, proves: str) -> str:
-    """Declare a check that has no function of its own, and return its code. If a code is declared twice, the first text
-    counts: several functions may each check a part of the same rule."""
+    """Register a check's code and description, and return the code.
+
+    The first description of a code wins, because several functions may check parts of the same invariant.
+    """
     CODES.setdefault(code, " ".join(proves.split()))
     return code
 
 
 class Checks(Generic[T]):
-    """The checks for one kind of subject. Use it as a decorator: `@CHECKS("code")`."""
+    """The checks for one kind of subject. Register a function by decorating it with `@CHECKS("code")`."""
 
     def __init__(self) -> None:
         self._checks: list[tuple[str, Callable[[T], Iterable[Difference]]]] = []
@@ -76,7 +78,7 @@ class Checks(Generic[T]):
 
 
 class Findings:
-    """The violations of one run. It counts all of them, and keeps a limited number in full."""
+    """Collects the violations of one run. All are counted, but only the first of each code, up to a limit, are kept."""
 
     def __init__(self) -> None:
         self.kept: list[Violation] = []

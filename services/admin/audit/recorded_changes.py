@@ -1,12 +1,12 @@
-"""Checks that the audit log has each change of a price and of a role, and that only staff did the work of staff.
+"""Checks that the audit log records every price and role change, and that only staff performed staff actions.
 
-An entry has the value before the change and the value after it. The next change begins with the value after it, and the
-last change ends with the present value. If that is not so, somebody has changed the value without an entry. This is
-checked by counting the values, and not in the order of the entries: the clocks of two processes differ.
+Each entry holds an old and a new value, so the entries must form a chain that ends at the current value. A break in the
+chain reveals an unlogged change. Clock skew makes the order of entries unreliable, so the chain is verified by counting
+values instead.
 
-Two things are allowed:
-- Entries expire after 180 days. So the change that follows an older entry may be missing.
-- Commands of the operator, such as `seed`, write no entries about prices. Their products have no `changed_by`.
+Two kinds of gap are allowed:
+- Entries expire after 180 days, so the successor of an entry older than that may be missing.
+- Operator commands such as `seed` do not log price changes. The products that they write have no `changed_by`.
 """
 
 from __future__ import annotations
@@ -26,15 +26,16 @@ from services.shared.store.owners import Service
 from services.users.records import USERS, outline_user
 
 PRICE: Final = declare(
-    "unrecorded_price", "The audit log has each change of a price, apart from those of the operator's commands."
+    "unrecorded_price", "The audit log records every price change, except those made by operator commands."
 )
-ROLE: Final = declare("unrecorded_role", "The audit log has each change of a role, and each new account of staff.")
+ROLE: Final = declare("unrecorded_role", "The audit log records every role change and every new staff account.")
 FORGED: Final = declare(
-    "forged_role", "The order service has not taken anybody for staff who has always been a customer."
+    "forged_role", "The order service has accepted no staff action from a user who was never staff."
 )
 ADMINS_DECISION: Final = declare(
     "admins_decision",
-    "Only admins have decided on the money of their own order, or refunded a bank transfer or cash as store credit.",
+    "Only admins have taken financial actions on their own orders, or refunded a bank transfer or cash as store "
+    "credit.",
 )
 _DECISIONS: Final = (
     "mark_paid", "accept_late_transfer", "refund_order", "pay_grant", "withdraw_grant", "mark_refund_failed",
@@ -45,15 +46,18 @@ _DECISIONS: Final = (
 
 
 class Present(NamedTuple):
-    """The present value, and whether its last change must have an entry."""
+    """A current value, and whether its last change must appear in the audit log."""
 
     value: object
     is_recorded: bool
 
 
 class Trail:
-    """The changes of one value. `_left` counts how often changes ended with a value, less how often others began with
-    it. `unrecorded` is the number of writes by the operator's commands, which may have changed the value."""
+    """The logged changes to one value.
+
+    `_balance` counts how often each value appears as the new value, minus how often as the old one. `unrecorded` is the
+    number of unlogged writes by operator commands, each of which may have changed the value.
+    """
 
     def __init__(self) -> None:
         self._left: Counter[object] = Counter()
@@ -66,20 +70,19 @@ class Trail:
         self._ends.add(after)
 
     def leads_to(self, present: Present) -> bool:
-        """Return whether the changes follow each other, and the last one ends with the present value."""
+        """Return whether the changes form a chain that ends at the current value."""
         unfinished = (self._left - Counter([present.value])).total()
         unrecorded = self.unrecorded + (not present.is_recorded)
         return unfinished <= unrecorded and (unrecorded > 0 or present.value in self._ends)
 
 
 async def check_recorded_changes(orders: View, users: View) -> int:
-    """Check all changes that the audit logs have. `users` must not be older than `orders`. Returns how many changes
-    there are."""
+    """Check all logged price and role changes, and return their count. `users` must not be older than `orders`."""
     prices: defaultdict[int, defaultdict[str, Trail]] = defaultdict(lambda: defaultdict(Trail))  # by product and SKU
     unrecorded: Counter[int] = Counter()
     roles: defaultdict[str, Trail] = defaultdict(Trail)
-    staff: dict[int, bytes] = {}  # all who did the work of staff, each with one entry
-    decided: dict[int, bytes] = {}  # all who did what needs an admin, each with one entry
+    staff: dict[int, bytes] = {}  # user id -> the key of an entry that requires staff
+    decided: dict[int, bytes] = {}  # user id -> the key of an entry that requires an admin
     oldest_ms, count = now_ms() - int(KEPT_S * 1000), 0
     async for record in orders.scan(entries_of(Service.ORDERS)):
         if (entry := orders.decode(decode_entry, record)) is None:
@@ -93,13 +96,13 @@ async def check_recorded_changes(orders: View, users: View) -> int:
             continue
         unrecorded[int(name)] += entry.before.get("changed_by") == 0
         for sku, after in entry.after.get("variants", {}).items():
-            if after is None or "price" in after:  # a variant that the product does not have has the price None
+            if after is None or "price" in after:  # the price of a nonexistent variant is None
                 before = entry.before.get("variants", {}).get(sku)
                 was, now_is = ((fields or {}).get("price") for fields in (before, after))
                 prices[int(name)][sku].add(was, now_is, is_old=entry.at_ms < oldest_ms)
                 count += 1
     async for record in users.scan(entries_of(Service.USERS)):
-        # Nearly all entries are about something else. So do not decode them.
+        # Few entries concern roles, so filter before decoding.
         if b'"role' not in record.value or (entry := users.decode(decode_entry, record)) is None:
             continue
         if entry.action == "role_changed":
@@ -117,19 +120,19 @@ async def check_recorded_changes(orders: View, users: View) -> int:
     for user_id, key in decided.items():
         (account,) = await users.get([b"%b%d" % (USERS, user_id)])
         if account and (user := users.decode(outline_user, account)) and user.role is not Role.ADMIN:
-            orders.findings.add(ADMINS_DECISION, key, "the work of an admin", f"the work of user {user_id}")
+            orders.findings.add(ADMINS_DECISION, key, "an action by an admin", f"an action by user {user_id}")
     async for record in users.scan(USERS):
         if record.key.decode(errors="replace") in roles or (user := users.decode(outline_user, record)) is None:
             continue
         if user.role is not Role.CUSTOMER and user.created_ms >= oldest_ms:
-            users.findings.add(ROLE, record.key, "an entry that gives the role", f"{user.role.value} without one")
+            users.findings.add(ROLE, record.key, "an entry granting the role", f"unlogged role {user.role.value}")
         elif user.role is Role.CUSTOMER and user.id in staff:
-            users.findings.add(FORGED, staff[user.id], "the work of staff", f"the work of customer {user.id}")
+            users.findings.add(FORGED, staff[user.id], "an action by staff", f"an action by customer {user.id}")
     return count
 
 
 async def _needs_admin(orders: View, entry: AuditEntry) -> bool:
-    """Return whether an entry tells of a decision on the actor's own order, or of credit for money marked by hand."""
+    """Return whether an entry is a financial action on the actor's own order, or refunds a manual payment as credit."""
     if entry.action in _DECISIONS and entry.actor == entry.subject:
         return True
     if not any(name.startswith("refund ") and fields.get("to_credit") for name, fields in entry.after.items()):
@@ -139,7 +142,7 @@ async def _needs_admin(orders: View, entry: AuditEntry) -> bool:
 
 
 async def _compare_prices(view: View, trails: Mapping[int, Mapping[str, Trail]], unrecorded: Counter[int]) -> None:
-    """Compare the trails with the present prices. `unrecorded` counts the operator's writes of each product."""
+    """Compare the trails with the current prices. `unrecorded` counts operator writes per product."""
     for ids in batches(list(trails), READS_AT_ONCE):
         for record in filter(None, await view.get([product_key(one) for one in ids])):
             if (product := view.decode(decode_product, record)) is None:
@@ -148,14 +151,14 @@ async def _compare_prices(view: View, trails: Mapping[int, Mapping[str, Trail]],
             for sku, trail in trails[product.id].items():
                 trail.unrecorded = unrecorded[product.id]
                 if not trail.leads_to(Present(prices.get(sku), product.changed_by > 0)):
-                    found = f"{prices.get(sku)} for {sku} without one"
+                    found = f"unlogged price {prices.get(sku)} for {sku}"
                     view.findings.add(PRICE, record.key, "an entry for each change", found)
 
 
 async def _compare_roles(view: View, trails: Mapping[str, Trail]) -> None:
-    """Compare the trails with the present roles. Their names are the keys of the accounts, which may be erased."""
+    """Compare the trails, indexed by account key, with the current roles. Erased accounts are skipped."""
     for names in batches(list(trails), READS_AT_ONCE):
         for record in filter(None, await view.get([name.encode() for name in names])):
             user = view.decode(outline_user, record)
             if user is not None and not trails[record.key.decode()].leads_to(Present(user.role.value, True)):
-                view.findings.add(ROLE, record.key, "an entry for each change", f"{user.role.value} without one")
+                view.findings.add(ROLE, record.key, "an entry for each change", f"unlogged role {user.role.value}")

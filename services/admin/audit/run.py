@@ -1,7 +1,7 @@
-"""Runs all checks of the auditor, and makes the report.
+"""Runs all audit checks and builds the report.
 
-The auditor reads each service's store as it was at one revision. If a store compacts that revision meanwhile, the
-auditor starts again at a newer one.
+The auditor reads each service's store at a fixed revision. If that revision is compacted during the audit, it restarts
+at a newer one.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from services.shared.store.audit_log import entries_of
 from services.shared.store.owners import Service
 from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 
-# If a revision is compacted three times, the store keeps too few MVCC versions for its size.
+# Three compactions in a row mean that the store retains too little history for its size.
 RUNS_MAX: Final = 3
 _SCANNED: Final = (
     orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
@@ -61,15 +61,18 @@ _SCANNED: Final = (
 
 
 class CannotAudit(Exception):
-    """The audit is not possible. The message says what to do."""
+    """The audit cannot be run. The message explains how to fix the problem."""
 
 
 class Report(Struct, frozen=True):
-    """The result of an audit. `revision` is that of the order service's store.
+    """The result of an audit.
 
-    `checked` has the number of records of each kind. `counts` has the number of violations
-    of each code, and `violations` has the first ones of each in full. `books_unsettled` is the number of charges that
-    kept changing, and could not be compared."""
+    - `revision`: the audited revision of the order service's store.
+    - `checked`: the number of records of each kind.
+    - `counts`: the number of violations per code.
+    - `violations`: details of the first violations of each code.
+    - `books_unsettled`: the number of charges that changed too often to be compared.
+    """
 
     revision: int
     is_clean: bool
@@ -91,9 +94,11 @@ async def audit(
     store_of_users: kvstore.Client | None = None,
     declined_cards: int = DECLINED_CARDS,
 ) -> Report:
-    """Check the records of both services and, if `books` are given, the books of providers. `store_of_users` is only
-    needed if the user service has its own. `declined_cards` is the limit that the order service has.
-    Raises `CannotAudit`, `ProviderUnknown` and `KvError`, also if the records are not migrated."""
+    """Audit both services' records, and compare them with any provider `books`.
+
+    Pass `users_store` if the user service has a separate store. `declined_cards` must match the order service's limit.
+    Raises `CannotAudit`, `ProviderUnknown` or `KvError` on failure, including when migrations are pending.
+    """
     begun_s = time.monotonic()
     await ORDER_MIGRATIONS.check(store)
     await USER_MIGRATIONS.check(store_of_users or store)
@@ -112,9 +117,7 @@ async def audit(
         else:
             duration_s = round(time.monotonic() - begun_s, 3)
             return msgspec.structs.replace(report, runs=number, duration_s=duration_s)
-    raise CannotAudit(
-        f"the store forgot the audited revision {RUNS_MAX} times: keep more history (--history-age of the nodes)"
-    )
+    raise CannotAudit(f"the audited revision was compacted {RUNS_MAX} times: increase --history-age on the nodes")
 
 
 async def _run(
@@ -125,7 +128,7 @@ async def _run(
     declined_cards: int,
 ) -> Report:
     findings = Findings()
-    sent = await acknowledged(store_of_users)  # `between_services.py` explains the order of these three reads
+    sent = await acknowledged(store_of_users)  # see `between_services.py` for the order of these three reads
     revision = (await store.range(b"orders/order/", limit=1)).revision
     view = View(store, revision, findings, progress)
     users = View(store_of_users, (await store_of_users.range(b"users/user/", limit=1)).revision, findings)

@@ -1,4 +1,4 @@
-"""Checks the records of the shop's name, logo and legal texts, and of what its owner is told."""
+"""Checks shop-wide records, such as the name, logo, legal texts and owner alerts."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ from services.orders.records.settings import (
 )
 from services.orders.staff.api_keys import API_KEYS, decode_api_key
 
-LOGO: Final = declare("shop_logo", "The shop has the files of the logo and the banner that it names, and no others.")
+LOGO: Final = declare("shop_logo", "The stored logo and banner files are exactly those that the settings refer to.")
 EMAIL_CURSOR: Final = declare(
-    "email_cursor", "The emails follow the log of events: their cursor skips no future event, and no deleted one."
+    "email_cursor", "The email cursor is neither ahead of the event log nor behind its retained events."
 )
 
 
 async def check_shop(view: View) -> None:
-    """Report records that cannot be read, and a logo that does not fit its hash."""
+    """Report undecodable records, an invalid email cursor, and a logo or banner that does not match its hash."""
     identity, logo = await view.get([IDENTITY_KEY, LOGO_KEY])
     shop = StoredShop() if identity is None else view.decode(decode_shop, identity)
     found = "" if logo is None else logo_hash(logo.value)
@@ -76,6 +76,6 @@ async def _check_email_cursor(view: View) -> None:
         return
     prefix = EVENT_LOG.prefix.decode()
     lowest = "" if swept is None else prefix + swept.value.decode(errors="replace").rsplit("-", 2)[0]
-    end = f"{prefix}{record.mod_revision:019d}"  # it was written after the events that it has read
-    if unsent.after and not lowest <= unsent.after < end:  # without a cursor, all of the log is read
+    end = f"{prefix}{record.mod_revision:019d}"  # the cursor is written after the events that it covers
+    if unsent.after and not lowest <= unsent.after < end:  # without a cursor, the whole log is read
         view.findings.add(EMAIL_CURSOR, UNSENT_KEY, f"from {lowest or 'the start'} to {end}", unsent.after)

@@ -1,6 +1,6 @@
-"""Checks the index for staff (`services/orders/staff/index.py`). The auditor has no key, so it cannot read the lines.
+"""Checks the staff order index (`services/orders/staff/index.py`), apart from its encrypted text.
 
-The index follows the log of events. So orders that later events name are not compared.
+The index lags behind the event log, so orders with events that it has not yet processed are skipped.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from services.shared.store.sealing import outline
 
 STAFF_INDEX: Final = declare(
     "staff_index",
-    "The index for staff has one entry for each order. It has personal data only while the order has an address, and "
-    "says rightly whether the order waits for a capture, a shipment or a delivery.",
+    "The staff index contains one entry per order. An entry holds personal data only while the order has an address, "
+    "and correctly shows whether the order awaits capture, shipment or delivery.",
 )
 _BITS: Final = {"capture": 2, "shipment": 4, "delivery": 8, "personal data": 64}
 
 
 async def check_staff_index(view: View) -> int:
-    """Compare the entries with their orders. Return how many entries there are."""
+    """Compare the index entries with their orders, and return the number of entries."""
     (stored,) = await view.get([POSITION_KEY])
     position = None if stored is None else view.decode(decode_position, stored)
-    if position is None or position.next_order:  # all entries are still to be made
+    if position is None or position.next_order:  # the index has not been fully built yet
         return 0
     changed: set[object] = set()
     async for record in view.scan(EVENT_LOG.prefix, start=position.event.encode() + b"\0"):
@@ -49,7 +49,7 @@ async def check_staff_index(view: View) -> int:
             if order.id not in changed and found != expected:
                 view.findings.add(STAFF_INDEX, BLOCKS, f"order {order.id} with {expected}", found)
     for order_id in marks:
-        view.findings.add(STAFF_INDEX, BLOCKS, "entries of orders", f"no order {order_id}")
+        view.findings.add(STAFF_INDEX, BLOCKS, "an order for every entry", f"no order {order_id}")
     return count
 
 
@@ -62,7 +62,7 @@ async def _marks(view: View) -> dict[int, int]:
             continue
         lowest, ids = int(record.key[len(BLOCKS) :]), block.ids
         if not ids or len(ids) != len(block.marks) or ids != sorted(set(ids)) or not last <= lowest <= ids[0]:
-            view.findings.add(STAFF_INDEX, record.key, "rising ids from the key on, each with a mark", "others")
+            view.findings.add(STAFF_INDEX, record.key, "ascending ids, each with flags", "a malformed block")
         marks.update(zip(ids, block.marks, strict=False))
         last = max(ids, default=0) + 1
     return marks

@@ -1,6 +1,6 @@
-"""Reads the store as it was at one revision.
+"""A read-only view of the store at a fixed revision.
 
-Scans read page by page. So the auditor needs little memory, however large the store is.
+Scans are paginated, so their memory use does not depend on the size of the store.
 """
 
 from __future__ import annotations
@@ -14,21 +14,20 @@ import kvstore
 from services.admin.audit.findings import Findings, declare
 from services.shared.store.records import read_ranges
 
-# Single keys that one request reads. With orders of some kilobytes, the records fit into a result of 1 MiB. If they do
-# not fit, `read_ranges` splits the request.
+# This many orders of a few KB each fit in a 1 MiB response. If they are larger, `read_ranges` splits the request.
 READS_AT_ONCE: Final = 40
 PAGE_RECORDS: Final = 500
 
-UNREADABLE: Final = declare("unreadable", "Every record can be read, and has the type that its key says.")
-RECORD_KEY: Final = declare("record_key", "The key of each record agrees with its content.")
+UNREADABLE: Final = declare("unreadable", "Every record can be decoded as the type that its key implies.")
+RECORD_KEY: Final = declare("record_key", "Every record's key matches its content.")
 
 T = TypeVar("T")
-# Reports the progress: how many records were read, and how many there are.
+# A callback that receives (records read, total records).
 Progress = Callable[[int, int], None]
 
 
 class View:
-    """The store at `revision`. If that is 0, each read sees the present state."""
+    """The store as of `revision`. If `revision` is 0, each read sees the latest state."""
 
     def __init__(
         self, store: kvstore.Client, revision: int, findings: Findings, progress: Progress | None = None
@@ -40,7 +39,7 @@ class View:
         self.findings = findings
 
     async def expect(self, prefixes: Sequence[bytes]) -> None:
-        """Count the records that will be scanned, to report the progress."""
+        """Count the records to be scanned, for progress reporting."""
         for prefix in prefixes:
             counted = await self._store.range(prefix=prefix, revision=self.revision, count_only=True)
             self._expected += counted.count
@@ -48,7 +47,7 @@ class View:
     async def scan(
         self, prefix: bytes, *, start: bytes = b"", keys_only: bool = False
     ) -> AsyncIterator[kvstore.Record]:
-        """Yield all records under a prefix, in the order of their keys. Begin at the key `prefix + start`."""
+        """Yield the records under `prefix` in key order, starting at `prefix + start`."""
         scanning = self._store.scan(
             prefix + start,
             kvstore.prefix_end(prefix),
@@ -63,7 +62,7 @@ class View:
             yield record
 
     async def get(self, keys: Sequence[bytes], *, keys_only: bool = False) -> list[kvstore.Record | None]:
-        """Return the record of each key, or None if there is none."""
+        """Return the record for each key, with None for missing keys."""
         found: list[kvstore.Record | None] = []
         for some in batches(keys, READS_AT_ONCE):
             ranges = [kvstore.Range(key, revision=self.revision, keys_only=keys_only) for key in some]
@@ -79,11 +78,11 @@ class View:
         try:
             return decoder(record.value)
         except (msgspec.DecodeError, UnicodeDecodeError, ValueError) as error:
-            self.findings.add(UNREADABLE, record.key, "a record of this kind", error)
+            self.findings.add(UNREADABLE, record.key, "a valid record", error)
             return None
 
     def number(self, record: kvstore.Record) -> int:
-        """Read a record that is a number. If that fails, add a violation and return 0."""
+        """Decode an integer record. If that fails, add a violation and return 0."""
         try:
             return int(record.value)
         except ValueError:
@@ -92,8 +91,11 @@ class View:
 
 
 class Grouped:
-    """Reads records with the keys `{prefix}{order}/{number}`, order by order. They come in the same sequence as the
-    orders, because `/` sorts before the digits. Records of an order that `take` did not ask for go to `orphan`."""
+    """Scans keys of the form `{prefix}{order}/{number}`, one order at a time.
+
+    They sort in the same sequence as the order keys, because `/` sorts before the digits. Records that `take` skips are
+    passed to `on_orphan`.
+    """
 
     def __init__(self, view: View, prefix: bytes, orphan: Callable[[kvstore.Record], None]) -> None:
         self._records = view.scan(prefix)
@@ -103,7 +105,7 @@ class Grouped:
         self._begun = False
 
     async def take(self, order: bytes) -> list[kvstore.Record]:
-        """Return the records of an order. Call it in the sequence of the orders' keys."""
+        """Return an order's records. Orders must be requested in ascending key order."""
         if not self._begun:
             self._begun = True
             await self._advance()
@@ -117,7 +119,7 @@ class Grouped:
         return taken
 
     async def finish(self) -> None:
-        """Pass all remaining records to `orphan`. Call it after the last order."""
+        """Pass all remaining records to `on_orphan`. Call this after the last order."""
         await self.take(b"\xff")
 
     def _owner(self, record: kvstore.Record) -> bytes:

@@ -70,7 +70,7 @@ async def test_a_key_keeps_the_rights_of_the_version_before_until_the_end_of_an_
         done = await give_access(url, ["orders", "worker"], files)
         assert done == [f"{name:<6}  new: its secret is in {files / name}" for name in ("orders", "worker")]
         assert {path.stat().st_mode & 0o777 for path in files.iterdir()} == {0o600}
-        assert await give_access(url, ["orders"], files) == ["orders  has its rights"]
+        assert await give_access(url, ["orders"], files) == ["orders  is up to date"]
 
         await ops.access_change(
             "orders", read=[b"orders/order/", b"old/"], write=[b"orders/order/", b"old/"], append=[]
@@ -94,7 +94,7 @@ async def test_a_key_with_another_secret_stays_as_it_is(tmp_path: Path) -> None:
         await give_access(url, ["worker"], tmp_path / "here")
         with pytest.raises(kvstore.StartupError, match="kvstore access remove worker"):
             await give_access(url, ["worker"], tmp_path / "elsewhere")
-        assert await give_access(url, ["worker"], tmp_path / "here") == ["worker  has its rights"]
+        assert await give_access(url, ["worker"], tmp_path / "here") == ["worker  is up to date"]
 
 
 async def test_the_cluster_of_one_service_has_no_key_of_the_other(tmp_path: Path) -> None:

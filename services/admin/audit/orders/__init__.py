@@ -1,1 +1,1 @@
-"""The checks of an order and its parts. Begin with `orders.py`, which reads each order as a `Case`."""
+"""Checks for orders and their related records. Start with `orders.py`, which loads each order into a `Case`."""

@@ -1,4 +1,4 @@
-"""Checks of what one customer may do: a guest, and somebody who tries many cards."""
+"""Checks the restrictions on guest orders, unpaid orders and repeated card declines."""
 
 from __future__ import annotations
 
@@ -12,35 +12,36 @@ from services.admin.audit.view import View
 from services.contracts.orders import is_guest
 from services.orders.records.unpaid_counts import COUNTS
 
-# The limit allows a burst and the hour after it, and cards that pay can double both. Each further process of the order
-# service may take one more burst before its first card is declined, so this is enough for three processes.
+# The rate limit allows a burst plus an hour's refill, and successful payments can double both. Each additional order
+# service process may admit another burst before it sees a decline, so this factor covers three processes.
 _TIMES_THE_LIMIT: Final = 6
 CARD_TESTING: Final = declare(
     "card_testing",
-    f"In one hour, no customer has over {_TIMES_THE_LIMIT} times `--declined-cards` declines. Guests count by address.",
+    f"No customer exceeds {_TIMES_THE_LIMIT} times `--declined-cards` declines in an hour. Guests are counted by "
+    "address.",
 )
-UNPAID_COUNT: Final = declare("unpaid_counts", "The counts of long reservations are right.")
+UNPAID_COUNT: Final = declare("unpaid_counts", "The counters of long-term reservations match the unpaid orders.")
 _HOUR_MS: Final = 3_600_000
 
 
 @ORDER_CHECKS("guest_order")
 def guest_order(case: Case) -> Iterator[Difference]:
-    """The order of a guest has its contact until it has ended or is erased. It has no cart, no coupon with a limit
-    for each customer, no cash on delivery, and no store credit."""
+    """A guest order keeps its contact details until it ends or is erased. It never uses a stored cart, a coupon with a
+    per-customer limit, cash on delivery or store credit."""
     order = case.order
     if not is_guest(order.user_id):
         return
     if not case.has_address and not order.forget_by_ms and order.state not in ("completed", "cancelled", "expired"):
-        yield Difference(case.key, "a contact", "none")
+        yield Difference(case.key, "contact details", "none")
     if order.cart_id or order.coupon_limit:
         yield Difference(case.key, "no cart and no coupon_limit", f"{order.cart_id} and {order.coupon_limit}")
     for payment in case.payments:
         if payment.flow in ("account", "on_delivery"):
-            yield Difference(case.part("payment", payment.attempt), "a way to pay for guests", payment.flow)
+            yield Difference(case.part("payment", payment.attempt), "a payment method open to guests", payment.flow)
 
 
 class UnpaidCounts:
-    """Counts the unpaid orders."""
+    """Totals the stock and coupon uses held by long-term reservations."""
 
     def __init__(self) -> None:
         self._counts: Counter[bytes] = Counter()
@@ -56,7 +57,7 @@ class UnpaidCounts:
             self._counts[COUNTS + f"coupon/{order.quote.coupon}".encode()] += 1
 
     async def check(self, view: View) -> None:
-        """Compare the counts with those in the store. Call it once, after all orders."""
+        """Compare the totals with the stored counters. Call this once, after adding all orders."""
         async for record in view.scan(COUNTS):
             if (found := view.number(record)) != (expected := self._counts.pop(record.key, 0)):
                 view.findings.add(UNPAID_COUNT, record.key, expected, found)
@@ -66,8 +67,7 @@ class UnpaidCounts:
 
 
 class CardTests:
-    """Counts the declined cards of each customer, by the hours of the clock. `limit` is that of the order service, or 0
-    for none."""
+    """Counts declined cards per customer and clock hour. `limit` is the order service's limit; 0 disables the check."""
 
     def __init__(self, findings: Findings, limit: int) -> None:
         self._most = _TIMES_THE_LIMIT * limit
@@ -82,5 +82,5 @@ class CardTests:
             if payment.state == "failed" and payment.failure != "withdrawn":
                 self._declined[who] += 1
                 if self._declined[who] > self._most:
-                    found = f"{self._declined[who]} of user {case.order.user_id}"
+                    found = f"{self._declined[who]} for user {case.order.user_id}"
                     self._findings.add(CARD_TESTING, case.key, f"at most {self._most} declined cards", found)

@@ -1,4 +1,4 @@
-"""Checks that orders of erased customers keep no address for longer than needed."""
+"""Checks that erased customers' orders retain personal data no longer than necessary."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from services.orders.rules.draft import FORGET_ORDER
 
 @ORDER_CHECKS("erased_address")
 def erased_address(case: Case) -> Iterator[Difference]:
-    """An order of an erased customer has an address, readable texts or metadata only while it is unfinished or owes a
-    refund, and then there is a job that will delete them."""
+    """An erased customer's order retains its address, free text and metadata only while it is unfinished or owes a
+    refund, and a job is scheduled to delete them."""
     order = case.order
     if not (order.forget_by_ms and (case.has_address or order.text_key or order.metadata)):
         return
     kind, subject = (FORGET_ORDER, order.id) if is_guest(order.user_id) else (FORGET_CUSTOMER, order.user_id)
     if not (order.is_under_way or (case.has_address and order.owes_refund)):
-        yield Difference(case.key, "no address, texts or metadata", f"one of them, although the order is {order.state}")
+        yield Difference(case.key, "no personal data", f"personal data, although the order is {order.state}")
     elif not case.jobs.has(kind, str(subject)):
         yield Difference(case.key, f"a job {kind}/{subject}", "none")
 
 
 @ORDER_CHECKS("erased_proof")
 def erased_proof(case: Case) -> Iterator[Difference]:
-    """An order has a hidden proof exactly if it names a date for it. Then there is a job that will delete the proof, or
-    an open dispute."""
+    """An order retains hidden evidence for disputes if and only if it has a retention deadline. A job is scheduled to
+    delete the evidence, unless a dispute is open."""
     order = case.order
     if case.has_proof != bool(order.proof_until_ms):
-        yield Difference(case.key, "a proof and its date, or neither", "only one of them")
+        yield Difference(case.key, "both evidence and a retention deadline, or neither", "only one of them")
     elif case.has_proof and not case.jobs.has(FORGET_ORDER, str(order.id)) and not order.disputes.open:
         yield Difference(case.key, f"a job {FORGET_ORDER}/{order.id}", "none")

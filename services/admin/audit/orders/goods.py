@@ -1,4 +1,4 @@
-"""Checks of goods: the numbers in an order's lines must agree with its shipments, returns and events."""
+"""Checks that the quantities on an order's lines match its shipments, returns and events."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, is_cancel
 from services.contracts.orders import LineItem
 from services.orders.records.orders import Shipment
 
-# How the stock of goods that are not shipped yet may be counted, by the order's state.
+# Order state -> the allowed states of its unshipped stock.
 HELD_AS: Final = {
     "pending_payment": ("reserved",),
     "confirmed": ("allocated",),
@@ -21,12 +21,11 @@ HELD_AS: Final = {
     "expired": ("none",),
 }
 
-# States of shipments that did not arrive.
 FAILED: Final = ("lost", "returned_to_sender")
 
 
 def summed(parts: Iterable[Iterable[LineItem]]) -> Counter[str]:
-    """Return the total quantity of each product."""
+    """Return the total quantity per SKU."""
     total: Counter[str] = Counter()
     for lines in parts:
         for one in lines:
@@ -43,14 +42,14 @@ def _compare_lines(case: Case, field: str, expected: Counter[str]) -> Iterator[D
 
 
 def _contents(shipments: list[Shipment]) -> Counter[str]:
-    """Return the goods in these shipments, without those that went missing."""
+    """Return the quantity per SKU in `shipments`, excluding missing units."""
     return summed(one.lines for one in shipments) - summed(one.missing for one in shipments)
 
 
 @ORDER_CHECKS("line_bounds")
 def line_bounds(case: Case) -> Iterator[Difference]:
-    """In each line, returned ≤ delivered ≤ shipped ≤ quantity − cancelled − unheld, and returning + returned ≤
-    shipped. No number is negative."""
+    """On each line, returned ≤ delivered ≤ shipped ≤ quantity − cancelled − unheld, and returning + returned ≤ shipped.
+    No quantity is negative."""
     for line in case.order.lines:
         back = line.returning + line.returned
         numbers = (line.returning, line.returned, line.cancelled, line.unheld)
@@ -62,8 +61,8 @@ def line_bounds(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("line_shipped")
 def line_shipped(case: Case) -> Iterator[Difference]:
-    """The shipped quantity of a line is the sum of its shipments, without lost or missing goods. Only confirmed and
-    completed orders have shipments, unless all goods of cash on delivery came back or were written off."""
+    """A line's shipped quantity is the sum of its shipments, excluding lost and missing units. Only confirmed and
+    completed orders have shipments, except for cash-on-delivery orders that were fully returned or written off."""
     good = [one for one in case.shipments if one.state not in FAILED]
     yield from _compare_lines(case, "shipped", _contents(good))
     if good and case.order.state not in ("confirmed", "completed") and not is_cancelled_unpaid(case):
@@ -72,8 +71,8 @@ def line_shipped(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("line_unheld")
 def line_unheld(case: Case) -> Iterator[Difference]:
-    """Units of a line may wait without reserved stock (unheld) only if as many were lost with a shipment, or
-    written off with a cancelled order. Only cancelled units are written off."""
+    """A line's units without reserved stock (`unheld`) do not exceed those lost in transit or written off with a
+    cancelled order. Only cancelled units are written off."""
     lost = summed(one.lines if one.state in FAILED else one.missing for one in case.shipments)
     for line in case.order.lines:
         is_ended = case.order.state in ("cancelling", "cancelled")
@@ -85,8 +84,8 @@ def line_unheld(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("shipment_restocked")
 def shipment_restocked(case: Case) -> Iterator[Difference]:
-    """A shipment never misses more goods than it had. Goods go back to stock only from a shipment that came back, and
-    never more than it contained."""
+    """A shipment's missing and restocked units do not exceed its contents. Only shipments that were returned to the
+    sender are restocked."""
     for one in case.shipments:
         if not summed([one.missing]) <= summed([one.lines]):
             yield Difference(case.part("shipment", one.number), f"at most {one.lines} missing", one.missing)
@@ -98,14 +97,13 @@ def shipment_restocked(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("line_delivered")
 def line_delivered(case: Case) -> Iterator[Difference]:
-    """The delivered quantity of a line is the sum of its delivered shipments, without missing goods."""
+    """A line's delivered quantity is the sum of its delivered shipments, excluding missing units."""
     yield from _compare_lines(case, "delivered", _contents([one for one in case.shipments if one.state == "delivered"]))
 
 
 @ORDER_CHECKS("line_returns")
 def line_returns(case: Case) -> Iterator[Difference]:
-    """The returned quantity of a line is what arrived with returns. The returning quantity is what open returns still
-    have to bring."""
+    """A line's `returned` counts the units received in returns, and `returning` those still due from open returns."""
     arrived = summed(one.received for one in case.returns)
     yield from _compare_lines(case, "returned", arrived)
     is_open = [one for one in case.returns if one.state in ("requested", "approved", "partially_received")]
@@ -115,7 +113,7 @@ def line_returns(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("line_cancelled")
 def line_cancelled(case: Case) -> Iterator[Difference]:
-    """The cancelled quantity of a line is the sum of the order's events about cancelled lines."""
+    """A line's cancelled quantity is the sum of the quantities in the `order.lines_cancelled` events."""
     told: Counter[str] = Counter()
     for event in case.events:
         if event.type == "order.lines_cancelled":
@@ -126,7 +124,7 @@ def line_cancelled(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("return_restocked")
 def return_restocked(case: Case) -> Iterator[Difference]:
-    """Goods go back to stock only after they arrived with a return, and never more than arrived."""
+    """A return restocks no more units than were received."""
     for one in case.returns:
         came = summed([one.received])
         back = summed([one.restocked])
@@ -136,8 +134,8 @@ def return_restocked(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("return_received")
 def return_received(case: Case) -> Iterator[Difference]:
-    """The received goods of a return agree with its state: all announced goods if it is received, a part of them if it
-    is partially received, less than all if it is closed, and otherwise none."""
+    """A return's received units match its state: all of them if received, some if partially received, fewer than all if
+    closed, and otherwise none."""
     for one in case.returns:
         announced, came = summed([one.lines]), summed([one.received])
         is_right = {
@@ -146,7 +144,7 @@ def return_received(case: Case) -> Iterator[Difference]:
             "closed": came < announced,
         }.get(one.state, not came)
         if not is_right:
-            expected = f"{one.state}: units of {dict(announced)}"
+            expected = f"quantities consistent with a {one.state} return of {dict(announced)}"
             yield Difference(case.part("return", one.number), expected, dict(came))
 
 
@@ -160,14 +158,14 @@ def order_complete(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("held_stock")
 def held_stock(case: Case) -> Iterator[Difference]:
-    """The stock for an order is counted as reserved, as allocated or not at all, depending on the order's state.
-    An unreserved order holds nothing, and is confirmed only while cash on delivery waits to be accepted."""
+    """An order's stock is reserved, allocated or released, as its state requires. An unreserved order holds no stock,
+    and can be confirmed only while it is a cash-on-delivery order awaiting acceptance."""
     expected = HELD_AS[case.order.state]
     if case.order.is_unreserved:
         expected = ("none",)
         is_cash = case.order.is_due_on_delivery or not case.order.owed
         is_held = is_cash and "unreserved" in case.order.attention_codes and not case.shipments
         if (case.order.state in ("confirmed", "completed") and not is_held) or case.order.reservation:
-            yield Difference(case.key, "no reservation and no confirmation without goods", case.order.state)
+            yield Difference(case.key, "no reservation or confirmation without stock", case.order.state)
     if case.order.stock not in expected:
         yield Difference(case.key, " or ".join(expected), case.order.stock)

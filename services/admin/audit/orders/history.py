@@ -1,7 +1,7 @@
-"""Checks of history: an order's events are complete, and lead to its present state.
+"""Checks that an order's event history is complete and leads to its current state.
 
-Every new state has an event. So the events of a payment, for example, tell all states that it had. Each change of state
-must be in the tables below. They repeat the tables of `services/contracts/states.py`, so that an error there is found.
+Every state change emits an event, and must be allowed by the tables below. They deliberately duplicate those in
+`services/contracts/states.py`, so that the auditor can catch a mistake there.
 """
 
 from __future__ import annotations
@@ -12,54 +12,54 @@ from typing import Final
 from services.admin.audit.findings import Difference
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
 
-Paths = Mapping[str, tuple[str, ...]]  # the possible next states by state; "" stands for the beginning
+Paths = Mapping[str, tuple[str, ...]]  # state -> next states; "" maps to the initial states
 
 ORDER_PATHS: Final[Paths] = {
     "": ("pending_payment",),
     "pending_payment": ("confirmed", "expired", "cancelling"),
-    "confirmed": ("cancelling", "completed", "pending_payment"),  # the last one if the authorisation has expired
+    "confirmed": ("cancelling", "completed", "pending_payment"),  # pending again if the authorisation expires
     "cancelling": ("cancelled",),
     "cancelled": ("confirmed",),  # if staff accept a late transfer
     "expired": ("confirmed",),
 }
-# An order that costs nothing needs no payment: it is confirmed by the transaction that places it.
+# A free order needs no payment, and is confirmed in the transaction that places it.
 FREE_ORDER_PATHS: Final[Paths] = {**ORDER_PATHS, "": ("confirmed",)}
 PART_PATHS: Final[Mapping[str, Paths]] = {
     "payment": {
-        "": ("authorising", "created"),  # the last one if it waits for another payment
+        "": ("authorising", "created"),  # "created" if queued behind another payment
         "created": ("authorising", "failed"),
         "authorising": ("unknown", "requires_action", "authorised", "captured", "failed", "voiding"),
         "unknown": ("requires_action", "authorised", "captured", "failed", "voiding"),
         "requires_action": ("authorised", "captured", "failed", "voiding"),
-        "authorised": ("capturing", "voiding", "voided"),  # the last one if the authorisation has expired
+        "authorised": ("capturing", "voiding", "voided"),  # "voided" if the authorisation expires
         "partially_captured": ("capturing",),
         "capturing": (
             "partially_captured",
             "captured",
             "authorised",
             "voided",
-        ),  # the last two if it is refused
-        "voiding": ("voided", "captured", "partially_captured"),  # the last two if it was captured before the void
-        "voided": ("capturing",),  # if the money came after all
+        ),  # "authorised" or "voided" if the capture is rejected
+        "voiding": ("voided", "captured", "partially_captured"),  # a capture may have preceded the void
+        "voided": ("capturing",),  # if the money arrives late
         "failed": ("capturing",),
     },
     "grant": {
         "": ("approved",),
         "approved": ("open", "settled", "withdrawn"),
         "open": ("approved", "settled", "withdrawn"),
-        "settled": ("open", "withdrawn"),  # the last one if it was provisional
+        "settled": ("open", "withdrawn"),  # "withdrawn" if it was provisional
     },
     "refund": {
-        "": ("pending", "succeeded", "settled_outside"),  # the second one if somebody made it at the provider
+        "": ("pending", "succeeded", "settled_outside"),  # "succeeded" if issued directly at the provider
         "pending": ("succeeded", "failed"),
-        "succeeded": ("failed",),  # if the money came back, or never reached the customer
+        "succeeded": ("failed",),  # if the money bounced or never reached the customer
         "failed": ("settled_outside",),  # until 2.0.0
         "settled_outside": ("failed",),
     },
     "shipment": {
         "": ("shipped",),
         "shipped": ("delivered", "lost", "returned_to_sender"),
-        "lost": ("delivered", "returned_to_sender"),  # it turned up after all
+        "lost": ("delivered", "returned_to_sender"),  # if the parcel turns up
     },
     "return": {
         "": ("requested",),
@@ -68,7 +68,7 @@ PART_PATHS: Final[Mapping[str, Paths]] = {
         "partially_received": ("received", "partially_received", "closed"),
     },
 }
-# Events of an order that do not change its state.
+# Order events that are not state changes.
 _REMARKS: Final = (
     "order.lines_cancelled",
     "order.lines_lost",
@@ -94,16 +94,16 @@ def _is_path(states: list[str], paths: Paths) -> bool:
 
 @ORDER_CHECKS("event_numbers")
 def event_numbers(case: Case) -> Iterator[Difference]:
-    """The events of an order have the numbers from 1 to the order's count of events, without a gap."""
+    """An order's events are numbered consecutively from 1 to its event count."""
     numbers = [event.seq for event in case.events]
     if numbers != list(range(1, case.order.events + 1)):
         missing = sorted(set(range(1, case.order.events + 1)) - set(numbers))[:10]
-        yield Difference(case.key, f"events 1 to {case.order.events}", f"{len(numbers)} events, without {missing}")
+        yield Difference(case.key, f"events 1 to {case.order.events}", f"{len(numbers)} events, missing {missing}")
 
 
 @ORDER_CHECKS("order_history")
 def order_history(case: Case) -> Iterator[Difference]:
-    """The events of an order tell a possible sequence of states, which ends in its present state."""
+    """An order's events form a valid sequence of states that ends in its current state."""
     told = [
         event.type.removeprefix("order.")
         for event in case.events
@@ -111,15 +111,15 @@ def order_history(case: Case) -> Iterator[Difference]:
     ]
     paths = ORDER_PATHS if case.order.total else FREE_ORDER_PATHS
     if not _is_path(told, paths):
-        yield Difference(case.key, "a possible sequence of states", " → ".join(told))
+        yield Difference(case.key, "a valid sequence of states", " → ".join(told))
     if told[-1:] != [case.order.state]:
         yield Difference(case.key, f"events that end in {case.order.state}", " → ".join(told))
 
 
 @ORDER_CHECKS("part_history")
 def part_history(case: Case) -> Iterator[Difference]:
-    """For each part of an order, the events tell a possible sequence of states, which ends in its present state. A
-    migrated grant has no events from the time before the migration."""
+    """The events of each payment, grant, refund, shipment and return form a valid sequence of states that ends in its
+    current state. A migrated grant has no events from before the migration."""
     migrated = {("grant", one.number) for one in case.grants if one.is_migrated}
     told: dict[tuple[str, int], list[str]] = {}
     for event in case.events:
@@ -134,7 +134,7 @@ def part_history(case: Case) -> Iterator[Difference]:
             states = states or [state]
             paths = {**paths, "": (states[0],)}
         if not _is_path(states, paths) or states[-1:] != [state]:
-            expected = f"a possible sequence of states that ends in {state}"
+            expected = f"a valid sequence of states that ends in {state}"
             yield Difference(case.part(kind, number), expected, " → ".join(states) or "no events")
     for (kind, number), states in told.items():
         yield Difference(case.part(kind, number), f"no events, because there is no such {kind}", " → ".join(states))
@@ -142,8 +142,8 @@ def part_history(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("part_numbers")
 def part_numbers(case: Case) -> Iterator[Difference]:
-    """The payments of an order have the numbers from 1 to the order's count of payments. The same holds for grants,
-    refunds, shipments and returns."""
+    """An order's payments are numbered consecutively from 1 to its payment count. The same applies to grants, refunds,
+    shipments and returns."""
     order = case.order
     counters = {
         "payment": order.payments, "refund": order.refunds, "shipment": order.shipments, "return": order.returns,

@@ -1,4 +1,4 @@
-"""Checks of invoices and credit notes, and of the movements from which the statistics are made."""
+"""Checks invoices, credit notes, and the money movements behind the sales statistics."""
 
 from __future__ import annotations
 
@@ -33,39 +33,42 @@ from services.orders.records.movements import MOVEMENTS, decode_movement
 
 NUMBERS: Final = declare(
     "document_numbers",
-    "Documents have the numbers from 1 to the counter, each once, and their times never fall. Only a new series skips.",
+    "Documents are numbered in chronological order from 1 to the counter, with gaps only where a new series starts.",
 )
-CHANGED: Final = declare("document_changed", "A document was written once, and its summary says the same.")
+CHANGED: Final = declare("document_changed", "Documents are never rewritten, and match their summaries.")
 SUMS: Final = declare(
     "document_sums",
-    "Each document adds up. An order's invoices, less their cancellation, are its captured money, and have the tax of"
-    " its quote. Its credit notes, less their corrections, are its grants: exactly one for each. Its disputes,"
-    " and the grants that were not paid by a refund of its charge, have entries.",
+    "Each document adds up. An order's invoices, net of cancellations, match its captured amount and its quoted tax. "
+    "Each grant has exactly one credit note, net of corrections. Accounting entries exist for disputes, and for "
+    "grants that were not refunded to the original charge.",
 )
-FORGOTTEN: Final = declare("forgotten_document", "Documents that wait for a number have a job.")
-MOVEMENT_SUMS: Final = declare("movement_sums", "The money of the statistics is the money that the orders have kept.")
-# For each kind of document, the sum in which it counts, and its sign.
+FORGOTTEN: Final = declare("forgotten_document", "A job is scheduled for documents that await a number.")
+MOVEMENT_SUMS: Final = declare("movement_sums", "The totals in the statistics match the orders' net receipts.")
+# Document kind -> (the total that it contributes to, sign).
 _KINDS: Final = {
     "invoice": ("captured", 1), "cancellation": ("captured", -1),
     "credit_note": ("grant {}", -1), "correction": ("grant {}", 1),
-    "loss": ("given twice", -1), "recovery": ("given twice", 1),
+    "loss": ("refunded twice", -1), "recovery": ("refunded twice", 1),
     "dispute_opened": ("disputed", -1), "dispute_won": ("disputed", 1), "dispute_lost": ("disputed", 0),
     "adjustment_in": ("adjusted", 1), "adjustment_out": ("adjusted", -1),
 }  # fmt: skip
 
 
 class DocumentPass:
-    """Call `begin`, then `add` for each order, then `end`. Only the waiting documents are held in memory."""
+    """Checks accounting documents. Call `start`, then `add` for each order, then `finish`.
+
+    Only documents that have yet to be issued are held in memory.
+    """
 
     def __init__(self, view: View, jobs: DurableJobs) -> None:
         self._view = view
         self._jobs = jobs
         self._waiting: defaultdict[int, list[Cause]] = defaultdict(list)
         self._of_orders = 0
-        self._kept: Counter[str] = Counter()  # by currency, without the money that needs no movement
+        self._kept: Counter[str] = Counter()  # by currency, excluding amounts that need no movement record
 
     async def begin(self) -> None:
-        """Read the waiting documents."""
+        """Load the documents that have yet to be issued."""
         async for record in self._view.scan(WAITING):
             if (cause := self._view.decode(decode_cause, record)) is not None:
                 self._waiting[cause.order_id].append(cause)
@@ -91,7 +94,7 @@ class DocumentPass:
         self._kept[order.currency] += kept - (order.total if is_soon else 0)
 
     async def end(self) -> int:
-        """Check the series and the movements. Return the number of documents."""
+        """Check the numbering and the movements, and return the number of documents."""
         view, findings = self._view, self._view.findings
         for order_id in self._waiting:
             findings.add(SUMS, WAITING, f"an order {order_id}", "none")
@@ -104,17 +107,17 @@ class DocumentPass:
                 if not is_next or record.key != b"%b%016d" % (SUMMARIES, summary.number):
                     findings.add(NUMBERS, record.key, f"number {last + 1}", summary.number)
                 if summary.issued_at < last_at:
-                    findings.add(NUMBERS, record.key, f"a time from {last_at} on", summary.issued_at)
+                    findings.add(NUMBERS, record.key, f"{last_at} or later", summary.issued_at)
                 last, last_at, count = summary.number, summary.issued_at, count + 1
                 document = stored and view.decode(decode_document, stored)
                 if not (stored and document) or astuple(document.summary) != astuple(summary):
-                    findings.add(CHANGED, record.key, "a document with this summary", "another one, or none")
+                    findings.add(CHANGED, record.key, "a document with this summary", "a mismatch or no document")
                 elif (record.version, stored.version) != (1, 1):
                     findings.add(CHANGED, record.key, "one write", max(record.version, stored.version))
         (counted,) = await view.get([COUNTER_KEY])
         counter = counted and view.decode(decode_counter, counted)
         if (found := (counter.number if counter else 0, self._of_orders)) != (last, count):
-            findings.add(NUMBERS, COUNTER_KEY, f"the counter at {last}, and {count} documents of orders", found)
+            findings.add(NUMBERS, COUNTER_KEY, f"counter {last} and {count} documents", found)
         async for record in view.scan(MOVEMENTS):
             if (movement := view.decode(decode_movement, record)) is not None:
                 self._kept[movement.currency] -= movement.amount
@@ -136,7 +139,7 @@ def differences(case: Case, documents: Sequence[Document], waiting: Sequence[Cau
         is_right = all(0 <= line.amount.tax == line.amount.gross - line.amount.net for line in document.lines)
         is_right &= of_lines == _by_rate(summary.by_rate) and summary.currency == order.currency
         if not is_right or sum(one.gross for one in summary.by_rate) != summary.total:
-            yield Difference(case.key, f"lines of document {summary.number} that add up", summary.by_rate)
+            yield Difference(case.key, f"consistent totals in document {summary.number}", summary.by_rate)
         if summary.kind == "invoice":
             invoiced += of_lines
         elif summary.kind == "cancellation":
@@ -154,11 +157,11 @@ def _as_cause(summary: Summary) -> Cause:
 
 
 def _sums(case: Case, documents: Sequence[Cause]) -> Iterator[Difference]:
-    """Compare the sums of an order's documents, including the waiting ones, with its money."""
+    """Compare the totals of an order's issued and pending documents with its payments, grants and disputes."""
     order, refunds = case.order, list(filter(counts, case.refunds))
-    expected = Counter({"captured": order.captured, "given twice": -sum(one.given_twice for one in case.payments)})
+    expected = Counter({"captured": order.captured, "refunded twice": -sum(one.given_twice for one in case.payments)})
     expected["disputed"] = -order.disputes.open - order.disputes.lost
-    # The bank's money is booked as a dispute, so the credit notes that it has settled must not count again.
+    # A chargeback is booked as a dispute, so the credit notes that it settles must not be counted again.
     expected["adjusted"] = sum(one.set_off for one in case.grants)
     expected["adjusted"] -= sum(one.amount for one in refunds if one.origin != "shop")
     for grant in case.grants:
@@ -170,7 +173,7 @@ def _sums(case: Case, documents: Sequence[Cause]) -> Iterator[Difference]:
         found[name.format(one.refund)] += sign * one.amount
         if one.refund:
             found[f"credit notes of grant {one.refund}"] += sign
-    if not any(one.is_migrated for one in case.grants):  # until 2.0.0, the credit note itself named the other place
+    if not any(one.is_migrated for one in case.grants):  # up to 2.0.0, the credit note itself recorded how it was paid
         by_hand = {one.attempt for one in case.payments if one.flow in BY_HAND}
         outside = sum(one.amount for one in refunds if one.state == "settled_outside" and one.attempt not in by_hand)
         expected["paid elsewhere"] = -outside - sum(one.amount for one in refunds if one.to_credit)

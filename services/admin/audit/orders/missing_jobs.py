@@ -1,7 +1,6 @@
-"""Checks that no work is forgotten. If something has to continue by itself, there must be a durable job for it.
+"""Checks that all outstanding background work has a durable job.
 
-The job may also be a dead letter: workers have given it up, and staff know about it. A job that a worker is running now
-still has its record.
+A dead-lettered job counts, because staff know about it. So does a running job, whose record remains until it finishes.
 """
 
 from __future__ import annotations
@@ -31,18 +30,17 @@ _decode_job = msgspec.json.Decoder(unstable.Job).decode
 _decode_parked = msgspec.json.Decoder(unstable.ParkedJob).decode
 
 PARKED_REASON: Final = declare(
-    "parked_reason", "Each dead letter has a reason from the documented list, and none has the reason `internal`."
+    "parked_reason", "Every dead-lettered job has a documented reason other than `internal`."
 )
 FORGOTTEN_RECONCILIATION: Final = declare(
-    "forgotten_reconciliation", "Workers compare payments with the provider in regular rounds. Each round has its job."
+    "forgotten_reconciliation", "Each periodic reconciliation with the payment provider has a scheduled job."
 )
-JOB_KEY: Final = declare("job_key", "The key of each durable job agrees with its kind, subject and time.")
+JOB_KEY: Final = declare("job_key", "The key of each durable job matches its kind, subject and due time.")
 
 
 @ORDER_CHECKS("forgotten_expiry")
 def forgotten_expiry(case: Case) -> Iterator[Difference]:
-    """Each unpaid order has a job that will let it expire, or a payment that is still undecided. In that case the job
-    of the payment lets the order expire."""
+    """Every unpaid order has an expiry job, or an undecided payment whose job will expire the order."""
     if case.order.state != "pending_payment" or any(payment.state in UNDECIDED for payment in case.payments):
         return
     if not (case.jobs.has("expire", str(case.order.id)) or case.order.waits_for_stock):
@@ -51,7 +49,7 @@ def forgotten_expiry(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("forgotten_payment")
 def forgotten_payment(case: Case) -> Iterator[Difference]:
-    """Each unfinished payment has a job that continues it, or waits for another payment that has one."""
+    """Every unfinished payment has a job, or is queued behind a payment that has one."""
     for payment in case.payments:
         if waits(case, payment) or (case.order.waits_for_stock and payment.state == "requires_action"):
             continue
@@ -62,7 +60,7 @@ def forgotten_payment(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("forgotten_refund")
 def forgotten_refund(case: Case) -> Iterator[Difference]:
-    """Each pending refund has a job that continues it."""
+    """Every pending refund has a job."""
     for refund in case.refunds:
         subject = f"{case.order.id}-{refund.number}"
         if refund.state == "pending" and not case.jobs.has("refund", subject):
@@ -71,8 +69,7 @@ def forgotten_refund(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("forgotten_cancellation")
 def forgotten_cancellation(case: Case) -> Iterator[Difference]:
-    """Each order that is being cancelled has an unfinished payment or refund, or an open grant that staff have to
-    pay."""
+    """An order that is being cancelled has an unfinished payment or refund, or an open grant for staff to pay."""
     order = case.order
     if order.state != "cancelling":
         return
@@ -83,7 +80,7 @@ def forgotten_cancellation(case: Case) -> Iterator[Difference]:
 
 
 async def check_rounds(view: View, jobs: DurableJobs) -> None:
-    """Check the jobs of the regular comparison with the provider, if a worker has ever begun it."""
+    """Check that periodic reconciliation is still scheduled, if a worker has ever started it."""
     begun = await view.get([BEGUN], keys_only=True)
     for state in ROUNDS:
         if begun != [None] and not jobs.has(RECONCILE_JOB, state):

@@ -1,7 +1,6 @@
-"""Checks of money: the amounts of payments and refunds, their sums in the order, and whether they fit the states.
+"""Checks payment and refund amounts against their states and the order's totals.
 
-This module repeats the meaning of the states, and does not use `services/contracts/states.py`. So an error there is
-found.
+The states are deliberately redefined here, so that the auditor can catch a mistake in `services/contracts/states.py`.
 """
 
 from __future__ import annotations
@@ -16,21 +15,19 @@ from services.orders.records.orders import Payment, Refund
 
 NOTHING_YET: Final = ("created", "authorising", "unknown", "requires_action", "failed")
 ENDED: Final = ("voided", "failed")
-BY_HAND: Final = ("transfer", "on_delivery")  # the flows of which no provider has books
-# These payments hold money, or may still do so.
+BY_HAND: Final = ("transfer", "on_delivery")  # not on any provider's books
+# States in which a payment holds funds, or may yet do so.
 HOLDING: Final = (
     "created", "authorising", "unknown", "requires_action", "authorised", "capturing", "voiding",
 )  # fmt: skip
 
 
 def counts(refund: Refund) -> bool:
-    """Return whether a refund counts as given back. A failed one does not."""
     return refund.state in ("pending", "succeeded", "settled_outside")
 
 
 def waits(case: Case, payment: Payment) -> bool:
-    """Return whether a payment waits for another one. The customer has tried a second card, and it is charged only
-    after the first payment has ended."""
+    """Return whether a payment is waiting for an earlier attempt to end, as when the customer tries a second card."""
     return payment.state == "created" and 0 < case.order.live_payment < payment.attempt
 
 
@@ -52,7 +49,7 @@ def payment_amounts(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("payment_owner")
 def payment_owner(case: Case) -> Iterator[Difference]:
-    """Each payment names the owner of its order. That decides who may read it."""
+    """Each payment records the owner of its order, which determines who may read it."""
     for payment in case.payments:
         if payment.user_id != case.order.user_id:
             yield Difference(case.part("payment", payment.attempt), case.order.user_id, payment.user_id)
@@ -60,14 +57,14 @@ def payment_owner(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("payment_state")
 def payment_state(case: Case) -> Iterator[Difference]:
-    """The amounts of a payment fit its state. For example, an authorised payment has captured nothing, and a captured
-    one has captured everything."""
+    """A payment's amounts match its state. For example, nothing is captured while it is `authorised`, and everything
+    once it is `captured`."""
     for payment in case.payments:
         if not _fits(payment):
             amounts = (
                 f"authorised {payment.authorised}, captured {payment.captured}, capturing {payment.capture_amount}"
             )
-            yield Difference(case.part("payment", payment.attempt), f"amounts that fit {payment.state}", amounts)
+            yield Difference(case.part("payment", payment.attempt), f"amounts valid for {payment.state}", amounts)
 
 
 def _fits(payment: Payment) -> bool:
@@ -89,8 +86,8 @@ def _fits(payment: Payment) -> bool:
 
 @ORDER_CHECKS("request_keys")
 def request_keys(case: Case) -> Iterator[Difference]:
-    """Each payment and each refund has its own key for the provider: `order:attempt:operation`. No two payments of an
-    order have the same charge."""
+    """Each payment and refund has a unique idempotency key of the form `order:attempt:operation`. No two payments of an
+    order share a charge."""
     order_id = case.order.id
     for payment in case.payments:
         begin = f"{order_id}:{payment.attempt}:"
@@ -102,13 +99,13 @@ def request_keys(case: Case) -> Iterator[Difference]:
             yield Difference(case.part("refund", refund.number), expected, refund.request_key)
     charges = [payment.charge for payment in case.payments if payment.charge]
     if len(charges) != len(set(charges)):
-        yield Difference(case.key, "each charge in one payment", ", ".join(charges))
+        yield Difference(case.key, "one payment per charge", ", ".join(charges))
 
 
 @ORDER_CHECKS("refund_amounts")
 def refund_amounts(case: Case) -> Iterator[Difference]:
-    """Each refund belongs to a payment of its order. The refunded amount of a payment is the sum of its refunds that
-    are pending, succeeded or settled outside. The amount that was given back twice is not larger than that sum."""
+    """Each refund belongs to one of its order's payments. A payment's refunded amount is the sum of its pending,
+    successful and externally settled refunds. The amount refunded twice does not exceed that sum."""
     sums = {payment.attempt: 0 for payment in case.payments}
     for refund in case.refunds:
         key = case.part("refund", refund.number)
@@ -122,13 +119,13 @@ def refund_amounts(case: Case) -> Iterator[Difference]:
         if payment.refunded != sums[payment.attempt]:
             yield Difference(case.part("payment", payment.attempt), sums[payment.attempt], payment.refunded)
         if not 0 <= payment.given_twice <= sums[payment.attempt]:
-            expected = f"at most {sums[payment.attempt]} given twice"
+            expected = f"at most {sums[payment.attempt]} refunded twice"
             yield Difference(case.part("payment", payment.attempt), expected, payment.given_twice)
 
 
 @ORDER_CHECKS("order_authorised")
 def order_authorised(case: Case) -> Iterator[Difference]:
-    """The authorised amount of an order is the sum of its payments that did not fail and were not voided."""
+    """An order's authorised amount is the sum over its payments, excluding failed and voided ones."""
     expected = sum(payment.authorised for payment in case.payments if payment.state not in ENDED)
     if case.order.authorised != expected:
         yield Difference(case.key, expected, case.order.authorised)
@@ -136,7 +133,7 @@ def order_authorised(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("order_captured")
 def order_captured(case: Case) -> Iterator[Difference]:
-    """The captured amount of an order is the sum of its payments."""
+    """An order's captured amount is the sum over its payments."""
     expected = sum(payment.captured for payment in case.payments)
     if case.order.captured != expected:
         yield Difference(case.key, expected, case.order.captured)
@@ -144,8 +141,8 @@ def order_captured(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("order_refunded")
 def order_refunded(case: Case) -> Iterator[Difference]:
-    """The refunded amount of an order is the sum of its refunds that are pending, succeeded or settled outside. Its
-    pending amount is the sum of the pending ones."""
+    """An order's refunded amount is the sum of its pending, successful and externally settled refunds. Its pending
+    amount is the sum of the pending ones."""
     refunded = sum(refund.amount for refund in case.refunds if counts(refund))
     if case.order.refunded != refunded:
         yield Difference(case.key, refunded, case.order.refunded)
@@ -156,8 +153,8 @@ def order_refunded(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("order_money")
 def order_money(case: Case) -> Iterator[Difference]:
-    """In each order, 0 ≤ pending refunds ≤ refunded ≤ captured ≤ authorised ≤ total. So nobody pays twice, or gets back
-    more than they paid."""
+    """In each order, 0 ≤ pending refunds ≤ refunded ≤ captured ≤ authorised ≤ total, so no customer is charged twice or
+    refunded more than they paid."""
     order = case.order
     if not 0 <= order.refunds_pending <= order.refunded <= order.captured <= order.authorised <= order.total:
         found = f"{order.refunds_pending}, {order.refunded}, {order.captured}, {order.authorised}, {order.total}"
@@ -166,7 +163,7 @@ def order_money(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("order_disputes")
 def order_disputes(case: Case) -> Iterator[Difference]:
-    """The bank has taken at most the captured money of an order. The order's events tell the same amounts."""
+    """Chargebacks do not exceed an order's captured amount, and match the amounts in its events."""
     disputes, told = case.order.disputes, Counter[str]()
     for event in case.events:
         told[event.type] += event.data.get("amount", 0)
@@ -178,15 +175,15 @@ def order_disputes(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("live_payment")
 def live_payment(case: Case) -> Iterator[Difference]:
-    """An order has at most one payment that has not failed and is not voided, and names it. At most one later payment
-    may wait for its end."""
+    """An order has at most one payment that is neither failed nor voided, and records it as its live payment. At most
+    one more payment may be queued behind it."""
     named = [case.order.live_payment] if case.order.live_payment else []
     live = [payment.attempt for payment in case.payments if payment.state not in ENDED and not waits(case, payment)]
     if live != named or len(live) > 1:
-        yield Difference(case.key, f"at most one live payment, which the order names: {named}", live)
+        yield Difference(case.key, f"at most one live payment, as recorded on the order: {named}", live)
     waiting = [payment.attempt for payment in case.payments if waits(case, payment)]
     if len(waiting) > 1:
-        yield Difference(case.key, "at most one payment that waits for another", waiting)
+        yield Difference(case.key, "at most one queued payment", waiting)
 
 
 def _is_due_on_delivery(case: Case) -> bool:
@@ -195,8 +192,8 @@ def _is_due_on_delivery(case: Case) -> bool:
 
 @ORDER_CHECKS("paid_by_hand")
 def paid_by_hand(case: Case) -> Iterator[Difference]:
-    """A bank transfer or cash has a reference of staff exactly if it is paid or waits for stock, and no other payment
-    has one. The order says whether cash is due on delivery."""
+    """A bank transfer or cash payment has a staff-entered reference if and only if it is paid or waiting for stock.
+    Other payments have none. The order correctly records whether cash is due on delivery."""
     for payment in case.payments:
         is_marked = payment.flow in BY_HAND and payment.captured > 0
         if bool(payment.reference) != is_marked and not (payment.flow == "transfer" and case.order.waits_for_stock):
@@ -208,8 +205,8 @@ def paid_by_hand(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("confirmed_paid")
 def confirmed_paid(case: Case) -> Iterator[Difference]:
-    """If an order is confirmed, the price of all goods that are not cancelled is authorised or captured. If it is
-    completed, or if any goods are shipped, this price is captured. Only cash on delivery is shipped before that."""
+    """The amount owed on a confirmed order is authorised or captured. It is captured before the order completes and,
+    except for cash on delivery, before anything ships."""
     order = case.order
     owed = order.total - sum(map(cancelled_worth, order.lines))
     if order.state in ("confirmed", "completed") and max(order.authorised, order.captured) < owed:
@@ -222,9 +219,9 @@ def confirmed_paid(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("ended_settled")
 def ended_settled(case: Case) -> Iterator[Difference]:
-    """No payment of a cancelled or expired order holds money or is unfinished."""
+    """A cancelled or expired order has no payment that is unfinished or still holds funds."""
     if case.order.state not in ("cancelled", "expired"):
         return
     for payment in case.payments:
         if payment.state in HOLDING:
-            yield Difference(case.part("payment", payment.attempt), "a payment that has ended", payment.state)
+            yield Difference(case.part("payment", payment.attempt), "a finished payment", payment.state)

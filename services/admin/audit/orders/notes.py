@@ -1,4 +1,4 @@
-"""Checks the notes of staff. The auditor has no keys, so it does not read their texts."""
+"""Checks staff notes. Their text is not checked, because the auditor has no encryption keys."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from services.orders.records.orders import NOTES, Note, decode_order
 from services.shared.store.sealing import outline
 
 ERASED_NOTES: Final = declare(
-    "erased_notes", "If an order of an erased customer still has notes of staff, there is a job that will delete them."
+    "erased_notes", "A job is scheduled to delete any staff notes that remain on an erased customer's orders."
 )
 
 
 async def check_notes(view: View, jobs: DurableJobs) -> int:
-    """Check all notes. Returns how many there are."""
+    """Check all notes, and return their count."""
     count = 0
     async for batch in batched(view.scan(NOTES), READS_AT_ONCE):
         count += len(batch)

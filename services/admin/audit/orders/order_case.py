@@ -1,4 +1,4 @@
-"""`Case`: one order with everything that the store holds about it. The checks of orders get it."""
+"""`Case`, the input to the order checks: one order with all its related records."""
 
 from __future__ import annotations
 
@@ -12,23 +12,28 @@ from services.orders.records.orders import EventRecord, Grant, Order, OrderLine,
 
 
 class DurableJobs(Struct, frozen=True):
-    """The names of all durable jobs, as `kind/subject`: those that are due, and the dead letters. There is about
-    one for each unpaid order and each unfinished payment or refund, with some 100 bytes."""
+    """The names (`kind/subject`) of all scheduled and dead-lettered jobs.
+
+    Memory use is about 100 bytes per unpaid order, unfinished payment and unfinished refund.
+    """
 
     due: frozenset[str]
     parked: frozenset[str]
 
     def has(self, kind: str, subject: str) -> bool:
-        """Return whether there is such a job, due or as a dead letter."""
+        """Return whether the job is scheduled or dead-lettered."""
         name = f"{kind}/{subject}"
         return name in self.due or name in self.parked
 
 
 class Case(Struct, frozen=True):
-    """An order, its parts in the order of their keys, and what else must agree with it. `attention` is the order's
-    entry in the index of orders that need attention. `cart` is the cart that the order names. Both may be None.
-    `open_returns` are the keys of its entries in the index of open returns. `listed` is the value of its entry in the
-    index by state."""
+    """An order, its child records in key order, and the other records that must be consistent with it.
+
+    - `attention`: its entry in the index of orders that need attention, if any.
+    - `cart`: the cart that it was placed from, if any.
+    - `open_returns`: its keys in the index of open returns.
+    - `state_index_value`: the value of its entry in the state index.
+    """
 
     key: bytes
     order: Order
@@ -49,13 +54,12 @@ class Case(Struct, frozen=True):
     grants: tuple[Grant, ...] = ()
 
     def part(self, kind: str, number: int) -> bytes:
-        """Return the key of a part, such as payment 2."""
+        """Return the key of a child record, such as payment 2."""
         return b"orders/%b/%d/%06d" % (kind.encode(), self.order.id, number)
 
 
 def is_cancelled_unpaid(case: Case) -> bool:
-    """Return whether an order with cash on delivery was cancelled after all its shipped goods had come back, or was
-    written off after they had all arrived."""
+    """Return whether a cash-on-delivery order was cancelled after a full return, or written off after delivery."""
     order = case.order
     is_cash = any(one.flow == "on_delivery" for one in case.payments)
     is_back = all(line.shipped == (line.delivered if order.is_written_off else line.returned) for line in order.lines)
@@ -63,7 +67,7 @@ def is_cancelled_unpaid(case: Case) -> bool:
 
 
 def cancelled_worth(line: OrderLine) -> int:
-    """Return the price of the cancelled goods of a line: their part of its total, rounded half up."""
+    """Return the cancelled units' share of the line total, rounded half up."""
     return (2 * line.total * line.cancelled + line.quantity) // (2 * line.quantity or 1)
 
 

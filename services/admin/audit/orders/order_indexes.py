@@ -1,6 +1,6 @@
-"""Checks of an order's number, and of the indexes of orders.
+"""Checks order numbers and the order indexes.
 
-A check of each order finds missing entries. `check_indexes` reads the indexes, and finds wrong entries.
+The per-order checks find missing index entries, while `check_indexes` scans the indexes for stale ones.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ ATTENTION: Final = b"orders/order-attention/"
 OPEN_RETURNS: Final = b"orders/open-return/"
 STATES: Final = b"orders/order-state/"
 USERS: Final = b"orders/user-orders/"
-_LARGEST: Final = 2**53 - 1  # keys contain this minus the id, so that the newest order comes first
+_LARGEST: Final = 2**53 - 1  # keys store this minus the id, so that the newest order sorts first
 
-# The parts of the index of open returns, with the states of the returns in each.
+# Section of the open returns index -> the return states that it covers.
 _WAITS: Final = {"decision": ("requested",), "goods": ("approved", "partially_received")}
 
-# An order's number is written in Crockford's base 32. Its check digit is calculated in the finite field GF(32).
+# Order numbers use Crockford's base 32, with a check digit calculated in the finite field GF(32).
 _DIGITS: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _MODULUS: Final = 0b100101
 
 
 def inverted(number: int) -> str:
-    """Return the text for a number in a key. Larger numbers come first."""
+    """Encode a number as a key segment, such that larger numbers sort first."""
     return f"{_LARGEST - number:016d}"
 
 
@@ -45,15 +45,17 @@ def attention_index_key(order: Order) -> bytes:
 
 
 def return_index_keys(order: Order) -> dict[bytes, tuple[str, ...]]:
-    """Return the keys that the order may have in the index of open returns, each with the states that it stands for."""
+    """Map each of the order's possible keys in the open returns index to the return states that it covers."""
     if not order.returns:
         return {}
     return {OPEN_RETURNS + f"{wait}/{inverted(order.id)}".encode(): states for wait, states in _WAITS.items()}
 
 
 def number_of(order_id: int) -> str:
-    """Return the number of an order: eleven digits in base 32 and a check digit. The check digit is the sum, in GF(32),
-    of each digit times α to the power of its place."""
+    """Return the order number for an id: eleven base-32 digits and a check digit.
+
+    The check digit is the sum, in GF(32), of each digit multiplied by α raised to the digit's position.
+    """
     values = [order_id // 32**place % 32 for place in range(10, -1, -1)]
     check, power = 0, 1
     for value in reversed(values):
@@ -79,7 +81,7 @@ def _times(one: int, other: int) -> int:
 
 @ORDER_CHECKS("order_number")
 def order_number(case: Case) -> Iterator[Difference]:
-    """The number of each order follows from its id. So no two orders have the same number."""
+    """Each order number is derived from the order's id, and is therefore unique."""
     expected = number_of(case.order.id)
     if case.order.number != expected:
         yield Difference(case.key, expected, case.order.number)
@@ -87,21 +89,21 @@ def order_number(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("state_index")
 def state_index(case: Case) -> Iterator[Difference]:
-    """The index of states has an entry for each order under its state, and no other entries."""
+    """The state index lists each order under its state, and contains nothing else."""
     if not case.in_state_index:
         yield Difference(state_index_key(case.order), "an entry", "none")
 
 
 @ORDER_CHECKS("user_index")
 def user_index(case: Case) -> Iterator[Difference]:
-    """The index of users has an entry for each order under its user, and no other entries."""
+    """The user index lists each order under its user, and contains nothing else."""
     if not case.in_user_index:
         yield Difference(user_index_key(case.order), "an entry", "none")
 
 
 @ORDER_CHECKS("attention_index")
 def attention_index(case: Case) -> Iterator[Difference]:
-    """The index of orders that need attention has an entry with the reasons for each of them, and no other entries."""
+    """The attention index lists exactly the orders that need attention, with their reasons."""
     needed = case.order.needs_attention or None
     if case.attention != needed:
         yield Difference(attention_index_key(case.order), needed or "no entry", case.attention or "no entry")
@@ -109,8 +111,7 @@ def attention_index(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("return_index")
 def return_index(case: Case) -> Iterator[Difference]:
-    """The index of open returns has an entry for each order with a return that waits for a decision, or for goods, and
-    no other entries."""
+    """The open returns index lists exactly the orders with a return that awaits a decision or the goods."""
     for key, states in return_index_keys(case.order).items():
         is_needed = any(one.state in states for one in case.returns)
         if is_needed != (key in case.open_returns):
@@ -118,7 +119,7 @@ def return_index(case: Case) -> Iterator[Difference]:
 
 
 async def check_indexes(view: View) -> int:
-    """Check that each entry belongs to its order. Returns how many entries there are."""
+    """Check that every index entry matches an order, and return the number of entries."""
     entries = 0
     codes = {STATES: "state_index", USERS: "user_index", ATTENTION: "attention_index", OPEN_RETURNS: "return_index"}
     for prefix, code in codes.items():
@@ -128,19 +129,19 @@ async def check_indexes(view: View) -> int:
             found = await view.get([b"orders/order/%d" % _order_id(key) for key in keys])
             for key, record in zip(keys, found, strict=True):
                 if record is None:
-                    view.findings.add(code, key, "an entry of an order", "no such order")
+                    view.findings.add(code, key, "an existing order", "no such order")
                     continue
                 order = view.decode(decode_order, record)
                 if order is not None and key not in (
                     state_index_key(order), user_index_key(order), attention_index_key(order),
                     *return_index_keys(order),
                 ):  # fmt: skip
-                    view.findings.add(code, key, "an entry that agrees with its order", f"the order is {order.state}")
+                    view.findings.add(code, key, "an entry that matches its order", f"the order is {order.state}")
     return entries
 
 
 def _order_id(key: bytes) -> int:
-    """Return the order's id from a key of an index, or 0 if the key names no order."""
+    """Extract the order id from an index key. Return 0 if the key is malformed."""
     last = key.rpartition(b"/")[2]
     if not last.isdigit():
         return 0

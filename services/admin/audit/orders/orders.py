@@ -1,6 +1,6 @@
-"""Reads all orders with their parts, events and index entries, and checks each of them.
+"""Loads and checks every order with its child records, events and index entries.
 
-Orders and parts are read by parallel scans, in the order of their keys. So only one batch of orders is in memory.
+Orders and child records are scanned side by side in key order, so only one batch of orders is in memory at a time.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import kvstore
 from services.admin.audit.findings import declare
-from services.admin.audit.orders import (  # noqa: F401  # they declare checks
+from services.admin.audit.orders import (  # noqa: F401  # imported to register their checks
     erased_customers,
     goods,
     history,
@@ -61,13 +61,16 @@ PARTS: Final[dict[str, tuple[bytes, Callable[[bytes], Any]]]] = {
 ORPHAN: Final = declare(
     "orphan", "Payments, grants, refunds, shipments, returns, events, addresses and notes belong to an existing order."
 )
-# Orders in a batch. An order with the most lines and parts has a few MB, and a usual one a few KB.
+# Orders per batch. A typical order takes a few KB, and the largest possible one a few MB.
 _BATCH: Final = 64
 
 
 class OrderPass:
-    """One run over all orders of a view. `counts` is the number of records of each kind. For each provider in
-    `with_books`, `charged` and `refunded` name the payments and refunds that must be on its books."""
+    """A single pass over all orders in a view.
+
+    `counts` holds the number of records of each kind. For each of the `audited_providers`, `charged` and `refunded`
+    collect the payments and refunds that must appear on its books.
+    """
 
     def __init__(self, view: View, jobs: DurableJobs, with_books: Iterable[str], declined_cards: int) -> None:
         self._view = view

@@ -1,7 +1,7 @@
-"""Checks of prices: the figures of each order, and the uses of each coupon.
+"""Checks order totals and coupon usage.
 
-An order has what the calculation began with: unit prices, tax rates, the discount and the shipping costs. All other
-figures are calculated again here. The tables of that moment are not kept, so the rates themselves are not checked.
+An order stores the inputs of its price calculation (unit prices, tax rates, discount and shipping cost), from which all
+other figures are recalculated here. The rates themselves cannot be checked, because old price tables are not kept.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ COUPONS: Final = b"orders/prices/coupon/"
 USES: Final = b"orders/coupon-uses/"
 COUPON_USES: Final = declare(
     "coupon_uses",
-    """The uses of a coupon, in all and of each customer, are the orders that have it, have not ended unpaid,
-    are not unreserved, and were not cancelled by the shop. The coupon of an order exists.""",
+    """Every coupon on an order exists. Its total and per-customer usage counts match the orders that use it, excluding
+    those that ended unpaid, are unreserved, or were cancelled by the shop.""",
 )
-COUPON_LIMIT: Final = declare("coupon_limit", "No coupon has more orders than it allows, in all or of one customer.")
+COUPON_LIMIT: Final = declare("coupon_limit", "No coupon exceeds its total or per-customer usage limit.")
 _WHOLE: Final = 100_000  # 100 %, as a tax rate
 
 
 def _shares(amount: int, weights: Sequence[int]) -> list[int]:
-    """Split an amount by largest remainder."""
+    """Split `amount` in proportion to `weights`, using the largest remainder method."""
     exact = [divmod(amount * weight, sum(weights) or 1) for weight in weights]
     ranked = sorted((-remainder, place) for place, (_, remainder) in enumerate(exact))
     lucky = {place for _, place in ranked[: amount - sum(whole for whole, _ in exact)]}
@@ -39,8 +39,8 @@ def _shares(amount: int, weights: Sequence[int]) -> list[int]:
 
 @ORDER_CHECKS("order_total")
 def order_total(case: Case) -> Iterator[Difference]:
-    """An order has exactly one line for each of its products. Its discounts, taxes, shipping costs and totals follow
-    from its unit prices and tax rates, by the rules of docs/shop/prices.md."""
+    """An order has exactly one line per product. Its discounts, taxes, shipping costs and totals follow from its unit
+    prices and tax rates, as specified in docs/shop/prices.md."""
     order, quote, lines = case.order, case.order.quote, case.order.lines
     skus = [line.sku for line in lines]
     if not skus or len(skus) != len(set(skus)):
@@ -48,7 +48,7 @@ def order_total(case: Case) -> Iterator[Difference]:
     listed = [line.quantity * line.unit_price for line in lines]
     is_wrong = any(line.quantity < 1 or line.unit_price < 0 or not 0 <= line.rate <= _WHOLE for line in lines)
     if is_wrong or quote.shipping_price < 0 or not 0 <= quote.discount <= (sum(listed) if quote.coupon else 0):
-        yield Difference(case.key, "no negative figure, and a discount only by a coupon and within the goods", quote)
+        yield Difference(case.key, "no negative figures, and no discount without a coupon or above the subtotal", quote)
         return
     discounts = _shares(quote.discount, listed)
     left = [amount - discount for amount, discount in zip(listed, discounts, strict=True)]
@@ -92,8 +92,11 @@ def order_total(case: Case) -> Iterator[Difference]:
 
 
 class CouponUses:
-    """The uses that follow from the orders, by `CODE` and by `CODE/user`. `limits` has the highest limit that a
-    customer's orders were placed with: the last of them was counted against one of these."""
+    """Coupon usage derived from the orders, keyed by `CODE` and `CODE/user`.
+
+    A coupon's per-customer limit may change between orders, so `limits` holds the highest one in effect for any of the
+    customer's orders.
+    """
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
@@ -112,14 +115,14 @@ class CouponUses:
 
 
 def _keeps_coupon(case: Case) -> bool:
-    """Return whether the customer has cancelled a paid order. Money may also arrive after the cancellation."""
+    """Return whether the customer cancelled the order after paying. Payments after the cancellation do not count."""
     before = dropwhile(lambda event: event.type != "order.cancelled", reversed(case.events))
     was_paid = any(event.type in ("payment.captured", "payment.partially_captured") for event in before)
     return was_paid and not case.order.is_cancelled_by_shop
 
 
 async def check_coupons(view: View, uses: CouponUses) -> int:
-    """Check all coupons, and that the tables can be read. Return how many coupons there are."""
+    """Check all coupons, and that the price tables can be decoded. Return the number of coupons."""
     if (tables := (await view.get([b"orders/prices/tables"]))[0]) is not None:
         view.decode(decode_tables, tables)
     limits, missing, coupons = dict(uses.limits), {name for name in uses.counts if "/" not in name}, 0

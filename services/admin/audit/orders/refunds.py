@@ -1,4 +1,4 @@
-"""Checks of grants: their sums, payouts, purposes and tax. The arithmetic is the auditor's own."""
+"""Checks the totals, payouts, line allocation and tax of grants, independently of the order service's arithmetic."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _rest(grant: Grant) -> int:
 
 
 def _without_retries(case: Case) -> Iterator[EventRecord]:
-    """Yield the order's events, except the repeated approvals of a grant whose refund has failed."""
+    """Yield the order's events, skipping re-approvals of a grant after a failed refund."""
     approved: set[int] = set()
     for event in case.events:
         if event.type == "grant.approved":
@@ -32,8 +32,8 @@ def _without_retries(case: Case) -> Iterator[EventRecord]:
 
 @ORDER_CHECKS("grant_balance")
 def grant_balance(case: Case) -> Iterator[Difference]:
-    """An order has granted at most what the customer paid. That amount is the sum of what was paid out, what was set
-    off, and what the order still owes."""
+    """An order's grants do not exceed what the customer paid, and equal the sum of the amounts paid out, offset and
+    outstanding."""
     order, grants = case.order, _valid(case)
     granted = sum(one.amount for one in grants)
     if granted > order.captured:
@@ -41,37 +41,39 @@ def grant_balance(case: Case) -> Iterator[Difference]:
     paid_out = sum(one.amount for one in case.refunds if counts(one) and one.origin == "shop")
     set_off = sum(one.set_off for one in grants)
     if granted != paid_out + set_off + order.outstanding:
-        found = f"{paid_out} paid out, {set_off} set off, {order.outstanding} owed"
+        found = f"{paid_out} paid out, {set_off} offset, {order.outstanding} owed"
         yield Difference(case.key, f"a sum of {granted}", found)
 
 
 @ORDER_CHECKS("grant_payouts")
 def grant_payouts(case: Case) -> Iterator[Difference]:
-    """Each refund of the shop pays a grant. A grant has paid out the sum of its refunds that have not failed, and is
-    settled by at most its amount. Nothing is paid for a withdrawn grant."""
+    """Every refund issued by the shop pays a grant. A grant's paid-out amount is the sum of its refunds, excluding
+    failed ones. No grant is overpaid, and a withdrawn grant is not paid at all."""
     paid: Counter[int] = Counter()
     numbers = {one.number for one in case.grants}
     for refund in case.refunds:
         if refund.grant not in (numbers if refund.origin == "shop" else {0}):
-            yield Difference(case.part("refund", refund.number), "a grant, exactly if the shop made it", refund.grant)
+            yield Difference(
+                case.part("refund", refund.number), "a grant if and only if the shop issued it", refund.grant
+            )
         paid[refund.grant] += refund.amount * counts(refund)
     for grant in case.grants:
         most = 0 if grant.state == "withdrawn" else grant.amount
         if grant.paid_out != paid[grant.number] or not 0 <= grant.set_off <= most - grant.paid_out:
             expected = f"{paid[grant.number]} paid out, and at most {most} settled"
-            found = f"{grant.paid_out} paid out, {grant.set_off} set off"
+            found = f"{grant.paid_out} paid out, {grant.set_off} offset"
             yield Difference(case.part("grant", grant.number), expected, found)
 
 
 @ORDER_CHECKS("grant_set_off")
 def grant_set_off(case: Case) -> Iterator[Difference]:
-    """The money of lost disputes and of refunds in the provider's dashboard is set against grants as far as any are
-    outstanding. The dashboard's money counts first, and provisional grants cover its remainder."""
+    """Lost disputes and refunds issued in the provider's dashboard are offset against outstanding grants. Dashboard
+    refunds are offset first, and any excess of them is covered by provisional grants."""
     dashboard = sum(one.amount for one in case.refunds if counts(one) and one.origin != "shop")
     grants = [one for one in _valid(case) if one.origin != "provider"]
     expected = min(dashboard + case.order.disputes.lost, sum(one.amount - one.paid_out for one in grants))
     if (found := sum(one.set_off for one in grants)) != expected:
-        yield Difference(case.key, f"{expected} set off", found)
+        yield Difference(case.key, f"{expected} offset", found)
     remainder = max(0, dashboard - expected)
     if (found := sum(one.amount for one in _valid(case) if one.origin == "provider")) != remainder:
         yield Difference(case.key, f"provisional grants for {remainder}", found)
@@ -79,8 +81,8 @@ def grant_set_off(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("forgotten_grant")
 def forgotten_grant(case: Case) -> Iterator[Difference]:
-    """A grant is settled exactly if the customer has all its money. Otherwise its refund is pending, it waits for an
-    open dispute, or it is open and staff are asked to pay it."""
+    """A grant is settled if and only if the customer has received the full amount. Otherwise it has a pending refund,
+    is waiting for an open dispute, or is open and flagged for staff to pay."""
     paying = {one.grant for one in case.refunds if one.state == "pending"}
     is_told = not {"refund_failed", "refund_by_hand"}.isdisjoint(case.order.needs_attention.split())
     for grant in _valid(case):
@@ -91,13 +93,13 @@ def forgotten_grant(case: Case) -> Iterator[Difference]:
         if grant.state not in expected:
             yield Difference(key, f"{' or '.join(expected)}, with {rest} outstanding", grant.state)
         elif grant.state == "open" and not is_told:
-            yield Difference(key, "an order that needs attention for it", case.order.needs_attention or "none")
+            yield Difference(key, "an order flagged for attention", case.order.needs_attention or "none")
 
 
 @ORDER_CHECKS("grant_missing")
 def grant_missing(case: Case) -> Iterator[Difference]:
-    """All money of an order that has ended without goods was granted. Staff may have withdrawn these grants since.
-    The grant that a return names is for that return."""
+    """Grants, including withdrawn ones, cover the whole captured amount of a cancelled or expired order. A return and
+    its grant refer to each other."""
     order, ever = case.order, [one for one in case.grants if one.origin != "provider"]
     granted = sum(one.amount for one in ever)
     if order.state in ("cancelled", "expired") and granted < order.captured:
@@ -110,8 +112,8 @@ def grant_missing(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("grant_too_small")
 def grant_too_small(case: Case) -> Iterator[Difference]:
-    """Cancelled and returned goods were granted at their price, with shipping if the customer keeps nothing. Otherwise
-    no money is left, staff have decided on a deduction, or the order needs attention."""
+    """Grants cover the price of cancelled and returned goods, plus shipping if the customer keeps nothing, unless no
+    money is left, staff applied a deduction, or the order is flagged for attention."""
     order, grants = case.order, [grant for grant in _valid(case) if grant.origin != "provider"]
     if sum(grant.amount for grant in grants) >= order.captured or "refund_incomplete" in order.attention_codes:
         return
@@ -133,7 +135,7 @@ def grant_too_small(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("grant_split")
 def grant_split(case: Case) -> Iterator[Difference]:
-    """The parts of a grant by tax rate add up to its amount. It names no more money than it gives."""
+    """A grant's tax breakdown adds up to its amount, and its line and shipping amounts do not exceed it."""
     for grant in case.grants:
         key = case.part("grant", grant.number)
         is_sound = all(min(one.net, one.tax) >= 0 and one.net + one.tax == one.gross for one in grant.by_rate)
@@ -146,8 +148,8 @@ def grant_split(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("grant_tax")
 def grant_tax(case: Case) -> Iterator[Difference]:
-    """At each tax rate, the grants of an order give back at most the net amount and the tax of its quote. So if all
-    money went back, exactly the tax went back."""
+    """At each tax rate, an order's grants do not exceed the quoted net amount and tax. A full refund therefore returns
+    exactly the tax that was charged."""
     left: Counter[tuple[str, int]] = Counter()
     for one in case.order.quote.by_rate:
         left.update({("net", one.rate): one.net, ("tax", one.rate): one.tax})
@@ -156,12 +158,12 @@ def grant_tax(case: Case) -> Iterator[Difference]:
             left.subtract({("net", one.rate): one.net, ("tax", one.rate): one.tax})
     for (what, rate), rest in left.items():
         if rest < 0:
-            yield Difference(case.key, f"at most the {what} that was paid at the rate {rate}", f"{-rest} more")
+            yield Difference(case.key, f"at most the {what} paid at rate {rate}", f"{-rest} more")
 
 
 @ORDER_CHECKS("grant_goods")
 def grant_goods(case: Case) -> Iterator[Difference]:
-    """No line, and no shipping, is granted beyond what was paid for it. Only cancelled units may stay uncharged."""
+    """Grants for a line or for shipping do not exceed what was paid for it. Only cancelled units may be uncharged."""
     order, grants = case.order, _valid(case)
     left = Counter({line.sku: line.total - line.uncharged for line in order.lines})
     for grant in grants:
@@ -180,7 +182,7 @@ def grant_goods(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("refunded_shipped")
 def refunded_shipped(case: Case) -> Iterator[Difference]:
-    """A line is not shipped after its whole price was refunded."""
+    """A line is never shipped after being fully refunded."""
     grants = {one.number: one for one in _valid(case) if not one.is_migrated}
     shipments = {one.number: one for one in case.shipments}
     left = {line.sku: line.total for line in case.order.lines}
@@ -194,16 +196,16 @@ def refunded_shipped(case: Case) -> Iterator[Difference]:
                     refunded.add(one.sku)
         elif event.type == "shipment.shipped" and number in shipments:
             for sku in sorted(refunded.intersection(one.sku for one in shipments[number].lines)):
-                yield Difference(case.part("shipment", number), f"no {sku}, whose price was refunded", "it is shipped")
+                yield Difference(case.part("shipment", number), f"no shipment of refunded {sku}", "a shipment")
 
 
 @ORDER_CHECKS("refunded_missed")
 def refunded_missed(case: Case) -> Iterator[Difference]:
-    """While units that did not arrive are neither shipped again nor cancelled, staff refund no unit of their line,
-    except with all the money that the shop has. Otherwise a lost unit could be refunded twice."""
+    """Until a line's lost units are reshipped or cancelled, staff may refund its units only by refunding the whole
+    order. This prevents a lost unit from being refunded twice."""
     grants = {one.number: one for one in case.grants if one.origin != "provider"}
     shipments = {one.number: one for one in case.shipments}
-    missed: Counter[str] = Counter()  # `-=` stops at 0
+    missed: Counter[str] = Counter()  # Counter subtraction clamps at 0
     lost: set[int] = set()
     given = 0
     for event in _without_retries(case):
@@ -225,5 +227,5 @@ def refunded_missed(case: Case) -> Iterator[Difference]:
             if given < case.order.captured and not grant.return_number:
                 for line in grant.lines:
                     if line.quantity and not line.is_cancelled and missed[line.sku]:
-                        expected = f"no unit of {line.sku}, of which {missed[line.sku]} did not arrive"
+                        expected = f"no refund of {line.sku} while {missed[line.sku]} units are missing"
                         yield Difference(case.part("grant", number), expected, line.quantity)

@@ -1,8 +1,4 @@
-"""Checks of stored responses, and of carts.
-
-The services keep their responses for requests that are repeated. A response must name an order, or a part of an
-order, that exists. A cart that was ordered and its order must name each other.
-"""
+"""Checks carts, and the responses stored for idempotent retries."""
 
 from __future__ import annotations
 
@@ -26,8 +22,8 @@ RESPONSES: Final = b"orders/idem/"
 CARTS: Final = b"orders/cart/"
 RESPONSE: Final = declare(
     "answered_order",
-    "If a stored response names an order or a part of one, such as a payment, that one exists. An order that was"
-    " placed belongs to the user who placed it.",
+    "Every order or child record, such as a payment, that a stored response refers to exists. An order belongs to "
+    "the user who placed it.",
 )
 _PLACE: Final = re.compile(r"/v1/orders/(\d+)(?:/(payment|grant|refund|shipment|return)s/(\d+))?")
 
@@ -43,7 +39,7 @@ _decode_response = msgspec.json.Decoder(_Response).decode
 
 
 async def check_responses(view: View) -> int:
-    """Check all stored responses. Returns how many there are."""
+    """Check all stored responses, and return their count."""
     responses = 0
     async for batch in batched(view.scan(RESPONSES), READS_AT_ONCE):
         named: dict[bytes, tuple[bytes, bool]] = {}
@@ -65,13 +61,13 @@ async def check_responses(view: View) -> int:
                 placed = view.decode(decode_order, there)
                 if placed is not None and caller != ("0" if is_guest(placed.user_id) else str(placed.user_id)):
                     view.findings.add(
-                        RESPONSE, name, f"an order of user {caller}", f"an order of user {placed.user_id}"
+                        RESPONSE, name, f"an order by user {caller}", f"an order by user {placed.user_id}"
                     )
     return responses
 
 
 def _has_freed_cart(case: Case) -> bool:
-    """Return whether the order has ended early. A late transfer may have reopened it since."""
+    """Return whether the order has ever expired or been cancelled, even if a late transfer has since reopened it."""
     return case.order.state in ENDED_EARLY or any(
         one.type in ("order.expired", "order.cancelled") for one in case.events
     )
@@ -79,8 +75,8 @@ def _has_freed_cart(case: Case) -> bool:
 
 @ORDER_CHECKS("ordered_cart")
 def ordered_cart(case: Case) -> Iterator[Difference]:
-    """A cart that was ordered and its order name each other, and belong to the same user. After an order has expired or
-    was cancelled, its cart can be ordered again."""
+    """An order and its cart refer to each other and belong to the same user. The cart can be reused once the order has
+    expired or been cancelled."""
     cart, order = case.cart, case.order
     if cart is None or _has_freed_cart(case):
         return
@@ -90,7 +86,7 @@ def ordered_cart(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("cart_lines")
 def cart_lines(case: Case) -> Iterator[Difference]:
-    """An order from a cart has the products and quantities of that cart."""
+    """An order contains the same products and quantities as the cart that it was placed from."""
     if case.cart is not None and (case.cart.order_id == case.order.id or not _has_freed_cart(case)):
         expected = {line.sku: line.quantity for line in case.cart.lines}
         found = {line.sku: line.quantity for line in case.order.lines}
@@ -99,7 +95,7 @@ def cart_lines(case: Case) -> Iterator[Difference]:
 
 
 async def check_carts(view: View) -> int:
-    """Check for each cart that its order names it. Returns how many carts there are."""
+    """Check that each checked-out cart's order refers back to it. Return the number of carts."""
     carts = 0
     async for batch in batched(view.scan(CARTS), READS_AT_ONCE):
         carts += len(batch)
@@ -118,7 +114,7 @@ async def check_carts(view: View) -> int:
         for cart, order_record in zip(ordered, found, strict=True):
             order = view.decode(decode_order, order_record) if order_record is not None else None
             if order is None or (order.cart_id, order.user_id) != (cart.id, cart.user_id):
-                named = "no order" if order is None else f"an order of cart {order.cart_id} and user {order.user_id}"
-                expected = f"an order of this cart and user {cart.user_id}"
+                named = "no order" if order is None else f"an order for cart {order.cart_id} and user {order.user_id}"
+                expected = f"an order for this cart and user {cart.user_id}"
                 view.findings.add("ordered_cart", b"orders/cart/%d" % cart.id, expected, named)
     return carts

@@ -1,10 +1,7 @@
-"""Checks of stock: the numbers of each product must agree with all orders and all adjustments.
+"""Checks each product's stock counters against the orders (`ExpectedStock`) and the stock adjustments.
 
-The numbers that should be there are added up twice: from the orders (`Promised`), and from the adjustments. One entry
-for each product is in memory.
-
-The store has the counters `on_hand`, `reserved` and `total`, and lists of the units in flight. The checks prove each of
-them, so the figures that the shop derives from them are right as well.
+The store holds the counters `on_hand`, `reserved` and `total`, and lists of in-flight units. Verifying these also
+verifies every figure that the shop derives from them. Memory use is one entry per product.
 """
 
 from __future__ import annotations
@@ -25,20 +22,18 @@ from services.orders.records.products import STOCK, UNITS, decode_adjustment, it
 
 _COUNTERS: Final = ("on_hand", "reserved", "total", "shrinkage")
 PRODUCT_CHECKS: Final = Checks["ProductStock"]()
-STOCK_KEY: Final = declare(
-    "stock_key", "The stock of a product has its counters and its adjustments, and no other records."
-)
+STOCK_KEY: Final = declare("stock_key", "A product's stock records consist only of counters and adjustments.")
 
 
 def _is_in_flight(case: Case) -> bool:
-    """Return whether an order came with an immediate payment, and nothing has happened to it since."""
+    """Return whether an order was placed with an immediate payment, and has had no further events."""
     is_immediate = case.order.with_payment and case.order.reservation == "paying"
     return is_immediate and [one.type for one in case.events[1:]] == ["payment.authorising"]
 
 
 @ORDER_CHECKS("stock_in_flight")
 def stock_in_flight(case: Case) -> Iterator[Difference]:
-    """The index by state lists the units of each order whose immediate payment has no result yet, and of no other."""
+    """The state index lists an order's units if and only if its immediate payment is still awaiting a result."""
     units = {line.sku: line.quantity for line in case.order.lines if line.is_counted and _is_in_flight(case)}
     expected = msgspec.json.encode(units) if units else b""
     if case.in_state_index and case.listed != expected:
@@ -46,7 +41,7 @@ def stock_in_flight(case: Case) -> Iterator[Difference]:
 
 
 class Promised:
-    """The stock numbers that follow from the orders, by product."""
+    """Stock quantities per SKU, derived from the orders."""
 
     def __init__(self) -> None:
         self.reserved: Counter[str] = Counter()
@@ -56,11 +51,11 @@ class Promised:
         self.restocked: Counter[str] = Counter()
 
     def add(self, case: Case) -> None:
-        """Add the goods of one order. A line whose stock was not counted when it was ordered changes no number."""
+        """Add an order's quantities, ignoring lines whose stock was not tracked when the order was placed."""
         uncounted = {line.sku for line in case.order.lines if not line.is_counted}
         unpaid = self.in_flight if _is_in_flight(case) else self.reserved
         for line in case.order.lines:
-            self.shipped[line.sku] += 0  # it needs an item in any case
+            self.shipped[line.sku] += 0  # register the SKU, because untracked products need an item too
             if not line.is_counted:
                 continue
             held = line.quantity - line.cancelled - line.shipped - line.unheld
@@ -69,7 +64,7 @@ class Promised:
                 unpaid[line.sku] += held
             elif case.order.stock == "allocated":
                 self.allocated[line.sku] += held
-        # Not `+=`: that looks at all products.
+        # Use `update`, because `+=` iterates over the whole counter.
         for total, goods in (
             (self.shipped, summed(one.lines + one.replacements for one in case.shipments)),
             (self.restocked, summed(one.restocked for one in case.shipments)),
@@ -83,8 +78,11 @@ class Promised:
 
 
 class ProductStock(Struct):
-    """The stock of one product. The first numbers are those in the store, and `adjusted` is the sum of the adjustments.
-    The next five follow from the orders. `shrinkage` is the stored sum of what stock counts have removed."""
+    """The stock figures of one product.
+
+    `on_hand`, `reserved`, `total` and `shrinkage` (units removed by stock counts) are stored counters. `adjusted` is
+    the sum of the adjustments. The other quantities are derived from the orders.
+    """
 
     sku: str
     has_record: bool = False
@@ -114,15 +112,14 @@ def stock_balance(stock: ProductStock) -> Iterator[Difference]:
 
 @PRODUCT_CHECKS("stock_reserved")
 def stock_reserved(stock: ProductStock) -> Iterator[Difference]:
-    """The counter of reserved units is the sum of what unpaid orders hold, without those in flight."""
+    """The `reserved` counter equals the units held by unpaid orders, excluding those in flight."""
     if stock.reserved != stock.orders_reserved:
         yield Difference(stock.key("reserved"), stock.orders_reserved, stock.reserved)
 
 
 @PRODUCT_CHECKS("stock_allocated")
 def stock_allocated(stock: ProductStock) -> Iterator[Difference]:
-    """The units that are neither on hand nor held for unpaid orders are those that paid orders hold and have not
-    shipped."""
+    """Units that are neither on hand nor held for unpaid orders equal the unshipped units held for paid orders."""
     allocated = stock.total - stock.on_hand - stock.orders_reserved - stock.in_flight
     if allocated != stock.orders_allocated:
         yield Difference(stock.key("on_hand"), f"{stock.orders_allocated} allocated", allocated)
@@ -130,8 +127,7 @@ def stock_allocated(stock: ProductStock) -> Iterator[Difference]:
 
 @PRODUCT_CHECKS("stock_negative")
 def stock_negative(stock: ProductStock) -> Iterator[Difference]:
-    """No stock number is negative, except by units that a stock count found missing. So nobody can buy goods that do
-    not exist."""
+    """Stock is never oversold: a counter can be negative only by the units that a stock count found missing."""
     for what in _COUNTERS:
         number, least = getattr(stock, what), -stock.shrinkage if what in ("on_hand", "total") else 0
         if number < least:
@@ -140,13 +136,13 @@ def stock_negative(stock: ProductStock) -> Iterator[Difference]:
 
 @PRODUCT_CHECKS("stock_product")
 def stock_product(stock: ProductStock) -> Iterator[Difference]:
-    """There is an item for all stock and for all ordered goods."""
+    """Every stocked or ordered SKU has an item record."""
     if not stock.has_record:
         yield Difference(item_key(stock.sku), "an item", "none")
 
 
 async def check_stock(view: View, promised: Promised, skus: set[str]) -> None:
-    """Check the stock of all products. `skus` are those that have an item."""
+    """Check the stock of all products. `skus` are the SKUs that have an item record."""
     stocks = {sku: ProductStock(sku, has_record=True) for sku in skus}
 
     def of(sku: str) -> ProductStock:
@@ -181,6 +177,6 @@ async def check_stock(view: View, promised: Promised, skus: set[str]) -> None:
 
 
 def _parts(key: bytes) -> tuple[str, str]:
-    """Return the SKU at the start of a key without its prefix, and the rest."""
+    """Split a key, whose prefix has been removed, into the SKU and the remainder."""
     name, _, rest = key.partition(b"/")
     return sku_in(name), rest.decode(errors="replace")

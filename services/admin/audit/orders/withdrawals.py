@@ -1,4 +1,4 @@
-"""Checks of withdrawals: none is lost, and an applied one leaves nothing to ship."""
+"""Checks that no customer withdrawal is lost, and that an applied withdrawal leaves nothing to ship."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
 
 @ORDER_CHECKS("withdrawal_history")
 def withdrawal_history(case: Case) -> Iterator[Difference]:
-    """An order has one event for each withdrawal, and another for each that is applied or closed."""
+    """Each withdrawal has one event for its receipt, and another once it is applied or closed."""
     states = [one.state.value for one in case.order.withdrawals]
     counts = {"received": len(states), "decided": states.count("applied") + states.count("closed")}
     for name, count in counts.items():
         if (told := sum(event.type == f"order.withdrawal_{name}" for event in case.events)) != count:
-            yield Difference(case.key, f"{count} events order.withdrawal_{name}", told)
+            yield Difference(case.key, f"{count} order.withdrawal_{name} events", told)
 
 
 @ORDER_CHECKS("withdrawal_applied")
