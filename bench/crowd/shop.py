@@ -21,7 +21,7 @@ from bench.sale.connections import Connections
 from bench.sale.shop import ADMIN, OurShop
 from bench.visit.visitors import PASSWORD, SEED
 from demo.seed.load import load_prices, load_products, load_users
-from services.admin.access_keys import give_access
+from services.admin.access_keys import provision_access_keys
 from services.admin.audit.orders.orders import ORDERS
 from services.admin.audit.run import Report
 from services.contracts.states import OrderState
@@ -112,7 +112,7 @@ class ShopBehindProxy(OurShop):
 
     def _open(self, is_new: bool) -> None:
         setup, (self.port, pages_port, users_port) = self._setup, free_ports(3)
-        asyncio.run(give_access(self._url(ADMIN), ("users", "pages"), setup.directory / "access"))
+        asyncio.run(provision_access_keys(self._url(ADMIN), ("users", "pages"), setup.directory / "access"))
         asyncio.run(self._fill())
         setup.environment["SHOP_URL"] = url = f"http://127.0.0.1:{self.port}"
         to_users = f"--users-url=http://127.0.0.1:{users_port}"

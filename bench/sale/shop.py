@@ -26,7 +26,7 @@ from bench.sale.connections import Connections
 from bench.sale.orders import CURRENCY, STOCK
 from bench.sale.system import COUPON, Product, Setup
 from demo.seed.prices import INVOICING
-from services.admin.access_keys import give_access
+from services.admin.access_keys import provision_access_keys
 from services.admin.audit.orders.orders import ORDERS
 from services.admin.audit.run import Report
 from services.contracts.catalogue.products import escaped
@@ -243,7 +243,9 @@ class OurShop:
                 await store.put(SIGNING_KEYS, await personal_data(store, Service.USERS).encode(self._setup.ring, SHOP))
                 with suppress(kvstore.OutcomeUnknown):  # the key locks this client out; the next step fails without it
                     await store.access_add(ADMIN, admin=True, secret=secret)
-            await give_access(self._url(ADMIN), ("orders", "worker", "audit"), self._setup.directory / "access")
+            await provision_access_keys(
+                self._url(ADMIN), ("orders", "worker", "audit"), self._setup.directory / "access"
+            )
         async with kvstore.connect(self._url(ADMIN)) as store:
             await store.put(COPY_KEY, encode(self._setup.ring.public()))
 

@@ -9,7 +9,7 @@ import kvstore
 from bench.sale.shop import ADMIN, OurShop
 from bench.visit.visitors import PASSWORD, SEED, Catalogue
 from demo.seed.load import load_images, load_prices, load_products, load_users
-from services.admin.access_keys import give_access
+from services.admin.access_keys import provision_access_keys
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.shop import ServiceProcess
 
@@ -30,7 +30,7 @@ class ShopWithPages(OurShop):
 
     def _open(self, is_new: bool) -> None:
         setup, (self.port, users_port) = self._setup, free_ports(2)
-        asyncio.run(give_access(self._url(ADMIN), ("users", "pages"), setup.directory / "access"))
+        asyncio.run(provision_access_keys(self._url(ADMIN), ("users", "pages"), setup.directory / "access"))
         setup.environment["SHOP_URL"] = f"http://127.0.0.1:{self.port}"
         to_users, to_orders = (
             f"--users-url=http://127.0.0.1:{users_port}",

@@ -17,11 +17,11 @@ from services.admin.rights import NOT_IN_EVERY_SHOP, RIGHTS, Prefixes, Rights
 from services.shared.private_files import access_key
 from services.shared.store.audit_log import KEPT_S
 
-OF_EVERY_SHOP: Final = tuple(name for name in RIGHTS if name not in NOT_IN_EVERY_SHOP)
+DEFAULT_PROGRAMS: Final = tuple(name for name in RIGHTS if name not in NOT_IN_EVERY_SHOP)
 
 
-async def give_access(
-    endpoints: str, programs: Sequence[str], secrets_in: Path | None = None, *, drops_old: bool = False
+async def provision_access_keys(
+    endpoints: str, programs: Sequence[str], secrets_dir: Path | None = None, *, drop_old: bool = False
 ) -> list[str]:
     """Create or update the access keys of `programs` (default: `DEFAULT_PROGRAMS`), and return a status line for each.
 
@@ -30,56 +30,69 @@ async def give_access(
     to call again after a partial failure.
     """
     async with kvstore.connect(endpoints) as store:
-        present = {key.name: key for key in await store.access_list()}
-        if not present:
+        existing_keys = {key.name: key for key in await store.access_list()}
+        if not existing_keys:
             raise kvstore.StartupError(
                 "this store has no access keys yet. Create your own first with `kvstore access add admin --admin` "
                 "(add --certificate if you have a certificate with that name), then run this command again",
                 code="admin_key_needed",
             )
-        done = []
-        for name in programs or OF_EVERY_SHOP:
-            key, secret = present.get(name), access_key(secrets_in, name) if secrets_in is not None else ""
+        status_lines = []
+        for name in programs or DEFAULT_PROGRAMS:
+            key, secret = existing_keys.get(name), access_key(secrets_dir, name) if secrets_dir is not None else ""
             if key is None:
                 await store.access_add(name, secret=secret, certificate=not secret, **RIGHTS[name].as_arguments())
-                proof = f"its secret is in {secrets_in / name}" if secrets_in else "authenticates by certificate name"
-                done.append(f"{name:<6}  new: {proof}")
-            elif secret and hashlib.sha256(secret.encode()).digest() not in [one.sha256 for one in key.secrets]:
+                credential = (
+                    f"its secret is in {secrets_dir / name}" if secrets_dir else "authenticates by certificate name"
+                )
+                status_lines.append(f"{name:<6}  new: {credential}")
+            elif secret and hashlib.sha256(secret.encode()).digest() not in [stored.sha256 for stored in key.secrets]:
                 raise kvstore.StartupError(
-                    f"the access key {name} exists, but {secrets_in}/{name} does not contain its secret. Copy that "
+                    f"the access key {name} exists, but {secrets_dir}/{name} does not contain its secret. Copy that "
                     f"file from the host that runs the program, or remove the key (`kvstore access remove {name}`) "
                     "and run this command again"
                 )
             else:
-                done.append(f"{name:<6}  {await _update(store, key, drops_old=drops_old)}")
-        return done
+                status_lines.append(f"{name:<6}  {await _update_permissions(store, key, drop_old=drop_old)}")
+        return status_lines
 
 
-async def _update(store: kvstore.Client, key: unstable.AccessKey, *, drops_old: bool) -> str:
+async def _update_permissions(store: kvstore.Client, key: unstable.AccessKey, *, drop_old: bool) -> str:
     """Grant an access key its required permissions, and return a summary of the changes."""
-    needed = RIGHTS[key.name]
-    held = Rights({b""}, {b""}) if key.admin else Rights(frozenset(key.read), frozenset(key.write))
-    missing, unneeded = _beyond(needed, held), _beyond(held, needed)
+    required = RIGHTS[key.name]
+    current = Rights({b""}, {b""}) if key.admin else Rights(frozenset(key.read), frozenset(key.write))
+    missing, unneeded = _describe_difference(required, current), _describe_difference(current, required)
     # Protect the audit log even without `drop_old`, because no version needs to modify it.
-    is_open = not needed.append <= set(key.append) or (bool(needed.append) and key.retention_ms < KEPT_S * 1000)
-    if drops_old and unneeded:
-        await store.access_change(key.name, admin=False, **needed.as_arguments())
-    elif missing or (is_open and not key.admin):
-        both = Rights(held.read | needed.read, held.write | needed.write, needed.append | set(key.append))
-        await store.access_change(key.name, **both.as_arguments())
-    told = [f"may now {missing}"] if missing else []
-    if is_open and (drops_old or not key.admin):
-        told.append("may now only append to the audit log")
+    is_log_unprotected = not required.append <= set(key.append) or (
+        bool(required.append) and key.retention_ms < KEPT_S * 1000
+    )
+    if drop_old and unneeded:
+        await store.access_change(key.name, admin=False, **required.as_arguments())
+    elif missing or (is_log_unprotected and not key.admin):
+        combined = Rights(
+            current.read | required.read, current.write | required.write, required.append | set(key.append)
+        )
+        await store.access_change(key.name, **combined.as_arguments())
+    changes = [f"may now {missing}"] if missing else []
+    if is_log_unprotected and (drop_old or not key.admin):
+        changes.append("may now only append to the audit log")
     if unneeded:
-        told.append(f"may no longer {unneeded}" if drops_old else f"may still {unneeded}, until you use --drop-old")
-    return "; ".join(told) or "is up to date"
+        changes.append(f"may no longer {unneeded}" if drop_old else f"may still {unneeded}, until you use --drop-old")
+    return "; ".join(changes) or "is up to date"
 
 
-def _beyond(some: Rights, others: Rights) -> str:
+def _describe_difference(permissions: Rights, baseline: Rights) -> str:
     """Describe the permissions that `baseline` does not cover, e.g. "read a/ and write b/"."""
 
-    def of(verb: str, prefixes: Prefixes, allowed: Iterable[bytes]) -> str:
-        left = [one.decode() or "everything" for one in sorted(prefixes) if not one.startswith(tuple(allowed))]
-        return f"{verb} {' '.join(left)}" if left else ""
+    def describe(verb: str, prefixes: Prefixes, allowed: Iterable[bytes]) -> str:
+        uncovered = [
+            prefix.decode() or "everything" for prefix in sorted(prefixes) if not prefix.startswith(tuple(allowed))
+        ]
+        return f"{verb} {' '.join(uncovered)}" if uncovered else ""
 
-    return " and ".join(filter(None, (of("read", some.read, others.read), of("write", some.write, others.write))))
+    return " and ".join(
+        filter(
+            None,
+            (describe("read", permissions.read, baseline.read), describe("write", permissions.write, baseline.write)),
+        )
+    )

@@ -12,10 +12,10 @@ from services.shared.serving.serve import CannotServe
 from services.users.email_jobs import EXAMPLES as OF_USERS
 
 
-def check_folder(folder: Path) -> None:
+def validate_overlay(directory: Path) -> None:
     """Raise `CannotServe` (`bad_overlay`) if the overlay contains errors, listing one per line."""
-    overlay = Overlay(folder)
+    overlay = Overlay(directory)
     check_templates(overlay)
     Templates(overlay=overlay).check(OF_ORDERS | OF_USERS)
     if overlay.mistakes:
-        raise CannotServe("bad_overlay", "\n  ".join([f"fix these errors in {folder}:", *overlay.mistakes]))
+        raise CannotServe("bad_overlay", "\n  ".join([f"fix these errors in {directory}:", *overlay.mistakes]))

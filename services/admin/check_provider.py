@@ -12,26 +12,26 @@ from services.orders.providers.loading import OpenProvider
 from services.orders.providers.provider import ProviderRefused, ProviderUnknown, RequiresAction
 from services.shared.http.connections import outgoing
 
-_PATIENCE_S: Final = 600.0  # long enough to enter card details by hand
+_TIMEOUT_S: Final = 600.0  # long enough to enter card details by hand
 
 
-class _WithPerson(Rig):
+class _InteractiveRig(Rig):
     async def pay(self, action: RequiresAction) -> None:
         click.echo(f"         pay here: {action.url or action.qr}")
 
 
 async def run_checks(open_provider: OpenProvider, **options: Any) -> bool:
     """Run all checks, and return True if none failed. `options` are passed to `Rig`."""
-    is_kept = True
+    passed = True
     async with aiohttp.ClientSession(connector=outgoing()) as session:
-        rig = _WithPerson(open_provider(session), reopen=open_provider, patience_s=_PATIENCE_S, **options)
+        rig = _InteractiveRig(open_provider(session), reopen=open_provider, patience_s=_TIMEOUT_S, **options)
         for check in CHECKS:
             title = check.__name__.replace("_", " ")
             try:
-                reason = await check(rig)
+                skip_reason = await check(rig)
             except (ContractBroken, ProviderRefused, ProviderUnknown, ValueError) as error:
-                is_kept = False
+                passed = False
                 click.echo(f"FAILED   {title}: {error}")
             else:
-                click.echo(f"skipped  {title}: {reason}" if reason else f"ok       {title}")
-    return is_kept
+                click.echo(f"skipped  {title}: {skip_reason}" if skip_reason else f"ok       {title}")
+    return passed

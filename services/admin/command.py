@@ -60,21 +60,21 @@ def audit(
 
     Exit codes: 0 no violations; 1 violations, which are printed; 2 the audit failed.
     """
-    from services.admin.audit.command import COULD_NOT, print_checks, run_audit
+    from services.admin.audit.command import EXIT_ERROR, print_checks, run_audit
     from services.orders.providers.loading import load_providers
 
     try:
         if list_checks:
             print_checks()
             return
-        opened = load_providers(providers)
+        factories = load_providers(providers)
         sys.exit(
-            uvloop.run(run_audit(endpoints, users_endpoints, opened, as_json=as_json, declined_cards=declined_cards))
+            uvloop.run(run_audit(endpoints, users_endpoints, factories, as_json=as_json, declined_cards=declined_cards))
         )
     except (CannotServe, OSError) as error:  # exit code 1 is reserved for violations
         drop_output()
         click.ClickException(str(error)).show()
-        sys.exit(COULD_NOT)
+        sys.exit(EXIT_ERROR)
 
 
 @main.command("reconcile-credit")
@@ -96,9 +96,9 @@ def reconcile_credit(endpoints: str, users_endpoints: str, apply: bool) -> None:
 @click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
 def check_overlay(folder: Path) -> None:
     """Check your own templates and translations for errors."""
-    from services.admin.check_overlay import check_folder
+    from services.admin.check_overlay import validate_overlay
 
-    check_folder(folder)
+    validate_overlay(folder)
     click.echo("No errors found.")
 
 
@@ -155,7 +155,7 @@ def access(
     Requires a URL with an admin key. Run it before each upgrade to grant the permissions that the new version needs.
     After the upgrade, run it with --drop-old.
     """
-    from services.admin.access_keys import give_access
+    from services.admin.access_keys import provision_access_keys
     from services.admin.rights import PROGRAMS, RIGHTS
 
     programs += PROGRAMS[Service(service)] if service else ()
@@ -164,7 +164,7 @@ def access(
         raise click.UsageError(f"unknown program {unknown[0]}; choose from {', '.join(RIGHTS)}")
     if service is not None:
         programs = tuple(dict.fromkeys((*PROGRAMS[Service(service)], *programs)))
-    for line in uvloop.run(give_access(endpoints, programs, directory, drops_old=drop_old)):
+    for line in uvloop.run(provision_access_keys(endpoints, programs, directory, drop_old=drop_old)):
         print_done(line)
 
 

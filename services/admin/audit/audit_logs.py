@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from services.admin.audit.findings import declare
-from services.admin.audit.view import READS_AT_ONCE, View, batched
+from services.admin.audit.view import KEYS_PER_READ, View, batched
 from services.shared.store.audit_log import KEPT_S, after_moment, decode_entry, entries_of, hash_of, log_of, origins_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -22,23 +22,23 @@ CHANGED: Final = declare(
 )
 
 
-async def check_log(view: View, service: Service) -> int:
+async def check_audit_log(view: View, service: Service) -> int:
     """Check a service's audit log, and return the number of entries."""
-    entries, count = entries_of(service), 0
+    prefix, count = entries_of(service), 0
     # Entries from this key onwards are past their TTL, and their records may be deleted at different revisions.
-    expired = entries + after_moment(now_ms() - int(KEPT_S * 1000))
+    first_expired_key = prefix + after_moment(now_ms() - int(KEPT_S * 1000))
     for index in (b"about/", b"account/"):
-        async for batch in batched(view.scan(log_of(service) + index, keys_only=True), READS_AT_ONCE):
+        async for batch in batched(view.scan(log_of(service) + index, keys_only=True), KEYS_PER_READ):
             # Each index key ends with the entry's timestamp and id.
-            named = {entries + b"/".join(record.key.split(b"/")[-2:]): record.key for record in batch}
-            for key, entry_record in zip(named, await view.get(list(named), keys_only=True), strict=True):
-                if entry_record is None and key < expired:
+            index_keys = {prefix + b"/".join(record.key.split(b"/")[-2:]): record.key for record in batch}
+            for key, entry_record in zip(index_keys, await view.get(list(index_keys), keys_only=True), strict=True):
+                if entry_record is None and key < first_expired_key:
                     view.findings.add(
-                        REMOVED, key, f"the entry referenced by {named[key].decode(errors='replace')}", "none"
+                        REMOVED, key, f"the entry referenced by {index_keys[key].decode(errors='replace')}", "none"
                     )
-    async for batch in batched(view.scan(entries), READS_AT_ONCE):
+    async for batch in batched(view.scan(prefix), KEYS_PER_READ):
         count += len(batch)
-        origins = await view.get([origins_of(service) + record.key[len(entries) :] for record in batch])
+        origins = await view.get([origins_of(service) + record.key[len(prefix) :] for record in batch])
         for record, origin in zip(batch, origins, strict=True):
             if record.version > 1:
                 view.findings.add(CHANGED, record.key, "one write", f"{record.version} writes")
@@ -47,7 +47,7 @@ async def check_log(view: View, service: Service) -> int:
             elif origin is not None:
                 if hash_of(origin.value) != entry.origin_hash:
                     view.findings.add(CHANGED, record.key, "the original network address", "a different one")
-            elif record.key < expired and (
+            elif record.key < first_expired_key and (
                 service is Service.ORDERS or await view.get([b"users/erased-user/%d" % entry.subject]) == [None]
             ):
                 view.findings.add(CHANGED, record.key, "a network address", "none")

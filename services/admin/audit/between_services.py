@@ -25,7 +25,7 @@ import kvstore
 from services.admin.audit.findings import declare
 from services.admin.audit.orders import order_indexes
 from services.admin.audit.orders.order_case import DurableJobs
-from services.admin.audit.view import READS_AT_ONCE, View, batched
+from services.admin.audit.view import KEYS_PER_READ, View, batched
 from services.orders.privacy.erasure import FORGET_CUSTOMER
 from services.orders.records.orders import ADDRESSES
 from services.shared.auth.tokens import TOKEN_TTL_S
@@ -49,10 +49,10 @@ ERASED_ORDERS: Final = declare(
     "erased_customer_orders", "No order was placed after the order service learned of its customer's erasure."
 )
 
-_ERASED_AT_USERS: Final = b"users/erased-user/"
-_ERASED_AT_ORDERS: Final = b"orders/erased-user/"
-_ALL: Final = "*"  # replaces a session id when all sessions before a timestamp are revoked
-_CLOCKS_DIFFER_S: Final = 60
+_ERASED_USERS: Final = b"users/erased-user/"
+_ERASURE_MARKERS: Final = b"orders/erased-user/"
+_ALL_SESSIONS: Final = "*"  # replaces a session id when all sessions before a timestamp are revoked
+_CLOCK_SKEW_S: Final = 60
 
 
 class _EventRecord(Struct, array_like=True):
@@ -65,109 +65,121 @@ class _EventRecord(Struct, array_like=True):
 _decode_events: Final = msgspec.json.Decoder(_EventRecord).decode
 
 
-class Acknowledged(Struct, frozen=True):
+class DeliveryProgress(Struct, frozen=True):
     """How far the user service has got in delivering its events to the order service.
 
-    Nothing remains to be sent up to the sequence `cursor`. `acknowledged` is the id of the last event delivered.
+    Nothing remains to be sent up to the sequence `cursor`. `read_delivery_progress` is the id of the last event delivered.
     """
 
     cursor: str = ""
     acknowledged: str = ""
 
 
-class _OnTheirWay(NamedTuple):
+class _PendingEvents(NamedTuple):
     """The ids of the users and sessions whose events await delivery."""
 
     erasures: set[str]
     sessions: set[str]
 
 
-async def acknowledged(store_of_users: kvstore.Client) -> Acknowledged:
+async def read_delivery_progress(store_of_users: kvstore.Client) -> DeliveryProgress:
     """Return the event delivery progress. Call this before choosing the revisions to audit."""
     record = await store_of_users.get(b"users/events-progress/orders")
     try:
-        return msgspec.json.decode(record.value, type=Acknowledged) if record is not None else Acknowledged()
+        return msgspec.json.decode(record.value, type=DeliveryProgress) if record is not None else DeliveryProgress()
     except msgspec.DecodeError:
-        return Acknowledged()  # delivery is stalled too, so erasures are reported as late
+        return DeliveryProgress()  # delivery is stalled too, so erasures are reported as late
 
 
-async def check_between(orders: View, users: View, sent: Acknowledged, jobs: DurableJobs) -> dict[str, int]:
+async def check_event_delivery(
+    orders: View, users: View, progress: DeliveryProgress, jobs: DurableJobs
+) -> dict[str, int]:
     """Check erasures and session revocations, and return counts for the report."""
-    waiting = await _on_their_way(orders, users, sent)
-    erasures = sessions = missing = 0
-    async for batch in batched(users.scan(_ERASED_AT_USERS), READS_AT_ONCE):
+    pending = await _read_pending_events(orders, users, progress)
+    erasures = sessions = in_flight = 0
+    async for batch in batched(users.scan(_ERASED_USERS), KEYS_PER_READ):
         erasures += len(batch)
-        marks = await orders.get([_ERASED_AT_ORDERS + _last_part(one).encode() for one in batch], keys_only=True)
-        for record in (record for record, mark in zip(batch, marks, strict=True) if mark is None):
-            if _last_part(record) not in waiting.erasures:
+        markers = await orders.get(
+            [_ERASURE_MARKERS + _last_segment(record).encode() for record in batch], keys_only=True
+        )
+        for record in (record for record, marker in zip(batch, markers, strict=True) if marker is None):
+            if _last_segment(record) not in pending.erasures:
                 users.findings.add(ERASURE_LOST, record.key, "a marker in the order service, or an event", "neither")
                 continue
-            missing += 1
+            in_flight += 1
             erased = users.decode(decode_erased, record)
             if erased is not None and (age_ms := now_ms() - erased.erased_ms) > OVERDUE_MS:
                 users.findings.add(ERASURE_LATE, record.key, "at most 60 minutes", f"{age_ms // 60_000} minutes")
-    async for record, has_arrived in _ended_sessions(orders, users):
+    async for record, is_delivered in _revoked_sessions(orders, users):
         sessions += 1
-        if has_arrived:
+        if is_delivered:
             continue
-        name = _last_part(record)
-        if (_ALL if name.startswith(_ALL) else name) in waiting.sessions:
-            missing += 1
+        session_id = _last_segment(record)
+        if (_ALL_SESSIONS if session_id.startswith(_ALL_SESSIONS) else session_id) in pending.sessions:
+            in_flight += 1
         else:
             users.findings.add(SIGN_OUT_LOST, record.key, "a marker in the order service, or an event", "neither")
     await _check_erased(orders, users, jobs)
-    return {"erasures": erasures, "ended sessions": sessions, "events on their way": missing}
+    return {"erasures": erasures, "ended sessions": sessions, "events on their way": in_flight}
 
 
-async def _on_their_way(orders: View, users: View, sent: Acknowledged) -> _OnTheirWay:
+async def _read_pending_events(orders: View, users: View, progress: DeliveryProgress) -> _PendingEvents:
     [record] = await orders.get([b"orders/user-events"])
     position = record.value.decode(errors="replace") if record is not None else ""
     # After a restore, the order service requests redelivery from its own position.
-    after = position.rpartition("-")[0] if position < sent.acknowledged else sent.cursor
-    waiting = _OnTheirWay(set(), set())
+    after = position.rpartition("-")[0] if position < progress.acknowledged else progress.cursor
+    pending = _PendingEvents(set(), set())
     for log in (b"users/event-lasting/", b"users/events/"):
         async for record in users.scan(log, start=after.rpartition("-")[0].encode()):
             stored = users.decode(_decode_events, record)
             for number, (kind, _, data) in enumerate(stored.events if stored else ()):
-                if f"{_last_part(record)}-{number:03d}" <= after:
+                if f"{_last_segment(record)}-{number:03d}" <= after:
                     continue
                 if kind == "account.erased":
-                    waiting.erasures.add(str(data.get("user_id")))
+                    pending.erasures.add(str(data.get("user_id")))
                 elif kind in ("session.ended", "session.all_ended"):
-                    waiting.sessions.add(str(data.get("session_id", _ALL)))
-    return waiting
+                    pending.sessions.add(str(data.get("session_id", _ALL_SESSIONS)))
+    return pending
 
 
-async def _ended_sessions(orders: View, users: View) -> AsyncIterator[tuple[kvstore.Record, bool]]:
+async def _revoked_sessions(orders: View, users: View) -> AsyncIterator[tuple[kvstore.Record, bool]]:
     """Yield (record, is_delivered) for each session revoked within the last token lifetime."""
     since_ms = now_ms() - TOKEN_TTL_S * 1000
-    known = {_last_part(record) async for record in orders.scan(b"orders/ended-session/", keys_only=True)}
-    all_before_s = max((int(name[1:]) for name in known if name.startswith(_ALL) and name[1:].isdecimal()), default=0)
+    delivered = {_last_segment(record) async for record in orders.scan(b"orders/ended-session/", keys_only=True)}
+    revoked_before_s = max(
+        (int(name[1:]) for name in delivered if name.startswith(_ALL_SESSIONS) and name[1:].isdecimal()), default=0
+    )
     async for record in users.scan(b"users/ended-session/", start=b"%016d" % since_ms, keys_only=True):
-        name = _last_part(record)
-        is_all = name.startswith(_ALL) and name[1:].isdecimal()
-        yield record, int(name[1:]) <= all_before_s + _CLOCKS_DIFFER_S if is_all else name in known
+        name = _last_segment(record)
+        revokes_all = name.startswith(_ALL_SESSIONS) and name[1:].isdecimal()
+        yield record, int(name[1:]) <= revoked_before_s + _CLOCK_SKEW_S if revokes_all else name in delivered
 
 
 async def _check_erased(orders: View, users: View, jobs: DurableJobs) -> None:
     """Check the accounts and orders of customers that the order service has marked as erased."""
-    async for marks in batched(orders.scan(_ERASED_AT_ORDERS, keys_only=True), READS_AT_ONCE):
-        accounts = await users.get([b"users/user/" + _last_part(mark).encode() for mark in marks], keys_only=True)
-        for mark, account in zip(marks, accounts, strict=True):
+    async for markers in batched(orders.scan(_ERASURE_MARKERS, keys_only=True), KEYS_PER_READ):
+        accounts = await users.get(
+            [b"users/user/" + _last_segment(marker).encode() for marker in markers], keys_only=True
+        )
+        for marker, account in zip(markers, accounts, strict=True):
             if account is not None:
                 users.findings.add(ERASED_EXISTS, account.key, "no account", "an account")
-            user = _last_part(mark)
+            user = _last_segment(marker)
             index = orders.scan(b"%b%b/" % (order_indexes.USERS, user.encode()), keys_only=True)
-            async for entries in batched(index, READS_AT_ONCE):
-                ids = [_last_part(entry).lstrip("0").encode() for entry in entries]
-                for order in filter(None, await orders.get([b"orders/order/" + one for one in ids], keys_only=True)):
-                    if order.create_revision > mark.create_revision:
+            async for entries in batched(index, KEYS_PER_READ):
+                order_ids = [_last_segment(entry).lstrip("0").encode() for entry in entries]
+                for order in filter(
+                    None, await orders.get([b"orders/order/" + order_id for order_id in order_ids], keys_only=True)
+                ):
+                    if order.create_revision > marker.create_revision:
                         orders.findings.add(ERASED_ORDERS, order.key, "no order", f"an order of user {user}")
                 if not jobs.has(FORGET_CUSTOMER, user):
-                    for address in filter(None, await orders.get([ADDRESSES + one for one in ids], keys_only=True)):
-                        wanted = f"no address, or a job {FORGET_CUSTOMER}/{user}"
-                        orders.findings.add("erased_address", address.key, wanted, "an address")
+                    for address in filter(
+                        None, await orders.get([ADDRESSES + order_id for order_id in order_ids], keys_only=True)
+                    ):
+                        expected = f"no address, or a job {FORGET_CUSTOMER}/{user}"
+                        orders.findings.add("erased_address", address.key, expected, "an address")
 
 
-def _last_part(record: kvstore.Record) -> str:
+def _last_segment(record: kvstore.Record) -> str:
     return record.key.rpartition(b"/")[2].decode(errors="replace")

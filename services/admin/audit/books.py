@@ -43,15 +43,15 @@ REFUND_AMOUNTS: Final = declare(
     "refund_amounts_on_books", "The amount, charge and state of a refund on the books match the order's refund."
 )
 
-_KEY: Final = re.compile(r"([0-9]{1,16}):([0-9]{1,6}):(authorise|refund)(?:-([0-9]{1,6}))?")
-_ORDERS_AT_ONCE: Final = 10
+_REQUEST_KEY: Final = re.compile(r"([0-9]{1,16}):([0-9]{1,6}):(authorise|refund)(?:-([0-9]{1,6}))?")
+_ORDERS_PER_READ: Final = 10
 # Attempts at a consistent read of an order. Real orders do not change fast enough to exhaust them.
-_READS_MAX: Final = 8
+_READ_ATTEMPTS_MAX: Final = 8
 
-NONE: Final = range(1)
+ZERO_ONLY: Final = range(1)
 # A refund's state in the shop -> its allowed states on the books. Unlisted states must be equal. An externally settled
 # refund appears on the books only if it first failed at the provider, which was possible up to 2.0.0.
-_ON_BOOKS: Final[dict[str, tuple[str, ...]]] = {
+_PROVIDER_STATES: Final[dict[str, tuple[str, ...]]] = {
     "pending": ("pending", "succeeded", "failed"), "settled_outside": ("failed",),
 }  # fmt: skip
 
@@ -92,93 +92,100 @@ class BooksPass:
         """Compare all charges and refunds. Raises `ProviderUnknown`."""
         seen: set[str] = set()
 
-        def charge(entry: ChargeEntry, order: OrderMoney | None) -> None:
-            order_id, attempt, _ = _parsed(entry.key)
+        def check_charge(entry: ChargeEntry, order: OrderMoney | None) -> None:
+            order_id, attempt, _ = _parse_key(entry.key)
             self._charged.discard(f"{order_id}:{attempt}")
             self._compare_charge(entry, order.payments.get(attempt) if order is not None else None, order)
 
-        def refund(entry: RefundEntry, order: OrderMoney | None) -> None:
-            order_id, _, number = _parsed(entry.key)
+        def check_refund(entry: RefundEntry, order: OrderMoney | None) -> None:
+            order_id, _, number = _parse_key(entry.key)
             self._refunded.discard(f"{order_id}:{number}")
             self._compare_refund(entry, order)
 
-        self.charges = await self._walk(self._books.charges, lambda entry: entry.charge.id, charge, seen)
-        self.refunds = await self._walk(self._books.refunds, lambda entry: entry.id, refund, seen)
+        self.charges = await self._compare_all(self._books.charges, lambda entry: entry.charge.id, check_charge, seen)
+        self.refunds = await self._compare_all(self._books.refunds, lambda entry: entry.id, check_refund, seen)
         for name in sorted(self._charged):
             self._findings.add(CHARGE_MISSING, b"orders/payment/" + name.encode(), "a charge on the books", "none")
         for name in sorted(self._refunded):
             self._findings.add(CHARGE_MISSING, b"orders/refund/" + name.encode(), "a refund on the books", "none")
 
-    async def _walk(
+    async def _compare_all(
         self,
-        read: Callable[[str], Awaitable[list[E]]],
-        id_of: Callable[[E], str],
+        read_page: Callable[[str], Awaitable[list[E]]],
+        get_id: Callable[[E], str],
         compare: Callable[[E, OrderMoney | None], None],
         seen: set[str],
     ) -> int:
         count, after = 0, ""
-        while entries := await read(after):
+        while entries := await read_page(after):
             count += len(entries)
-            ours = {id_of(entry): entry for entry in entries if _KEY.fullmatch(entry.key)}
-            self.foreign += len(entries) - len(ours)
-            for name, entry in ours.items():
+            own_entries = {get_id(entry): entry for entry in entries if _REQUEST_KEY.fullmatch(entry.key)}
+            self.foreign += len(entries) - len(own_entries)
+            for entry_id, entry in own_entries.items():
                 if entry.key in seen:
-                    self._findings.add(CHARGE_TWICE, entry.key.encode(), "a single entry", f"duplicate {name}")
+                    self._findings.add(CHARGE_TWICE, entry.key.encode(), "a single entry", f"duplicate {entry_id}")
                 seen.add(entry.key)
-            await self._page(ours, after, read, id_of, compare)
-            after = id_of(entries[-1])
+            await self._compare_page(own_entries, after, read_page, get_id, compare)
+            after = get_id(entries[-1])
         return count
 
-    async def _page(
+    async def _compare_page(
         self,
-        ours: dict[str, E],
+        entries: dict[str, E],
         after: str,
-        read: Callable[[str], Awaitable[list[E]]],
-        id_of: Callable[[E], str],
+        read_page: Callable[[str], Awaitable[list[E]]],
+        get_id: Callable[[E], str],
         compare: Callable[[E, OrderMoney | None], None],
     ) -> None:
-        waiting = dict(ours)
-        for _ in range(_READS_MAX):
-            if not waiting:
+        remaining = dict(entries)
+        for _ in range(_READ_ATTEMPTS_MAX):
+            if not remaining:
                 return
-            ids = sorted({_parsed(entry.key)[0] for entry in waiting.values()})
-            before = await self._orders(ids)
-            fresh = {id_of(entry): entry for entry in await read(after)}
-            now = dict(zip(ids, await self._revisions(ids), strict=True))
-            for name, entry in list(waiting.items()):
-                order_id = _parsed(entry.key)[0]
-                order = before[order_id]
-                if name in fresh and now[order_id] == (order.revision if order is not None else 0):
-                    compare(fresh[name], order)
-                    del waiting[name]
-        self.unsettled += len(waiting)
+            ids = sorted({_parse_key(entry.key)[0] for entry in remaining.values()})
+            orders = await self._read_orders(ids)
+            current_entries = {get_id(entry): entry for entry in await read_page(after)}
+            revisions = dict(zip(ids, await self._read_revisions(ids), strict=True))
+            for entry_id, entry in list(remaining.items()):
+                order_id = _parse_key(entry.key)[0]
+                order = orders[order_id]
+                if entry_id in current_entries and revisions[order_id] == (order.revision if order is not None else 0):
+                    compare(current_entries[entry_id], order)
+                    del remaining[entry_id]
+        self.unsettled += len(remaining)
 
-    async def _orders(self, ids: list[int]) -> dict[int, OrderMoney | None]:
-        found: dict[int, OrderMoney | None] = {}
-        for some in batches(ids, _ORDERS_AT_ONCE):
+    async def _read_orders(self, ids: list[int]) -> dict[int, OrderMoney | None]:
+        money_by_order: dict[int, OrderMoney | None] = {}
+        for batch in batches(ids, _ORDERS_PER_READ):
             ranges: list[kvstore.Range] = []
-            for order_id in some:
+            for order_id in batch:
                 ranges.append(kvstore.Range(b"orders/order/%d" % order_id))
                 for prefix in (b"orders/payment/%d/" % order_id, b"orders/refund/%d/" % order_id):
                     ranges.append(kvstore.Range(prefix, kvstore.prefix_end(prefix)))
             records = await self._view.read(ranges)
-            for at, order_id in enumerate(some):
-                orders, payments, refunds = records[3 * at : 3 * at + 3]
-                found[order_id] = self._money_of(orders[0], payments, refunds) if orders else None
-        return found
+            for index, order_id in enumerate(batch):
+                orders, payments, refunds = records[3 * index : 3 * index + 3]
+                money_by_order[order_id] = self._decode_money(orders[0], payments, refunds) if orders else None
+        return money_by_order
 
-    def _money_of(
-        self, stored: kvstore.Record, payments: tuple[kvstore.Record, ...], refunds: tuple[kvstore.Record, ...]
+    def _decode_money(
+        self,
+        order_record: kvstore.Record,
+        payment_records: tuple[kvstore.Record, ...],
+        refund_records: tuple[kvstore.Record, ...],
     ) -> OrderMoney:
-        paid = [payment for record in payments if (payment := self._view.decode(decode_payment, record)) is not None]
-        back = [refund for record in refunds if (refund := self._view.decode(decode_refund, record)) is not None]
-        order = self._view.decode(decode_order, stored)
-        parts = {one.attempt: one for one in paid}, {one.number: one for one in back}
-        return OrderMoney(stored.mod_revision, *parts, order.disputes if order else Disputes())
+        payments = [
+            payment for record in payment_records if (payment := self._view.decode(decode_payment, record)) is not None
+        ]
+        refunds = [
+            refund for record in refund_records if (refund := self._view.decode(decode_refund, record)) is not None
+        ]
+        order = self._view.decode(decode_order, order_record)
+        parts = {one.attempt: one for one in payments}, {one.number: one for one in refunds}
+        return OrderMoney(order_record.mod_revision, *parts, order.disputes if order else Disputes())
 
-    async def _revisions(self, ids: list[int]) -> list[int]:
-        found = await self._view.get([b"orders/order/%d" % order_id for order_id in ids], keys_only=True)
-        return [record.mod_revision if record is not None else 0 for record in found]
+    async def _read_revisions(self, ids: list[int]) -> list[int]:
+        records = await self._view.get([b"orders/order/%d" % order_id for order_id in ids], keys_only=True)
+        return [record.mod_revision if record is not None else 0 for record in records]
 
     # --- Comparisons --------------------------------------------------------------------------------------------------
 
@@ -203,36 +210,38 @@ class BooksPass:
         if payment.state == "created" or payment.failure == "withdrawn":
             self._findings.add(CHARGE_UNKNOWN, key, f"no charge, because the payment is {payment.state}", charge.id)
             return
-        back = [one for one in order.refunds.values() if one.attempt == payment.attempt and not one.to_credit]
+        refunds = [
+            refund for refund in order.refunds.values() if refund.attempt == payment.attempt and not refund.to_credit
+        ]
         charged_back = order.disputes.open + order.disputes.lost if payment.captured else 0
-        sure = sum(one.amount for one in back if one.state == "succeeded")
-        pending = sum(one.amount for one in back if one.state == "pending")
-        twice = payment.given_twice  # the books may show this as either a refund or a chargeback
-        authorised, captured = _expected(payment, charge)
-        is_right = (
+        succeeded = sum(refund.amount for refund in refunds if refund.state == "succeeded")
+        pending = sum(refund.amount for refund in refunds if refund.state == "pending")
+        repaid_twice = payment.given_twice  # the books may show this as either a refund or a chargeback
+        authorised, captured = _allowed_amounts(payment, charge)
+        is_consistent = (
             charge.authorised in authorised
             and charge.captured in captured
-            and sure <= charge.refunded <= sure + pending + twice
-            and charged_back <= charge.charged_back <= charged_back + twice
-            and sure + charged_back + twice <= charge.refunded + charge.charged_back
-            and charge.refunded + charge.charged_back <= sure + charged_back + twice + pending
+            and succeeded <= charge.refunded <= succeeded + pending + repaid_twice
+            and charged_back <= charge.charged_back <= charged_back + repaid_twice
+            and succeeded + charged_back + repaid_twice <= charge.refunded + charge.charged_back
+            and charge.refunded + charge.charged_back <= succeeded + charged_back + repaid_twice + pending
             and charge.currency == payment.currency
-            and _may_be_voided(payment, charge)
+            and _void_status_matches(payment, charge)
         )
-        if not is_right:
+        if not is_consistent:
             expected = (
-                f"{payment.state}: authorised {_words(authorised)}, captured {_words(captured)},"
-                f" refunded {sure} to {sure + pending}, charged back {charged_back} {payment.currency}"
-                f"{f', and {twice} more in either way' if twice else ''}"
+                f"{payment.state}: authorised {_format_range(authorised)}, captured {_format_range(captured)},"
+                f" refunded {succeeded} to {succeeded + pending}, charged back {charged_back} {payment.currency}"
+                f"{f', and {repaid_twice} more in either way' if repaid_twice else ''}"
             )
-            found = (
+            actual = (
                 f"authorised {charge.authorised}, captured {charge.captured}, refunded {charge.refunded},"
                 f" charged back {charge.charged_back} {charge.currency}{', voided' if charge.is_voided else ''}"
             )
-            self._findings.add(CHARGE_AMOUNTS, key, expected, found)
+            self._findings.add(CHARGE_AMOUNTS, key, expected, actual)
 
     def _compare_refund(self, entry: RefundEntry, order: OrderMoney | None) -> None:
-        _, attempt, number = _parsed(entry.key)
+        _, attempt, number = _parse_key(entry.key)
         refund = order.refunds.get(number) if order is not None else None
         key = entry.key.encode()
         if refund is None or order is None or refund.attempt != attempt:
@@ -241,49 +250,49 @@ class BooksPass:
         payment = order.payments.get(attempt)
         if payment is not None and entry.user_id not in (0, payment.user_id):
             self._findings.add(REFUND_UNKNOWN, key, f"a refund to user {payment.user_id}", f"user {entry.user_id}")
-        states = _ON_BOOKS.get(refund.state, (refund.state,))
+        states = _PROVIDER_STATES.get(refund.state, (refund.state,))
         expected = (refund.amount, refund.currency, payment.charge if payment and not refund.to_credit else "")
         if (entry.amount, entry.currency, entry.charge_id) != expected or entry.status not in states:
-            found = f"{entry.amount} {entry.currency} of {entry.charge_id}, {entry.status}"
-            self._findings.add(REFUND_AMOUNTS, key, f"{expected}, {' or '.join(states)}", found)
+            actual = f"{entry.amount} {entry.currency} of {entry.charge_id}, {entry.status}"
+            self._findings.add(REFUND_AMOUNTS, key, f"{expected}, {' or '.join(states)}", actual)
 
 
-def _expected(payment: Payment, charge: Charge) -> tuple[range, range]:
+def _allowed_amounts(payment: Payment, charge: Charge) -> tuple[range, range]:
     """Return the ranges of authorised and captured amounts that the books may show, given the payment's state."""
-    held, taken = payment.authorised, payment.captured
+    authorised, captured = payment.authorised, payment.captured
     match str(payment.state):
-        case "authorising" | "unknown" | "requires_action" | "voiding" if _may_be_taken(payment, charge):
+        case "authorising" | "unknown" | "requires_action" | "voiding" if _has_unreported_capture(payment, charge):
             return range(payment.amount + 1), range(charge.authorised, charge.authorised + 1)
         case "authorising" | "unknown" | "requires_action":
-            return range(payment.amount + 1), NONE
+            return range(payment.amount + 1), ZERO_ONLY
         case "voiding" | "voided":  # the customer may have approved it just before it was voided
-            return range(payment.amount + 1), NONE
+            return range(payment.amount + 1), ZERO_ONLY
         case "failed":  # it may have been voided directly at the provider
-            return range(payment.amount + 1) if charge.is_voided else NONE, NONE
+            return range(payment.amount + 1) if charge.is_voided else ZERO_ONLY, ZERO_ONLY
         case "capturing":
-            return range(held, held + 1), range(taken, taken + payment.capture_amount + 1)
+            return range(authorised, authorised + 1), range(captured, captured + payment.capture_amount + 1)
         case _:
-            return range(held, held + 1), range(taken, taken + 1)
+            return range(authorised, authorised + 1), range(captured, captured + 1)
 
 
-def _may_be_taken(payment: Payment, charge: Charge) -> bool:
+def _has_unreported_capture(payment: Payment, charge: Charge) -> bool:
     """Return whether the provider has automatically captured a payment whose result the shop has not yet seen."""
     return payment.capture == "automatic" and not payment.authorised and charge.captured > 0
 
 
-def _may_be_voided(payment: Payment, charge: Charge) -> bool:
+def _void_status_matches(payment: Payment, charge: Charge) -> bool:
     """Return whether `charge.is_voided` is consistent with the payment's state."""
     if payment.state == "voided":  # a charge that was never authorised needs no voiding
         return charge.is_voided or charge.authorised == 0
     return not charge.is_voided or payment.state in ("voiding", "failed", "requires_action", "authorising", "unknown")
 
 
-def _words(amounts: range) -> str:
+def _format_range(amounts: range) -> str:
     return str(amounts[0]) if len(amounts) == 1 else f"{amounts[0]} to {amounts[-1]}"
 
 
-def _parsed(key: str) -> tuple[int, int, int]:
+def _parse_key(key: str) -> tuple[int, int, int]:
     """Split a request key into (order id, attempt, refund number)."""
-    match = _KEY.fullmatch(key)
+    match = _REQUEST_KEY.fullmatch(key)
     assert match is not None, key
     return int(match[1]), int(match[2]), int(match[4] or 1)

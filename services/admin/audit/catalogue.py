@@ -59,7 +59,7 @@ async def check_catalogue(view: View) -> tuple[int, set[str]]:
         for variant in product.variants:
             if variant.sku in terms:
                 view.findings.add(ITEM, record.key, "unique SKUs", variant.sku)
-            terms[variant.sku] = _shown(product, variant)
+            terms[variant.sku] = _advertised_terms(product, variant)
     skus = await _check_items(view, terms)
     ids = set(handles.values())
     async for record in view.scan(FORMER_HANDLES):
@@ -70,22 +70,22 @@ async def check_catalogue(view: View) -> tuple[int, set[str]]:
             view.findings.add(HANDLE, record.key, expected or "no such handle", record.value)
     for key, product_id in handles.items():
         view.findings.add(HANDLE, key, product_id, "none")
-    held = {record.key async for record in view.scan(PICTURES, keys_only=True)}
-    for key in sorted(held ^ images):
-        view.findings.add(IMAGE, key, *(("none", "a record") if key in held else ("a record", "none")))
+    stored_images = {record.key async for record in view.scan(PICTURES, keys_only=True)}
+    for key in sorted(stored_images ^ images):
+        view.findings.add(IMAGE, key, *(("none", "a record") if key in stored_images else ("a record", "none")))
     await _check_categories(view)
     return count, skus
 
 
-def _shown(product: Product, variant: Variant) -> tuple[object, ...]:
-    own = (variant.price, variant.is_counted, variant.customer_limit, variant.tax_class, variant.weight_g)
+def _advertised_terms(product: Product, variant: Variant) -> tuple[object, ...]:
+    terms = (variant.price, variant.is_counted, variant.customer_limit, variant.tax_class, variant.weight_g)
     is_active = product.is_active and variant.is_active
-    return product.id, product.currency, is_active, variant.needs_shipping, variant.net_quantity, *own
+    return product.id, product.currency, is_active, variant.needs_shipping, variant.net_quantity, *terms
 
 
-def _sold(item: Item) -> tuple[object, ...]:
-    own = (item.price, item.is_counted, item.customer_limit, item.tax_class, item.weight_g)
-    return item.product_id, item.currency, item.is_active, item.needs_shipping, item.net_quantity, *own
+def _sale_terms(item: Item) -> tuple[object, ...]:
+    terms = (item.price, item.is_counted, item.customer_limit, item.tax_class, item.weight_g)
+    return item.product_id, item.currency, item.is_active, item.needs_shipping, item.net_quantity, *terms
 
 
 async def _check_items(view: View, terms: dict[str, tuple[object, ...]]) -> set[str]:
@@ -99,8 +99,10 @@ async def _check_items(view: View, terms: dict[str, tuple[object, ...]]) -> set[
         if item.sku not in terms:
             if item.is_active or not item.is_removed:
                 view.findings.add(ITEM, record.key, "a removed item", "an item without a product")
-        elif item.is_removed or _sold(item) != terms[item.sku]:
-            view.findings.add(ITEM, record.key, terms[item.sku], "a removed item" if item.is_removed else _sold(item))
+        elif item.is_removed or _sale_terms(item) != terms[item.sku]:
+            view.findings.add(
+                ITEM, record.key, terms[item.sku], "a removed item" if item.is_removed else _sale_terms(item)
+            )
     for sku in sorted(terms.keys() - skus):
         view.findings.add(ITEM, item_key(sku), "an item", "none")
     return skus
@@ -108,17 +110,17 @@ async def _check_items(view: View, terms: dict[str, tuple[object, ...]]) -> set[
 
 async def _check_categories(view: View) -> None:
     tree: dict[int, Category] = {}
-    places: set[tuple[int, str]] = set()
+    sibling_names: set[tuple[int, str]] = set()
     async for record in view.scan(CATEGORIES):
         if (category := view.decode(decode_category, record)) is not None:
-            if (category.parent_id, category.name) in places:
+            if (category.parent_id, category.name) in sibling_names:
                 view.findings.add(TREE, record.key, "a unique name", category.name)
-            places.add((category.parent_id, category.name))
+            sibling_names.add((category.parent_id, category.name))
             tree[category.id] = category
     for category in tree.values():
-        seen, above = {category.id}, category.parent_id
-        while above in tree and above not in seen:
-            seen.add(above)
-            above = tree[above].parent_id
-        if above:
-            view.findings.add(TREE, category_key(category.id), "a path to the root", f"a path ending at {above}")
+        seen, ancestor_id = {category.id}, category.parent_id
+        while ancestor_id in tree and ancestor_id not in seen:
+            seen.add(ancestor_id)
+            ancestor_id = tree[ancestor_id].parent_id
+        if ancestor_id:
+            view.findings.add(TREE, category_key(category.id), "a path to the root", f"a path ending at {ancestor_id}")

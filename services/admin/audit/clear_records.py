@@ -33,7 +33,7 @@ from services.users.records import (
     User,
 )
 
-IN_CLEAR: Final = declare("personal_data_in_clear", "No record or key contains unencrypted personal data.")
+UNENCRYPTED_DATA: Final = declare("personal_data_in_clear", "No record or key contains unencrypted personal data.")
 
 # Every record type that contains personal data, by key prefix.
 RECORDS: Final[dict[bytes, type[Struct]]] = {
@@ -61,12 +61,14 @@ _PSEUDONYM: Final = re.compile(rb"[0-9a-f]{32}")
 
 async def check_encrypted(views: Mapping[Service, View]) -> None:
     """Report records with plaintext personal data, and email index keys that are not pseudonymised."""
-    for prefix, kind in RECORDS.items():
+    for prefix, record_type in RECORDS.items():
         view = views[Service(prefix.partition(b"/")[0].decode())]
         async for record in view.scan(prefix):
-            if view.decode(partial(is_clear, kind), record):
-                view.findings.add(IN_CLEAR, record.key, "encrypted fields", "plaintext")
+            if view.decode(partial(is_clear, record_type), record):
+                view.findings.add(UNENCRYPTED_DATA, record.key, "encrypted fields", "plaintext")
     view = views[Service.USERS]
     async for record in view.scan(EMAILS):
         if not _PSEUDONYM.fullmatch(record.key.removeprefix(EMAILS)):  # keep the email address out of the report
-            view.findings.add(IN_CLEAR, EMAILS, "a pseudonym", f"plaintext, written at revision {record.mod_revision}")
+            view.findings.add(
+                UNENCRYPTED_DATA, EMAILS, "a pseudonym", f"plaintext, written at revision {record.mod_revision}"
+            )

@@ -24,7 +24,7 @@ from services.shared.http.connections import outgoing
 from services.shared.store.connecting import connect_service
 from services.shared.store.owners import Service
 
-CLEAN, VIOLATED, COULD_NOT = 0, 1, 2
+EXIT_CLEAN, EXIT_VIOLATIONS, EXIT_ERROR = 0, 1, 2
 _CELL_CHARS: Final = 90  # longer cells are wrapped
 _WIDTH_UNBOUNDED: Final = 100_000  # avoids truncation when the output is not a terminal
 
@@ -42,36 +42,36 @@ async def run_audit(
             kvstore.connect(users_endpoints) if users_endpoints else nullcontext(store) as store_of_users,
             aiohttp.ClientSession(connector=outgoing()) as session,
         ):
-            await check_both_are_there(store, store_of_users)
-            books = [_books(open_provider(session)) for open_provider in providers]
+            await require_both_services(store, store_of_users)
+            books = [_require_books(open_provider(session)) for open_provider in providers]
             console = Console(stderr=True)
             columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
             with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
-                shown = bar.add_task("Auditing", total=None)
+                task_id = bar.add_task("Auditing", total=None)
                 report = await audit(
                     store,
                     books,
-                    lambda done, expected: bar.update(shown, completed=done, total=expected or None),
+                    lambda done, expected: bar.update(task_id, completed=done, total=expected or None),
                     store_of_users=store_of_users,
                     declined_cards=declined_cards,
                 )
     except (kvstore.KvError, CannotAudit, ProviderUnknown, ValueError) as error:
         click.echo(f"Cannot audit: {error}", err=True)
-        return COULD_NOT
+        return EXIT_ERROR
     if as_json:
         click.echo(msgspec.json.format(msgspec.json.encode(report)).decode())
     else:
         print_report(report)
-    return CLEAN if report.is_clean else VIOLATED
+    return EXIT_CLEAN if report.is_clean else EXIT_VIOLATIONS
 
 
-async def check_both_are_there(of_orders: kvstore.Client, of_users: kvstore.Client) -> None:
+async def require_both_services(orders_store: kvstore.Client, users_store: kvstore.Client) -> None:
     """Raise `CannotAudit` if a service's records are missing, so that a wrong URL cannot produce a clean report."""
     has_orders, has_users = [
         bool((await store.range(prefix=service.prefix, limit=1, keys_only=True)).records)
-        for store, service in ((of_orders, Service.ORDERS), (of_users, Service.USERS))
+        for store, service in ((orders_store, Service.ORDERS), (users_store, Service.USERS))
     ]
-    if has_orders != has_users or not (has_orders or of_users is of_orders):
+    if has_orders != has_users or not (has_orders or users_store is orders_store):
         raise CannotAudit(
             f"the {'user' if has_orders else 'order'} service has no records in this store. If the services use "
             "separate stores, pass the order service's as --endpoints and the user service's as --users-endpoints"
@@ -86,13 +86,13 @@ def print_checks() -> None:
 def print_report(report: Report) -> None:
     """Print the violations, followed by a summary."""
     if report.violations:
-        rows = [(one.code, one.key, one.expected, one.found) for one in report.violations]
+        rows = [(violation.code, violation.key, violation.expected, violation.found) for violation in report.violations]
         _print_table(("violation", "at", "expected", "found"), rows)
         total = sum(report.counts.values())
         if total > len(report.violations):
             click.echo(f"The table above shows {len(report.violations)} of {total} violations. Totals:")
         _print_table(("violation", "count"), [(code, str(count)) for code, count in report.counts.items()])
-    checked = ", ".join(f"{count:,} {what}" for what, count in report.checked.items())
+    checked = ", ".join(f"{count:,} {kind}" for kind, count in report.checked.items())
     click.echo(f"Revision {report.revision:,} in {report.duration_s:.1f} s: {checked}.")
     if report.books_unsettled:
         click.echo(
@@ -104,15 +104,15 @@ def print_report(report: Report) -> None:
 
 
 def _print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    shapes = (Column(name, overflow="fold", max_width=_CELL_CHARS) for name in columns)
-    table = Table(*shapes, box=None, pad_edge=False)
+    table_columns = (Column(name, overflow="fold", max_width=_CELL_CHARS) for name in columns)
+    table = Table(*table_columns, box=None, pad_edge=False)
     for row in rows:
         # A record may contain control characters, which must not reach the terminal.
         table.add_row(*(Text(cell if cell.isprintable() else ascii(cell)[1:-1]) for cell in row))
     Console(width=None if sys.stdout.isatty() else _WIDTH_UNBOUNDED).print(table)
 
 
-def _books(provider: Provider) -> Books:
+def _require_books(provider: Provider) -> Books:
     if not isinstance(provider, Books):
         raise CannotAudit(f"the provider {provider.method.name} does not implement `Books`")
     return provider

@@ -35,54 +35,58 @@ CREDIT_STATEMENT: Final = declare(
 T = TypeVar("T")
 
 
-async def _records(view: View, prefix: bytes, kind: type[T], after: str = "") -> AsyncGenerator[tuple[str, T], None]:
+async def _scan_decoded(
+    view: View, prefix: bytes, kind: type[T], after: str = ""
+) -> AsyncGenerator[tuple[str, T], None]:
     """Yield (key suffix, decoded value) for the records under `prefix`, starting after the key `prefix + after`."""
     async for record in view.scan(prefix, start=after.encode() + b"\0" if after else b""):
-        if (found := view.decode(partial(msgspec.json.decode, type=kind), record)) is not None:
-            yield record.key[len(prefix) :].decode(errors="replace"), found
+        if (value := view.decode(partial(msgspec.json.decode, type=kind), record)) is not None:
+            yield record.key[len(prefix) :].decode(errors="replace"), value
 
 
 async def check_ledger(users: View) -> int:
     """Check the ledger's internal consistency, and return the number of credit accounts."""
     # The amounts are keyed by (user, currency).
-    owned: Counter[tuple[str, str]] = Counter()
+    net_credit: Counter[tuple[str, str]] = Counter()
     held: Counter[tuple[str, str]] = Counter()
-    stated: Counter[tuple[str, str]] = Counter()
-    lines: Counter[str] = Counter()
-    async for _, receipt in _records(users, RECEIPTS, Receipt):
+    statement_totals: Counter[tuple[str, str]] = Counter()
+    line_counts: Counter[str] = Counter()
+    async for _, receipt in _scan_decoded(users, RECEIPTS, Receipt):
         if receipt.refusal is None and receipt.request.operation == "grant":
-            owned[str(receipt.request.user_id), receipt.request.currency] += receipt.request.amount
-    async for name, hold in _records(users, HOLDS, Hold):
-        owned[str(hold.user_id), hold.currency] += hold.refunded - hold.captured
+            net_credit[str(receipt.request.user_id), receipt.request.currency] += receipt.request.amount
+    async for name, hold in _scan_decoded(users, HOLDS, Hold):
+        net_credit[str(hold.user_id), hold.currency] += hold.refunded - hold.captured
         held[str(hold.user_id), hold.currency] += 0 if hold.captured or hold.is_released else hold.amount
-        if not _is_possible(hold):
+        if not _has_valid_amounts(hold):
             users.findings.add(CREDIT_CONSERVED, HOLDS + name.encode(), "refunded ≤ captured ≤ amount", hold)
-    async for name, entry in _records(users, ENTRIES, CreditEntry):
+    async for name, entry in _scan_decoded(users, ENTRIES, CreditEntry):
         user = name.partition("/")[0]
-        lines[user] += 1
-        stated[user, entry.currency] += entry.amount
-        total = stated[user, entry.currency]
-        expected = (lines[user], max(0, total) if entry.operation == "hold" else total)
+        line_counts[user] += 1
+        statement_totals[user, entry.currency] += entry.amount
+        total = statement_totals[user, entry.currency]
+        expected = (line_counts[user], max(0, total) if entry.operation == "hold" else total)
         if (entry.number, entry.available) != expected:
             users.findings.add(CREDIT_STATEMENT, ENTRIES + name.encode(), expected, (entry.number, entry.available))
     accounts = 0
-    async for user, account in _records(users, ACCOUNTS, CreditAccount):
+    async for user, account in _scan_decoded(users, ACCOUNTS, CreditAccount):
         accounts += 1
         key = ACCOUNTS + user.encode()
-        if account.entries != lines[user]:
-            users.findings.add(CREDIT_STATEMENT, key, f"{lines[user]} lines", account.entries)
+        if account.entries != line_counts[user]:
+            users.findings.add(CREDIT_STATEMENT, key, f"{line_counts[user]} lines", account.entries)
         for currency, balance in account.balances.items():
-            total, aside, last = (sums.pop((user, currency), 0) for sums in (owned, held, stated))
-            if (balance.available, balance.held) != (total - aside, aside):
-                users.findings.add(CREDIT_CONSERVED, key, f"{total - aside} {currency} and {aside} held", balance)
-            if balance.available != last:
-                users.findings.add(CREDIT_STATEMENT, key, f"{last} {currency}", balance.available)
-    for user, currency in sorted({*owned, *held, *stated}):
+            total, on_hold, statement_total = (
+                sums.pop((user, currency), 0) for sums in (net_credit, held, statement_totals)
+            )
+            if (balance.available, balance.held) != (total - on_hold, on_hold):
+                users.findings.add(CREDIT_CONSERVED, key, f"{total - on_hold} {currency} and {on_hold} held", balance)
+            if balance.available != statement_total:
+                users.findings.add(CREDIT_STATEMENT, key, f"{statement_total} {currency}", balance.available)
+    for user, currency in sorted({*net_credit, *held, *statement_totals}):
         users.findings.add(CREDIT_CONSERVED, ACCOUNTS + user.encode(), f"a balance in {currency}", "none")
     return accounts
 
 
-def _is_possible(hold: Hold) -> bool:
+def _has_valid_amounts(hold: Hold) -> bool:
     return 0 <= hold.refunded <= hold.captured <= hold.amount
 
 
@@ -99,9 +103,9 @@ class CreditBooks:
 
     async def charges(self, after: str = "") -> list[ChargeEntry]:
         page: list[ChargeEntry] = []
-        async with aclosing(_records(self._users, HOLDS, Hold, after.removesuffix(":authorise"))) as holds:
+        async with aclosing(_scan_decoded(self._users, HOLDS, Hold, after.removesuffix(":authorise"))) as holds:
             async for name, hold in holds:
-                if _is_possible(hold):
+                if _has_valid_amounts(hold):
                     key = f"{name}:authorise"
                     charge = Charge(key, hold.currency, hold.amount, hold.captured, hold.refunded, hold.is_released)
                     page.append(ChargeEntry(key, charge, hold.user_id))
@@ -111,12 +115,14 @@ class CreditBooks:
 
     async def refunds(self, after: str = "") -> list[RefundEntry]:
         page: list[RefundEntry] = []
-        async with aclosing(_records(self._users, RECEIPTS, Receipt, after)) as receipts:
+        async with aclosing(_scan_decoded(self._users, RECEIPTS, Receipt, after)) as receipts:
             async for key, receipt in receipts:
-                asked = receipt.request
-                if receipt.refusal is None and asked.operation in ("refund", "grant"):
-                    charge = "" if asked.operation == "grant" else f"{key.rpartition(':')[0]}:authorise"
-                    page.append(RefundEntry(key, key, charge, asked.amount, asked.currency, "succeeded", asked.user_id))
+                request = receipt.request
+                if receipt.refusal is None and request.operation in ("refund", "grant"):
+                    charge = "" if request.operation == "grant" else f"{key.rpartition(':')[0]}:authorise"
+                    page.append(
+                        RefundEntry(key, key, charge, request.amount, request.currency, "succeeded", request.user_id)
+                    )
                 if len(page) == LIST_MAX:
                     break
         return page

@@ -15,7 +15,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from msgspec import Struct
 
 # Further violations with the same code are only counted, since they usually share a cause.
-KEPT_OF_CODE_MAX: Final = 50
+VIOLATIONS_PER_CODE_MAX: Final = 50
 # Expected and actual values are truncated to two or three terminal lines.
 TEXT_CHARS_MAX: Final = 300
 
@@ -43,12 +43,12 @@ class Violation(Struct, frozen=True):
 CODES: Final[dict[str, str]] = {}
 
 
-def declare(code: str, proves: str) -> str:
+def declare(code: str, invariant: str) -> str:
     """Register a check's code and description, and return the code.
 
     The first description of a code wins, because several functions may check parts of the same invariant.
     """
-    CODES.setdefault(code, " ".join(proves.split()))
+    CODES.setdefault(code, " ".join(invariant.split()))
     return code
 
 
@@ -61,19 +61,19 @@ class Checks(Generic[T]):
     def __call__(
         self, code: str
     ) -> Callable[[Callable[[T], Iterable[Difference]]], Callable[[T], Iterable[Difference]]]:
-        def add(function: Callable[[T], Iterable[Difference]]) -> Callable[[T], Iterable[Difference]]:
-            proves = inspect.getdoc(function)
-            assert proves, f"the check {code} has no docstring"
-            declare(code, proves)
+        def register(function: Callable[[T], Iterable[Difference]]) -> Callable[[T], Iterable[Difference]]:
+            invariant = inspect.getdoc(function)
+            assert invariant, f"the check {code} has no docstring"
+            declare(code, invariant)
             self._checks.append((code, function))
             return function
 
-        return add
+        return register
 
     def run(self, subject: T, findings: Findings) -> None:
         """Run all checks on one subject."""
-        for code, differences in self._checks:
-            for difference in differences(subject):
+        for code, check in self._checks:
+            for difference in check(subject):
                 findings.add(code, *difference)
 
 
@@ -81,21 +81,21 @@ class Findings:
     """Collects the violations of one run. All are counted, but only the first of each code, up to a limit, are kept."""
 
     def __init__(self) -> None:
-        self.kept: list[Violation] = []
+        self.violations: list[Violation] = []
         self.counts: Counter[str] = Counter()
 
     def add(self, code: str, key: bytes, expected: object, found: object) -> None:
         assert code in CODES, code
         self.counts[code] += 1
-        if self.counts[code] <= KEPT_OF_CODE_MAX:
+        if self.counts[code] <= VIOLATIONS_PER_CODE_MAX:
             name = key.decode(errors="backslashreplace")
-            self.kept.append(Violation(code, name, _text(expected), _text(found)))
+            self.violations.append(Violation(code, name, _truncate(expected), _truncate(found)))
 
     @property
     def total(self) -> int:
         return self.counts.total()
 
 
-def _text(value: object) -> str:
+def _truncate(value: object) -> str:
     text = str(value)
     return text if len(text) <= TEXT_CHARS_MAX else f"{text[:TEXT_CHARS_MAX]}…"

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from services.admin.audit.findings import declare
-from services.admin.audit.view import READS_AT_ONCE, View, batches
+from services.admin.audit.view import KEYS_PER_READ, View, batches
 from services.orders.records.orders import decode_payment
 from services.orders.records.products import decode_product, product_key
 from services.shared.auth.tokens import Role
@@ -32,12 +32,12 @@ ROLE: Final = declare("unrecorded_role", "The audit log records every role chang
 FORGED: Final = declare(
     "forged_role", "The order service has accepted no staff action from a user who was never staff."
 )
-ADMINS_DECISION: Final = declare(
+ADMIN_REQUIRED: Final = declare(
     "admins_decision",
     "Only admins have taken financial actions on their own orders, or refunded a bank transfer or cash as store "
     "credit.",
 )
-_DECISIONS: Final = (
+_FINANCIAL_ACTIONS: Final = (
     "mark_paid", "accept_late_transfer", "refund_order", "pay_grant", "withdraw_grant", "mark_refund_failed",
     "cancel_lines", "write_off_order", "lose_shipment", "take_back_shipment", "receive_return", "release_order",
     "send_replacement",
@@ -45,14 +45,14 @@ _DECISIONS: Final = (
 )  # fmt: skip
 
 
-class Present(NamedTuple):
+class CurrentValue(NamedTuple):
     """A current value, and whether its last change must appear in the audit log."""
 
     value: object
     is_recorded: bool
 
 
-class Trail:
+class AuditTrail:
     """The logged changes to one value.
 
     `_balance` counts how often each value appears as the new value, minus how often as the old one. `unrecorded` is the
@@ -60,46 +60,48 @@ class Trail:
     """
 
     def __init__(self) -> None:
-        self._left: Counter[object] = Counter()
+        self._balance: Counter[object] = Counter()
         self._ends: set[object] = set()
         self.unrecorded = 0
 
     def add(self, before: object, after: object, *, is_old: bool) -> None:
-        self._left[before] -= 1
-        self._left[after] += not is_old
+        self._balance[before] -= 1
+        self._balance[after] += not is_old
         self._ends.add(after)
 
-    def leads_to(self, present: Present) -> bool:
+    def leads_to(self, current: CurrentValue) -> bool:
         """Return whether the changes form a chain that ends at the current value."""
-        unfinished = (self._left - Counter([present.value])).total()
-        unrecorded = self.unrecorded + (not present.is_recorded)
-        return unfinished <= unrecorded and (unrecorded > 0 or present.value in self._ends)
+        gaps = (self._balance - Counter([current.value])).total()
+        unrecorded = self.unrecorded + (not current.is_recorded)
+        return gaps <= unrecorded and (unrecorded > 0 or current.value in self._ends)
 
 
 async def check_recorded_changes(orders: View, users: View) -> int:
     """Check all logged price and role changes, and return their count. `users` must not be older than `orders`."""
-    prices: defaultdict[int, defaultdict[str, Trail]] = defaultdict(lambda: defaultdict(Trail))  # by product and SKU
+    prices: defaultdict[int, defaultdict[str, AuditTrail]] = defaultdict(
+        lambda: defaultdict(AuditTrail)
+    )  # by product and SKU
     unrecorded: Counter[int] = Counter()
-    roles: defaultdict[str, Trail] = defaultdict(Trail)
-    staff: dict[int, bytes] = {}  # user id -> the key of an entry that requires staff
-    decided: dict[int, bytes] = {}  # user id -> the key of an entry that requires an admin
+    roles: defaultdict[str, AuditTrail] = defaultdict(AuditTrail)
+    staff_actions: dict[int, bytes] = {}  # user id -> the key of an entry that requires staff
+    admin_actions: dict[int, bytes] = {}  # user id -> the key of an entry that requires an admin
     oldest_ms, count = now_ms() - int(KEPT_S * 1000), 0
     async for record in orders.scan(entries_of(Service.ORDERS)):
         if (entry := orders.decode(decode_entry, record)) is None:
             continue
         if entry.at_ms >= oldest_ms:
-            staff[entry.actor] = record.key
+            staff_actions[entry.actor] = record.key
             if await _needs_admin(orders, entry):
-                decided[entry.actor] = record.key
-        kind, _, name = entry.target.partition("/")
-        if kind != "products" or not name.isdecimal():
+                admin_actions[entry.actor] = record.key
+        kind, _, target_id = entry.target.partition("/")
+        if kind != "products" or not target_id.isdecimal():
             continue
-        unrecorded[int(name)] += entry.before.get("changed_by") == 0
+        unrecorded[int(target_id)] += entry.before.get("changed_by") == 0
         for sku, after in entry.after.get("variants", {}).items():
             if after is None or "price" in after:  # the price of a nonexistent variant is None
                 before = entry.before.get("variants", {}).get(sku)
-                was, now_is = ((fields or {}).get("price") for fields in (before, after))
-                prices[int(name)][sku].add(was, now_is, is_old=entry.at_ms < oldest_ms)
+                old_price, new_price = ((fields or {}).get("price") for fields in (before, after))
+                prices[int(target_id)][sku].add(old_price, new_price, is_old=entry.at_ms < oldest_ms)
                 count += 1
     async for record in users.scan(entries_of(Service.USERS)):
         # Few entries concern roles, so filter before decoding.
@@ -112,53 +114,53 @@ async def check_recorded_changes(orders: View, users: View) -> int:
         else:
             continue
         if Role.ADMIN.value in change:
-            decided.pop(entry.subject, None)
+            admin_actions.pop(entry.subject, None)
         roles[f"users/user/{entry.subject}"].add(*change, is_old=entry.at_ms < oldest_ms)
         count += 1
     await _compare_prices(orders, prices, unrecorded)
     await _compare_roles(users, roles)
-    for user_id, key in decided.items():
+    for user_id, key in admin_actions.items():
         (account,) = await users.get([b"%b%d" % (USERS, user_id)])
         if account and (user := users.decode(outline_user, account)) and user.role is not Role.ADMIN:
-            orders.findings.add(ADMINS_DECISION, key, "an action by an admin", f"an action by user {user_id}")
+            orders.findings.add(ADMIN_REQUIRED, key, "an action by an admin", f"an action by user {user_id}")
     async for record in users.scan(USERS):
         if record.key.decode(errors="replace") in roles or (user := users.decode(outline_user, record)) is None:
             continue
         if user.role is not Role.CUSTOMER and user.created_ms >= oldest_ms:
             users.findings.add(ROLE, record.key, "an entry granting the role", f"unlogged role {user.role.value}")
-        elif user.role is Role.CUSTOMER and user.id in staff:
-            users.findings.add(FORGED, staff[user.id], "an action by staff", f"an action by customer {user.id}")
+        elif user.role is Role.CUSTOMER and user.id in staff_actions:
+            users.findings.add(FORGED, staff_actions[user.id], "an action by staff", f"an action by customer {user.id}")
     return count
 
 
 async def _needs_admin(orders: View, entry: AuditEntry) -> bool:
     """Return whether an entry is a financial action on the actor's own order, or refunds a manual payment as credit."""
-    if entry.action in _DECISIONS and entry.actor == entry.subject:
+    if entry.action in _FINANCIAL_ACTIONS and entry.actor == entry.subject:
         return True
     if not any(name.startswith("refund ") and fields.get("to_credit") for name, fields in entry.after.items()):
         return False
     payments = orders.scan(b"orders/payment/%b/" % entry.target.removeprefix("orders/").encode())
-    return any([(one := orders.decode(decode_payment, record)) and one.reference async for record in payments])
+    return any([(payment := orders.decode(decode_payment, record)) and payment.reference async for record in payments])
 
 
-async def _compare_prices(view: View, trails: Mapping[int, Mapping[str, Trail]], unrecorded: Counter[int]) -> None:
+async def _compare_prices(view: View, trails: Mapping[int, Mapping[str, AuditTrail]], unrecorded: Counter[int]) -> None:
     """Compare the trails with the current prices. `unrecorded` counts operator writes per product."""
-    for ids in batches(list(trails), READS_AT_ONCE):
-        for record in filter(None, await view.get([product_key(one) for one in ids])):
+    for ids in batches(list(trails), KEYS_PER_READ):
+        for record in filter(None, await view.get([product_key(product_id) for product_id in ids])):
             if (product := view.decode(decode_product, record)) is None:
                 continue
             prices = {variant.sku: variant.price for variant in product.variants}
             for sku, trail in trails[product.id].items():
                 trail.unrecorded = unrecorded[product.id]
-                if not trail.leads_to(Present(prices.get(sku), product.changed_by > 0)):
-                    found = f"unlogged price {prices.get(sku)} for {sku}"
-                    view.findings.add(PRICE, record.key, "an entry for each change", found)
+                if not trail.leads_to(CurrentValue(prices.get(sku), product.changed_by > 0)):
+                    actual = f"unlogged price {prices.get(sku)} for {sku}"
+                    view.findings.add(PRICE, record.key, "an entry for each change", actual)
 
 
-async def _compare_roles(view: View, trails: Mapping[str, Trail]) -> None:
+async def _compare_roles(view: View, trails: Mapping[str, AuditTrail]) -> None:
     """Compare the trails, indexed by account key, with the current roles. Erased accounts are skipped."""
-    for names in batches(list(trails), READS_AT_ONCE):
-        for record in filter(None, await view.get([name.encode() for name in names])):
+    for keys in batches(list(trails), KEYS_PER_READ):
+        for record in filter(None, await view.get([key.encode() for key in keys])):
             user = view.decode(outline_user, record)
-            if user is not None and not trails[record.key.decode()].leads_to(Present(user.role.value, True)):
+            if user is not None and not trails[record.key.decode()].leads_to(CurrentValue(user.role.value, True)):
                 view.findings.add(ROLE, record.key, "an entry for each change", f"unlogged role {user.role.value}")

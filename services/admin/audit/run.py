@@ -14,8 +14,8 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.admin.audit.audit_logs import check_log
-from services.admin.audit.between_services import acknowledged, check_between
+from services.admin.audit.audit_logs import check_audit_log
+from services.admin.audit.between_services import check_event_delivery, read_delivery_progress
 from services.admin.audit.books import BooksPass
 from services.admin.audit.catalogue import check_catalogue
 from services.admin.audit.clear_records import check_encrypted
@@ -51,7 +51,7 @@ from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 
 # Three compactions in a row mean that the store retains too little history for its size.
 RUNS_MAX: Final = 3
-_SCANNED: Final = (
+_SCANNED_PREFIXES: Final = (
     orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
     order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
     STOCK, UNITS, PRODUCTS, ITEMS, HANDLES, FORMER_HANDLES, PICTURES, CATEGORIES,
@@ -99,10 +99,10 @@ async def audit(
     Pass `users_store` if the user service has a separate store. `declined_cards` must match the order service's limit.
     Raises `CannotAudit`, `ProviderUnknown` or `KvError` on failure, including when migrations are pending.
     """
-    begun_s = time.monotonic()
+    start_s = time.monotonic()
     await ORDER_MIGRATIONS.check(store)
     await USER_MIGRATIONS.check(store_of_users or store)
-    for number in range(1, RUNS_MAX + 1):
+    for attempt in range(1, RUNS_MAX + 1):
         try:
             report = await _run(
                 store,
@@ -111,12 +111,12 @@ async def audit(
                 progress,
                 declined_cards,
             )
-        except kvstore.Refused as refusal:
-            if refusal.code != "revision_compacted":
+        except kvstore.Refused as error:
+            if error.code != "revision_compacted":
                 raise
         else:
-            duration_s = round(time.monotonic() - begun_s, 3)
-            return msgspec.structs.replace(report, runs=number, duration_s=duration_s)
+            duration_s = round(time.monotonic() - start_s, 3)
+            return msgspec.structs.replace(report, runs=attempt, duration_s=duration_s)
     raise CannotAudit(f"the audited revision was compacted {RUNS_MAX} times: increase --history-age on the nodes")
 
 
@@ -128,58 +128,62 @@ async def _run(
     declined_cards: int,
 ) -> Report:
     findings = Findings()
-    sent = await acknowledged(store_of_users)  # see `between_services.py` for the order of these three reads
+    delivery = await read_delivery_progress(
+        store_of_users
+    )  # see `between_services.py` for the order of these three reads
     revision = (await store.range(b"orders/order/", limit=1)).revision
     view = View(store, revision, findings, progress)
     users = View(store_of_users, (await store_of_users.range(b"users/user/", limit=1)).revision, findings)
     views = {Service.ORDERS: view, Service.USERS: users}
     if progress is not None:
-        await view.expect(_SCANNED)
+        await view.count_records(_SCANNED_PREFIXES)
     jobs = await missing_jobs.read_jobs(view)
-    await missing_jobs.check_rounds(view, jobs)
+    await missing_jobs.check_reconciliation_jobs(view, jobs)
     all_books = [*books, CreditBooks(View(store_of_users, 0, findings))]
-    over_orders = OrderPass(
-        view, jobs, [name for one in all_books for name in one.method.names_on_books], declined_cards
+    order_pass = OrderPass(
+        view, jobs, [name for provider in all_books for name in provider.method.names_on_books], declined_cards
     )
-    await over_orders.run()
-    checked = {f"{kind}s": count for kind, count in over_orders.counts.items()}
+    await order_pass.run()
+    checked = {f"{kind}s": count for kind, count in order_pass.counts.items()}
     checked["notes"] = await check_notes(view, jobs)
     checked["products"], skus = await check_catalogue(view)
-    await stock.check_stock(view, over_orders.promised, skus)
-    checked["coupons"] = await check_coupons(view, over_orders.coupon_uses)
+    await stock.check_stock(view, order_pass.expected_stock, skus)
+    checked["coupons"] = await check_coupons(view, order_pass.coupon_uses)
     await check_shop(view)
-    await over_orders.unpaid_counts.check(view)
-    checked["invoices and credit notes"] = await over_orders.documents.end()
+    await order_pass.unpaid_counts.check(view)
+    checked["invoices and credit notes"] = await order_pass.documents.finish()
     checked["index entries"] = await order_indexes.check_indexes(view)
     checked["index entries"] += await check_staff_index(view)
     checked["stored responses"] = await responses.check_responses(view)
     checked["carts"] = await responses.check_carts(view)
     checked["changes of prices and roles"] = await check_recorded_changes(view, users)
-    checked["entries of audit logs"] = sum([await check_log(one, service) for service, one in views.items()])
-    checked |= await check_between(view, users, sent, jobs)
+    checked["entries of audit logs"] = sum(
+        [await check_audit_log(service_view, service) for service, service_view in views.items()]
+    )
+    checked |= await check_event_delivery(view, users, delivery, jobs)
     checked["accounts with credit"] = await check_ledger(users)
     await check_encrypted(views)
     checked["jobs due"], checked["jobs parked"] = len(jobs.due), len(jobs.parked)
     unsettled = 0
-    for names, one in {one.method.names_on_books: one for one in all_books}.items():
-        charged = [payment for name in names for payment in over_orders.charged[name]]
-        refunded = [refund for name in names for refund in over_orders.refunded[name]]
-        over_books = BooksPass(store, one, findings, charged, refunded)
-        await over_books.run()
-        for what, count in (
-            ("charges on the books", over_books.charges),
-            ("refunds on the books", over_books.refunds),
-            ("charges of others", over_books.foreign),
+    for names, provider in {provider.method.names_on_books: provider for provider in all_books}.items():
+        charged = [payment for name in names for payment in order_pass.charged[name]]
+        refunded = [refund for name in names for refund in order_pass.refunded[name]]
+        books_pass = BooksPass(store, provider, findings, charged, refunded)
+        await books_pass.run()
+        for label, count in (
+            ("charges on the books", books_pass.charges),
+            ("refunds on the books", books_pass.refunds),
+            ("charges of others", books_pass.foreign),
         ):
-            checked[what] = checked.get(what, 0) + count
-        unsettled += over_books.unsettled
+            checked[label] = checked.get(label, 0) + count
+        unsettled += books_pass.unsettled
     return Report(
         revision=revision,
         is_clean=findings.total == 0,
         checks=len(CODES),
         checked=checked,
         counts=dict(sorted(findings.counts.items())),
-        violations=findings.kept,
+        violations=findings.violations,
         with_books=bool(books),
         books_unsettled=unsettled,
         runs=1,

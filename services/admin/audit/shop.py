@@ -40,14 +40,14 @@ async def check_shop(view: View) -> None:
     """Report undecodable records, an invalid email cursor, and a logo or banner that does not match its hash."""
     identity, logo = await view.get([IDENTITY_KEY, LOGO_KEY])
     shop = StoredShop() if identity is None else view.decode(decode_shop, identity)
-    found = "" if logo is None else logo_hash(logo.value)
-    if shop is not None and shop.logo != found:
-        view.findings.add(LOGO, LOGO_KEY, shop.logo or "no logo", found or "no logo")
+    actual_hash = "" if logo is None else logo_hash(logo.value)
+    if shop is not None and shop.logo != actual_hash:
+        view.findings.add(LOGO, LOGO_KEY, shop.logo or "no logo", actual_hash or "no logo")
     settings, banner = await view.get([HOME_KEY, BANNER_KEY])
     home = StoredHome() if settings is None else view.decode(decode_home, settings)
-    found = "" if banner is None else logo_hash(banner.value)
-    if home is not None and home.banner != found:
-        view.findings.add(LOGO, BANNER_KEY, home.banner or "no banner", found or "no banner")
+    actual_hash = "" if banner is None else logo_hash(banner.value)
+    if home is not None and home.banner != actual_hash:
+        view.findings.add(LOGO, BANNER_KEY, home.banner or "no banner", actual_hash or "no banner")
     async for record in view.scan(TEXTS):
         view.decode(decode_text, record)
     async for record in view.scan(TITLES):

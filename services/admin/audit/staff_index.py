@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from services.admin.audit.findings import declare
-from services.admin.audit.view import READS_AT_ONCE, View, batched
+from services.admin.audit.view import KEYS_PER_READ, View, batched
 from services.orders.records.orders import Order, address_key, decode_grant, decode_order, part_prefix
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.rules.refund_parts import Granted
@@ -21,7 +21,7 @@ STAFF_INDEX: Final = declare(
     "The staff index contains one entry per order. An entry holds personal data only while the order has an address, "
     "and correctly shows whether the order awaits capture, shipment or delivery.",
 )
-_BITS: Final = {"capture": 2, "shipment": 4, "delivery": 8, "personal data": 64}
+_FLAG_BITS: Final = {"capture": 2, "shipment": 4, "delivery": 8, "personal data": 64}
 
 
 async def check_staff_index(view: View) -> int:
@@ -33,48 +33,53 @@ async def check_staff_index(view: View) -> int:
     changed: set[object] = set()
     async for record in view.scan(EVENT_LOG.prefix, start=position.event.encode() + b"\0"):
         changed.update(event.data.get("order_id") for event in EVENT_LOG.events_of(record))
-    marks = await _marks(view)
-    count = len(marks)
-    async for batch in batched(view.scan(b"orders/order/"), READS_AT_ONCE):
+    flags_by_order = await _read_flags(view)
+    count = len(flags_by_order)
+    async for batch in batched(view.scan(b"orders/order/"), KEYS_PER_READ):
         orders = [order for record in batch if (order := view.decode(decode_order, record)) is not None]
         addresses = await view.get([address_key(order.id) for order in orders], keys_only=True)
         for order, address in zip(orders, addresses, strict=True):
-            mark = marks.pop(order.id, None)
-            expected = _facts(order, has_address=address is not None)
+            flags = flags_by_order.pop(order.id, None)
+            expected = _expected_flags(order, has_address=address is not None)
             if (order.grants or order.disputes.taken) and "shipment" in expected:
-                grants = [view.decode(decode_grant, one) async for one in view.scan(part_prefix("grant", order.id))]
+                grants = [
+                    view.decode(decode_grant, record) async for record in view.scan(part_prefix("grant", order.id))
+                ]
                 if not any(map(Granted(order, filter(None, grants)).shippable, order.lines)):
                     expected.remove("shipment")
-            found = "no entry" if mark is None else [name for name, bit in _BITS.items() if mark & bit]
-            if order.id not in changed and found != expected:
-                view.findings.add(STAFF_INDEX, BLOCKS, f"order {order.id} with {expected}", found)
-    for order_id in marks:
+            actual = "no entry" if flags is None else [name for name, bit in _FLAG_BITS.items() if flags & bit]
+            if order.id not in changed and actual != expected:
+                view.findings.add(STAFF_INDEX, BLOCKS, f"order {order.id} with {expected}", actual)
+    for order_id in flags_by_order:
         view.findings.add(STAFF_INDEX, BLOCKS, "an order for every entry", f"no order {order_id}")
     return count
 
 
-async def _marks(view: View) -> dict[int, int]:
-    marks: dict[int, int] = {}
-    last = 0
+async def _read_flags(view: View) -> dict[int, int]:
+    flags_by_order: dict[int, int] = {}
+    next_id = 0
     async for record in view.scan(BLOCKS):
         block = view.decode(partial(outline, Block), record)
         if block is None:
             continue
         lowest, ids = int(record.key[len(BLOCKS) :]), block.ids
-        if not ids or len(ids) != len(block.marks) or ids != sorted(set(ids)) or not last <= lowest <= ids[0]:
+        if not ids or len(ids) != len(block.marks) or ids != sorted(set(ids)) or not next_id <= lowest <= ids[0]:
             view.findings.add(STAFF_INDEX, record.key, "ascending ids, each with flags", "a malformed block")
-        marks.update(zip(ids, block.marks, strict=False))
-        last = max(ids, default=0) + 1
-    return marks
+        flags_by_order.update(zip(ids, block.marks, strict=False))
+        next_id = max(ids, default=0) + 1
+    return flags_by_order
 
 
-def _facts(order: Order, *, has_address: bool) -> list[str]:
-    is_confirmed, is_short = order.state == "confirmed", order.captured < order.owed
-    has_goods = any(line.quantity > line.cancelled + line.shipped for line in order.lines)
-    facts = {
-        "capture": is_confirmed and is_short,
-        "shipment": is_confirmed and has_goods and not order.holds and (order.is_due_on_delivery or not is_short),
+def _expected_flags(order: Order, *, has_address: bool) -> list[str]:
+    is_confirmed, has_balance_due = order.state == "confirmed", order.captured < order.owed
+    has_unshipped = any(line.quantity > line.cancelled + line.shipped for line in order.lines)
+    flags = {
+        "capture": is_confirmed and has_balance_due,
+        "shipment": is_confirmed
+        and has_unshipped
+        and not order.holds
+        and (order.is_due_on_delivery or not has_balance_due),
         "delivery": any(line.shipped > line.delivered for line in order.lines),
         "personal data": has_address,
     }
-    return [name for name, holds in facts.items() if holds]
+    return [name for name, is_set in flags.items() if is_set]

@@ -15,7 +15,7 @@ from services.admin.audit.findings import Findings, declare
 from services.shared.store.records import read_ranges
 
 # This many orders of a few KB each fit in a 1 MiB response. If they are larger, `read_ranges` splits the request.
-READS_AT_ONCE: Final = 40
+KEYS_PER_READ: Final = 40
 PAGE_RECORDS: Final = 500
 
 UNREADABLE: Final = declare("unreadable", "Every record can be decoded as the type that its key implies.")
@@ -34,40 +34,40 @@ class View:
     ) -> None:
         self._store = store
         self._progress = progress
-        self._done = self._expected = 0
+        self._scanned = self._total = 0
         self.revision = revision
         self.findings = findings
 
-    async def expect(self, prefixes: Sequence[bytes]) -> None:
+    async def count_records(self, prefixes: Sequence[bytes]) -> None:
         """Count the records to be scanned, for progress reporting."""
         for prefix in prefixes:
-            counted = await self._store.range(prefix=prefix, revision=self.revision, count_only=True)
-            self._expected += counted.count
+            result = await self._store.range(prefix=prefix, revision=self.revision, count_only=True)
+            self._total += result.count
 
     async def scan(
         self, prefix: bytes, *, start: bytes = b"", keys_only: bool = False
     ) -> AsyncIterator[kvstore.Record]:
         """Yield the records under `prefix` in key order, starting at `prefix + start`."""
-        scanning = self._store.scan(
+        records = self._store.scan(
             prefix + start,
             kvstore.prefix_end(prefix),
             revision=self.revision,
             keys_only=keys_only,
             page_records=PAGE_RECORDS,
         )
-        async for record in scanning:
-            self._done += 1
-            if self._progress is not None and self._done % PAGE_RECORDS == 0:
-                self._progress(self._done, self._expected)
+        async for record in records:
+            self._scanned += 1
+            if self._progress is not None and self._scanned % PAGE_RECORDS == 0:
+                self._progress(self._scanned, self._total)
             yield record
 
     async def get(self, keys: Sequence[bytes], *, keys_only: bool = False) -> list[kvstore.Record | None]:
         """Return the record for each key, with None for missing keys."""
-        found: list[kvstore.Record | None] = []
-        for some in batches(keys, READS_AT_ONCE):
-            ranges = [kvstore.Range(key, revision=self.revision, keys_only=keys_only) for key in some]
-            found += [records[0] if records else None for records in await self.read(ranges)]
-        return found
+        results: list[kvstore.Record | None] = []
+        for batch in batches(keys, KEYS_PER_READ):
+            ranges = [kvstore.Range(key, revision=self.revision, keys_only=keys_only) for key in batch]
+            results += [records[0] if records else None for records in await self.read(ranges)]
+        return results
 
     async def read(self, ranges: Sequence[kvstore.Range]) -> list[tuple[kvstore.Record, ...]]:
         """Return the records of each range."""
@@ -81,7 +81,7 @@ class View:
             self.findings.add(UNREADABLE, record.key, "a valid record", error)
             return None
 
-    def number(self, record: kvstore.Record) -> int:
+    def decode_int(self, record: kvstore.Record) -> int:
         """Decode an integer record. If that fails, add a violation and return 0."""
         try:
             return int(record.value)
@@ -90,33 +90,33 @@ class View:
             return 0
 
 
-class Grouped:
+class GroupedScan:
     """Scans keys of the form `{prefix}{order}/{number}`, one order at a time.
 
     They sort in the same sequence as the order keys, because `/` sorts before the digits. Records that `take` skips are
     passed to `on_orphan`.
     """
 
-    def __init__(self, view: View, prefix: bytes, orphan: Callable[[kvstore.Record], None]) -> None:
+    def __init__(self, view: View, prefix: bytes, on_orphan: Callable[[kvstore.Record], None]) -> None:
         self._records = view.scan(prefix)
         self._prefix = prefix
-        self._orphan = orphan
+        self._on_orphan = on_orphan
         self._next: kvstore.Record | None = None
-        self._begun = False
+        self._started = False
 
     async def take(self, order: bytes) -> list[kvstore.Record]:
         """Return an order's records. Orders must be requested in ascending key order."""
-        if not self._begun:
-            self._begun = True
+        if not self._started:
+            self._started = True
             await self._advance()
-        taken: list[kvstore.Record] = []
+        records: list[kvstore.Record] = []
         while self._next is not None and (owner := self._owner(self._next)) <= order:
             if owner == order:
-                taken.append(self._next)
+                records.append(self._next)
             else:
-                self._orphan(self._next)
+                self._on_orphan(self._next)
             await self._advance()
-        return taken
+        return records
 
     async def finish(self) -> None:
         """Pass all remaining records to `on_orphan`. Call this after the last order."""
@@ -131,8 +131,8 @@ class Grouped:
 
 def batches(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     """Split a sequence into parts of at most `size` items."""
-    for at in range(0, len(items), size):
-        yield items[at : at + size]
+    for start in range(0, len(items), size):
+        yield items[start : start + size]
 
 
 async def batched(items: AsyncIterator[T], size: int) -> AsyncIterator[list[T]]:

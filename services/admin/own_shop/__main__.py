@@ -17,7 +17,7 @@ import aiohttp
 import click
 
 import kvstore
-from services.admin.check_overlay import check_folder
+from services.admin.check_overlay import validate_overlay
 from services.admin.own_shop.archive import ERASURES, make_keys
 from services.admin.own_shop.backup import require_disk
 from services.admin.own_shop.folder import (
@@ -117,7 +117,7 @@ def check_paths(settings: Mapping[str, str]) -> None:
 
 def checked_variables() -> dict[str, str]:
     """Check the environment and the folder `overlay`, and return all variables. This runs the owner's code."""
-    check_folder(Path("overlay"))
+    validate_overlay(Path("overlay"))
     shop_zone()  # it refuses a wrong name
     variables = dict(os.environ)
     for origin in variables.get("CORS_ORIGINS", "").split():

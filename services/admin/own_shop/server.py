@@ -30,7 +30,7 @@ from typing import Any, Final
 import click
 
 import kvstore
-from services.admin.access_keys import OF_EVERY_SHOP
+from services.admin.access_keys import DEFAULT_PROGRAMS
 from services.admin.own_shop import restore as restoring
 from services.admin.own_shop.__main__ import (
     check_paths,
@@ -324,7 +324,7 @@ def _prepare_folder(backups: str) -> None:
             secret(name)
     if not TOKEN.exists():
         replace_file(TOKEN, secrets.token_hex(16).encode())
-    for name in (ADMIN, *OF_EVERY_SHOP):
+    for name in (ADMIN, *DEFAULT_PROGRAMS):
         access_key(_STORE.access, name)
     shutil.chown(SECRETS, _OPERATOR)  # for rotate-master-key. A link there reveals nothing that this user cannot read
     _give("kvstore", node)

@@ -17,7 +17,7 @@ from typing import Final
 import aiohttp
 
 import kvstore
-from services.admin.access_keys import OF_EVERY_SHOP, give_access
+from services.admin.access_keys import DEFAULT_PROGRAMS, provision_access_keys
 from services.admin.rights import SHOP_BACKUP
 from services.shared.auth.tokens import Role
 from services.shared.language import shop_language
@@ -32,7 +32,9 @@ async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, 
     """Prepare the shop, and print where it is. With an `email`, make this admin, who also gets the emails to the
     owner, and write the file `first_admin`, if one is named."""
     store = LocalStore(FIRST.directory, endpoints)
-    await _until("the store", partial(give_access, store.url(ADMIN), (*OF_EVERY_SHOP, SHOP_BACKUP), store.access))
+    await _until(
+        "the store", partial(provision_access_keys, store.url(ADMIN), (*DEFAULT_PROGRAMS, SHOP_BACKUP), store.access)
+    )
     async with aiohttp.ClientSession(raise_for_status=True, timeout=aiohttp.ClientTimeout(2.0)) as session:
         for url in (*service_urls, pages_url):
             await _until(url, partial(session.head, f"{url}/readyz"))

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 import kvstore
 from demo.command import seed
-from services.admin.access_keys import give_access
+from services.admin.access_keys import provision_access_keys
 from services.admin.command import access, audit
 from services.shared.local_shop import EXAMPLES, FIRST, OF_USERS
 from services.shared.private_files import ADMIN, access_key
@@ -49,7 +49,7 @@ def test_a_command_finds_the_store_of_make_run(tmp_path: Path, monkeypatch: pyte
 
 async def test_the_key_for_the_examples_touches_no_record_of_the_shop(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster:
-        await give_access(f"kvstore://ops:{SECRET}@{cluster.address}", [EXAMPLES], tmp_path)
+        await provision_access_keys(f"kvstore://ops:{SECRET}@{cluster.address}", [EXAMPLES], tmp_path)
         async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={tmp_path / EXAMPLES}") as mine:
             readme = (ROOT / "README.md").read_text(encoding="utf-8")
             for key in re.findall(r"kvstore put (\S+)", readme):
@@ -61,28 +61,28 @@ async def test_the_key_for_the_examples_touches_no_record_of_the_shop(tmp_path: 
 async def test_the_first_key_of_a_store_belongs_to_the_operator(tmp_path: Path) -> None:
     async with served(tmp_path) as cluster:
         with pytest.raises(kvstore.StartupError, match="kvstore access add admin --admin"):
-            await give_access(cluster.address, [])
+            await provision_access_keys(cluster.address, [])
 
 
 async def test_a_key_keeps_the_rights_of_the_version_before_until_the_end_of_an_upgrade(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         url, files = f"kvstore://ops:{SECRET}@{cluster.address}", tmp_path / "keys"
-        done = await give_access(url, ["orders", "worker"], files)
+        done = await provision_access_keys(url, ["orders", "worker"], files)
         assert done == [f"{name:<6}  new: its secret is in {files / name}" for name in ("orders", "worker")]
         assert {path.stat().st_mode & 0o777 for path in files.iterdir()} == {0o600}
-        assert await give_access(url, ["orders"], files) == ["orders  is up to date"]
+        assert await provision_access_keys(url, ["orders"], files) == ["orders  is up to date"]
 
         await ops.access_change(
             "orders", read=[b"orders/order/", b"old/"], write=[b"orders/order/", b"old/"], append=[]
         )
         async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={files / 'orders'}") as orders:
-            [said] = await give_access(url, ["orders"])
+            [said] = await provision_access_keys(url, ["orders"])
             assert said.startswith("orders  may now read orders/ ")
             assert said.endswith("may still read old/ and write old/, until you use --drop-old")
             assert await code_of(orders.delete_prefix(b"orders/audit/")) == "access_denied"
             await orders.put(b"old/1", b"")
             await orders.put(b"orders/cart/1", b"")
-            [said] = await give_access(url, ["orders"], drops_old=True)
+            [said] = await provision_access_keys(url, ["orders"], drop_old=True)
             assert said == "orders  may no longer read old/ and write old/"
             assert await code_of(orders.put(b"old/1", b"")) == "access_denied"
             await orders.put(b"orders/cart/1", b"")
@@ -91,10 +91,10 @@ async def test_a_key_keeps_the_rights_of_the_version_before_until_the_end_of_an_
 async def test_a_key_with_another_secret_stays_as_it_is(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster:
         url = f"kvstore://ops:{SECRET}@{cluster.address}"
-        await give_access(url, ["worker"], tmp_path / "here")
+        await provision_access_keys(url, ["worker"], tmp_path / "here")
         with pytest.raises(kvstore.StartupError, match="kvstore access remove worker"):
-            await give_access(url, ["worker"], tmp_path / "elsewhere")
-        assert await give_access(url, ["worker"], tmp_path / "here") == ["worker  is up to date"]
+            await provision_access_keys(url, ["worker"], tmp_path / "elsewhere")
+        assert await provision_access_keys(url, ["worker"], tmp_path / "here") == ["worker  is up to date"]
 
 
 async def test_the_cluster_of_one_service_has_no_key_of_the_other(tmp_path: Path) -> None:

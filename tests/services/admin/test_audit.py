@@ -12,8 +12,8 @@ from click.testing import CliRunner
 import kvstore
 from services.__main__ import main
 from services.admin.audit import run
-from services.admin.audit.command import COULD_NOT, check_both_are_there, print_report
-from services.admin.audit.findings import CODES, KEPT_OF_CODE_MAX, Violation
+from services.admin.audit.command import EXIT_ERROR, print_report, require_both_services
+from services.admin.audit.findings import CODES, VIOLATIONS_PER_CODE_MAX, Violation
 from services.admin.audit.run import CannotAudit, Report, audit
 from services.orders.providers.provider import Charge, ChargeEntry
 from services.shared.auth.tokens import Role
@@ -87,11 +87,11 @@ def test_there_is_a_damage_for_each_check() -> None:
 
 
 async def test_the_printed_violations_are_bounded_but_all_are_counted(damaged: Damaged) -> None:
-    for number in range(KEPT_OF_CODE_MAX + 10):
+    for number in range(VIOLATIONS_PER_CODE_MAX + 10):
         await damaged.put(f"orders/order-state/confirmed/{number:016d}", b"")
     report = await damaged.audit()
-    assert report.counts == {"state_index": KEPT_OF_CODE_MAX + 10}
-    assert len(report.violations) == KEPT_OF_CODE_MAX
+    assert report.counts == {"state_index": VIOLATIONS_PER_CODE_MAX + 10}
+    assert len(report.violations) == VIOLATIONS_PER_CODE_MAX
 
 
 async def test_the_auditor_reads_the_store_at_one_revision(damaged: Damaged, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -192,12 +192,12 @@ async def test_over_two_stores_an_event_may_be_on_its_way_but_not_lost(
 
     for of_orders, of_users in ((shop.store, shop.store), (shop.store_of_users, shop.store)):
         with pytest.raises(CannotAudit, match="--users-endpoints"):
-            await check_both_are_there(of_orders, of_users)
+            await require_both_services(of_orders, of_users)
 
 
 def test_without_a_store_the_audit_fails(tmp_path: Path) -> None:
     result = CliRunner().invoke(main, ["audit", "--endpoints", "nowhere"])
-    assert result.exit_code == COULD_NOT
+    assert result.exit_code == EXIT_ERROR
     assert "Cannot audit" in result.stderr
 
 

@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 from yarl import URL
 
 import kvstore
-from services.admin.check_overlay import check_folder
+from services.admin.check_overlay import validate_overlay
 from services.orders.emails.template_values import EXAMPLES
 from services.pages.serving.rendering import TEMPLATES, check_templates
 from services.pages.visitor.localization import Reader
@@ -67,7 +67,7 @@ async def test_the_examples_of_the_docs(pages: Pages, tmp_path: Path) -> None:
         "static/icon.png": "an icon",
         "static/.git/config": "hidden",
     }
-    check_folder(folder := write(tmp_path / "overlay", files))
+    validate_overlay(folder := write(tmp_path / "overlay", files))
     await pages.serve(overlay=(overlay := Overlay(folder)), has_cache=True)
     home = await get(pages, "/")
     for words in (
@@ -99,7 +99,7 @@ async def test_blocks_beside_the_price_and_the_buttons(pages: Pages, tmp_path: P
 
     files = filled("shop/product.html", beside_price="Only {{ variant.sku }}", beside_cart_button="Free returns")
     files |= filled("shop/checkout.html", beside_order_button="Pay {{ cart.total }} safely")
-    check_folder(folder := write(tmp_path / "overlay", files))
+    validate_overlay(folder := write(tmp_path / "overlay", files))
     await pages.serve(overlay=Overlay(folder))
     customer = await pages.customer()
     assert re.search("Only cup.*Free returns", (await customer.open("/products/cup")).text())
@@ -109,7 +109,7 @@ async def test_blocks_beside_the_price_and_the_buttons(pages: Pages, tmp_path: P
 
 def test_copies_of_our_templates_have_no_mistake(tmp_path: Path) -> None:
     write(tmp_path, {f"templates/{name}": (TEMPLATES / name).read_text() for name in ("base.html", "shop/cart.html")})
-    check_folder(tmp_path)
+    validate_overlay(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -148,7 +148,7 @@ def test_copies_of_our_templates_have_no_mistake(tmp_path: Path) -> None:
 )
 def test_a_mistake_is_named(tmp_path: Path, name: str, text: str, words: str) -> None:
     with pytest.raises(CannotServe, match=f"{name}.*{re.escape(words)}"):
-        check_folder(write(tmp_path, {name: text}))
+        validate_overlay(write(tmp_path, {name: text}))
 
 
 def test_a_link_is_named_and_publishes_nothing(tmp_path: Path) -> None:
@@ -172,7 +172,7 @@ def test_a_link_is_refused_or_never_used(tmp_path: Path, name: str, plant: Calla
 def test_a_named_pipe_is_refused(tmp_path: Path) -> None:
     os.mkfifo(write(tmp_path, {"static/a.png": ""}) / "static/pipe")
     with pytest.raises(CannotServe, match=r"static/pipe.*special file"):
-        check_folder(tmp_path)
+        validate_overlay(tmp_path)
 
 
 async def test_a_link_that_appears_after_the_start_publishes_nothing(pages: Pages, tmp_path: Path) -> None:
@@ -216,12 +216,12 @@ async def test_a_page_reaches_no_secret_and_no_file(pages: Pages, tmp_path: Path
 def test_an_email_runs_no_program(tmp_path: Path) -> None:
     attack = f"{{{{ lipsum['__globals__'].os.mkdir('{tmp_path}/escaped') }}}}"
     with pytest.raises(CannotServe, match="unsafe"):
-        check_folder(write(tmp_path / "overlay", {PAID: f"Paid\n\n{attack}"}))
+        validate_overlay(write(tmp_path / "overlay", {PAID: f"Paid\n\n{attack}"}))
     assert not (tmp_path / "escaped").exists()
 
 
 def test_our_emails_work_in_the_sandbox(tmp_path: Path) -> None:
-    check_folder(write(tmp_path, {"emails/_unused.txt": ""}))
+    validate_overlay(write(tmp_path, {"emails/_unused.txt": ""}))
 
 
 def test_a_catalogue_after_msgmerge_and_an_addition_at_its_end(tmp_path: Path) -> None:

@@ -14,11 +14,10 @@ from services.orders.records.unpaid_counts import COUNTS
 
 # The rate limit allows a burst plus an hour's refill, and successful payments can double both. Each additional order
 # service process may admit another burst before it sees a decline, so this factor covers three processes.
-_TIMES_THE_LIMIT: Final = 6
+_LIMIT_FACTOR: Final = 6
 CARD_TESTING: Final = declare(
     "card_testing",
-    f"No customer exceeds {_TIMES_THE_LIMIT} times `--declined-cards` declines in an hour. Guests are counted by "
-    "address.",
+    f"No customer exceeds {_LIMIT_FACTOR} times `--declined-cards` declines in an hour. Guests are counted by address.",
 )
 UNPAID_COUNT: Final = declare("unpaid_counts", "The counters of long-term reservations match the unpaid orders.")
 _HOUR_MS: Final = 3_600_000
@@ -37,7 +36,7 @@ def guest_order(case: Case) -> Iterator[Difference]:
         yield Difference(case.key, "no cart and no coupon_limit", f"{order.cart_id} and {order.coupon_limit}")
     for payment in case.payments:
         if payment.flow in ("account", "on_delivery"):
-            yield Difference(case.part("payment", payment.attempt), "a payment method open to guests", payment.flow)
+            yield Difference(case.part_key("payment", payment.attempt), "a payment method open to guests", payment.flow)
 
 
 class UnpaidCounts:
@@ -59,28 +58,28 @@ class UnpaidCounts:
     async def check(self, view: View) -> None:
         """Compare the totals with the stored counters. Call this once, after adding all orders."""
         async for record in view.scan(COUNTS):
-            if (found := view.number(record)) != (expected := self._counts.pop(record.key, 0)):
-                view.findings.add(UNPAID_COUNT, record.key, expected, found)
+            if (actual := view.decode_int(record)) != (expected := self._counts.pop(record.key, 0)):
+                view.findings.add(UNPAID_COUNT, record.key, expected, actual)
         for key, expected in self._counts.items():
             if expected:
                 view.findings.add(UNPAID_COUNT, key, expected, "no record")
 
 
-class CardTests:
+class CardTestingDetector:
     """Counts declined cards per customer and clock hour. `limit` is the order service's limit; 0 disables the check."""
 
     def __init__(self, findings: Findings, limit: int) -> None:
-        self._most = _TIMES_THE_LIMIT * limit
+        self._threshold = _LIMIT_FACTOR * limit
         self._findings = findings
         self._declined: Counter[tuple[int, int]] = Counter()
 
     def add(self, case: Case) -> None:
         for payment in case.payments:
-            if payment.flow not in ("token", "redirect") or not self._most:
+            if payment.flow not in ("token", "redirect") or not self._threshold:
                 continue
-            who = (case.order.user_id, payment.created_ms // _HOUR_MS)
+            bucket = (case.order.user_id, payment.created_ms // _HOUR_MS)
             if payment.state == "failed" and payment.failure != "withdrawn":
-                self._declined[who] += 1
-                if self._declined[who] > self._most:
-                    found = f"{self._declined[who]} for user {case.order.user_id}"
-                    self._findings.add(CARD_TESTING, case.key, f"at most {self._most} declined cards", found)
+                self._declined[bucket] += 1
+                if self._declined[bucket] > self._threshold:
+                    actual = f"{self._declined[bucket]} for user {case.order.user_id}"
+                    self._findings.add(CARD_TESTING, case.key, f"at most {self._threshold} declined cards", actual)

@@ -12,7 +12,7 @@ from services.contracts.orders import LineItem
 from services.orders.records.orders import Shipment
 
 # Order state -> the allowed states of its unshipped stock.
-HELD_AS: Final = {
+STOCK_STATES: Final = {
     "pending_payment": ("reserved",),
     "confirmed": ("allocated",),
     "completed": ("allocated",),
@@ -21,29 +21,31 @@ HELD_AS: Final = {
     "expired": ("none",),
 }
 
-FAILED: Final = ("lost", "returned_to_sender")
+FAILED_SHIPMENT_STATES: Final = ("lost", "returned_to_sender")
 
 
-def summed(parts: Iterable[Iterable[LineItem]]) -> Counter[str]:
+def sum_quantities(line_groups: Iterable[Iterable[LineItem]]) -> Counter[str]:
     """Return the total quantity per SKU."""
     total: Counter[str] = Counter()
-    for lines in parts:
-        for one in lines:
-            total[one.sku] += one.quantity
+    for lines in line_groups:
+        for line in lines:
+            total[line.sku] += line.quantity
     return total
 
 
 def _compare_lines(case: Case, field: str, expected: Counter[str]) -> Iterator[Difference]:
     """Compare a field of the order's lines with the expected quantities."""
-    found = Counter({line.sku: getattr(line, field) for line in case.order.lines})
-    for sku in sorted(found.keys() | expected.keys()):
-        if found[sku] != expected[sku]:
-            yield Difference(case.key, f"{expected[sku]} of {sku} {field}", found[sku])
+    actual = Counter({line.sku: getattr(line, field) for line in case.order.lines})
+    for sku in sorted(actual.keys() | expected.keys()):
+        if actual[sku] != expected[sku]:
+            yield Difference(case.key, f"{expected[sku]} of {sku} {field}", actual[sku])
 
 
 def _contents(shipments: list[Shipment]) -> Counter[str]:
     """Return the quantity per SKU in `shipments`, excluding missing units."""
-    return summed(one.lines for one in shipments) - summed(one.missing for one in shipments)
+    return sum_quantities(shipment.lines for shipment in shipments) - sum_quantities(
+        shipment.missing for shipment in shipments
+    )
 
 
 @ORDER_CHECKS("line_bounds")
@@ -51,34 +53,42 @@ def line_bounds(case: Case) -> Iterator[Difference]:
     """On each line, returned ≤ delivered ≤ shipped ≤ quantity − cancelled − unheld, and returning + returned ≤ shipped.
     No quantity is negative."""
     for line in case.order.lines:
-        back = line.returning + line.returned
-        numbers = (line.returning, line.returned, line.cancelled, line.unheld)
-        left = line.quantity - line.cancelled - line.unheld
-        if min(numbers) < 0 or back > line.shipped or not line.returned <= line.delivered <= line.shipped <= left:
-            found = f"{line.returned} (+ {line.returning}), {line.delivered}, {line.shipped}, {left} of {line.sku}"
-            yield Difference(case.key, "returned ≤ delivered ≤ shipped ≤ quantity − cancelled − unheld", found)
+        in_returns = line.returning + line.returned
+        quantities = (line.returning, line.returned, line.cancelled, line.unheld)
+        shippable = line.quantity - line.cancelled - line.unheld
+        if (
+            min(quantities) < 0
+            or in_returns > line.shipped
+            or not line.returned <= line.delivered <= line.shipped <= shippable
+        ):
+            actual = (
+                f"{line.returned} (+ {line.returning}), {line.delivered}, {line.shipped}, {shippable} of {line.sku}"
+            )
+            yield Difference(case.key, "returned ≤ delivered ≤ shipped ≤ quantity − cancelled − unheld", actual)
 
 
 @ORDER_CHECKS("line_shipped")
 def line_shipped(case: Case) -> Iterator[Difference]:
     """A line's shipped quantity is the sum of its shipments, excluding lost and missing units. Only confirmed and
     completed orders have shipments, except for cash-on-delivery orders that were fully returned or written off."""
-    good = [one for one in case.shipments if one.state not in FAILED]
-    yield from _compare_lines(case, "shipped", _contents(good))
-    if good and case.order.state not in ("confirmed", "completed") and not is_cancelled_unpaid(case):
-        yield Difference(case.key, "no shipments", f"{len(good)}, although the order is {case.order.state}")
+    shipments = [shipment for shipment in case.shipments if shipment.state not in FAILED_SHIPMENT_STATES]
+    yield from _compare_lines(case, "shipped", _contents(shipments))
+    if shipments and case.order.state not in ("confirmed", "completed") and not is_cancelled_unpaid(case):
+        yield Difference(case.key, "no shipments", f"{len(shipments)}, although the order is {case.order.state}")
 
 
 @ORDER_CHECKS("line_unheld")
 def line_unheld(case: Case) -> Iterator[Difference]:
     """A line's units without reserved stock (`unheld`) do not exceed those lost in transit or written off with a
     cancelled order. Only cancelled units are written off."""
-    lost = summed(one.lines if one.state in FAILED else one.missing for one in case.shipments)
+    lost = sum_quantities(
+        shipment.lines if shipment.state in FAILED_SHIPMENT_STATES else shipment.missing for shipment in case.shipments
+    )
     for line in case.order.lines:
-        is_ended = case.order.state in ("cancelling", "cancelled")
-        if not 0 <= line.written_off <= line.cancelled + (line.unheld if is_ended else 0):
+        is_cancelled = case.order.state in ("cancelling", "cancelled")
+        if not 0 <= line.written_off <= line.cancelled + (line.unheld if is_cancelled else 0):
             yield Difference(case.key, f"only cancelled units of {line.sku} written off", line.written_off)
-        if line.unheld > lost[line.sku] + (line.written_off if is_ended else 0):
+        if line.unheld > lost[line.sku] + (line.written_off if is_cancelled else 0):
             yield Difference(case.key, f"at most {lost[line.sku]} of {line.sku} unheld", line.unheld)
 
 
@@ -86,66 +96,78 @@ def line_unheld(case: Case) -> Iterator[Difference]:
 def shipment_restocked(case: Case) -> Iterator[Difference]:
     """A shipment's missing and restocked units do not exceed its contents. Only shipments that were returned to the
     sender are restocked."""
-    for one in case.shipments:
-        if not summed([one.missing]) <= summed([one.lines]):
-            yield Difference(case.part("shipment", one.number), f"at most {one.lines} missing", one.missing)
-        sent = _contents([one]) + summed([one.replacements]) if one.state == "returned_to_sender" else Counter[str]()
-        back = summed([one.restocked])
-        if not back <= sent:
-            yield Difference(case.part("shipment", one.number), f"at most {dict(sent)}", dict(back))
+    for shipment in case.shipments:
+        if not sum_quantities([shipment.missing]) <= sum_quantities([shipment.lines]):
+            yield Difference(
+                case.part_key("shipment", shipment.number), f"at most {shipment.lines} missing", shipment.missing
+            )
+        returned = (
+            _contents([shipment]) + sum_quantities([shipment.replacements])
+            if shipment.state == "returned_to_sender"
+            else Counter[str]()
+        )
+        restocked = sum_quantities([shipment.restocked])
+        if not restocked <= returned:
+            yield Difference(case.part_key("shipment", shipment.number), f"at most {dict(returned)}", dict(restocked))
 
 
 @ORDER_CHECKS("line_delivered")
 def line_delivered(case: Case) -> Iterator[Difference]:
     """A line's delivered quantity is the sum of its delivered shipments, excluding missing units."""
-    yield from _compare_lines(case, "delivered", _contents([one for one in case.shipments if one.state == "delivered"]))
+    yield from _compare_lines(
+        case, "delivered", _contents([shipment for shipment in case.shipments if shipment.state == "delivered"])
+    )
 
 
 @ORDER_CHECKS("line_returns")
 def line_returns(case: Case) -> Iterator[Difference]:
     """A line's `returned` counts the units received in returns, and `returning` those still due from open returns."""
-    arrived = summed(one.received for one in case.returns)
-    yield from _compare_lines(case, "returned", arrived)
-    is_open = [one for one in case.returns if one.state in ("requested", "approved", "partially_received")]
-    to_come = summed(one.lines for one in is_open) - summed(one.received for one in is_open)
-    yield from _compare_lines(case, "returning", to_come)
+    received = sum_quantities(return_.received for return_ in case.returns)
+    yield from _compare_lines(case, "returned", received)
+    open_returns = [
+        return_ for return_ in case.returns if return_.state in ("requested", "approved", "partially_received")
+    ]
+    outstanding = sum_quantities(return_.lines for return_ in open_returns) - sum_quantities(
+        return_.received for return_ in open_returns
+    )
+    yield from _compare_lines(case, "returning", outstanding)
 
 
 @ORDER_CHECKS("line_cancelled")
 def line_cancelled(case: Case) -> Iterator[Difference]:
     """A line's cancelled quantity is the sum of the quantities in the `order.lines_cancelled` events."""
-    told: Counter[str] = Counter()
+    cancelled: Counter[str] = Counter()
     for event in case.events:
         if event.type == "order.lines_cancelled":
-            for one in event.data.get("lines", ()):
-                told[one["sku"]] += one["quantity"]
-    yield from _compare_lines(case, "cancelled", told)
+            for line in event.data.get("lines", ()):
+                cancelled[line["sku"]] += line["quantity"]
+    yield from _compare_lines(case, "cancelled", cancelled)
 
 
 @ORDER_CHECKS("return_restocked")
 def return_restocked(case: Case) -> Iterator[Difference]:
     """A return restocks no more units than were received."""
-    for one in case.returns:
-        came = summed([one.received])
-        back = summed([one.restocked])
-        if not back <= came:
-            yield Difference(case.part("return", one.number), f"at most {dict(came)}", dict(back))
+    for return_ in case.returns:
+        received = sum_quantities([return_.received])
+        restocked = sum_quantities([return_.restocked])
+        if not restocked <= received:
+            yield Difference(case.part_key("return", return_.number), f"at most {dict(received)}", dict(restocked))
 
 
 @ORDER_CHECKS("return_received")
 def return_received(case: Case) -> Iterator[Difference]:
     """A return's received units match its state: all of them if received, some if partially received, fewer than all if
     closed, and otherwise none."""
-    for one in case.returns:
-        announced, came = summed([one.lines]), summed([one.received])
-        is_right = {
-            "received": came == announced,
-            "partially_received": Counter[str]() < came < announced,
-            "closed": came < announced,
-        }.get(one.state, not came)
-        if not is_right:
-            expected = f"quantities consistent with a {one.state} return of {dict(announced)}"
-            yield Difference(case.part("return", one.number), expected, dict(came))
+    for return_ in case.returns:
+        requested, received = sum_quantities([return_.lines]), sum_quantities([return_.received])
+        is_consistent = {
+            "received": received == requested,
+            "partially_received": Counter[str]() < received < requested,
+            "closed": received < requested,
+        }.get(return_.state, not received)
+        if not is_consistent:
+            expected = f"quantities consistent with a {return_.state} return of {dict(requested)}"
+            yield Difference(case.part_key("return", return_.number), expected, dict(received))
 
 
 @ORDER_CHECKS("order_complete")
@@ -160,12 +182,12 @@ def order_complete(case: Case) -> Iterator[Difference]:
 def held_stock(case: Case) -> Iterator[Difference]:
     """An order's stock is reserved, allocated or released, as its state requires. An unreserved order holds no stock,
     and can be confirmed only while it is a cash-on-delivery order awaiting acceptance."""
-    expected = HELD_AS[case.order.state]
+    expected = STOCK_STATES[case.order.state]
     if case.order.is_unreserved:
         expected = ("none",)
         is_cash = case.order.is_due_on_delivery or not case.order.owed
-        is_held = is_cash and "unreserved" in case.order.attention_codes and not case.shipments
-        if (case.order.state in ("confirmed", "completed") and not is_held) or case.order.reservation:
+        is_on_hold = is_cash and "unreserved" in case.order.attention_codes and not case.shipments
+        if (case.order.state in ("confirmed", "completed") and not is_on_hold) or case.order.reservation:
             yield Difference(case.key, "no reservation or confirmation without stock", case.order.state)
     if case.order.stock not in expected:
         yield Difference(case.key, " or ".join(expected), case.order.stock)

@@ -12,9 +12,9 @@ from typing import Final
 from services.admin.audit.findings import Difference
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
 
-Paths = Mapping[str, tuple[str, ...]]  # state -> next states; "" maps to the initial states
+Transitions = Mapping[str, tuple[str, ...]]  # state -> next states; "" maps to the initial states
 
-ORDER_PATHS: Final[Paths] = {
+ORDER_TRANSITIONS: Final[Transitions] = {
     "": ("pending_payment",),
     "pending_payment": ("confirmed", "expired", "cancelling"),
     "confirmed": ("cancelling", "completed", "pending_payment"),  # pending again if the authorisation expires
@@ -23,8 +23,8 @@ ORDER_PATHS: Final[Paths] = {
     "expired": ("confirmed",),
 }
 # A free order needs no payment, and is confirmed in the transaction that places it.
-FREE_ORDER_PATHS: Final[Paths] = {**ORDER_PATHS, "": ("confirmed",)}
-PART_PATHS: Final[Mapping[str, Paths]] = {
+FREE_ORDER_TRANSITIONS: Final[Transitions] = {**ORDER_TRANSITIONS, "": ("confirmed",)}
+PART_TRANSITIONS: Final[Mapping[str, Transitions]] = {
     "payment": {
         "": ("authorising", "created"),  # "created" if queued behind another payment
         "created": ("authorising", "failed"),
@@ -69,7 +69,7 @@ PART_PATHS: Final[Mapping[str, Paths]] = {
     },
 }
 # Order events that are not state changes.
-_REMARKS: Final = (
+_INFORMATIONAL_EVENTS: Final = (
     "order.lines_cancelled",
     "order.lines_lost",
     "order.invoice_reissued",
@@ -88,8 +88,8 @@ _REMARKS: Final = (
 )
 
 
-def _is_path(states: list[str], paths: Paths) -> bool:
-    return all(after in paths.get(before, ()) for before, after in zip(["", *states], states, strict=False))
+def _is_valid_sequence(states: list[str], transitions: Transitions) -> bool:
+    return all(after in transitions.get(before, ()) for before, after in zip(["", *states], states, strict=False))
 
 
 @ORDER_CHECKS("event_numbers")
@@ -104,40 +104,40 @@ def event_numbers(case: Case) -> Iterator[Difference]:
 @ORDER_CHECKS("order_history")
 def order_history(case: Case) -> Iterator[Difference]:
     """An order's events form a valid sequence of states that ends in its current state."""
-    told = [
+    states = [
         event.type.removeprefix("order.")
         for event in case.events
-        if event.type.startswith("order.") and event.type not in _REMARKS
+        if event.type.startswith("order.") and event.type not in _INFORMATIONAL_EVENTS
     ]
-    paths = ORDER_PATHS if case.order.total else FREE_ORDER_PATHS
-    if not _is_path(told, paths):
-        yield Difference(case.key, "a valid sequence of states", " → ".join(told))
-    if told[-1:] != [case.order.state]:
-        yield Difference(case.key, f"events that end in {case.order.state}", " → ".join(told))
+    transitions = ORDER_TRANSITIONS if case.order.total else FREE_ORDER_TRANSITIONS
+    if not _is_valid_sequence(states, transitions):
+        yield Difference(case.key, "a valid sequence of states", " → ".join(states))
+    if states[-1:] != [case.order.state]:
+        yield Difference(case.key, f"events that end in {case.order.state}", " → ".join(states))
 
 
 @ORDER_CHECKS("part_history")
 def part_history(case: Case) -> Iterator[Difference]:
     """The events of each payment, grant, refund, shipment and return form a valid sequence of states that ends in its
     current state. A migrated grant has no events from before the migration."""
-    migrated = {("grant", one.number) for one in case.grants if one.is_migrated}
-    told: dict[tuple[str, int], list[str]] = {}
+    migrated = {("grant", grant.number) for grant in case.grants if grant.is_migrated}
+    histories: dict[tuple[str, int], list[str]] = {}
     for event in case.events:
         kind, _, state = event.type.partition(".")
         if kind != "order":
             number = event.data.get("attempt", event.data.get("number", 0))
-            told.setdefault((kind, number), []).append(state)
-    for kind, number, state in _parts(case):
-        states = told.pop((kind, number), [])
-        paths = PART_PATHS[kind]
+            histories.setdefault((kind, number), []).append(state)
+    for kind, number, state in _part_states(case):
+        states = histories.pop((kind, number), [])
+        transitions = PART_TRANSITIONS[kind]
         if (kind, number) in migrated:
             states = states or [state]
-            paths = {**paths, "": (states[0],)}
-        if not _is_path(states, paths) or states[-1:] != [state]:
+            transitions = {**transitions, "": (states[0],)}
+        if not _is_valid_sequence(states, transitions) or states[-1:] != [state]:
             expected = f"a valid sequence of states that ends in {state}"
-            yield Difference(case.part(kind, number), expected, " → ".join(states) or "no events")
-    for (kind, number), states in told.items():
-        yield Difference(case.part(kind, number), f"no events, because there is no such {kind}", " → ".join(states))
+            yield Difference(case.part_key(kind, number), expected, " → ".join(states) or "no events")
+    for (kind, number), states in histories.items():
+        yield Difference(case.part_key(kind, number), f"no events, because there is no such {kind}", " → ".join(states))
 
 
 @ORDER_CHECKS("part_numbers")
@@ -149,14 +149,14 @@ def part_numbers(case: Case) -> Iterator[Difference]:
         "payment": order.payments, "refund": order.refunds, "shipment": order.shipments, "return": order.returns,
         "grant": order.grants,
     }  # fmt: skip
-    parts = list(_parts(case))
+    parts = list(_part_states(case))
     for kind, count in counters.items():
-        numbers = [number for other, number, _ in parts if other == kind]
+        numbers = [number for part_kind, number, _ in parts if part_kind == kind]
         if numbers != list(range(1, count + 1)):
             yield Difference(case.key, f"{kind}s 1 to {count}", numbers)
 
 
-def _parts(case: Case) -> Iterator[tuple[str, int, str]]:
+def _part_states(case: Case) -> Iterator[tuple[str, int, str]]:
     for payment in case.payments:
         yield "payment", payment.attempt, payment.state
     for grant in case.grants:
@@ -165,5 +165,5 @@ def _parts(case: Case) -> Iterator[tuple[str, int, str]]:
         yield "refund", refund.number, refund.state
     for shipment in case.shipments:
         yield "shipment", shipment.number, shipment.state
-    for one in case.returns:
-        yield "return", one.number, one.state
+    for return_ in case.returns:
+        yield "return", return_.number, return_.state

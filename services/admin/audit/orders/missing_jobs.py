@@ -12,7 +12,7 @@ import msgspec
 
 from kvstore import unstable
 from services.admin.audit.findings import Difference, declare
-from services.admin.audit.orders.money import waits
+from services.admin.audit.orders.money import is_queued
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.admin.audit.view import View
 from services.orders.jobs import DEAD_LETTER_REASONS
@@ -51,11 +51,11 @@ def forgotten_expiry(case: Case) -> Iterator[Difference]:
 def forgotten_payment(case: Case) -> Iterator[Difference]:
     """Every unfinished payment has a job, or is queued behind a payment that has one."""
     for payment in case.payments:
-        if waits(case, payment) or (case.order.waits_for_stock and payment.state == "requires_action"):
+        if is_queued(case, payment) or (case.order.waits_for_stock and payment.state == "requires_action"):
             continue
         subject = f"{case.order.id}-{payment.attempt}"
         if payment.state in UNFINISHED and not case.jobs.has("payment", subject):
-            yield Difference(case.part("payment", payment.attempt), f"a job payment/{subject}", "none")
+            yield Difference(case.part_key("payment", payment.attempt), f"a job payment/{subject}", "none")
 
 
 @ORDER_CHECKS("forgotten_refund")
@@ -64,7 +64,7 @@ def forgotten_refund(case: Case) -> Iterator[Difference]:
     for refund in case.refunds:
         subject = f"{case.order.id}-{refund.number}"
         if refund.state == "pending" and not case.jobs.has("refund", subject):
-            yield Difference(case.part("refund", refund.number), f"a job refund/{subject}", "none")
+            yield Difference(case.part_key("refund", refund.number), f"a job refund/{subject}", "none")
 
 
 @ORDER_CHECKS("forgotten_cancellation")
@@ -79,11 +79,11 @@ def forgotten_cancellation(case: Case) -> Iterator[Difference]:
         yield Difference(case.key, "an unfinished payment or refund", "none")
 
 
-async def check_rounds(view: View, jobs: DurableJobs) -> None:
+async def check_reconciliation_jobs(view: View, jobs: DurableJobs) -> None:
     """Check that periodic reconciliation is still scheduled, if a worker has ever started it."""
-    begun = await view.get([BEGUN], keys_only=True)
+    start_marker = await view.get([BEGUN], keys_only=True)
     for state in ROUNDS:
-        if begun != [None] and not jobs.has(RECONCILE_JOB, state):
+        if start_marker != [None] and not jobs.has(RECONCILE_JOB, state):
             view.findings.add(FORGOTTEN_RECONCILIATION, BEGUN, f"a job {RECONCILE_JOB}/{state}", "none")
     async for record in view.scan(BEGUN + b"/"):
         provider = record.key[len(BEGUN) + 1 :].decode(errors="replace")

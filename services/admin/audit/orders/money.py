@@ -10,23 +10,23 @@ from collections.abc import Iterator
 from typing import Final
 
 from services.admin.audit.findings import Difference
-from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, cancelled_worth, is_cancelled_unpaid
+from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, cancelled_amount, is_cancelled_unpaid
 from services.orders.records.orders import Payment, Refund
 
-NOTHING_YET: Final = ("created", "authorising", "unknown", "requires_action", "failed")
-ENDED: Final = ("voided", "failed")
-BY_HAND: Final = ("transfer", "on_delivery")  # not on any provider's books
+UNAUTHORISED_STATES: Final = ("created", "authorising", "unknown", "requires_action", "failed")
+ENDED_STATES: Final = ("voided", "failed")
+MANUAL_FLOWS: Final = ("transfer", "on_delivery")  # not on any provider's books
 # States in which a payment holds funds, or may yet do so.
-HOLDING: Final = (
+HOLDING_STATES: Final = (
     "created", "authorising", "unknown", "requires_action", "authorised", "capturing", "voiding",
 )  # fmt: skip
 
 
-def counts(refund: Refund) -> bool:
+def counts_as_refunded(refund: Refund) -> bool:
     return refund.state in ("pending", "succeeded", "settled_outside")
 
 
-def waits(case: Case, payment: Payment) -> bool:
+def is_queued(case: Case, payment: Payment) -> bool:
     """Return whether a payment is waiting for an earlier attempt to end, as when the customer tries a second card."""
     return payment.state == "created" and 0 < case.order.live_payment < payment.attempt
 
@@ -37,13 +37,13 @@ def payment_amounts(case: Case) -> Iterator[Difference]:
     if the customer paid again after lines were cancelled."""
     order = case.order
     for payment in case.payments:
-        key = case.part("payment", payment.attempt)
+        key = case.part_key("payment", payment.attempt)
         if not 0 <= payment.refunded <= payment.captured <= payment.authorised <= payment.amount:
-            found = f"{payment.refunded}, {payment.captured}, {payment.authorised}, {payment.amount}"
-            yield Difference(key, "0 ≤ refunded ≤ captured ≤ authorised ≤ amount", found)
-        least = order.total - sum(map(cancelled_worth, order.lines))
-        if not least <= payment.amount <= order.total or payment.currency != order.currency:
-            expected = f"{least} to {order.total} {order.currency}"
+            actual = f"{payment.refunded}, {payment.captured}, {payment.authorised}, {payment.amount}"
+            yield Difference(key, "0 ≤ refunded ≤ captured ≤ authorised ≤ amount", actual)
+        minimum = order.total - sum(map(cancelled_amount, order.lines))
+        if not minimum <= payment.amount <= order.total or payment.currency != order.currency:
+            expected = f"{minimum} to {order.total} {order.currency}"
             yield Difference(key, expected, f"{payment.amount} {payment.currency}")
 
 
@@ -52,7 +52,7 @@ def payment_owner(case: Case) -> Iterator[Difference]:
     """Each payment records the owner of its order, which determines who may read it."""
     for payment in case.payments:
         if payment.user_id != case.order.user_id:
-            yield Difference(case.part("payment", payment.attempt), case.order.user_id, payment.user_id)
+            yield Difference(case.part_key("payment", payment.attempt), case.order.user_id, payment.user_id)
 
 
 @ORDER_CHECKS("payment_state")
@@ -60,28 +60,28 @@ def payment_state(case: Case) -> Iterator[Difference]:
     """A payment's amounts match its state. For example, nothing is captured while it is `authorised`, and everything
     once it is `captured`."""
     for payment in case.payments:
-        if not _fits(payment):
+        if not _amounts_match_state(payment):
             amounts = (
                 f"authorised {payment.authorised}, captured {payment.captured}, capturing {payment.capture_amount}"
             )
-            yield Difference(case.part("payment", payment.attempt), f"amounts valid for {payment.state}", amounts)
+            yield Difference(case.part_key("payment", payment.attempt), f"amounts valid for {payment.state}", amounts)
 
 
-def _fits(payment: Payment) -> bool:
-    held, taken = payment.authorised, payment.captured
+def _amounts_match_state(payment: Payment) -> bool:
+    authorised, captured = payment.authorised, payment.captured
     match str(payment.state):
-        case state if state in NOTHING_YET:
-            return held == taken == 0
+        case state if state in UNAUTHORISED_STATES:
+            return authorised == captured == 0
         case "authorised":
-            return held > 0 and taken == 0
+            return authorised > 0 and captured == 0
         case "voiding" | "voided":
-            return taken == 0
+            return captured == 0
         case "capturing":
-            return 0 < payment.capture_amount <= held - taken
+            return 0 < payment.capture_amount <= authorised - captured
         case "partially_captured":
-            return 0 < taken < held
+            return 0 < captured < authorised
         case _:
-            return 0 < taken == held
+            return 0 < captured == authorised
 
 
 @ORDER_CHECKS("request_keys")
@@ -90,13 +90,13 @@ def request_keys(case: Case) -> Iterator[Difference]:
     order share a charge."""
     order_id = case.order.id
     for payment in case.payments:
-        begin = f"{order_id}:{payment.attempt}:"
-        if not payment.request_key.startswith(begin):
-            yield Difference(case.part("payment", payment.attempt), f"{begin}…", payment.request_key)
+        prefix = f"{order_id}:{payment.attempt}:"
+        if not payment.request_key.startswith(prefix):
+            yield Difference(case.part_key("payment", payment.attempt), f"{prefix}…", payment.request_key)
     for refund in case.refunds:
         expected = f"{order_id}:{refund.attempt}:refund" + (f"-{refund.number}" if refund.number > 1 else "")
         if refund.request_key != expected:
-            yield Difference(case.part("refund", refund.number), expected, refund.request_key)
+            yield Difference(case.part_key("refund", refund.number), expected, refund.request_key)
     charges = [payment.charge for payment in case.payments if payment.charge]
     if len(charges) != len(set(charges)):
         yield Difference(case.key, "one payment per charge", ", ".join(charges))
@@ -108,25 +108,25 @@ def refund_amounts(case: Case) -> Iterator[Difference]:
     successful and externally settled refunds. The amount refunded twice does not exceed that sum."""
     sums = {payment.attempt: 0 for payment in case.payments}
     for refund in case.refunds:
-        key = case.part("refund", refund.number)
+        key = case.part_key("refund", refund.number)
         if refund.amount <= 0 or refund.currency != case.order.currency:
             yield Difference(key, f"an amount in {case.order.currency}", f"{refund.amount} {refund.currency}")
         if refund.attempt not in sums:
             yield Difference(key, "a payment of this order", refund.attempt)
-        elif counts(refund):
+        elif counts_as_refunded(refund):
             sums[refund.attempt] += refund.amount
     for payment in case.payments:
         if payment.refunded != sums[payment.attempt]:
-            yield Difference(case.part("payment", payment.attempt), sums[payment.attempt], payment.refunded)
+            yield Difference(case.part_key("payment", payment.attempt), sums[payment.attempt], payment.refunded)
         if not 0 <= payment.given_twice <= sums[payment.attempt]:
             expected = f"at most {sums[payment.attempt]} refunded twice"
-            yield Difference(case.part("payment", payment.attempt), expected, payment.given_twice)
+            yield Difference(case.part_key("payment", payment.attempt), expected, payment.given_twice)
 
 
 @ORDER_CHECKS("order_authorised")
 def order_authorised(case: Case) -> Iterator[Difference]:
     """An order's authorised amount is the sum over its payments, excluding failed and voided ones."""
-    expected = sum(payment.authorised for payment in case.payments if payment.state not in ENDED)
+    expected = sum(payment.authorised for payment in case.payments if payment.state not in ENDED_STATES)
     if case.order.authorised != expected:
         yield Difference(case.key, expected, case.order.authorised)
 
@@ -143,7 +143,7 @@ def order_captured(case: Case) -> Iterator[Difference]:
 def order_refunded(case: Case) -> Iterator[Difference]:
     """An order's refunded amount is the sum of its pending, successful and externally settled refunds. Its pending
     amount is the sum of the pending ones."""
-    refunded = sum(refund.amount for refund in case.refunds if counts(refund))
+    refunded = sum(refund.amount for refund in case.refunds if counts_as_refunded(refund))
     if case.order.refunded != refunded:
         yield Difference(case.key, refunded, case.order.refunded)
     pending = sum(refund.amount for refund in case.refunds if refund.state == "pending")
@@ -157,33 +157,42 @@ def order_money(case: Case) -> Iterator[Difference]:
     refunded more than they paid."""
     order = case.order
     if not 0 <= order.refunds_pending <= order.refunded <= order.captured <= order.authorised <= order.total:
-        found = f"{order.refunds_pending}, {order.refunded}, {order.captured}, {order.authorised}, {order.total}"
-        yield Difference(case.key, "0 ≤ pending ≤ refunded ≤ captured ≤ authorised ≤ total", found)
+        actual = f"{order.refunds_pending}, {order.refunded}, {order.captured}, {order.authorised}, {order.total}"
+        yield Difference(case.key, "0 ≤ pending ≤ refunded ≤ captured ≤ authorised ≤ total", actual)
 
 
 @ORDER_CHECKS("order_disputes")
 def order_disputes(case: Case) -> Iterator[Difference]:
     """Chargebacks do not exceed an order's captured amount, and match the amounts in its events."""
-    disputes, told = case.order.disputes, Counter[str]()
+    disputes, event_totals = case.order.disputes, Counter[str]()
     for event in case.events:
-        told[event.type] += event.data.get("amount", 0)
-    taken, won = told["order.dispute_opened"] - told["order.dispute_won"], told["order.dispute_won"]
-    is_sound = min(disputes.open, disputes.lost) >= 0 and taken <= case.order.captured
-    if not is_sound or (disputes.open + disputes.lost, disputes.won) != (taken, won):
-        yield Difference(case.key, f"{taken} open or lost, of {case.order.captured}, and {won} won", str(disputes))
+        event_totals[event.type] += event.data.get("amount", 0)
+    charged_back, won = (
+        event_totals["order.dispute_opened"] - event_totals["order.dispute_won"],
+        event_totals["order.dispute_won"],
+    )
+    is_valid = min(disputes.open, disputes.lost) >= 0 and charged_back <= case.order.captured
+    if not is_valid or (disputes.open + disputes.lost, disputes.won) != (charged_back, won):
+        yield Difference(
+            case.key, f"{charged_back} open or lost, of {case.order.captured}, and {won} won", str(disputes)
+        )
 
 
 @ORDER_CHECKS("live_payment")
 def live_payment(case: Case) -> Iterator[Difference]:
     """An order has at most one payment that is neither failed nor voided, and records it as its live payment. At most
     one more payment may be queued behind it."""
-    named = [case.order.live_payment] if case.order.live_payment else []
-    live = [payment.attempt for payment in case.payments if payment.state not in ENDED and not waits(case, payment)]
-    if live != named or len(live) > 1:
-        yield Difference(case.key, f"at most one live payment, as recorded on the order: {named}", live)
-    waiting = [payment.attempt for payment in case.payments if waits(case, payment)]
-    if len(waiting) > 1:
-        yield Difference(case.key, "at most one queued payment", waiting)
+    expected = [case.order.live_payment] if case.order.live_payment else []
+    live = [
+        payment.attempt
+        for payment in case.payments
+        if payment.state not in ENDED_STATES and not is_queued(case, payment)
+    ]
+    if live != expected or len(live) > 1:
+        yield Difference(case.key, f"at most one live payment, as recorded on the order: {expected}", live)
+    queued = [payment.attempt for payment in case.payments if is_queued(case, payment)]
+    if len(queued) > 1:
+        yield Difference(case.key, "at most one queued payment", queued)
 
 
 def _is_due_on_delivery(case: Case) -> bool:
@@ -191,14 +200,16 @@ def _is_due_on_delivery(case: Case) -> bool:
 
 
 @ORDER_CHECKS("paid_by_hand")
-def paid_by_hand(case: Case) -> Iterator[Difference]:
+def manual_payment(case: Case) -> Iterator[Difference]:
     """A bank transfer or cash payment has a staff-entered reference if and only if it is paid or waiting for stock.
     Other payments have none. The order correctly records whether cash is due on delivery."""
     for payment in case.payments:
-        is_marked = payment.flow in BY_HAND and payment.captured > 0
-        if bool(payment.reference) != is_marked and not (payment.flow == "transfer" and case.order.waits_for_stock):
-            expected = "a reference" if is_marked else "no reference"
-            yield Difference(case.part("payment", payment.attempt), expected, payment.reference or "none")
+        is_marked_paid = payment.flow in MANUAL_FLOWS and payment.captured > 0
+        if bool(payment.reference) != is_marked_paid and not (
+            payment.flow == "transfer" and case.order.waits_for_stock
+        ):
+            expected = "a reference" if is_marked_paid else "no reference"
+            yield Difference(case.part_key("payment", payment.attempt), expected, payment.reference or "none")
     if case.order.is_due_on_delivery != _is_due_on_delivery(case):
         yield Difference(case.key, f"due on delivery: {_is_due_on_delivery(case)}", case.order.is_due_on_delivery)
 
@@ -208,7 +219,7 @@ def confirmed_paid(case: Case) -> Iterator[Difference]:
     """The amount owed on a confirmed order is authorised or captured. It is captured before the order completes and,
     except for cash on delivery, before anything ships."""
     order = case.order
-    owed = order.total - sum(map(cancelled_worth, order.lines))
+    owed = order.total - sum(map(cancelled_amount, order.lines))
     if order.state in ("confirmed", "completed") and max(order.authorised, order.captured) < owed:
         yield Difference(case.key, f"{owed} authorised", max(order.authorised, order.captured))
     is_cash = _is_due_on_delivery(case) or is_cancelled_unpaid(case)
@@ -223,5 +234,5 @@ def ended_settled(case: Case) -> Iterator[Difference]:
     if case.order.state not in ("cancelled", "expired"):
         return
     for payment in case.payments:
-        if payment.state in HOLDING:
-            yield Difference(case.part("payment", payment.attempt), "a finished payment", payment.state)
+        if payment.state in HOLDING_STATES:
+            yield Difference(case.part_key("payment", payment.attempt), "a finished payment", payment.state)

@@ -8,7 +8,7 @@ from typing import Final
 from services.admin.audit.findings import declare
 from services.admin.audit.orders.order_case import DurableJobs
 from services.admin.audit.orders.orders import ORPHAN
-from services.admin.audit.view import READS_AT_ONCE, RECORD_KEY, View, batched
+from services.admin.audit.view import KEYS_PER_READ, RECORD_KEY, View, batched
 from services.orders.privacy.erasure import FORGET_CUSTOMER
 from services.orders.records.orders import NOTES, Note, decode_order
 from services.shared.store.sealing import outline
@@ -21,7 +21,7 @@ ERASED_NOTES: Final = declare(
 async def check_notes(view: View, jobs: DurableJobs) -> int:
     """Check all notes, and return their count."""
     count = 0
-    async for batch in batched(view.scan(NOTES), READS_AT_ONCE):
+    async for batch in batched(view.scan(NOTES), KEYS_PER_READ):
         count += len(batch)
         notes = {record.key: note for record in batch if (note := view.decode(partial(outline, Note), record))}
         orders = await view.get([b"orders/order/%d" % note.order_id for note in notes.values()])
@@ -34,8 +34,10 @@ async def check_notes(view: View, jobs: DurableJobs) -> int:
                 view.findings.add(ORPHAN, key, "an order with this id", "no such order")
             elif (order := view.decode(decode_order, record)) is not None:
                 customers[key] = order.user_id
-        erased = await view.get([b"orders/erased-user/%d" % user_id for user_id in customers.values()], keys_only=True)
-        for (key, user_id), mark in zip(customers.items(), erased, strict=True):
-            if mark is not None and not jobs.has(FORGET_CUSTOMER, str(user_id)):
+        erasure_markers = await view.get(
+            [b"orders/erased-user/%d" % user_id for user_id in customers.values()], keys_only=True
+        )
+        for (key, user_id), marker in zip(customers.items(), erasure_markers, strict=True):
+            if marker is not None and not jobs.has(FORGET_CUSTOMER, str(user_id)):
                 view.findings.add(ERASED_NOTES, key, f"no note, or a job {FORGET_CUSTOMER}/{user_id}", "a note")
     return count

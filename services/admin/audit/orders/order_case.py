@@ -53,7 +53,7 @@ class Case(Struct, frozen=True):
     listed: bytes = b""
     grants: tuple[Grant, ...] = ()
 
-    def part(self, kind: str, number: int) -> bytes:
+    def part_key(self, kind: str, number: int) -> bytes:
         """Return the key of a child record, such as payment 2."""
         return b"orders/%b/%d/%06d" % (kind.encode(), self.order.id, number)
 
@@ -61,12 +61,14 @@ class Case(Struct, frozen=True):
 def is_cancelled_unpaid(case: Case) -> bool:
     """Return whether a cash-on-delivery order was cancelled after a full return, or written off after delivery."""
     order = case.order
-    is_cash = any(one.flow == "on_delivery" for one in case.payments)
-    is_back = all(line.shipped == (line.delivered if order.is_written_off else line.returned) for line in order.lines)
-    return is_cash and is_back and order.state in ("cancelling", "cancelled")
+    is_cash = any(payment.flow == "on_delivery" for payment in case.payments)
+    is_accounted_for = all(
+        line.shipped == (line.delivered if order.is_written_off else line.returned) for line in order.lines
+    )
+    return is_cash and is_accounted_for and order.state in ("cancelling", "cancelled")
 
 
-def cancelled_worth(line: OrderLine) -> int:
+def cancelled_amount(line: OrderLine) -> int:
     """Return the cancelled units' share of the line total, rounded half up."""
     return (2 * line.total * line.cancelled + line.quantity) // (2 * line.quantity or 1)
 

@@ -10,79 +10,82 @@ from typing import Final
 
 from services.admin.audit.findings import Difference
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
-from services.admin.audit.view import READS_AT_ONCE, View, batched
+from services.admin.audit.view import KEYS_PER_READ, View, batched
 from services.orders.records.orders import Order, decode_order
 
 ATTENTION: Final = b"orders/order-attention/"
 OPEN_RETURNS: Final = b"orders/open-return/"
 STATES: Final = b"orders/order-state/"
 USERS: Final = b"orders/user-orders/"
-_LARGEST: Final = 2**53 - 1  # keys store this minus the id, so that the newest order sorts first
+_ID_MAX: Final = 2**53 - 1  # keys store this minus the id, so that the newest order sorts first
 
 # Section of the open returns index -> the return states that it covers.
-_WAITS: Final = {"decision": ("requested",), "goods": ("approved", "partially_received")}
+_RETURN_SECTIONS: Final = {"decision": ("requested",), "goods": ("approved", "partially_received")}
 
 # Order numbers use Crockford's base 32, with a check digit calculated in the finite field GF(32).
 _DIGITS: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _MODULUS: Final = 0b100101
 
 
-def inverted(number: int) -> str:
+def encode_descending(number: int) -> str:
     """Encode a number as a key segment, such that larger numbers sort first."""
-    return f"{_LARGEST - number:016d}"
+    return f"{_ID_MAX - number:016d}"
 
 
 def state_index_key(order: Order) -> bytes:
-    return b"%b%b/%b" % (STATES, order.state.encode(), inverted(order.id).encode())
+    return b"%b%b/%b" % (STATES, order.state.encode(), encode_descending(order.id).encode())
 
 
 def user_index_key(order: Order) -> bytes:
-    return f"orders/user-orders/{order.user_id}/{inverted(order.created_ms)}/{order.id}".encode()
+    return f"orders/user-orders/{order.user_id}/{encode_descending(order.created_ms)}/{order.id}".encode()
 
 
 def attention_index_key(order: Order) -> bytes:
-    return ATTENTION + inverted(order.id).encode()
+    return ATTENTION + encode_descending(order.id).encode()
 
 
 def return_index_keys(order: Order) -> dict[bytes, tuple[str, ...]]:
     """Map each of the order's possible keys in the open returns index to the return states that it covers."""
     if not order.returns:
         return {}
-    return {OPEN_RETURNS + f"{wait}/{inverted(order.id)}".encode(): states for wait, states in _WAITS.items()}
+    return {
+        OPEN_RETURNS + f"{section}/{encode_descending(order.id)}".encode(): states
+        for section, states in _RETURN_SECTIONS.items()
+    }
 
 
-def number_of(order_id: int) -> str:
+def expected_order_number(order_id: int) -> str:
     """Return the order number for an id: eleven base-32 digits and a check digit.
 
     The check digit is the sum, in GF(32), of each digit multiplied by α raised to the digit's position.
     """
     values = [order_id // 32**place % 32 for place in range(10, -1, -1)]
-    check, power = 0, 1
+    check_digit, power = 0, 1
     for value in reversed(values):
-        power = _times_alpha(power)
-        check ^= _times(value, power)
-    text = "".join(_DIGITS[value] for value in [*values, check])
+        power = _multiply_by_alpha(power)
+        check_digit ^= _multiply(value, power)
+    text = "".join(_DIGITS[value] for value in [*values, check_digit])
     return f"{text[:4]}-{text[4:8]}-{text[8:]}"
 
 
-def _times_alpha(value: int) -> int:
+def _multiply_by_alpha(value: int) -> int:
     value *= 2
     return value ^ _MODULUS if value >= 32 else value
 
 
-def _times(one: int, other: int) -> int:
+def _multiply(left: int, right: int) -> int:
     product = 0
     for bit in range(5):
-        if one >> bit & 1:
-            product ^= other
-        other = _times_alpha(other)
+        if left >> bit & 1:
+            product ^= right
+        right = _multiply_by_alpha(right)
     return product
 
 
 @ORDER_CHECKS("order_number")
 def order_number(case: Case) -> Iterator[Difference]:
     """Each order number is derived from the order's id, and is therefore unique."""
-    expected = number_of(case.order.id)
+    expected = expected_order_number(case.order.id)
     if case.order.number != expected:
         yield Difference(case.key, expected, case.order.number)
 
@@ -104,18 +107,18 @@ def user_index(case: Case) -> Iterator[Difference]:
 @ORDER_CHECKS("attention_index")
 def attention_index(case: Case) -> Iterator[Difference]:
     """The attention index lists exactly the orders that need attention, with their reasons."""
-    needed = case.order.needs_attention or None
-    if case.attention != needed:
-        yield Difference(attention_index_key(case.order), needed or "no entry", case.attention or "no entry")
+    expected = case.order.needs_attention or None
+    if case.attention != expected:
+        yield Difference(attention_index_key(case.order), expected or "no entry", case.attention or "no entry")
 
 
 @ORDER_CHECKS("return_index")
 def return_index(case: Case) -> Iterator[Difference]:
     """The open returns index lists exactly the orders with a return that awaits a decision or the goods."""
     for key, states in return_index_keys(case.order).items():
-        is_needed = any(one.state in states for one in case.returns)
-        if is_needed != (key in case.open_returns):
-            yield Difference(key, "an entry" if is_needed else "no entry", "none" if is_needed else "an entry")
+        is_expected = any(return_.state in states for return_ in case.returns)
+        if is_expected != (key in case.open_returns):
+            yield Difference(key, "an entry" if is_expected else "no entry", "none" if is_expected else "an entry")
 
 
 async def check_indexes(view: View) -> int:
@@ -123,11 +126,11 @@ async def check_indexes(view: View) -> int:
     entries = 0
     codes = {STATES: "state_index", USERS: "user_index", ATTENTION: "attention_index", OPEN_RETURNS: "return_index"}
     for prefix, code in codes.items():
-        async for batch in batched(view.scan(prefix, keys_only=True), READS_AT_ONCE):
+        async for batch in batched(view.scan(prefix, keys_only=True), KEYS_PER_READ):
             entries += len(batch)
             keys = [record.key for record in batch]
-            found = await view.get([b"orders/order/%d" % _order_id(key) for key in keys])
-            for key, record in zip(keys, found, strict=True):
+            order_records = await view.get([b"orders/order/%d" % _parse_order_id(key) for key in keys])
+            for key, record in zip(keys, order_records, strict=True):
                 if record is None:
                     view.findings.add(code, key, "an existing order", "no such order")
                     continue
@@ -140,9 +143,9 @@ async def check_indexes(view: View) -> int:
     return entries
 
 
-def _order_id(key: bytes) -> int:
+def _parse_order_id(key: bytes) -> int:
     """Extract the order id from an index key. Return 0 if the key is malformed."""
-    last = key.rpartition(b"/")[2]
-    if not last.isdigit():
+    segment = key.rpartition(b"/")[2]
+    if not segment.isdigit():
         return 0
-    return int(last) if key.startswith(USERS) else _LARGEST - int(last)
+    return int(segment) if key.startswith(USERS) else _ID_MAX - int(segment)

@@ -20,7 +20,7 @@ from services.admin.audit.orders import (  # noqa: F401  # imported to register 
     responses,
     withdrawals,
 )
-from services.admin.audit.orders.customers import CardTests, UnpaidCounts
+from services.admin.audit.orders.customers import CardTestingDetector, UnpaidCounts
 from services.admin.audit.orders.invoices import DocumentPass
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.admin.audit.orders.order_indexes import (
@@ -30,8 +30,8 @@ from services.admin.audit.orders.order_indexes import (
     user_index_key,
 )
 from services.admin.audit.orders.prices import CouponUses
-from services.admin.audit.orders.stock import Promised
-from services.admin.audit.view import RECORD_KEY, Grouped, View, batched
+from services.admin.audit.orders.stock import ExpectedStock
+from services.admin.audit.view import RECORD_KEY, GroupedScan, View, batched
 from services.contracts import credit
 from services.orders.checkout.carts import decode_cart
 from services.orders.records.invoices import DOCUMENTS
@@ -62,7 +62,7 @@ ORPHAN: Final = declare(
     "orphan", "Payments, grants, refunds, shipments, returns, events, addresses and notes belong to an existing order."
 )
 # Orders per batch. A typical order takes a few KB, and the largest possible one a few MB.
-_BATCH: Final = 64
+_BATCH_SIZE: Final = 64
 
 
 class OrderPass:
@@ -72,51 +72,51 @@ class OrderPass:
     collect the payments and refunds that must appear on its books.
     """
 
-    def __init__(self, view: View, jobs: DurableJobs, with_books: Iterable[str], declined_cards: int) -> None:
+    def __init__(self, view: View, jobs: DurableJobs, audited_providers: Iterable[str], declined_cards: int) -> None:
         self._view = view
         self._jobs = jobs
-        self.promised = Promised()
+        self.expected_stock = ExpectedStock()
         self.coupon_uses = CouponUses()
         self.unpaid_counts = UnpaidCounts()
-        self._card_tests = CardTests(view.findings, declined_cards)
+        self._card_testing = CardTestingDetector(view.findings, declined_cards)
         self.documents = DocumentPass(view, jobs)
         self.counts = dict.fromkeys(["order", *PARTS], 0)
-        self.charged: dict[str, set[str]] = {name: set() for name in with_books}
+        self.charged: dict[str, set[str]] = {name: set() for name in audited_providers}
         self.refunded: dict[str, set[str]] = {name: set() for name in self.charged}
 
     async def run(self) -> None:
         """Check all orders."""
-        groups = {kind: Grouped(self._view, prefix, self._orphan) for kind, (prefix, _) in PARTS.items()}
-        addresses = Grouped(self._view, ADDRESSES, self._orphan)
-        documents = Grouped(self._view, DOCUMENTS, self._orphan)
-        await self.documents.begin()
-        async for batch in batched(self._view.scan(ORDERS), _BATCH):
+        groups = {kind: GroupedScan(self._view, prefix, self._report_orphan) for kind, (prefix, _) in PARTS.items()}
+        addresses = GroupedScan(self._view, ADDRESSES, self._report_orphan)
+        documents = GroupedScan(self._view, DOCUMENTS, self._report_orphan)
+        await self.documents.start()
+        async for batch in batched(self._view.scan(ORDERS), _BATCH_SIZE):
             orders: list[tuple[bytes, Order, dict[str, list[Any]]]] = []
-            with_address: set[int] = set()
+            ids_with_address: set[int] = set()
             for record in batch:
-                name = record.key[len(ORDERS) :]
-                taken = {kind: await group.take(name) for kind, group in groups.items()}
-                address = await addresses.take(name)
-                its_documents = await documents.take(name)
+                raw_id = record.key[len(ORDERS) :]
+                part_records = {kind: await group.take(raw_id) for kind, group in groups.items()}
+                address = await addresses.take(raw_id)
+                order_documents = await documents.take(raw_id)
                 order = self._view.decode(decode_order, record)
                 if order is None:
                     continue
-                if name != b"%d" % order.id:
+                if raw_id != b"%d" % order.id:
                     self._view.findings.add(RECORD_KEY, record.key, f"orders/order/{order.id}", record.key.decode())
                 if address:
-                    with_address.add(order.id)
-                parts = {kind: self._decoded(kind, order.id, found) for kind, found in taken.items()}
-                orders.append((record.key, order, parts | {"document": its_documents}))
-            await self._check(orders, with_address)
+                    ids_with_address.add(order.id)
+                parts = {kind: self._decode_parts(kind, order.id, records) for kind, records in part_records.items()}
+                orders.append((record.key, order, parts | {"document": order_documents}))
+            await self._check_batch(orders, ids_with_address)
         for group in (*groups.values(), addresses, documents):
             await group.finish()
 
-    def _orphan(self, record: kvstore.Record) -> None:
+    def _report_orphan(self, record: kvstore.Record) -> None:
         self._view.findings.add(ORPHAN, record.key, "an order with this id", "no such order")
 
-    def _decoded(self, kind: str, order_id: int, records: list[kvstore.Record]) -> list[Any]:
+    def _decode_parts(self, kind: str, order_id: int, records: list[kvstore.Record]) -> list[Any]:
         prefix, decoder = PARTS[kind]
-        found: list[Any] = []
+        parts: list[Any] = []
         for record in records:
             part = self._view.decode(decoder, record)
             if part is not None:
@@ -124,20 +124,24 @@ class OrderPass:
                 expected = b"%b%d/%06d" % (prefix, part.order_id, number)
                 if record.key != expected:
                     self._view.findings.add(RECORD_KEY, record.key, expected.decode(), record.key.decode())
-                found.append(part)
-        return found
+                parts.append(part)
+        return parts
 
-    async def _check(self, orders: list[tuple[bytes, Order, dict[str, list[Any]]]], with_address: set[int]) -> None:
+    async def _check_batch(
+        self, orders: list[tuple[bytes, Order, dict[str, list[Any]]]], ids_with_address: set[int]
+    ) -> None:
         view = self._view
-        in_state_index = await view.get([state_index_key(order) for _, order, _ in orders])
-        in_user_index = await view.get([user_index_key(order) for _, order, _ in orders], keys_only=True)
+        state_entries = await view.get([state_index_key(order) for _, order, _ in orders])
+        user_entries = await view.get([user_index_key(order) for _, order, _ in orders], keys_only=True)
         attention = await view.get([attention_index_key(order) for _, order, _ in orders])
-        of_returns = await view.get([key for _, order, _ in orders for key in return_index_keys(order)], keys_only=True)
-        open_returns = frozenset(record.key for record in of_returns if record is not None)
+        return_entries = await view.get(
+            [key for _, order, _ in orders for key in return_index_keys(order)], keys_only=True
+        )
+        open_returns = frozenset(record.key for record in return_entries if record is not None)
         proofs = await view.get([b"%b%d" % (PROOFS, order.id) for _, order, _ in orders], keys_only=True)
         carts = await view.get([b"orders/cart/%d" % order.cart_id for _, order, _ in orders])
-        for at, (key, order, parts) in enumerate(orders):
-            why, cart, entry = attention[at], carts[at], in_state_index[at]
+        for index, (key, order, parts) in enumerate(orders):
+            reasons, cart, entry = attention[index], carts[index], state_entries[index]
             parts["event"][:0] = first_events(order)
             case = Case(
                 key=key,
@@ -151,22 +155,22 @@ class OrderPass:
                 jobs=self._jobs,
                 in_state_index=entry is not None,
                 listed=entry.value if entry is not None else b"",
-                in_user_index=in_user_index[at] is not None,
-                attention=why.value.decode(errors="replace") if why is not None else None,
+                in_user_index=user_entries[index] is not None,
+                attention=reasons.value.decode(errors="replace") if reasons is not None else None,
                 cart=view.decode(decode_cart, cart) if cart is not None and order.cart_id else None,
-                has_address=order.id in with_address,
-                has_proof=proofs[at] is not None,
+                has_address=order.id in ids_with_address,
+                has_proof=proofs[index] is not None,
                 open_returns=open_returns.intersection(return_index_keys(order)),
             )
             ORDER_CHECKS.run(case, view.findings)
             self.documents.add(case, parts["document"])
-            self._count(case)
+            self._accumulate(case)
 
-    def _count(self, case: Case) -> None:
-        self.promised.add(case)
+    def _accumulate(self, case: Case) -> None:
+        self.expected_stock.add(case)
         self.coupon_uses.add(case)
         self.unpaid_counts.add(case)
-        self._card_tests.add(case)
+        self._card_testing.add(case)
         counts = self.counts
         counts["order"] += 1
         counts["payment"] += len(case.payments)
@@ -179,7 +183,7 @@ class OrderPass:
             if payment.authorised and payment.provider in self.charged:
                 self.charged[payment.provider].add(f"{case.order.id}:{payment.attempt}")
         providers = {payment.attempt: payment.provider for payment in case.payments}
-        for one in case.refunds:
-            provider = credit.PROVIDER if one.to_credit else providers.get(one.attempt, "")
-            if one.state == "succeeded" and one.origin == "shop" and provider in self.refunded:
-                self.refunded[provider].add(f"{case.order.id}:{one.number}")
+        for refund in case.refunds:
+            provider = credit.PROVIDER if refund.to_credit else providers.get(refund.attempt, "")
+            if refund.state == "succeeded" and refund.origin == "shop" and provider in self.refunded:
+                self.refunded[provider].add(f"{case.order.id}:{refund.number}")

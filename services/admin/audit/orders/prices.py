@@ -26,15 +26,15 @@ COUPON_USES: Final = declare(
     those that ended unpaid, are unreserved, or were cancelled by the shop.""",
 )
 COUPON_LIMIT: Final = declare("coupon_limit", "No coupon exceeds its total or per-customer usage limit.")
-_WHOLE: Final = 100_000  # 100 %, as a tax rate
+_RATE_SCALE: Final = 100_000  # 100 %, as a tax rate
 
 
-def _shares(amount: int, weights: Sequence[int]) -> list[int]:
+def _apportion(amount: int, weights: Sequence[int]) -> list[int]:
     """Split `amount` in proportion to `weights`, using the largest remainder method."""
-    exact = [divmod(amount * weight, sum(weights) or 1) for weight in weights]
-    ranked = sorted((-remainder, place) for place, (_, remainder) in enumerate(exact))
-    lucky = {place for _, place in ranked[: amount - sum(whole for whole, _ in exact)]}
-    return [whole + (place in lucky) for place, (whole, _) in enumerate(exact)]
+    quotas = [divmod(amount * weight, sum(weights) or 1) for weight in weights]
+    ranked = sorted((-remainder, index) for index, (_, remainder) in enumerate(quotas))
+    rounded_up = {index for _, index in ranked[: amount - sum(floor for floor, _ in quotas)]}
+    return [floor + (index in rounded_up) for index, (floor, _) in enumerate(quotas)]
 
 
 @ORDER_CHECKS("order_total")
@@ -45,50 +45,56 @@ def order_total(case: Case) -> Iterator[Difference]:
     skus = [line.sku for line in lines]
     if not skus or len(skus) != len(set(skus)):
         yield Difference(case.key, "one line for each product", skus)
-    listed = [line.quantity * line.unit_price for line in lines]
-    is_wrong = any(line.quantity < 1 or line.unit_price < 0 or not 0 <= line.rate <= _WHOLE for line in lines)
-    if is_wrong or quote.shipping_price < 0 or not 0 <= quote.discount <= (sum(listed) if quote.coupon else 0):
+    subtotals = [line.quantity * line.unit_price for line in lines]
+    has_invalid_line = any(
+        line.quantity < 1 or line.unit_price < 0 or not 0 <= line.rate <= _RATE_SCALE for line in lines
+    )
+    if (
+        has_invalid_line
+        or quote.shipping_price < 0
+        or not 0 <= quote.discount <= (sum(subtotals) if quote.coupon else 0)
+    ):
         yield Difference(case.key, "no negative figures, and no discount without a coupon or above the subtotal", quote)
         return
-    discounts = _shares(quote.discount, listed)
-    left = [amount - discount for amount, discount in zip(listed, discounts, strict=True)]
+    discounts = _apportion(quote.discount, subtotals)
+    discounted = [amount - discount for amount, discount in zip(subtotals, discounts, strict=True)]
     rates = [0] if quote.is_export else sorted({line.rate for line in lines}, reverse=True)
-    groups = [[place for place, line in enumerate(lines) if line.rate == rate] for rate in rates]
+    groups = [[index for index, line in enumerate(lines) if line.rate == rate] for rate in rates]
     bases = (
         [amount * line.needs_shipping for amount, line in zip(amounts, lines, strict=True)]
-        for amounts in (left, listed, [line.quantity for line in lines])
+        for amounts in (discounted, subtotals, [line.quantity for line in lines])
     )
     basis = next(filter(any, bases), [0] * len(lines))
     if quote.shipping_price and not any(basis):
         yield Difference(case.key, "no shipping costs, because no line needs shipping", quote.shipping_price)
         return
-    shares = _shares(quote.shipping_price, [sum(basis[place] for place in group) for group in groups])
+    shares = _apportion(quote.shipping_price, [sum(basis[index] for index in group) for group in groups])
     is_gross = quote.prices == "gross"
 
-    def taxed(rate: int, amount: int, tax: int) -> tuple[int, int, int, int]:
+    def breakdown(rate: int, amount: int, tax: int) -> tuple[int, int, int, int]:
         net = amount - tax if is_gross else amount
         return rate, net, tax, net + tax
 
     shipping, by_rate = [], []
     for rate, group, share in zip(rates, groups, shares, strict=True):
-        amounts, divisor = [*(left[place] for place in group), share], _WHOLE + rate * is_gross
-        whole, remainder = divmod(sum(amounts) * rate, divisor)
-        *taxes, on_shipping = _shares(whole + (2 * remainder >= divisor), amounts)
-        for place, tax in zip(group, taxes, strict=True):
-            line, expected = lines[place], (discounts[place], tax, taxed(rate, left[place], tax)[-1])
-            if (found := (line.discount, line.tax, line.total)) != expected:
-                yield Difference(case.key, f"discount, tax and total {expected} for {line.sku}", found)
-        shipping += [taxed(rate, share, on_shipping)] if share else []
-        by_rate.append(taxed(rate, sum(amounts), sum(taxes) + on_shipping))
-    for name, should_be, is_now in (
-        ("subtotal", sum(listed), quote.subtotal),
+        amounts, divisor = [*(discounted[index] for index in group), share], _RATE_SCALE + rate * is_gross
+        quotient, remainder = divmod(sum(amounts) * rate, divisor)
+        *taxes, shipping_tax = _apportion(quotient + (2 * remainder >= divisor), amounts)
+        for index, tax in zip(group, taxes, strict=True):
+            line, expected = lines[index], (discounts[index], tax, breakdown(rate, discounted[index], tax)[-1])
+            if (actual := (line.discount, line.tax, line.total)) != expected:
+                yield Difference(case.key, f"discount, tax and total {expected} for {line.sku}", actual)
+        shipping += [breakdown(rate, share, shipping_tax)] if share else []
+        by_rate.append(breakdown(rate, sum(amounts), sum(taxes) + shipping_tax))
+    for name, calculated, stored in (
+        ("subtotal", sum(subtotals), quote.subtotal),
         ("shipping", shipping, [*map(msgspec.structs.astuple, quote.shipping)]),
         ("by_rate", by_rate, [*map(msgspec.structs.astuple, quote.by_rate)]),
         ("tax", sum(tax for _, _, tax, _ in by_rate), quote.tax),
         ("total", sum(gross for *_, gross in by_rate), order.total),
     ):
-        if should_be != is_now:
-            yield Difference(case.key, f"{name} {should_be}", is_now)
+        if calculated != stored:
+            yield Difference(case.key, f"{name} {calculated}", stored)
 
 
 class CouponUses:
@@ -105,10 +111,10 @@ class CouponUses:
     def add(self, case: Case) -> None:
         order = case.order
         if code := order.quote.coupon:
-            holds = order.state != "expired" and (order.state != "cancelled" or _keeps_coupon(case))
-            holds = holds and not order.is_unreserved
-            self.counts[code] += holds
-            if order.coupon_limit and holds:
+            uses_coupon = order.state != "expired" and (order.state != "cancelled" or _keeps_coupon(case))
+            uses_coupon = uses_coupon and not order.is_unreserved
+            self.counts[code] += uses_coupon
+            if order.coupon_limit and uses_coupon:
                 name = f"{code}/{order.user_id}"
                 self.counts[name] += 1
                 self.limits[name] = max(self.limits[name], order.coupon_limit)
@@ -116,8 +122,8 @@ class CouponUses:
 
 def _keeps_coupon(case: Case) -> bool:
     """Return whether the customer cancelled the order after paying. Payments after the cancellation do not count."""
-    before = dropwhile(lambda event: event.type != "order.cancelled", reversed(case.events))
-    was_paid = any(event.type in ("payment.captured", "payment.partially_captured") for event in before)
+    earlier_events = dropwhile(lambda event: event.type != "order.cancelled", reversed(case.events))
+    was_paid = any(event.type in ("payment.captured", "payment.partially_captured") for event in earlier_events)
     return was_paid and not case.order.is_cancelled_by_shop
 
 
@@ -142,8 +148,8 @@ async def check_coupons(view: View, uses: CouponUses) -> int:
     unseen = dict(+uses.counts)
     async for record in view.scan(USES):
         expected = unseen.pop(record.key[len(USES) :].decode(errors="replace"), 0)
-        if (found := view.number(record)) != expected:
-            view.findings.add(COUPON_USES, record.key, expected, found)
+        if (actual := view.decode_int(record)) != expected:
+            view.findings.add(COUPON_USES, record.key, expected, actual)
     for name, expected in unseen.items():
         view.findings.add(COUPON_USES, USES + name.encode(), expected, "no record")
     return coupons

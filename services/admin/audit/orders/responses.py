@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from services.admin.audit.findings import Difference, declare
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
-from services.admin.audit.view import READS_AT_ONCE, RECORD_KEY, View, batched
+from services.admin.audit.view import KEYS_PER_READ, RECORD_KEY, View, batched
 from services.contracts.carts import CartState
 from services.contracts.orders import is_guest
 from services.contracts.states import ENDED_EARLY
@@ -25,7 +25,7 @@ RESPONSE: Final = declare(
     "Every order or child record, such as a payment, that a stored response refers to exists. An order belongs to "
     "the user who placed it.",
 )
-_PLACE: Final = re.compile(r"/v1/orders/(\d+)(?:/(payment|grant|refund|shipment|return)s/(\d+))?")
+_LOCATION: Final = re.compile(r"/v1/orders/(\d+)(?:/(payment|grant|refund|shipment|return)s/(\d+))?")
 
 
 class _Response(Struct, frozen=True):
@@ -41,35 +41,35 @@ _decode_response = msgspec.json.Decoder(_Response).decode
 async def check_responses(view: View) -> int:
     """Check all stored responses, and return their count."""
     responses = 0
-    async for batch in batched(view.scan(RESPONSES), READS_AT_ONCE):
-        named: dict[bytes, tuple[bytes, bool]] = {}
+    async for batch in batched(view.scan(RESPONSES), KEYS_PER_READ):
+        targets: dict[bytes, tuple[bytes, bool]] = {}
         for record in batch:
             response = view.decode(_decode_response, record)
-            match = _PLACE.fullmatch(response.location) if response is not None else None
+            match = _LOCATION.fullmatch(response.location) if response is not None else None
             if match is None:
                 continue
-            order, kind, number = match.groups()
-            place = f"orders/order/{order}" if kind is None else f"orders/{kind}/{order}/{int(number):06d}"
-            named[record.key] = (place.encode(), kind is None)
+            order_id, kind, number = match.groups()
+            target_key = f"orders/order/{order_id}" if kind is None else f"orders/{kind}/{order_id}/{int(number):06d}"
+            targets[record.key] = (target_key.encode(), kind is None)
         responses += len(batch)
-        found = await view.get([key for key, _ in named.values()])
-        for (name, (key, is_order)), there in zip(named.items(), found, strict=True):
-            if there is None:
-                view.findings.add(RESPONSE, name, key.decode(), "no such record")
+        target_records = await view.get([key for key, _ in targets.values()])
+        for (response_key, (key, is_order)), target in zip(targets.items(), target_records, strict=True):
+            if target is None:
+                view.findings.add(RESPONSE, response_key, key.decode(), "no such record")
             elif is_order:
-                caller = name[len(RESPONSES) :].partition(b" ")[0].decode()
-                placed = view.decode(decode_order, there)
-                if placed is not None and caller != ("0" if is_guest(placed.user_id) else str(placed.user_id)):
+                caller = response_key[len(RESPONSES) :].partition(b" ")[0].decode()
+                order = view.decode(decode_order, target)
+                if order is not None and caller != ("0" if is_guest(order.user_id) else str(order.user_id)):
                     view.findings.add(
-                        RESPONSE, name, f"an order by user {caller}", f"an order by user {placed.user_id}"
+                        RESPONSE, response_key, f"an order by user {caller}", f"an order by user {order.user_id}"
                     )
     return responses
 
 
-def _has_freed_cart(case: Case) -> bool:
+def _has_released_cart(case: Case) -> bool:
     """Return whether the order has ever expired or been cancelled, even if a late transfer has since reopened it."""
     return case.order.state in ENDED_EARLY or any(
-        one.type in ("order.expired", "order.cancelled") for one in case.events
+        event.type in ("order.expired", "order.cancelled") for event in case.events
     )
 
 
@@ -78,7 +78,7 @@ def ordered_cart(case: Case) -> Iterator[Difference]:
     """An order and its cart refer to each other and belong to the same user. The cart can be reused once the order has
     expired or been cancelled."""
     cart, order = case.cart, case.order
-    if cart is None or _has_freed_cart(case):
+    if cart is None or _has_released_cart(case):
         return
     if cart.state is not CartState.ORDERED or cart.order_id != order.id:
         yield Difference(b"orders/cart/%d" % cart.id, f"ordered as {order.id}", f"{cart.state}, order {cart.order_id}")
@@ -87,17 +87,17 @@ def ordered_cart(case: Case) -> Iterator[Difference]:
 @ORDER_CHECKS("cart_lines")
 def cart_lines(case: Case) -> Iterator[Difference]:
     """An order contains the same products and quantities as the cart that it was placed from."""
-    if case.cart is not None and (case.cart.order_id == case.order.id or not _has_freed_cart(case)):
+    if case.cart is not None and (case.cart.order_id == case.order.id or not _has_released_cart(case)):
         expected = {line.sku: line.quantity for line in case.cart.lines}
-        found = {line.sku: line.quantity for line in case.order.lines}
-        if expected != found:
-            yield Difference(case.key, expected, found)
+        actual = {line.sku: line.quantity for line in case.order.lines}
+        if expected != actual:
+            yield Difference(case.key, expected, actual)
 
 
 async def check_carts(view: View) -> int:
     """Check that each checked-out cart's order refers back to it. Return the number of carts."""
     carts = 0
-    async for batch in batched(view.scan(CARTS), READS_AT_ONCE):
+    async for batch in batched(view.scan(CARTS), KEYS_PER_READ):
         carts += len(batch)
         ordered: list[Cart] = []
         for record in batch:
@@ -110,11 +110,11 @@ async def check_carts(view: View) -> int:
                 ordered.append(cart)
             elif cart.order_id:
                 view.findings.add("ordered_cart", record.key, "no order", cart.order_id)
-        found = await view.get([b"orders/order/%d" % cart.order_id for cart in ordered])
-        for cart, order_record in zip(ordered, found, strict=True):
+        order_records = await view.get([b"orders/order/%d" % cart.order_id for cart in ordered])
+        for cart, order_record in zip(ordered, order_records, strict=True):
             order = view.decode(decode_order, order_record) if order_record is not None else None
             if order is None or (order.cart_id, order.user_id) != (cart.id, cart.user_id):
-                named = "no order" if order is None else f"an order for cart {order.cart_id} and user {order.user_id}"
+                actual = "no order" if order is None else f"an order for cart {order.cart_id} and user {order.user_id}"
                 expected = f"an order for this cart and user {cart.user_id}"
-                view.findings.add("ordered_cart", b"orders/cart/%d" % cart.id, expected, named)
+                view.findings.add("ordered_cart", b"orders/cart/%d" % cart.id, expected, actual)
     return carts

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from services.admin.audit.findings import Checks, Difference, declare
-from services.admin.audit.orders.goods import summed
+from services.admin.audit.orders.goods import sum_quantities
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
 from services.admin.audit.orders.order_indexes import state_index_key
 from services.admin.audit.view import RECORD_KEY, View
@@ -28,7 +28,7 @@ STOCK_KEY: Final = declare("stock_key", "A product's stock records consist only 
 def _is_in_flight(case: Case) -> bool:
     """Return whether an order was placed with an immediate payment, and has had no further events."""
     is_immediate = case.order.with_payment and case.order.reservation == "paying"
-    return is_immediate and [one.type for one in case.events[1:]] == ["payment.authorising"]
+    return is_immediate and [event.type for event in case.events[1:]] == ["payment.authorising"]
 
 
 @ORDER_CHECKS("stock_in_flight")
@@ -40,7 +40,7 @@ def stock_in_flight(case: Case) -> Iterator[Difference]:
         yield Difference(state_index_key(case.order), expected or "no units", case.listed or "no units")
 
 
-class Promised:
+class ExpectedStock:
     """Stock quantities per SKU, derived from the orders."""
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class Promised:
 
     def add(self, case: Case) -> None:
         """Add an order's quantities, ignoring lines whose stock was not tracked when the order was placed."""
-        uncounted = {line.sku for line in case.order.lines if not line.is_counted}
+        untracked = {line.sku for line in case.order.lines if not line.is_counted}
         unpaid = self.in_flight if _is_in_flight(case) else self.reserved
         for line in case.order.lines:
             self.shipped[line.sku] += 0  # register the SKU, because untracked products need an item too
@@ -66,11 +66,11 @@ class Promised:
                 self.allocated[line.sku] += held
         # Use `update`, because `+=` iterates over the whole counter.
         for total, goods in (
-            (self.shipped, summed(one.lines + one.replacements for one in case.shipments)),
-            (self.restocked, summed(one.restocked for one in case.shipments)),
-            (self.restocked, summed(one.restocked for one in case.returns)),
+            (self.shipped, sum_quantities(shipment.lines + shipment.replacements for shipment in case.shipments)),
+            (self.restocked, sum_quantities(shipment.restocked for shipment in case.shipments)),
+            (self.restocked, sum_quantities(return_.restocked for return_ in case.returns)),
         ):
-            total.update({sku: units for sku, units in goods.items() if sku not in uncounted})
+            total.update({sku: units for sku, units in goods.items() if sku not in untracked})
 
     @property
     def skus(self) -> set[str]:
@@ -97,17 +97,17 @@ class ProductStock(Struct):
     in_flight: int = 0
     shrinkage: int = 0
 
-    def key(self, what: str) -> bytes:
-        return on_hand_key(self.sku).removesuffix(b"on_hand") + what.encode()
+    def key(self, counter: str) -> bytes:
+        return on_hand_key(self.sku).removesuffix(b"on_hand") + counter.encode()
 
 
 @PRODUCT_CHECKS("stock_balance")
 def stock_balance(stock: ProductStock) -> Iterator[Difference]:
     """For each product, total + shipped − restocked is the sum of its adjustments. Goods that were lost or written
     off count as shipped."""
-    found = stock.total + stock.shipped - stock.restocked
-    if found != stock.adjusted:
-        yield Difference(stock.key("total"), f"a sum of {stock.adjusted}", found)
+    actual = stock.total + stock.shipped - stock.restocked
+    if actual != stock.adjusted:
+        yield Difference(stock.key("total"), f"a sum of {stock.adjusted}", actual)
 
 
 @PRODUCT_CHECKS("stock_reserved")
@@ -128,10 +128,10 @@ def stock_allocated(stock: ProductStock) -> Iterator[Difference]:
 @PRODUCT_CHECKS("stock_negative")
 def stock_negative(stock: ProductStock) -> Iterator[Difference]:
     """Stock is never oversold: a counter can be negative only by the units that a stock count found missing."""
-    for what in _COUNTERS:
-        number, least = getattr(stock, what), -stock.shrinkage if what in ("on_hand", "total") else 0
-        if number < least:
-            yield Difference(stock.key(what), f"at least {least}", number)
+    for counter in _COUNTERS:
+        value, minimum = getattr(stock, counter), -stock.shrinkage if counter in ("on_hand", "total") else 0
+        if value < minimum:
+            yield Difference(stock.key(counter), f"at least {minimum}", value)
 
 
 @PRODUCT_CHECKS("stock_product")
@@ -141,42 +141,42 @@ def stock_product(stock: ProductStock) -> Iterator[Difference]:
         yield Difference(item_key(stock.sku), "an item", "none")
 
 
-async def check_stock(view: View, promised: Promised, skus: set[str]) -> None:
+async def check_stock(view: View, expected: ExpectedStock, skus: set[str]) -> None:
     """Check the stock of all products. `skus` are the SKUs that have an item record."""
     stocks = {sku: ProductStock(sku, has_record=True) for sku in skus}
 
-    def of(sku: str) -> ProductStock:
-        found = stocks.get(sku)
-        if found is None:
-            found = stocks[sku] = ProductStock(sku)
-        return found
+    def get_stock(sku: str) -> ProductStock:
+        stock = stocks.get(sku)
+        if stock is None:
+            stock = stocks[sku] = ProductStock(sku)
+        return stock
 
     async for record in view.scan(UNITS):
-        sku, what = _parts(record.key.removeprefix(UNITS))
-        if what in _COUNTERS:
-            setattr(of(sku), what, view.number(record))
+        sku, suffix = _split_key(record.key.removeprefix(UNITS))
+        if suffix in _COUNTERS:
+            setattr(get_stock(sku), suffix, view.decode_int(record))
         else:
-            view.findings.add(STOCK_KEY, record.key, "on_hand, reserved, total or shrinkage", what)
+            view.findings.add(STOCK_KEY, record.key, "on_hand, reserved, total or shrinkage", suffix)
     async for record in view.scan(STOCK):
-        sku, what = _parts(record.key.removeprefix(STOCK))
-        if what.startswith("adjustment/"):
+        sku, suffix = _split_key(record.key.removeprefix(STOCK))
+        if suffix.startswith("adjustment/"):
             adjustment = view.decode(decode_adjustment, record)
             if adjustment is not None:
                 if adjustment.sku != sku:
                     view.findings.add(RECORD_KEY, record.key, adjustment.sku, sku)
-                of(sku).adjusted += adjustment.delta
+                get_stock(sku).adjusted += adjustment.delta
         else:
-            view.findings.add(STOCK_KEY, record.key, "an adjustment", what)
-    for sku in promised.skus:
-        stock = of(sku)
-        stock.orders_reserved, stock.orders_allocated = promised.reserved[sku], promised.allocated[sku]
-        stock.shipped, stock.restocked = promised.shipped[sku], promised.restocked[sku]
-        stock.in_flight = promised.in_flight[sku]
+            view.findings.add(STOCK_KEY, record.key, "an adjustment", suffix)
+    for sku in expected.skus:
+        stock = get_stock(sku)
+        stock.orders_reserved, stock.orders_allocated = expected.reserved[sku], expected.allocated[sku]
+        stock.shipped, stock.restocked = expected.shipped[sku], expected.restocked[sku]
+        stock.in_flight = expected.in_flight[sku]
     for stock in stocks.values():
         PRODUCT_CHECKS.run(stock, view.findings)
 
 
-def _parts(key: bytes) -> tuple[str, str]:
+def _split_key(key: bytes) -> tuple[str, str]:
     """Split a key, whose prefix has been removed, into the SKU and the remainder."""
     name, _, rest = key.partition(b"/")
     return sku_in(name), rest.decode(errors="replace")

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from services.admin.audit.findings import Difference
-from services.admin.audit.orders.goods import summed
+from services.admin.audit.orders.goods import sum_quantities
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
 
 
 @ORDER_CHECKS("withdrawal_history")
 def withdrawal_history(case: Case) -> Iterator[Difference]:
     """Each withdrawal has one event for its receipt, and another once it is applied or closed."""
-    states = [one.state.value for one in case.order.withdrawals]
+    states = [withdrawal.state.value for withdrawal in case.order.withdrawals]
     counts = {"received": len(states), "decided": states.count("applied") + states.count("closed")}
     for name, count in counts.items():
-        if (told := sum(event.type == f"order.withdrawal_{name}" for event in case.events)) != count:
-            yield Difference(case.key, f"{count} order.withdrawal_{name} events", told)
+        if (actual := sum(event.type == f"order.withdrawal_{name}" for event in case.events)) != count:
+            yield Difference(case.key, f"{count} order.withdrawal_{name} events", actual)
 
 
 @ORDER_CHECKS("withdrawal_applied")
@@ -24,9 +24,9 @@ def withdrawal_applied(case: Case) -> Iterator[Difference]:
     """The units of an applied withdrawal were cancelled or shipped, unless the whole order has ended."""
     if any(event.type in ("order.cancelling", "order.expired") for event in case.events):
         return
-    sent = summed(one.lines for one in case.shipments)
-    for one in case.order.withdrawals:
-        counts = one.quantities or [line.quantity for line in case.order.lines]
+    shipped = sum_quantities(shipment.lines for shipment in case.shipments)
+    for withdrawal in case.order.withdrawals:
+        counts = withdrawal.quantities or [line.quantity for line in case.order.lines]
         for line, count in zip(case.order.lines, counts, strict=False):
-            if one.state == "applied" and (gone := line.cancelled + sent[line.sku]) < count:
-                yield Difference(case.key, f"{count} of {line.sku} cancelled or shipped", gone)
+            if withdrawal.state == "applied" and (handled := line.cancelled + shipped[line.sku]) < count:
+                yield Difference(case.key, f"{count} of {line.sku} cancelled or shipped", handled)

@@ -12,7 +12,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from msgspec.structs import asdict, replace
 
 import kvstore
-from services.admin.audit.orders.invoices import differences
+from services.admin.audit.orders.invoices import check_documents
 from services.contracts.invoices import Document, Invoicing, Reference
 from services.contracts.orders import CaptureMode
 from services.contracts.prices import Taxed, by_rate
@@ -81,7 +81,7 @@ class InvoicedRules(OrderRules):
 
     def let_it_end(self) -> None:
         super().let_it_end()
-        assert not list(differences(self.case(), self.documents, []))
+        assert not list(check_documents(self.case(), self.documents, []))
         assert all(one.net >= 0 and one.tax >= 0 for one in self.books), self.books
         if self.order.state == "completed" and self.order.captured:
             invoice = [one for one in self.documents if one.summary.kind == "invoice"][-1]

@@ -30,8 +30,8 @@ from kvstore.unstable import Job
 from services.admin.audit.findings import Findings
 from services.admin.audit.orders import orders as _declares_the_checks  # noqa: F401
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
-from services.admin.audit.orders.order_indexes import attention_index_key, number_of, state_index_key
-from services.admin.audit.orders.stock import PRODUCT_CHECKS, ProductStock, Promised
+from services.admin.audit.orders.order_indexes import attention_index_key, expected_order_number, state_index_key
+from services.admin.audit.orders.stock import PRODUCT_CHECKS, ExpectedStock, ProductStock
 from services.contracts.orders import CaptureMode, LineItem, Payout, RefundLine
 from services.contracts.prices import Quote
 from services.contracts.states import OrderState
@@ -147,7 +147,7 @@ class OrderRules(RuleBasedStateMachine):
             (OrderState.PENDING_PAYMENT, StockHeld.RESERVED) if total else (OrderState.CONFIRMED, StockHeld.ALLOCATED)
         )
         order = Order(
-            ORDER_ID, number_of(ORDER_ID), 7, state, "EUR", lines, total, 1, EXPIRES_MS, 1, held, events=1,
+            ORDER_ID, expected_order_number(ORDER_ID), 7, state, "EUR", lines, total, 1, EXPIRES_MS, 1, held, events=1,
             quote=quote,
         )  # fmt: skip
         writes: list[kvstore.Operation] = [
@@ -721,7 +721,7 @@ class OrderRules(RuleBasedStateMachine):
         )
 
     def stocks(self, case: Case) -> list[ProductStock]:
-        promised = Promised()
+        promised = ExpectedStock()
         promised.add(case)
         stocks = []
         for line in case.order.lines:
@@ -775,7 +775,7 @@ class OrderRules(RuleBasedStateMachine):
         if order.state in (OrderState.CANCELLED, OrderState.EXPIRED):
             assert not any(one.holds for one in self.bank.accounts.values())
             assert order.refundable <= order.outstanding or "withdrawn" in states
-            away = Promised()  # from a parcel that was lost before the order was cancelled
+            away = ExpectedStock()  # from a parcel that was lost before the order was cancelled
             away.add(self.case())
             for line in order.lines:
                 left = STOCK - away.shipped[line.sku] + away.restocked[line.sku]

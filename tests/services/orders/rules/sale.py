@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 import kvstore
 from demo.sandbox.adapter import CARD
 from services.admin.audit.findings import Findings
-from services.admin.audit.orders.invoices import differences
+from services.admin.audit.orders.invoices import check_documents
 from services.admin.audit.orders.order_case import ORDER_CHECKS
 from services.contracts.invoices import Document, Invoicing
 from services.contracts.orders import Balance, CaptureMode, LineItem, RefundLine
@@ -130,4 +130,4 @@ class Sale:
     def audit(self) -> None:
         findings, case = Findings(), self._shop.case()
         ORDER_CHECKS.run(case, findings)
-        assert [*findings.kept, *differences(case, self.documents, [])] == []
+        assert [*findings.kept, *check_documents(case, self.documents, [])] == []

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 import kvstore
-from services.admin.audit.recorded_changes import Present, Trail
+from services.admin.audit.recorded_changes import AuditTrail, CurrentValue
 from services.orders.records.products import Item
 from services.shared.api.paging import key_after_cursor
 from services.shared.auth.tokens import Role
@@ -215,8 +215,8 @@ def test_a_difference_has_only_fields_that_changed() -> None:
     assert difference(None, cup, ("name", "price")) == ({}, {"name": "A cup", "price": 1250})
 
 
-def trail_of(*changes: tuple[int | None, int], old: int = 0, unrecorded: int = 0) -> Trail:
-    trail = Trail()
+def trail_of(*changes: tuple[int | None, int], old: int = 0, unrecorded: int = 0) -> AuditTrail:
+    trail = AuditTrail()
     trail.unrecorded = unrecorded
     for number, (before, after) in enumerate(changes):
         trail.add(before, after, is_old=number < old)
@@ -225,12 +225,12 @@ def trail_of(*changes: tuple[int | None, int], old: int = 0, unrecorded: int = 0
 
 def test_the_auditor_notices_a_missing_entry() -> None:
     there_and_back = trail_of((None, 5), (5, 0), (0, 5))
-    assert there_and_back.leads_to(Present(5, is_recorded=True))
-    assert not there_and_back.leads_to(Present(1, is_recorded=True))
-    assert not trail_of((None, 5), (0, 5)).leads_to(Present(5, is_recorded=True))
+    assert there_and_back.leads_to(CurrentValue(5, is_recorded=True))
+    assert not there_and_back.leads_to(CurrentValue(1, is_recorded=True))
+    assert not trail_of((None, 5), (0, 5)).leads_to(CurrentValue(5, is_recorded=True))
 
 
 def test_the_auditor_knows_that_commands_of_the_operator_write_no_entries() -> None:
-    assert trail_of((None, 5), (0, 5), unrecorded=1).leads_to(Present(5, is_recorded=True))
-    assert trail_of((None, 5)).leads_to(Present(7, is_recorded=False))
-    assert trail_of((None, 5), (6, 7), old=1).leads_to(Present(7, is_recorded=True))
+    assert trail_of((None, 5), (0, 5), unrecorded=1).leads_to(CurrentValue(5, is_recorded=True))
+    assert trail_of((None, 5)).leads_to(CurrentValue(7, is_recorded=False))
+    assert trail_of((None, 5), (6, 7), old=1).leads_to(CurrentValue(7, is_recorded=True))
