@@ -13,7 +13,7 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this. Then each of the hundreds of processes that the tests start would compile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help install run shop check test lint docs verify sim chaos bench browser-deps bench-deps clean _clusters _compile-tests
+.PHONY: help run shop check test lint docs verify sim chaos bench browser-deps bench-deps clean _clusters _compile-tests
 
 help:
 	@echo "Every day"
@@ -28,7 +28,6 @@ help:
 	@echo
 	@echo "More ways to run and test"
 	@echo "  make run STORES=2     like make run, with a cluster of three nodes for each service"
-	@echo "  make install          only install the store and the shop into .venv, for example to use honcho start"
 	@echo "  make lint             run ruff and mypy"
 	@echo "  make verify NAME=shop run a group of long campaigns with random seeds: store, shop, deploy or redis (default: all)"
 	@echo "  make verify NAME=fuzz run one campaign (options: SIZE=5 SEED=7 OPTIONS='--who staff'; NAME=--help lists them all)"
@@ -75,8 +74,6 @@ $(VENV)/installed-for-invoices: $(VENV)/installed-to-test
 $(VENV)/installed-for-peers: $(VENV)/installed-to-test
 	$(call install,oscar)
 
-install: $(VENV)/installed-to-run
-
 # `exec` lets a SIGTERM for make reach the shop. Without it, only the shell ends, and all processes stay.
 run: $(VENV)/installed-to-run
 	@PATH="$(CURDIR)/$(BIN):$$PATH" exec $(BIN)/python -m demo run --stores $(or $(STORES),1)
@@ -112,7 +109,7 @@ check: lint
 # once than cores.
 # If tests/support/time_limits.py ends a worker, the run ends. A new worker would begin with the same test, and hang again.
 SELECTED := $(if $(LONG_TESTS),-m '')
-SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(SELECTED)
+SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(SELECTED) $(PYTEST_OPTIONS)
 test: $(VENV)/installed-to-test
 	@$(MAKE) --no-print-directory -j 3 lint _compile-tests _clusters
 	@echo "pytest, four at a time: what is quick, and the pages in a browser"

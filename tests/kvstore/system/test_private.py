@@ -111,7 +111,7 @@ def test_no_command_takes_a_secret_as_an_argument() -> None:
         name
         for command, program in ((cli, "kvstore"), (services, "services"))
         for name, option in options_of(command, program)
-        if isinstance(option, click.Option) and not option.is_flag
+        if isinstance(option, click.Option) and not option.is_flag and not isinstance(option.type, click.Path)
         if re.search("password|secret|token|api_key", str(option.name))
     ]
     assert found == ["kvstore restore cluster_token", "kvstore serve cluster_token"]

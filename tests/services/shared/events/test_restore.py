@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -11,7 +10,7 @@ import pytest
 import kvstore
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.events.records import Progress, SubscriberKeys, Subscription
-from services.shared.events.subscriptions import _with_new_secrets
+from services.shared.events.subscriptions import SubscriptionSecretsBody, _with_new_secrets
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode
@@ -27,12 +26,14 @@ JOB = jobs.put(Service.ORDERS, jobs.DELIVER_JOB, "7", once=True, traceparent="")
 
 
 @pytest.fixture
-def subscribed(receiver: Receiver) -> tuple[Subscription, bytes]:
+def subscribed(receiver: Receiver) -> tuple[Subscription, SubscriptionSecretsBody]:
     return _with_new_secrets(Subscription(7, "Books", receiver.url, (), 1, "", ""))
 
 
 @pytest.fixture
-async def store(tmp_path: Path, subscribed: tuple[Subscription, bytes]) -> AsyncIterator[kvstore.Client]:
+async def store(
+    tmp_path: Path, subscribed: tuple[Subscription, SubscriptionSecretsBody]
+) -> AsyncIterator[kvstore.Client]:
     """Yield a store that was restored with a subscription, an event, and the job that sends it."""
     keys = SubscriberKeys(Service.ORDERS, 7)
     async with embedded_store(tmp_path / "store") as old:
@@ -45,12 +46,12 @@ async def store(tmp_path: Path, subscribed: tuple[Subscription, bytes]) -> Async
 
 
 async def test_a_restored_subscription_gets_nothing_until_it_is_rotated(
-    publisher: Publisher, receiver: Receiver, subscribed: tuple[Subscription, bytes]
+    publisher: Publisher, receiver: Receiver, subscribed: tuple[Subscription, SubscriptionSecretsBody]
 ) -> None:
     async def has_no_job() -> bool:
         return await publisher.shop.store.get(JOB.key) is None
 
-    old = json.loads(subscribed[1])["token"]
+    old = subscribed[1].token
     await until(has_no_job, PATIENCE_S, "the end of the backup's job", poll_s=0.01)
     for _ in range(2):  # a change writes the record again, and must not revive it
         assert ((await ask(publisher, old)).status, receiver.got) == (401, [])
