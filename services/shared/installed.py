@@ -1,5 +1,4 @@
-"""Speeds up the imports of a command, and explains how to install a missing package. It uses only the standard
-library."""
+"""Import helpers for command startup. This module must load without third-party packages."""
 
 from __future__ import annotations
 
@@ -9,14 +8,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-# With Python's defaults, the garbage collector ran after every 18 orders, and took a tenth of the service's time. Few
-# objects of a request are cyclic.
+# With the default thresholds, the collector ran every 18 orders and took a tenth of the service's time, although
+# requests create few cycles.
 GC_THRESHOLDS: Final = (20_000, 50, 100)
 
 
 @contextmanager
 def missing_packages_explained() -> Iterator[None]:
-    """End the process with one line if an import in this block misses a package."""
+    """Exit with installation instructions if a third-party import fails."""
     try:
         yield
     except ModuleNotFoundError as missing:
@@ -31,11 +30,11 @@ def missing_packages_explained() -> Iterator[None]:
 
 @contextmanager
 def quick_imports() -> Iterator[None]:
-    """Make the imports of a command in this block quicker. Afterwards, garbage is collected as in a service."""
-    gc.disable()  # modules live as long as the process, so there is little garbage among them
+    """Speed up the imports in this block, then apply the services' garbage collection settings."""
+    gc.disable()  # imports create little garbage
     try:
         if "rich" not in sys.modules:
-            # structlog would load rich and Pygments, for tracebacks in colour. Our logs have none.
+            # Stop structlog from loading rich and Pygments for coloured tracebacks, which we do not use.
             sys.modules["rich"] = None  # type: ignore[assignment]
             try:
                 import structlog  # noqa: F401
@@ -44,5 +43,5 @@ def quick_imports() -> Iterator[None]:
         yield
     finally:
         gc.freeze()
-        gc.set_threshold(*GC_THRESHOLDS)  # the command imports more later
+        gc.set_threshold(*GC_THRESHOLDS)  # also speeds up later imports
         gc.enable()

@@ -1,4 +1,4 @@
-"""The shop's language, which is the default for pages, the owner's texts and emails."""
+"""The shop's default language for pages, owner-written content and emails."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import re
 
 
 def shop_tag() -> str:
-    """Return SHOP_LANGUAGE as a lowercase tag, such as `de-ch` for `de_CH.UTF-8`, or `en` if it is not one."""
+    """Return SHOP_LANGUAGE as a lowercase tag, such as `de-ch` for `de_CH.UTF-8`, falling back to `en`."""
     tag = re.match(r"[a-z]{2}(-[a-z0-9]{2,8}){0,2}\b", os.environ.get("SHOP_LANGUAGE", "").lower().replace("_", "-"))
     return tag[0] if tag else "en"
 
 
 def shop_language(offered: frozenset[str] | None = None) -> str:
-    """Return the two letters of the shop's language, or `en` if it is not among the `offered` ones."""
+    """Return the shop's two-letter language code, or `en` if it is not `available`."""
     language = shop_tag()[:2]
     return language if offered is None or language in offered else "en"

@@ -1,4 +1,4 @@
-"""The addresses of the services and stores of `make run`. Commands use them as defaults."""
+"""Addresses of the services and stores that `make run` starts, which commands use as defaults."""
 
 from __future__ import annotations
 
@@ -14,24 +14,26 @@ from services.shared.store.owners import Service
 USERS_PORT, ORDERS_PORT = 8001, 8002
 USERS_URL: Final = f"http://127.0.0.1:{USERS_PORT}"
 ORDERS_URL: Final = f"http://127.0.0.1:{ORDERS_PORT}"
-EXAMPLES: Final = "examples"  # the access key for programs of your own
-USERS_STORE: Final = "users-store"  # with `make run STORES=2`: a directory in `data`, and a line of the Procfile
+EXAMPLES: Final = "examples"  # the access key for example programs
+USERS_STORE: Final = "users-store"  # directory and Procfile entry used by `make run STORES=2`
 
 
 class LocalStore(Struct, frozen=True):
-    """The nodes that `kvstore dev --data-dir DIRECTORY` runs at these addresses."""
+    """A cluster started by `kvstore dev --data-dir DIRECTORY`."""
 
     directory: Path
     endpoints: str
 
     @property
     def access(self) -> Path:
-        """The directory with a file for each access key."""
+        """The directory of access key files."""
         return self.directory.absolute() / "access"
 
     def url(self, key: str) -> str:
-        """Return the URL with the access key of this name, and make its file if that is missing. If the store has no
-        access keys, return only the addresses of its nodes. Raises `kvstore.StartupError`."""
+        """Return a URL that uses the named access key, creating its file if needed. Raises `kvstore.StartupError`.
+
+        If the store has no access keys, return just the endpoints.
+        """
         if not (self.access / ADMIN).exists():
             return self.endpoints
         access_key(self.access, key)
@@ -46,5 +48,5 @@ OF_USERS: Final = LocalStore(FIRST.directory / USERS_STORE, "127.0.0.1:7521,127.
 
 
 def local_store(service: Service) -> LocalStore:
-    """Return the store of a service."""
+    """Return the store that a service uses."""
     return OF_USERS if service is Service.USERS and OF_USERS.directory.exists() else FIRST

@@ -1,4 +1,4 @@
-"""Validation for all command-line options of the shop, and the output of a command's result."""
+"""Option validation and output helpers for the shop's commands."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from urllib.parse import urlsplit
 
 import click
 
-_NUMBER_MAX: Final = 2**63 - 1  # the largest number that the store and its records can hold
+_NUMBER_MAX: Final = 2**63 - 1  # the largest integer that the store can hold
 
 
 def check_options(command: click.Command) -> None:
-    """Let all options of a command refuse the values that no option can use, whatever its type allows."""
+    """Add basic sanity checks to all of a command's parameters, on top of their type checks."""
     for param in command.params:
         param.callback = partial(_checked, param.callback)
 
@@ -25,19 +25,19 @@ def check_options(command: click.Command) -> None:
 def _checked(following: Callable[..., Any] | None, ctx: click.Context, param: click.Parameter, given: Any) -> Any:
     for value in given if isinstance(given, tuple) else (given,):
         if why := _why_unusable(value, is_url=param.opts[0].endswith("-url")):
-            raise click.BadParameter(why)  # it does not repeat the value, which may have a secret
+            raise click.BadParameter(why)  # omit the value, which may contain a secret
     return given if following is None else following(ctx, param, given)
 
 
 def _why_unusable(value: object, *, is_url: bool) -> str:
     if isinstance(value, float) and math.isnan(value):
-        return "this is not a number"
+        return "must be a number"
     if isinstance(value, (int, float)) and abs(value) > _NUMBER_MAX:
-        return f"a number is at most {_NUMBER_MAX}"
+        return f"must be at most {_NUMBER_MAX}"
     if isinstance(value, (str, PurePath)) and not _is_utf8(str(value)):
-        return "this text is not UTF-8"
+        return "not valid UTF-8"
     if is_url and value and not _is_url(str(value)):
-        return "write it as http://HOST:PORT or https://HOST:PORT"
+        return "expected http://HOST:PORT or https://HOST:PORT"
     return ""
 
 
@@ -58,17 +58,16 @@ def _is_url(text: str) -> bool:
 
 
 def print_done(text: str) -> None:
-    """Print the result of a change. If standard output fails, print it to standard error: the change is made all the
-    same, and the exit code must not say otherwise."""
+    """Print the result of a completed change, falling back to stderr so that the exit code still reports success."""
     try:
         click.echo(text)
     except OSError as error:
         drop_output()
-        click.echo(f"{text}\nThis is done, but standard output cannot be written: {error}", err=True)
+        click.echo(f"{text}\nThe command succeeded, but standard output cannot be written: {error}", err=True)
 
 
 def drop_output() -> None:
-    """Drop what standard output could not write. Otherwise Python tries again at its end, and exits with 120."""
+    """Discard output that cannot be flushed. Otherwise Python retries at shutdown and exits with status 120."""
     try:
         sys.stdout.flush()
     except OSError:

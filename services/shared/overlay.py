@@ -1,10 +1,10 @@
-"""The owner's folder, whose files take precedence over ours. docs/shop/overlay.md lists what it may have.
+"""The overlay: a directory of the owner's files that override the built-in ones. See docs/shop/overlay.md.
 
-A mistake in it never closes the shop. `make shop` and `check-overlay` name it and stop, because a person has just typed
-them. A service may be restarting after a crash, so it names the mistake and uses ours instead. Only static files are
-read after the start, so customers never see a half-edited template.
+An error in the overlay never takes the shop down. `make shop` and `check-overlay` are interactive, so they report it
+and exit. A service may be restarting unattended, so it warns and falls back to the built-in files. Everything except
+static files is loaded at startup, so customers never see a half-edited template.
 
-Its author is not trusted with the server's secrets, so links are refused and templates run in a sandbox.
+The overlay's author is not trusted with the server's secrets, so links are rejected and templates are sandboxed.
 """
 
 from __future__ import annotations
@@ -37,8 +37,7 @@ log = structlog.get_logger("services.overlay")
 
 
 def overlay_files(folder: Path, on_error: Callable[[OSError], None] | None = None) -> Iterator[str]:
-    """Yield the names of an overlay's files and links, except hidden ones and the files that editors leave behind.
-    The check, the services, the installer and the backup all use this list."""
+    """Yield the relative paths of an overlay's files and links, skipping hidden files and editor artefacts."""
     for parent, folders, names in os.walk(folder, onerror=on_error):
         links = {name for name in (*folders, *names) if name[0] != "." and Path(parent, name).is_symlink()}
         folders[:], names = (sorted(x for x in some if not re.search(r"^\.|~$|\.mo$", x)) for some in (folders, names))
@@ -46,8 +45,10 @@ def overlay_files(folder: Path, on_error: Callable[[OSError], None] | None = Non
 
 
 class _Sandbox(ImmutableSandboxedEnvironment):
-    """Allows the attributes of plain data, and those that `is_exposed`. Jinja's own sandbox allows every public one,
-    such as `read_text` of a path."""
+    """A sandbox that allows only the attributes of plain data and those approved by `is_exposed`.
+
+    Jinja's default allows any public attribute, such as `Path.read_text`.
+    """
 
     is_exposed: Callable[[object, str], bool] = staticmethod(lambda value, name: False)
 
@@ -58,13 +59,13 @@ class _Sandbox(ImmutableSandboxedEnvironment):
 
 
 class Overlay:
-    """The files of some folders, of which the last one wins. `mistakes` has a line for each that was found so far."""
+    """The merged contents of overlay directories, where later ones win. `errors` lists the problems found so far."""
 
     def __init__(self, *folders: Path) -> None:
         self.folders = folders
         self.mistakes: list[str] = []
         self.style = ""
-        self.static: dict[str, Path] = {}  # the folder that contains static/NAME
+        self.static: dict[str, Path] = {}  # NAME -> the directory that contains static/NAME
         self.templates: dict[str, dict[str, str]] = {"templates": {}, "emails": {}}
         self.languages = frozenset({"en", *(path.stem for path in CATALOGUES.glob("*.po"))})
         self.staff_languages = frozenset({"en", *(path.stem for path in CATALOGUES.glob("staff/*.po"))})
@@ -75,12 +76,12 @@ class Overlay:
                     self._read(folder, name)
                 except jinja2.TemplateSyntaxError as error:
                     self.mistakes.append(f"{name}: line {error.lineno}: {error.message}")
-                except (SyntaxError, RecursionError) as error:  # Jinja leaves some mistakes to Python's compiler
+                except (SyntaxError, RecursionError) as error:  # Jinja leaves some errors to Python's compiler
                     self.mistakes.append(f"{name}: {error.args[0]}")
                 except OSError as error:
                     self.mistakes.append(f"{name}: {error.strerror}")
                 except UnicodeDecodeError as error:
-                    self.mistakes.append(f"{name}: it must be in UTF-8: {error}")
+                    self.mistakes.append(f"{name}: must be encoded in UTF-8: {error}")
 
     def _read(self, folder: Path, name: str) -> None:
         def text() -> str:
@@ -93,7 +94,7 @@ class Overlay:
         elif name == "style.css":
             self.style += text()
         elif part in self.templates and name.endswith((".html", ".txt")):
-            _Sandbox(autoescape=True).compile(source := text())  # compiling already evaluates constant expressions
+            _Sandbox(autoescape=True).compile(source := text())  # sandboxed, because compiling evaluates constants
             self.templates[part][inner] = source
         elif (found := _CATALOGUE.fullmatch(name)) and localedata.exists(found[2]):
             texts, mistakes = parse_catalogue(text())
@@ -103,24 +104,27 @@ class Overlay:
             if found[1]:
                 self.staff_languages |= {found[2]}
         else:
-            self.mistakes.append(f"{name}: the shop uses no such file. Name it {_NAMES}")
+            self.mistakes.append(f"{name}: unrecognised file. Expected {_NAMES}")
 
     def translated(self, language: str, message: str) -> str:
-        """Return a message in one of `languages`, or unchanged if no catalogue has it."""
+        """Translate a message, or return it unchanged if there is no translation."""
         return self._texts.get(language, {}).get(message) or our_texts(language).get(message, message)
 
     def warn(self) -> None:
-        """Print the mistakes at the start of a service, before its log is set up."""
+        """Print the errors to stderr, because logging is not configured yet at startup."""
         for mistake in self.mistakes:
-            print(f"Warning: the overlay has a mistake: {mistake} [bad_overlay]", file=sys.stderr)
+            print(f"Warning: error in the overlay: {mistake} [bad_overlay]", file=sys.stderr)
 
 
 NO_OVERLAY: Final = Overlay()
 
 
 class OverlaidTemplates:
-    """The templates in one `part` of an overlay, above ours in `folder`. There, `original/NAME` is our template. All
-    of them get `values`. If `is_exposed(value, name)`, the overlay may use that attribute of an object."""
+    """One `part` of an overlay, layered over the built-in templates in `directory`.
+
+    Overlay templates can refer to a built-in one as `original/NAME`, and may access any attribute for which
+    `is_exposed(value, name)` is true. `values` are template globals.
+    """
 
     def __init__(
         self, overlay: Overlay, part: str, folder: Path,
@@ -135,7 +139,7 @@ class OverlaidTemplates:
             "lstrip_blocks": True,
             "auto_reload": False,
         }
-        self.ours = jinja2.Environment(loader=self._loader, **options)  # noqa: S701  # the options have autoescape
+        self.ours = jinja2.Environment(loader=self._loader, **options)  # noqa: S701  # autoescape is in the options
         self.ours.globals.update(values)
         loaders = [jinja2.DictLoader(self.sources), self._loader, jinja2.PrefixLoader({"original": self._loader})]
         self.overlaid = _Sandbox(loader=jinja2.ChoiceLoader(loaders), **options)
@@ -143,18 +147,21 @@ class OverlaidTemplates:
         self.overlaid.is_exposed = is_exposed
 
     def render(self, name: str, render: Callable[[jinja2.Environment], T]) -> T:
-        """Return the result of `render` with the overlay's templates. If that fails, log it, and use only ours."""
+        """Call `render` with the overlay's templates. On failure, log the error and use the built-in ones."""
         if self.sources:
             try:
                 return render(self.overlaid)
             except Exception as error:  # an expression in a template may raise anything
-                log.error("the overlay has failed", code="bad_overlay", template=name, exc_info=error)
+                log.error("overlay template failed", code="bad_overlay", template=name, exc_info=error)
         return render(self.ours)
 
     def check(self, models_of: Callable[[str], Iterable[str]], **attributes: list[str]) -> None:
-        """Add each unknown file, variable and block to the overlay's mistakes. A template may use the names that its
-        models use: those of our templates that get the same values. A part, `_NAME`, has all as models.
-        `attributes` has those of some variables."""
+        """Record references to unknown templates, variables and blocks as overlay errors.
+
+        `references_for(name)` returns the built-in templates with the same context, whose variables and blocks the
+        template may use. A partial (`_NAME`) may use those of any template. `attributes` lists the valid attributes of
+        selected variables.
+        """
 
         @cache
         def parsed(name: str) -> tuple[nodes.Template, set[str]]:
@@ -166,33 +173,37 @@ class OverlaidTemplates:
         for name, tree in trees.items():
             wanted = set(ours if Path(name).name.startswith("_") else models_of(name))
             if not wanted <= set(ours):
-                self._add(name, "it replaces no template. Correct its name, or begin it with _ if you include it")
+                self._add(
+                    name, "does not override any template. Correct its name, or prefix it with _ if it is a partial"
+                )
                 continue
             models = [parsed(one)[0] for one in wanted]
             known = {variable for one in wanted for variable in parsed(one)[1]}
             known.update(variable for one in (*models, *trees.values()) for variable in _declared(one))
             for variable in sorted(meta.find_undeclared_variables(tree) - known):
-                self._add(name, f"there is no variable '{variable}'")
+                self._add(name, f"unknown variable '{variable}'")
             for mistake in self._wrong_expressions(tree, attributes):
                 self._add(name, mistake)
             for file in filter(None, meta.find_referenced_templates(tree)):
                 if file == name or file not in files:
-                    self._add(name, f"it cannot use the template '{file}'. Ours are named like 'original/{name}'")
+                    self._add(name, f"cannot use the template '{file}'. The built-in version is 'original/{name}'")
             if name in ours and parsed(name)[0].find(nodes.Extends) and not _is_whole(tree, self.sources[name]):
-                self._add(name, f"it is only a part of a page. Begin it with {{% extends 'original/{name}' %}}")
-                del self.sources[name]  # it would not fail, so `render` would show it
+                self._add(name, f"not a complete page. Start it with {{% extends 'original/{name}' %}}")
+                del self.sources[name]  # it would render without error, so there would be no fallback
             others = [*models, *(one for one in trees.values() if one is not tree)]
             blocks = {block.name for one in others for block in one.find_all(nodes.Block)}
             for node in tree.body if tree.find(nodes.Extends) else ():
                 if isinstance(node, nodes.Block) and node.name not in blocks:
-                    self._add(name, f"there is no block '{node.name}'. Choose one of: {', '.join(sorted(blocks))}")
+                    self._add(name, f"unknown block '{node.name}'. Choose one of: {', '.join(sorted(blocks))}")
                 elif isinstance(node, nodes.Macro) and name in ours and node.name in _declared(parsed(name)[0]):
-                    self._add(name, f"`extends` cannot replace the macro '{node.name}'. Copy our file, and change that")
+                    self._add(
+                        name, f"`extends` cannot replace the macro '{node.name}'. Edit a copy of the original file"
+                    )
                 elif isinstance(node, nodes.Output) and any(x.data.strip() for x in node.find_all(nodes.TemplateData)):
-                    self._add(name, f"line {node.lineno}: this text is outside the page. Put it into a block")
+                    self._add(name, f"line {node.lineno}: this text is outside the page. Move it into a block")
 
     def _wrong_expressions(self, tree: nodes.Template, attributes: dict[str, list[str]]) -> Iterator[str]:
-        """Yield the mistakes that Jinja finds only when it evaluates an expression."""
+        """Yield errors that Jinja would detect only at render time."""
         for node in tree.find_all(nodes.Expr):
             match node:
                 case nodes.Getattr(attr=name) if name.startswith("_"):
@@ -200,22 +211,22 @@ class OverlaidTemplates:
                 case nodes.Getattr(node=nodes.Name(name=of), attr=name) if name not in attributes.get(of, [name]):
                     yield f"line {node.lineno}: '{of}' has no attribute '{name}'"
                 case nodes.Filter(name=name) | nodes.Test(name=name) if name not in self.ours.filters | self.ours.tests:
-                    yield f"line {node.lineno}: there is no filter or test '{name}'"
+                    yield f"line {node.lineno}: unknown filter or test '{name}'"
                 case nodes.Call(node=nodes.Name(name="_"), args=[nodes.Const(value=str(text))], dyn_kwargs=None):
                     if placeholders(text) - {f"%({one.key})s" for one in node.kwargs}:
-                        yield f"line {node.lineno}: give each placeholder of “{text}” a value. Write any other % as %%"
+                        yield f"line {node.lineno}: each placeholder in “{text}” needs a value. Write a literal % as %%"
 
     def _add(self, name: str, mistake: str) -> None:
         self._overlay.mistakes.append(f"{self._part}/{name}: {mistake}")
 
 
 def _is_whole(tree: nodes.Template, source: str) -> bool:
-    """Return whether a template has the frame of a page, or may get it from another template."""
+    """Return whether a template has an `<html>` element, or may get one from another template."""
     return "<html" in source.lower() or any(tree.find_all((nodes.Extends, nodes.Include)))
 
 
 def _declared(tree: nodes.Template) -> Iterator[str]:
-    """Yield the names that a template assigns. Jinja takes them for undeclared in its blocks and in other files."""
+    """Yield the names that a template defines, which Jinja reports as undeclared in blocks and other files."""
     for assignment in tree.find_all((nodes.Assign, nodes.AssignBlock)):
         yield from (one.name for one in assignment.find_all(nodes.Name) if one.ctx == "store")
     yield from (one.name for one in tree.find_all(nodes.Macro))

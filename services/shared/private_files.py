@@ -1,15 +1,15 @@
-"""Files that only their owner can use, and the secrets in them.
+"""Owner-only files, and the secrets stored in them.
 
-Emails, payments and logs are private from the moment at which their files are made, whatever the umask is.
-(kvstore/system/files/private.py does the same for the store. Services may not import it.)
+Files are private from the moment they are created, regardless of the umask. This mirrors
+kvstore/system/files/private.py, which services may not import.
 
-A secret never comes from the command line, because everybody on the machine can read that. It comes from an environment
-variable, or from the file in `data/secrets` that has the name of the variable. If there is neither, the first process
-that needs the secret makes the file. So a shop for development works at once, and no two shops have the same secret. A
-running process reloads a changed file (`renewed_secret`). A changed variable needs a restart.
+Secrets are never passed on the command line, which other users can read. They come from an environment variable, or
+from a file of the same name in `data/secrets`. If neither exists, the file is generated on first use, so development
+needs no setup and no two shops share a secret. A changed file is reloaded (`reloading_secret`), but a changed variable
+requires a restart.
 
-In the shop of `make run`, each program also has an access key for the store. Its file in `data/access` has the line
-NAME:SECRET, which `?secret_file=` in a URL takes.
+Under `make run`, each program also has a store access key in `data/access`, in the NAME:SECRET format that
+`?secret_file=` expects.
 """
 
 from __future__ import annotations
@@ -34,27 +34,29 @@ from kvstore import unstable
 
 T = TypeVar("T")
 Renewed: TypeAlias = Callable[[], T] | T
-"""A secret, or a function that returns its current value. `newest` takes both."""
+"""A secret, or a function that returns its current value. Read it with `current_value`."""
 
 SECRETS: Final = Path("data/secrets")
-ADMIN: Final = "admin"  # the access key of the operator
+ADMIN: Final = "admin"  # the operator's access key
 
 
 def private(path: str, flags: int, dir_fd: int | None = None) -> int:
-    """Open a file, for `open(path, mode, opener=private)`. If that makes the file, only its owner can use it."""
+    """Open a file, creating it with owner-only permissions. Use as the `opener` argument of `open`."""
     return os.open(path, flags, 0o600, dir_fd=dir_fd)
 
 
 def make_private_directory(path: Path) -> None:
-    """Make a directory, and those above it that are missing. If it exists, do nothing. Raises OSError."""
+    """Create an owner-only directory and any missing parents. Raises OSError."""
     for missing in (*reversed(path.parents), path):
         if not missing.is_dir():
             missing.mkdir(mode=0o700, exist_ok=True)
 
 
 def copy_directory(source: Path, target: Path, untrusted: str = ".") -> None:
-    """Copy a directory. Below its path `untrusted`, symbolic links and special files are left out. Elsewhere, links are
-    followed. Only its owner can enter the copy, also while it is written. Raises OSError."""
+    """Copy a directory tree into an owner-only directory. Raises OSError.
+
+    Symbolic links and special files under the subpath `untrusted` are skipped. Links elsewhere are followed.
+    """
 
     def left_out(parent: str, names: list[str]) -> list[str]:
         checked = names if Path(parent).is_relative_to(source / untrusted) else []
@@ -66,18 +68,18 @@ def copy_directory(source: Path, target: Path, untrusted: str = ".") -> None:
 
 
 def new_file(path: Path) -> BinaryIO:
-    """Open a new file for writing, without a buffer. It replaces an earlier one. Raises OSError."""
-    path.unlink(missing_ok=True)  # others may be able to use the earlier one
+    """Open a new private file for unbuffered writing, replacing any existing one. Raises OSError."""
+    path.unlink(missing_ok=True)  # an existing file may be accessible to others
     return cast(BinaryIO, open(path, "xb", buffering=0, opener=private))
 
 
 def replace_file(path: Path, content: bytes, dir_fd: int | None = None) -> None:
-    """Write a private file atomically and durably. With `dir_fd`, `path` is a name in that directory. Raises
-    OSError."""
+    """Write a private file atomically and durably. `path` is relative to `dir_fd`, if given. Raises OSError."""
     draft = path.with_name(f".{path.name}.new")
     with suppress(FileNotFoundError):
         os.unlink(draft, dir_fd=dir_fd)
-    with open(draft, "xb", opener=partial(private, dir_fd=dir_fd)) as file:  # with a buffer, a short write raises
+    # buffered, so that a short write cannot go unnoticed.
+    with open(draft, "xb", opener=partial(private, dir_fd=dir_fd)) as file:
         file.write(content)
         file.flush()
         sync_file(file.fileno())
@@ -86,9 +88,9 @@ def replace_file(path: Path, content: bytes, dir_fd: int | None = None) -> None:
 
 
 def sync_file(handle: int) -> None:
-    """Make an open file survive a power failure. Raises OSError.
+    """Flush a file to stable storage. Raises OSError.
 
-    On macOS, `fsync` leaves the data in the cache of the drive, and `F_FULLFSYNC` does not.
+    macOS needs `F_FULLFSYNC`, because its `fsync` leaves data in the drive's cache.
     """
     if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
         try:
@@ -111,21 +113,20 @@ def sync_directory(directory: Path) -> None:
 
 
 def variable(name: str) -> str:
-    """Return an environment variable without the spaces around it. Returns an empty text if it is not set. Raises
-    `kvstore.StartupError` if it is not UTF-8."""
+    """Return a stripped environment variable, or "" if unset. Raises `kvstore.StartupError` if it is not UTF-8."""
     value = os.environ.get(name, "").strip()
-    if any("\udc80" <= character <= "\udcff" for character in value):  # this is how Python keeps other bytes
-        raise kvstore.StartupError(f"{name} is not UTF-8: set it to a text")
+    if any("\udc80" <= character <= "\udcff" for character in value):  # surrogate escapes of undecodable bytes
+        raise kvstore.StartupError(f"{name} is not valid UTF-8")
     return value
 
 
 def secret_file(name: str) -> Path:
-    """Return the file of a secret, with its whole path: a message may be read in another directory."""
+    """Return the absolute path of a secret's file, so that error messages are unambiguous."""
     return (SECRETS / name).absolute()
 
 
 def secret(name: str) -> str:
-    """Return the secret that is called `name`: see above. Raises `kvstore.StartupError`."""
+    """Return a secret from the environment or its file, generating it if needed. Raises `kvstore.StartupError`."""
     given = variable(name)
     if given:
         return given
@@ -133,22 +134,24 @@ def secret(name: str) -> str:
 
 
 def renewed_secret(name: str, parse: Callable[[str], T]) -> Callable[[], T]:
-    """Return a function that returns `parse(secret)` for the newest secret. Raises `kvstore.StartupError`, as `parse`
-    may do.
+    """Return a getter for the parsed secret that picks up changes to its file. Raises `kvstore.StartupError`.
 
-    If the file is wrong or missing later, the last secret stays, and the log says why."""
+    If the file later becomes invalid or disappears, the error is logged and the previous value is kept.
+    """
     first, path = parse(secret(name)), secret_file(name)
     if variable(name):
         return lambda: first
 
     def report(error: kvstore.KvError) -> None:
-        structlog.get_logger("services").error("the old secret stays in use", name=name, error=str(error))
+        structlog.get_logger("services").error(
+            "cannot reload the secret; keeping the old one", name=name, error=str(error)
+        )
 
     return unstable.Reloader((str(path),), lambda: parse(_secret_in(path, _read)), report).get
 
 
 def newest(given: Renewed[T]) -> T:
-    """Return what a secret is now."""
+    """Return the current value of a reloadable secret."""
     return given() if callable(given) else given
 
 
@@ -157,32 +160,30 @@ def _secret_in(path: Path, read: Callable[[Path], str]) -> str:
     try:
         found = read(path)
     except UnicodeError:
-        raise kvstore.StartupError(f"{path} holds no text: write a secret into it") from None
+        raise kvstore.StartupError(f"{path} is not a text file: write a secret to it") from None
     except OSError as error:
         raise kvstore.StartupError(
             f"{name} is not set, and {path} cannot be used ({error.strerror}): set {name}"
         ) from None
     if not found:
-        raise kvstore.StartupError(f"{path} is empty: write a secret into it, or delete it to get a new one")
+        raise kvstore.StartupError(f"{path} is empty: write a secret to it, or delete it to generate a new one")
     return found
 
 
 def access_key(directory: Path, name: str) -> str:
-    """Return the secret of an access key, from its file in the directory. If the file is missing, make it. Raises
-    `kvstore.StartupError`."""
+    """Return an access key's secret, generating its file if needed. Raises `kvstore.StartupError`."""
     path = (directory / name).absolute()
     try:
         owner, _, found = _kept(path, f"{name}:").rpartition(":")
     except OSError as error:
         raise kvstore.StartupError(f"cannot use {path}: {error.strerror}") from None
     if owner != name or not found:
-        raise kvstore.StartupError(f"{path} needs one line, {name}:SECRET. To get a new secret, delete the file")
+        raise kvstore.StartupError(f"{path} must contain one line, {name}:SECRET. Delete it to generate a new secret")
     return found
 
 
 def _kept(path: Path, before: str = "") -> str:
-    """Return the text of a private file. If it is missing, make it, with a random secret after the text `before`.
-    Raises OSError, and `kvstore.StartupError`."""
+    """Read a secret file, creating it if needed. Raises OSError or `kvstore.StartupError`."""
     if not path.exists():
         _make_secret(path, before)
     return _read(path)
@@ -194,9 +195,10 @@ def _read(path: Path) -> str:
 
 
 def _make_secret(path: Path, before: str) -> None:
-    """Make the file with a random secret. If another process makes it at the same moment, both use the same one.
+    """Create a file containing `prefix` and a random secret. If processes race, the first one wins.
 
-    The file survives a power failure from the start: soon the store may have data that only this secret can decrypt."""
+    The file is synced, because the store may soon hold data that only this secret can decrypt.
+    """
     make_private_directory(path.parent)
     draft = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
@@ -212,7 +214,7 @@ def _make_secret(path: Path, before: str) -> None:
 
 def _check_private(path: Path) -> None:
     found = path.stat()
-    of_others = 0o037 if found.st_uid == 0 else 0o077  # the system may hand a file of root to a service by its group
+    of_others = 0o037 if found.st_uid == 0 else 0o077  # root may share a file with a service's group
     if found.st_mode & of_others:
         raise kvstore.StartupError(
             f"other users of this machine can read or change {path}: delete it to get a new secret, or run `chmod 600 "

@@ -1,14 +1,14 @@
-"""Protects those who open a CSV file in a spreadsheet from formulas in the texts of others (CSV injection)."""
+"""Protection against CSV injection, where a spreadsheet runs untrusted text as a formula."""
 
 from __future__ import annotations
 
 import re
 from typing import Final
 
-# A spreadsheet that expects semicolons, as in Germany, also begins a cell after each of them, despite the quotes.
+# Locales that use semicolon separators, such as German, start a new cell after each one, despite the quotes.
 _FORMULA: Final = re.compile(r"(\A|[;\t\r\n])(?=[\s\"]*[-+=@\uff0d\uff0b\uff1d\uff20])")
 
 
 def without_formulas(text: str) -> str:
-    """Return the text with an apostrophe wherever a formula could begin."""
+    """Insert an apostrophe wherever a formula could start."""
     return _FORMULA.sub(r"\1'", text)

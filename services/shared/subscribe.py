@@ -1,4 +1,4 @@
-"""The `subscribe` command of both services."""
+"""The `subscribe` command, shared by both services."""
 
 from collections.abc import Collection
 from pathlib import Path
@@ -34,4 +34,4 @@ def ensure_subscription(
     if (token := uvloop.run(provision())) == saved:
         return f"The subscription {name!r} is up to date."
     replace_file(token_file, f"{token}\n".encode())
-    return f"Saved the token of {name!r} in {token_file}."
+    return f"Saved the token for {name!r} to {token_file}."

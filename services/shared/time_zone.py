@@ -1,4 +1,4 @@
-"""The one time zone of the shop's pages, emails and invoices."""
+"""The time zone for the shop's pages, emails and invoices."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ import kvstore
 
 
 def shop_zone(default: str = "UTC") -> ZoneInfo:
-    """Return the zone that SHOP_TIME_ZONE names, or else `default`. Raises `kvstore.StartupError`."""
+    """Return the zone in SHOP_TIME_ZONE, or `default` if it is unset. Raises `kvstore.StartupError`."""
     name = os.environ.get("SHOP_TIME_ZONE") or default
     try:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError):
-        raise kvstore.StartupError(f"there is no time zone {name}: give SHOP_TIME_ZONE like Asia/Tokyo") from None
+        raise kvstore.StartupError(
+            f"unknown time zone {name}: set SHOP_TIME_ZONE to a name such as Asia/Tokyo"
+        ) from None

@@ -1,6 +1,6 @@
-"""Reads gettext catalogues. They are not compiled, so a new one needs no build step.
+"""Reads gettext catalogues directly from `.po` files, so translations need no build step.
 
-`locale/LANGUAGE.po` has all that customers read in pages, emails and invoices. `locale/staff/LANGUAGE.po` has the rest.
+`locale/LANGUAGE.po` contains customer-facing messages, and `locale/staff/LANGUAGE.po` the rest.
 """
 
 from __future__ import annotations
@@ -14,28 +14,29 @@ from babel.messages import pofile
 
 CATALOGUES: Final = Path(__file__).parent / "locale"
 _STRING: Final = r'"(?:\\.|[^"\\\n])*"'
-# Babel's reader takes any character for a quote, ignores a second translation, and refuses some comments of msgmerge.
+# Babel's parser is unsuitable: it accepts any character as a quote, ignores duplicate entries, and rejects some
+# msgmerge comments.
 _ITEM: Final = re.compile(rf"(#.*)|msgid\s*((?:{_STRING}\s*)+)msgstr\s*((?:{_STRING}\s*)+)|\S")
 _PLACEHOLDER: Final = re.compile(r"%(?:%|\(\w+\)s)?")
-# Its translation may leave out the total: German law allows no other words on this button (§ 312j BGB).
+# Translations may omit the total, because German law allows no extra words on this button (§ 312j BGB).
 _ORDER_BUTTON: Final = "Order and pay %(total)s"
 
 
 def placeholders(text: str) -> set[str]:
-    """Return the placeholders of a text, such as `%(number)s`, and `%` if it has a stray one."""
+    """Return a string's placeholders, such as `%(number)s`, including any stray `%`."""
     return {*_PLACEHOLDER.findall(text)} - {"%%"}
 
 
 def parse_catalogue(source: str) -> tuple[dict[str, str], list[str]]:
-    """Return the usable translations by their English text, and a sentence for each mistake. Of two, the last wins."""
+    """Return the valid translations by msgid, and a list of errors. For duplicates, the last entry wins."""
     texts, mistakes, is_fuzzy, line, counted = {}, [], False, 1, 0
     for item in _ITEM.finditer(source):
         line, counted = line + source.count("\n", counted, item.start()), item.start()
-        if comment := item[1]:  # a flag belongs to the next entry, which may be obsolete: #~
+        if comment := item[1]:  # flags apply to the next entry, which may be obsolete (#~)
             is_fuzzy = not comment.startswith("#~") and (is_fuzzy or (comment.startswith("#,") and "fuzzy" in comment))
             continue
         if not item[2]:
-            return {}, [f'line {line}: write msgid "…" and then msgstr "…", with \\" for a quote inside']
+            return {}, [f'line {line}: expected msgid "…" followed by msgstr "…". Escape inner quotes as \\"']
         message, text = ("".join(map(pofile.unescape, re.findall(_STRING, one))) for one in item.group(2, 3))
         if is_fuzzy or not (message and text):
             is_fuzzy = False
@@ -43,7 +44,7 @@ def parse_catalogue(source: str) -> tuple[dict[str, str], list[str]]:
         wanted, found = placeholders(message), placeholders(text)
         where = f"line {line}: the translation of “{message}”"
         if wanted != found and (found or message != _ORDER_BUTTON):
-            mistakes.append(f"{where} needs {', '.join(sorted(wanted)) or 'no placeholder'}. Write any other % as %%")
+            mistakes.append(f"{where} needs {', '.join(sorted(wanted)) or 'no placeholder'}. Write a literal % as %%")
         elif re.search(r"</?[A-Za-z]|&#?\w+;|[\r\n]", text) or text.isspace():
             mistakes.append(f"{where} must be one line of plain text, without HTML")
         else:
@@ -53,6 +54,6 @@ def parse_catalogue(source: str) -> tuple[dict[str, str], list[str]]:
 
 @cache
 def our_texts(language: str) -> dict[str, str]:
-    """Return the translations that come with the shop, for customers and staff. A test checks them."""
+    """Return the built-in customer and staff translations. Errors are ignored, because a test checks for them."""
     parsed = (parse_catalogue(path.read_text(encoding="utf-8"))[0] for path in CATALOGUES.rglob(f"{language}.po"))
     return {message: text for texts in parsed for message, text in texts.items()}

@@ -1,7 +1,7 @@
-"""Opens files in a folder whose content comes from somebody with fewer rights: an overlay, or a service's directory.
+"""Safe file access in a directory that a less privileged user controls, such as an overlay.
 
-A link there could lead to a secret, and a named pipe would block its reader. Checking the path first is not enough,
-because the file can be replaced afterwards. These functions open it without following links, and check the open file.
+A link could point to a secret, and a named pipe would block the reader. Checking the path first would be racy, so these
+functions open it without following links and then check the descriptor.
 """
 
 from __future__ import annotations
@@ -13,14 +13,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-_BYTES_MAX: Final = 100 * 2**20  # a sparse file must not exhaust the memory. A shop's backup takes no more either
-_NOT_REGULAR: Final = "It is a link or a special file. Replace it with a copy"
+_BYTES_MAX: Final = 100 * 2**20  # stops sparse files from exhausting memory; matches the backup limit
+_NOT_REGULAR: Final = "Is a link or a special file. Replace it with a copy"
 
 
 def open_inside(folder: Path, name: str | Path, *, mkdir: bool = False) -> int:
-    """Return a descriptor of the regular file or directory `name`, which the caller closes. Raises OSError, also if it
-    has a hard link, or if a part of `name` is a symbolic link. The path of `folder` itself is trusted. With
-    `mkdir`, missing parts are created as private directories."""
+    """Open a regular file or directory under the trusted path `directory`. The caller closes the descriptor.
+
+    With `mkdir`, missing components are created as private directories. Raises OSError, including if the file has other
+    hard links or any component of `name` is a symbolic link.
+    """
     handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         for part in Path(name).parts:
@@ -40,8 +42,8 @@ def open_inside(folder: Path, name: str | Path, *, mkdir: bool = False) -> int:
 
 
 def read_inside(folder: Path, name: str | Path) -> bytes:
-    """Return the content of a file. Raises OSError as `open_inside` does, and if it is larger than 100 MiB."""
+    """Read a file with `open_inside`. Raises OSError, including if it is larger than 100 MiB."""
     with open(name, "rb", opener=lambda *_: open_inside(folder, name)) as file:
         if (size := os.fstat(file.fileno()).st_size) > _BYTES_MAX:
-            raise OSError(errno.EFBIG, f"It is larger than {_BYTES_MAX >> 20} MiB", str(folder / name))
+            raise OSError(errno.EFBIG, f"File is larger than {_BYTES_MAX >> 20} MiB", str(folder / name))
         return file.read(size)

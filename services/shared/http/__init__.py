@@ -1,3 +1,4 @@
-"""The HTTP layer beneath the endpoints: request bodies, responses, event streams, and the limits on connections and
-request rates. Begin with `bodies.py` and `responses.py`.
+"""The HTTP layer beneath the endpoints: bodies, responses, event streams, and connection and rate limits.
+
+Start with `bodies.py` and `responses.py`.
 """

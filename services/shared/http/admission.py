@@ -1,14 +1,14 @@
-"""Admission control: under overload, serve first the customers who are furthest along.
+"""Admission control: under overload, prioritise the customers who are closest to completing a purchase.
 
-A pool has a fixed number of slots, and a request needs one while the process works on it. There is no rate to tune,
-because a faster machine frees its slots sooner. When all slots are taken, requests wait briefly, in this order:
+A request holds a slot in a fixed-size pool while it is being processed. There is no rate to tune, because a faster
+machine frees slots sooner. When a pool is full, requests wait briefly, ordered as follows:
 
-1. A client that is sending far more requests than a person would comes after all others.
-2. The earlier `Stage` comes first.
-3. The customer who arrived first comes first. This is the time of the first attempt, so a retry keeps its position.
+1. Greedy clients, which send far more requests than a person would, go last.
+2. Lower `Stage` values go first.
+3. Earlier arrivals go first. Arrival means the first attempt, so a retry keeps its position.
 
-A request that gets no slot is rejected before it has done anything, and is told to retry halfway to its expected turn.
-A wait of any length therefore costs only a few retries. Each process decides for itself, without the store.
+A request that gets no slot is rejected without side effects and told to retry halfway to its expected turn, so even a
+long wait costs only a few retries. Each process decides independently, without the store.
 """
 
 from __future__ import annotations
@@ -36,29 +36,33 @@ from services.shared.http.responses import NOTES
 from services.shared.http.streams import has_left
 from services.shared.problems import Problem
 
-WAIT_S: Final = 2.0  # bridges an election in the store, and a page still arrives within 3 s
-_WAITING_MAX: Final = 512  # in each pool. With more, the last ones could not be served within `WAIT_S` anyway
-# Buyers who were admitted together finish typing together, and must outlast that wave. Those who are next in the queue
-# wait as long, because they already see the waiting page.
+WAIT_S: Final = 2.0  # outlasts a leader election, while a page still loads within 3 s
+_WAITING_MAX: Final = 512  # per pool; more could not be served within `WAIT_S` anyway
+# Buyers admitted together submit their forms together, so they need a longer timeout to ride out the burst. It also
+# applies at the front of the queue, where customers already see the waiting page.
 _LONG_WAIT_FACTOR: Final = 5
-_NEXT_MAX: Final = 64  # new carts that wait in the pool, and retry immediately so that later arrivals cannot overtake
-_GREEDY_MAX: Final = 32  # waiters of flooding clients. Each occupies one of the proxy's limited connections
+# New-cart requests that may wait in the pool. They retry immediately, so that later arrivals cannot overtake.
+_NEXT_MAX: Final = 64
+_GREEDY_MAX: Final = 32  # greedy waiters, each of which ties up a proxy connection
 _QUEUE_MAX: Final = 100_000  # about 25 MB. Further customers wait too, but are not counted
 _RATE_WINDOW_S: Final = 10.0
-_RATE_MIN: Final = 10.0  # admissions a second. Without a minimum, a brief stall would send everybody away for hours
-_SOLD_OUT_SPREAD_S: Final = 5.0, 18.0  # spreads out the retries of those who will probably get nothing
-_ORDER_VIEWS: Final = 10, 60.0  # for one order, in seconds. Only further views count against the address
-FAIR_REQUESTS: Final = 30, 10.0  # for one client and stage, in seconds. That is a busy office
-LATE_S: Final = 120  # how late a retry may be and keep its position. Browsers run hidden tabs once a minute
-BACKLOG_KNOWN_S: Final = 3.0  # without a refusal for this long, the queue is over
+_RATE_MIN: Final = 10.0  # admissions per second; without a floor, a brief stall would predict waits of hours
+_SOLD_OUT_SPREAD_S: Final = 5.0, 18.0  # retry jitter for customers who will probably miss out
+_ORDER_VIEWS: Final = 10, 60.0  # (views, seconds) per order; only the excess counts against the IP address
+FAIR_REQUESTS: Final = 30, 10.0  # (requests, seconds) per client and stage; enough for a busy office
+LATE_S: Final = 120  # how late a retry may be and keep its position; hidden tabs wake only once a minute
+BACKLOG_KNOWN_S: Final = 3.0  # the backlog is considered clear after this long without a rejection
 _LOG_EVERY_S: Final = 60.0
 
 log = structlog.get_logger("services")
 
 
 class Stage(IntEnum):
-    """How far a customer has come. Purchases, the catalogue and accounts each have their own pool, so that neither a
-    crawler nor a storm of sign-ins takes a slot from the others."""
+    """A step in the customer journey, highest priority first.
+
+    Purchases, the catalogue and accounts use separate pools, so that crawlers and sign-in floods cannot starve the
+    rest.
+    """
 
     CONFIRMATION = 0
     ORDER = 1
@@ -76,9 +80,10 @@ class Stage(IntEnum):
 
 
 class Overloaded(Problem):
-    """A request was not admitted, and has changed nothing. Its client should retry after `retry_s` seconds.
+    """A request was not admitted and had no effect. The client should retry after `retry_s` seconds.
 
-    `ahead` customers are known to be waiting in front of it, which will take about `wait_s` seconds."""
+    `ahead` is the number of customers known to be in front, and `wait_s` is the estimated wait.
+    """
 
     def __init__(self, retry_s: float, ahead: int = 0, wait_s: float = 0.0, *, is_greedy: bool = False) -> None:
         self.retry_s, self.ahead, self.wait_s, self.is_greedy = max(math.ceil(retry_s), 0), ahead, wait_s, is_greedy
@@ -97,7 +102,7 @@ class _Waiter(NamedTuple):
 class _Pool:
     def __init__(self, slots: int) -> None:
         self.free = slots
-        self.waiters: list[_Waiter] = []  # sorted, the next one first
+        self.waiters: list[_Waiter] = []  # sorted by priority
 
     def release(self) -> None:
         while self.waiters:
@@ -114,13 +119,16 @@ class _Pool:
             waiter.admitted.set_result(False)
 
     def of_stage(self, stage: Stage) -> list[_Waiter]:
-        """Return the waiters at a stage, except for the greedy ones."""
+        """Return the non-greedy waiters at a stage."""
         return self.waiters[bisect_left(self.waiters, (False, stage)) : bisect_left(self.waiters, (False, stage + 1))]
 
 
 class _Queue:
-    """The customers of one stage who were told to retry. They are counted only to estimate waiting times, so one who
-    never returns holds nobody up. With several processes, each sees its share of both the queue and the admissions."""
+    """The customers at one stage who have been told to retry.
+
+    Used only to estimate waiting times, so a customer who never returns delays nobody. The estimate also works with
+    multiple processes, because each sees its share of both the queue and the admissions.
+    """
 
     def __init__(self) -> None:
         self._due_by_arrival, self._by_due = SortedDict(), SortedList()
@@ -153,9 +161,10 @@ class _Queue:
 
 
 class Gate:
-    """The pools of one process. Purchases get `slots`, and the two other pools a quarter of that each.
+    """A process's admission pools. Purchases get `slots`, and the other two pools a quarter of that each.
 
-    `refused_s` is when a request was last refused, in seconds since 1970, or 0."""
+    `last_rejection_s` is the Unix time of the latest rejection, or 0.
+    """
 
     def __init__(self, slots: int, registry: CollectorRegistry) -> None:
         purchases, catalogue, accounts = _Pool(slots), _Pool(slots // 4), _Pool(slots // 4)
@@ -172,13 +181,15 @@ class Gate:
 
     @property
     def backlog_s(self) -> float:
-        """How long new customers have to wait, in seconds. It is 0 unless some were refused recently."""
+        """The current wait for new customers in seconds, or 0 if none was rejected recently."""
         return self._backlog_s if time.monotonic() < self._backlog_until_s else 0.0
 
     async def enter(self, request: web.Request, stage: Stage, arrived_s: float, units: int | None = None) -> None:
-        """Take a slot, which the request keeps until it ends or calls `in_flight.waiting`. `arrived_s` is the time of
-        the customer's first attempt, in seconds since 1970. If the `units` in stock are known, a retry is due soon
-        after they run out at the latest. Raises `Overloaded`."""
+        """Acquire a slot until the request ends or enters `State.waiting`. Raises `Overloaded`.
+
+        `arrived_s` is the Unix time of the customer's first attempt. If the `units` in stock are known, the retry delay
+        is capped at shortly after they are expected to sell out.
+        """
         self._queues[stage].remove(arrived_s)
         pool, notes = self._pools[stage], request[NOTES]
         if pool.free:
@@ -204,7 +215,7 @@ class Gate:
         if not is_admitted:
             raise self._refusal(waiter, pool, units)
         self._queues[stage].note_admission(time.time())
-        if has_left(request):  # nobody would see the response, which may confirm a payment
+        if has_left(request):  # the client would never see the response, which may confirm a payment
             raise Overloaded(0)
 
     def is_greedy(self, request: web.Request, stage: Stage) -> bool:
@@ -223,7 +234,7 @@ class Gate:
         queue, present = self._queues[waiter.stage], pool.of_stage(waiter.stage)
         self._refusals.labels(stage).inc()
         self.refused_s = now_s
-        if waiter.stage is Stage.NEW_CART and not waiter.is_greedy:  # a flood that only delays itself is no backlog
+        if waiter.stage is Stage.NEW_CART and not waiter.is_greedy:  # a flood that delays only itself is not a backlog
             front_s = (present[len(present) // 2] if present else waiter).arrived_s  # the median ignores old tickets
             self._backlog_s, self._backlog_until_s = now_s - front_s, time.monotonic() + BACKLOG_KNOWN_S
         if now_s - self._logged_s > _LOG_EVERY_S:

@@ -1,7 +1,7 @@
-"""Request bodies: reads JSON into a typed struct. An error names the wrong field with a JSON pointer.
+"""Decodes JSON request bodies into typed structs. Errors identify the invalid field with a JSON pointer.
 
-`RequestBody` is the base class of all bodies. It refuses unknown fields: if money is involved, a misspelt field must
-not be ignored. Handlers check the rules that a type cannot express, and raise `field_problem`.
+Unknown fields are rejected, because ignoring a misspelt field is dangerous where money is involved. Handlers check any
+rules that types cannot express, and raise `field_problem`.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from services.shared.http.in_flight import has_whole_body, read_body
 from services.shared.problems import FieldError, Problem
 from services.shared.strict_json import decode_strictly
 
-BODY_BYTES_MAX = 64 * 1024  # unless a body has its own `bytes_max`
-_MESSAGE_CHARS_MAX = 300  # a message may quote a field name from the body, and that may be very long
+BODY_BYTES_MAX = 64 * 1024  # default for `RequestBody.bytes_max`
+_MESSAGE_CHARS_MAX = 300  # messages may quote arbitrarily long field names
 
-# Text must not contain control characters, line breaks, or marks that reverse the direction of writing. At least one
-# character must be visible. (The pattern ends with \Z, because $ would also match before a final line feed.)
+# Text needs at least one visible character, and must not contain control characters, line breaks or bidirectional
+# overrides. The pattern ends with \Z, because $ also matches before a trailing newline.
 _UNPRINTABLE = r"\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069"
 _UNSEEN = r"\s\u00ad\u034f\u061c\u115f\u1160\u180e\u200b-\u200f\u2060-\u2065\u2800\u3164\ufe00-\ufe0f\ufeff\uffa0"
 PRINTABLE = rf"\A[^{_UNPRINTABLE}]*[^{_UNSEEN}{_UNPRINTABLE}][^{_UNPRINTABLE}]*\Z"
@@ -29,19 +29,21 @@ PRINTABLE = rf"\A[^{_UNPRINTABLE}]*[^{_UNSEEN}{_UNPRINTABLE}][^{_UNPRINTABLE}]*\
 Name = Annotated[str, Meta(min_length=1, max_length=200, pattern=PRINTABLE)]
 Text = Annotated[str, Meta(min_length=1, max_length=500, pattern=PRINTABLE)]
 
-# The same for a page of text, which may have line feeds.
+# Multi-line text, which may also contain newlines.
 _IN_LINES = r"[^\x00-\x09\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*"
 _PRINTABLE_LINES = rf"\A{_IN_LINES}[^{_UNSEEN}{_UNPRINTABLE}]{_IN_LINES}\Z"
-ANY_LINES = rf"\A{_IN_LINES}\Z"  # for longer texts: to refuse one, the pattern above needs the square of its length
+ANY_LINES = rf"\A{_IN_LINES}\Z"  # for longer text, which the pattern above rejects in quadratic time
 LongText = Annotated[str, Meta(min_length=1, max_length=2000, pattern=_PRINTABLE_LINES)]
 
 
 class RequestBody(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Base class of request bodies. When a body is encoded for its fingerprint, fields with their default value are
-    left out. So a new field does not change the fingerprints of older requests.
+    """Base class for request bodies.
 
-    `schema_adds` is JSON Schema for rules that types cannot express. It goes into the API document; the handler has to
-    check these rules. Raise `bytes_max` only for a body that needs a sign-in."""
+    Default values are omitted when encoding, so adding a field does not change the fingerprints of older requests.
+
+    `schema_extra` adds JSON Schema rules to the OpenAPI document; the handler must enforce them. Increase `bytes_max`
+    only for authenticated endpoints.
+    """
 
     bytes_max: ClassVar[int] = BODY_BYTES_MAX
     schema_adds: ClassVar[dict[str, Any]] = {}
@@ -51,7 +53,7 @@ B = TypeVar("B", bound=RequestBody)
 
 
 class BodyReader(Generic[B]):
-    """Reads bodies of one type. Make one per endpoint, because a decoder is expensive to build."""
+    """Reads bodies of one type. Create one per endpoint, because decoders are expensive to build."""
 
     __slots__ = ("_bytes_max", "_decoder")
 
@@ -60,19 +62,17 @@ class BodyReader(Generic[B]):
         self._bytes_max = kind.bytes_max
 
     async def read(self, request: web.Request) -> bytes:
-        """Return the undecoded body. Raises `Problem`. If the body is too large, aiohttp raises its own 413, and the
-        middleware turns it into a problem."""
+        """Return the raw body. Raises `Problem`, or aiohttp's 413, which the middleware converts."""
         if media_type(request) != "application/json":
             raise Problem("unsupported_media_type", "Send the header Content-Type: application/json")
         refuse_compressed(request)
         content = request.content
-        if has_whole_body(request) and content.total_bytes <= self._bytes_max:  # it came together with the headers
+        if has_whole_body(request) and content.total_bytes <= self._bytes_max:  # already buffered
             return content.read_nowait()
         return await read_body(request.clone(client_max_size=self._bytes_max))
 
     def decode(self, raw: bytes) -> B:
-        """Decode a body. Raises `Problem`: `malformed_json` if it is not JSON or has a name twice, `invalid_body` if it
-        breaks a rule of its type."""
+        """Decode a body. Raises `Problem`: `malformed_json` (including duplicate keys) or `invalid_body`."""
         try:
             return decode_strictly(self._decoder, raw)
         except msgspec.ValidationError as error:
@@ -83,30 +83,30 @@ class BodyReader(Generic[B]):
 
 
 def refuse_compressed(request: web.Request) -> None:
-    """Raise `Problem` `unsupported_media_type` if the body is compressed. A few compressed bytes could unpack to more
-    than all memory."""
+    """Raise `Problem` `unsupported_media_type` for a compressed body, which could be a decompression bomb."""
     if "Content-Encoding" in request.headers:
         raise Problem("unsupported_media_type", "Send the body without Content-Encoding")
 
 
 def media_type(request: web.Request) -> str:
-    """Return the type in the header Content-Type, without its parameters. For some headers of 8 KiB, `content_type` of
-    aiohttp needs a second, or fails."""
+    """Return the Content-Type without parameters.
+
+    aiohttp's `content_type` is avoided, because some 8 KiB headers make it fail or take a second.
+    """
     return request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
 
 
 _STEP = re.compile(r"\.([A-Za-z_][A-Za-z0-9_]*)|\[(\d+)\]")
-# Messages of msgspec that end with the name of a field.
+# Prefixes of msgspec messages that end with a field name.
 _NAMED = (("Object missing required field `", "missing"), ("Object contains unknown field `", "unknown_field"))
 _TOO_LONG_LIST = "Expected `array` of length <= "
 
 
 def field_error(message: str, place: Literal["body", "query"]) -> FieldError:
-    """Turn msgspec's message into a field error. Its path becomes a JSON pointer: "… - at `$.lines[0].sku`" gives
-    "/lines/0/sku".
+    """Convert a msgspec message to a field error, turning a path such as `$.lines[0].sku` into "/lines/0/sku".
 
-    The message may quote a name of 64 KiB from the body. So the text is only cut at fixed marks: a regular expression
-    that looks for the marks may need seconds for it."""
+    The message may quote a 64 KiB field name, so it is split on fixed strings. A regex search could take seconds.
+    """
     what, mark, path = message.replace(" - at `key` in ", " - at ").rpartition(" - at `$")
     if not mark:
         what, path = message, ""
@@ -121,7 +121,7 @@ def field_error(message: str, place: Literal["body", "query"]) -> FieldError:
     if what.startswith(_TOO_LONG_LIST):
         what = f"has too many entries: send at most {what.removeprefix(_TOO_LONG_LIST)} in one request"
     elif "matching regex" in what:
-        what = "has characters or a form that are not allowed here"
+        what = "has an invalid format or contains invalid characters"
     return FieldError(pointer[:_MESSAGE_CHARS_MAX], code, what[:_MESSAGE_CHARS_MAX].replace("`", ""), place)
 
 

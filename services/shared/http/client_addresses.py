@@ -1,17 +1,15 @@
-"""The address and the user agent of a client, also behind proxies.
+"""Determines a client's IP address and user agent, including behind proxies.
 
-A proxy names its client in the header `X-Forwarded-For`. But anybody can send this header, and many proxies pass it on
-unless they are told otherwise. Then each client could choose its address, and with it a new quota. So the service
-trusts no proxy by default, not even one on the same machine: only the operator knows that it sets the header
-(`--trusted-proxy`).
+Anyone can send `X-Forwarded-For`, and many proxies forward it unchanged by default, which would let clients spoof their
+address to evade rate limits. No proxy is therefore trusted, even on localhost, unless listed in `--trusted-proxy`.
 
-Each proxy adds an address on the right. So the client is the first address from the right that is not a trusted proxy.
-Example: in `6.6.6.6, 203.0.113.9, 10.0.0.2` with the trusted proxy 10.0.0.2, the client is 203.0.113.9. The first
-address may be forged.
+Each proxy appends an address, so the client is the rightmost entry that is not a trusted proxy. For example, given
+`6.6.6.6, 203.0.113.9, 10.0.0.2` and the trusted proxy 10.0.0.2, the client is 203.0.113.9.
 
-The pages are a proxy too. They append `%pages=N` to the visitor's address, to say that they have admitted this visitor,
-and that new customers wait N seconds. This mark counts only as the header's sole entry, because a proxy in between
-would have appended its client's address. A separate header would need a secret, because proxies would pass it on.
+The storefront also acts as a proxy. It appends `%pages=N` to the visitor's address to signal that it has already
+admitted the request, and that new customers are waiting N seconds. The marker is honoured only on a single-entry
+header, because an intermediate proxy would have appended another. A separate header would need a secret, because
+proxies would forward it.
 """
 
 from __future__ import annotations
@@ -31,22 +29,22 @@ from services.shared.store.audit_log import Origin
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 HEADER: Final = "X-Forwarded-For"
-_ADDRESS_CHARS_MAX: Final = 64  # of IPv6, with brackets, a zone and a port
-# Providers give each home a /56 network or a larger one (RIPE-690). A mobile device has a /64, so up to 256 of them
-# count as one. That is fewer than share an IPv4 address.
+_ADDRESS_CHARS_MAX: Final = 64  # an IPv6 address with brackets, zone and port
+# ISPs assign each household at least a /56 (RIPE-690). Mobile devices get a /64, so up to 256 of them share a limit,
+# which is fewer than share an IPv4 address.
 _HOME_BITS: Final = 56
-# In networks that only have IPv6, the addresses of all IPv4 clients begin like this (RFC 6052).
+# The prefix of IPv4 clients on IPv6-only networks (RFC 6052).
 _TRANSLATED: Final = ipaddress.IPv6Network("64:ff9b::/96")
-_HOPS_MAX: Final = 16  # no deployment has more proxies in a row
+_HOPS_MAX: Final = 16  # longer than any real proxy chain
 _FROM_PAGES: Final = re.compile(r"%pages=([0-9]{1,9})\Z")
-_WARNINGS_MAX: Final = 8  # strangers can cause some of them
-_AGENT_CHARS_MAX: Final = 200  # those of browsers have some 120
+_WARNINGS_MAX: Final = 8  # bounded, because any client can trigger them
+_AGENT_CHARS_MAX: Final = 200  # browsers send about 120
 
 log = structlog.get_logger("services")
 
 
 class Proxies:
-    """The proxies that the service believes. Make one per process."""
+    """The trusted proxies. Create one per process."""
 
     def __init__(self, networks: Iterable[str] = ()) -> None:
         """`networks` are addresses or networks, such as 10.0.0.0/8. Raises ValueError."""
@@ -54,7 +52,7 @@ class Proxies:
         self._warned: set[str] = set()
 
     def client_of(self, request: web.Request) -> Client:
-        """Return the client of a request."""
+        """Identify a request's client, following `X-Forwarded-For` through trusted proxies."""
         address = request.remote or ""
         is_trusted = self._trusts(address)
         hops = ",".join(request.headers.getall(HEADER, ())).split(",")
@@ -62,12 +60,10 @@ class Proxies:
             if is_trusted:
                 self._warn(f"the trusted proxy {address} sends no {HEADER}")
             elif counted_address(address) is None:
-                self._warn(
-                    f"if a proxy on this machine passes requests on, let it set {HEADER}, and add --trusted-proxy"
-                )
+                self._warn(f"if a local proxy forwards requests, configure it to set {HEADER} and add --trusted-proxy")
             return Client(address)
         if not is_trusted:
-            self._warn(f"{HEADER} of {address} is ignored; if this is your proxy, add --trusted-proxy {address}")
+            self._warn(f"{HEADER} from {address} is ignored; if this is your proxy, add --trusted-proxy {address}")
             return Client(address)
         for hop in reversed(hops[-_HOPS_MAX:]):
             parsed = _parse(hop.strip()[:_ADDRESS_CHARS_MAX])
@@ -84,17 +80,17 @@ class Proxies:
         return parsed is not None and any(parsed in network for network in self._networks)
 
     def _warn(self, why: str) -> None:
-        """Say once why clients may not be told apart."""
+        """Log a possible proxy misconfiguration, once per reason."""
         if why not in self._warned and len(self._warned) < _WARNINGS_MAX:
             self._warned.add(why)
-            log.warning("clients cannot be told apart", why=why)
+            log.warning("cannot determine client addresses", why=why)
 
 
 PROXIES: Final = web.AppKey("proxies", Proxies)
 
 
 def client_of(request: web.Request) -> Client:
-    """Return the client of a request."""
+    """Return the request's client, caching it on the request."""
     notes = request[NOTES]
     if notes.client is None:
         notes.client = request.app[PROXIES].client_of(request)
@@ -102,19 +98,21 @@ def client_of(request: web.Request) -> Client:
 
 
 def client_address(request: web.Request) -> str:
-    """Return the client's address, or an empty text if the socket has none."""
+    """Return the client's address, or an empty string if the socket has none."""
     return client_of(request).address
 
 
 def from_pages(address: str, backlog_s: float) -> str:
-    """Return the value of `HEADER` with which the pages call a service for a visitor."""
+    """Return the `X-Forwarded-For` value that the storefront sends on behalf of a visitor."""
     return f"{address}%pages={backlog_s:.0f}"
 
 
 def counted_address(address: str) -> str | None:
-    """Return the name under which a limit counts an address. For IPv6 this is the /56 network, because one customer has
-    a whole one. Returns None for an address of this machine: that may be a proxy without `X-Forwarded-For`, and a limit
-    would shut out all of its clients together."""
+    """Return the rate limit bucket for an address: the address itself for IPv4, or its /56 network for IPv6.
+
+    Return None for invalid and loopback addresses. The latter may be a proxy that does not set `X-Forwarded-For`, and
+    limiting it would lock out all of its clients.
+    """
     parsed = _parse(address)
     if parsed is None or parsed.is_loopback:
         return None
@@ -125,10 +123,11 @@ def counted_address(address: str) -> str | None:
 
 
 def limited_client(request: web.Request, user_id: int | None = None) -> int | str | None:
-    """Return the name under which the rate limit counts a request: its user, or else its address.
+    """Return the key to rate-limit a request by: its user, or else its address.
 
-    Returns None if the pages have counted it already, or if it comes directly from this machine. That is an operator's
-    tool, or a proxy that nobody has declared, whose clients would all share one limit."""
+    Return None if the storefront has already counted the request, or if it comes directly from localhost. That
+    indicates an operator's tool, or an undeclared proxy whose clients would all share one limit.
+    """
     client = client_of(request)
     if client.pages_backlog_s is not None or (not client.is_forwarded and client.address in ("127.0.0.1", "::1")):
         return None
@@ -136,33 +135,32 @@ def limited_client(request: web.Request, user_id: int | None = None) -> int | st
 
 
 def counted_client(request: web.Request) -> str:
-    """Return the name under which a process counts a client without a user, also if it is on this machine."""
+    """Return the rate limit bucket for the client's address, without exempting loopback."""
     address = client_address(request)
     return counted_address(address) or address
 
 
 def user_agent(request: web.Request) -> str:
-    """Return the User-Agent header, shortened, with ? for characters that cannot be printed. A stranger wrote it, so
-    never trust it."""
+    """Return the untrusted User-Agent header, truncated and with unprintable characters replaced."""
     text = request.headers.get("User-Agent", "")[:_AGENT_CHARS_MAX]
     return "".join(character if character.isprintable() else "?" for character in text)
 
 
 def origin_of(request: web.Request) -> Origin:
-    """Return where the request comes from, for the audit log."""
+    """Return the request's origin for the audit log."""
     return Origin(client_address(request), user_agent(request), request[NOTES].request_id)
 
 
 def _network(text: str) -> Network:
     network = ipaddress.ip_network(text, strict=False)
     if network.prefixlen == 0:
-        raise ValueError(f"--trusted-proxy {text} names every address, so each client could choose its own: name yours")
+        raise ValueError(f"--trusted-proxy {text} matches every address, which allows spoofing: list only your proxies")
     return network
 
 
-@lru_cache(4096)  # each request asks about a few of the same addresses
+@lru_cache(4096)  # the same few addresses are parsed repeatedly
 def _parse(text: str) -> Address | None:
-    """Return the address, or None. Some proxies add the client's port: 192.0.2.1:4711, or [2001:db8::1]:4711."""
+    """Parse an address, or return None. Some proxies include a port: 192.0.2.1:4711 or [2001:db8::1]:4711."""
     if text.startswith("["):
         text = text[1:].partition("]")[0]
     elif text.count(":") == 1:

@@ -1,18 +1,13 @@
-"""Limits the number of connections to a service, and closes connections of clients that are slow or gone.
+"""Limits a service's connections, and closes those of slow or dead clients.
 
-The system limits how many files and sockets a process may have open (`ulimit -n`). If clients used them all, the
-service could not open a connection to the store. So it keeps a part for itself. When clients have used up the rest, a
-new connection replaces the oldest one that has never sent a request. If there is none, it replaces the one that has
-been idle for the longest time. HTTP clients simply open another one when they need it.
+Some file descriptors (`ulimit -n`) are reserved, so that clients cannot stop the service from reaching the store. Once
+the rest are in use, a new connection evicts the oldest one that has never sent a request, or else the one that has been
+idle longest. HTTP clients simply reconnect. TLS handshakes have a separate limit.
 
-A client has `HEADERS_S` to send its first request, and `UNREAD_S` to read a response that does not fit into the
-system's buffers. `in_flight.py` limits the time for a body.
+A client has `HEADERS_TIMEOUT_S` to send its first request, and `WRITE_TIMEOUT_S` to read a response that overflows the
+socket buffers. `in_flight.py` applies the timeout for request bodies.
 
-With a certificate, connections use TLS. While a connection is in its handshake, it does not count here, but the number
-of handshakes has a limit of its own.
-
-A client that lost its power or its network never closes its connection. So the system probes idle connections (TCP
-keep-alive), and closes them after about 30 s without a response.
+TCP keep-alive detects clients that have lost power or connectivity, after about 30 s.
 """
 
 from __future__ import annotations
@@ -31,23 +26,22 @@ from kvstore import unstable
 from services.shared.authorities import aiohttp_ssl
 from services.shared.http.slow_clients import SlowClients
 
-# More clients than one Python process can serve. Some systems allow a billion descriptors, which would slow down every
-# `fork`.
+# More clients than one Python process can serve. Some systems allow a billion, which slows down every `fork`.
 DESCRIPTORS_MAX: Final = 16_384
-# macOS says that there is no hard limit, and may still refuse more than this (its OPEN_MAX).
+# macOS reports no hard limit, but may still reject values above its OPEN_MAX.
 _MACOS_DESCRIPTORS: Final = 10_240
-# The service keeps one descriptor in four: for the store, the payment provider, emails, logs, and Python's own files.
+# Reserve one descriptor in four for the store, the payment provider, email, logs and Python itself.
 _OWN_SHARE: Final = 4
-# Browsers open a connection in advance, and use it within seconds. Later requests have the time of an idle connection.
+# Browsers preconnect a few seconds early. Later requests are subject to the keep-alive timeout instead.
 HEADERS_S: Final = 20.0
-# Ours have 200 at most. aiohttp's router needs 20 ms of CPU time for a path with 8,000 slashes.
+# Our paths are at most 200 characters. aiohttp's router takes 20 ms of CPU time on a path with 8,000 slashes.
 PATH_CHARS_MAX: Final = 1_000
 _PARAMETERS_MAX: Final = 100  # even a cache hit parses its query, and thousands of parameters take milliseconds
-# The largest responses have some 800 KiB. A client that needs longer reads less than 14 KiB a second.
+# Enough for the largest responses (about 800 KiB) at 14 KiB/s.
 UNREAD_S: Final = 60.0
-UNREAD_MAX: Final = 256  # together they hold 200 MiB at most
+UNREAD_MAX: Final = 256  # unread responses, which hold at most 200 MiB in total
 
-# This part of the limit on connections comes on top of it, for TLS handshakes.
+# TLS handshakes may use an extra eighth of the connection limit.
 _HANDSHAKES_SHARE: Final = 8
 _NEEDS_TLS: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 23\r\nConnection: close\r\n\r\n"
@@ -56,16 +50,15 @@ _NEEDS_TLS: Final = (
 
 _KEEP_ALIVE: Final = (
     ("TCP_KEEPIDLE", 15),  # seconds
-    ("TCP_KEEPALIVE", 15),  # the same on macOS
+    ("TCP_KEEPALIVE", 15),  # the macOS equivalent
     ("TCP_KEEPINTVL", 5),  # seconds
     ("TCP_KEEPCNT", 3),  # probes
-    ("TCP_USER_TIMEOUT", 30_000),  # milliseconds; only Linux has it
+    ("TCP_USER_TIMEOUT", 30_000),  # milliseconds; Linux only
 )
 
 
 def raise_descriptor_limit() -> None:
-    """Let this process open as many files as the system allows, up to `DESCRIPTORS_MAX`. Many systems start a process
-    with a limit of 1,024, which it may raise."""
+    """Raise the soft limit on open files, often 1,024, as far as allowed, up to `DESCRIPTORS_MAX`."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_MAX)
     if soft != resource.RLIM_INFINITY and soft < wanted:
@@ -76,27 +69,25 @@ def raise_descriptor_limit() -> None:
 
 
 def connections_max() -> int:
-    """Return how many connections from clients a service may have at a time."""
+    """Return the maximum number of concurrent client connections."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = DESCRIPTORS_MAX if soft == resource.RLIM_INFINITY else min(soft, DESCRIPTORS_MAX)
     return limit - limit // _OWN_SHARE
 
 
 def keep_alive(sock: Any) -> None:
-    """Close the connection about 30 s after the other end is gone. `sock` is a socket, or the socket object of an
-    asyncio transport."""
+    """Configure a socket or asyncio transport socket to detect a dead peer in about 30 s."""
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
     options = [(socket.IPPROTO_TCP, getattr(socket, name, None), value) for name, value in _KEEP_ALIVE]
     for level, option, value in ((socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1), *options):
         if option is not None:
-            with contextlib.suppress(OSError):  # the socket is closed, or this system refuses the option
+            with contextlib.suppress(OSError):  # closed socket or unsupported option
                 sock.setsockopt(level, option, value)
 
 
 def outgoing(limit: int = 100) -> aiohttp.TCPConnector:
-    """Return a connector for an aiohttp session. It notices when the server is gone. The default limit is that of
-    aiohttp, and 0 means no limit."""
+    """Return an aiohttp connector with TCP keep-alive. A `limit` of 0 means unlimited connections."""
 
     def opened(address: Any) -> socket.socket:
         family, kind, protocol, _, _ = address
@@ -108,7 +99,7 @@ def outgoing(limit: int = 100) -> aiohttp.TCPConnector:
 
 
 class Connection(RequestHandler):
-    """One HTTP connection, which tells its `Server` when it opens and closes."""
+    """An HTTP connection that notifies its `Server` when it opens and closes."""
 
     __slots__ = ("_server", "_stream")
 
@@ -135,32 +126,32 @@ class Connection(RequestHandler):
         self._server.unread.end(self)
 
     def abort(self) -> None:
-        """Close the connection at once. aiohttp then calls `connection_lost`."""
+        """Close the connection immediately. aiohttp then calls `connection_lost`."""
         self._server.closed(self)
         self._stream.abort()
 
 
 class Server(web.Server):
-    """An aiohttp server with a limit on its connections. `BoundedRunner` makes it."""
+    """An aiohttp server with a connection limit, created by `BoundedRunner`."""
 
     connections_max: int
-    unread: SlowClients  # connections with a response that the client does not read
+    unread: SlowClients  # connections whose client is not reading the response
     _silent: SlowClients  # connections that have not sent a request yet
-    _idle: dict[Connection, None]  # connections between two requests, the longest idle first
+    _idle: dict[Connection, None]  # connections between requests, longest idle first
     _open: set[Connection]
-    _accept: Callable[[], Any] | None = None  # makes connections with TLS
+    _accept: Callable[[], Any] | None = None  # TLS protocol factory
 
     def __call__(self) -> RequestHandler:
         return cast(RequestHandler, self.connection() if self._accept is None else self._accept())
 
     def connection(self) -> Connection:
-        """Return the protocol of a new connection."""
+        """Create the protocol for a new connection."""
         return Connection(self, loop=self._loop, **self._kwargs)
 
     def encrypt(self, certificate: str, key: str, *, accepts_plain: bool) -> None:
-        """Use TLS for all further connections. With `accepts_plain`, connections without it are accepted as well.
+        """Use TLS for new connections, also allowing plaintext if `accepts_plain` is set.
 
-        Raises `kvstore.StartupError` if one of the files cannot be used.
+        Raises `kvstore.StartupError` if the certificate or key cannot be loaded.
         """
         self._accept = unstable.accept_tls(
             self.connection,
@@ -171,8 +162,7 @@ class Server(web.Server):
         )
 
     def opened(self, connection: Connection) -> None:
-        """Add a new connection. If there are too many, close another one. If all others have a request, close the new
-        one."""
+        """Track a new connection. At the limit, evict another, or abort this one if all others are busy."""
         if len(self._open) >= self.connections_max and not self._make_room():
             connection.abort()
             return
@@ -188,14 +178,14 @@ class Server(web.Server):
         return False
 
     def closed(self, connection: Connection) -> None:
-        """Remove a connection. May be called twice for the same one."""
+        """Stop tracking a connection. Idempotent."""
         self._open.discard(connection)
         self._idle.pop(connection, None)
         self._silent.end(connection)
         self.unread.end(connection)
 
     def bound(self, most: int) -> None:
-        """Set the limit to `most` connections. Call it once, before the first connection."""
+        """Set the connection limit. Call once, before accepting connections."""
         self.connections_max, self._open, self._idle = most, set(), {}
         self._silent, self.unread = SlowClients(most, HEADERS_S), SlowClients(UNREAD_MAX, UNREAD_S)
         handle = self.request_handler
@@ -214,7 +204,7 @@ class Server(web.Server):
         self.request_handler = tracked
 
     def refuse(self, request: web.BaseRequest) -> web.StreamResponse | None:
-        """Return a response if the application must not see this request, otherwise None."""
+        """Return an error response if the request must not reach the application, otherwise None."""
         why = why_refused(request)
         if not why:
             return None
@@ -224,23 +214,23 @@ class Server(web.Server):
 
 
 def why_refused(request: web.BaseRequest) -> str:
-    """Return why the application must not see this request, or an empty text."""
+    """Return why the request must not reach the application, or an empty string."""
     if len(request.raw_path) > PATH_CHARS_MAX and len(request.rel_url.raw_path) > PATH_CHARS_MAX:
-        return f"A path has at most {PATH_CHARS_MAX} characters"
+        return f"The path must be at most {PATH_CHARS_MAX} characters"
     if request.raw_path.count("&") >= _PARAMETERS_MAX:
-        return f"A query has at most {_PARAMETERS_MAX} parameters"
+        return f"The query may have at most {_PARAMETERS_MAX} parameters"
     headers = request.headers
     coding = headers.get(hdrs.TRANSFER_ENCODING)
-    # Otherwise, an attacker could hide a second request in the body (request smuggling).
+    # Prevent request smuggling.
     if coding is not None and (coding.lower() != "chunked" or request.version < HttpVersion11):
-        return "The only Transfer-Encoding is chunked, and it needs HTTP/1.1"
+        return "Transfer-Encoding must be chunked, and requires HTTP/1.1"
     if hdrs.EXPECT in headers and headers[hdrs.EXPECT].lower() != "100-continue":
-        return "Expect can only be 100-continue"
+        return "Expect must be 100-continue"
     return ""
 
 
 class BoundedRunner(web.AppRunner):
-    """Runs an application with a limit on its connections."""
+    """An application runner with a connection limit."""
 
     server_class: type[Server] = Server
 
@@ -252,5 +242,5 @@ class BoundedRunner(web.AppRunner):
 
     @property
     def bounded_server(self) -> Server:
-        """The server, after `setup`."""
+        """The server, available after `setup`."""
         return cast(Server, self.server)

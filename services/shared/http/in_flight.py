@@ -1,10 +1,9 @@
-"""Counts the requests in flight, and sheds load above a limit. `admission.py` normally keeps them far below it.
+"""Counts in-flight requests and sheds load above a limit. `admission.py` normally keeps the count far below it.
 
-A request is in flight while the service works on it. It does not count, and has no slot, while the service only waits:
-- **Its body is still arriving** (`read_body`). Otherwise, strangers who announce bodies and send none could keep
-  everybody else out.
-- **It waits for its turn, or for a payment** (`State.waiting`).
-- **Its response is a stream** (`began_to_stream`). It lasts until its client leaves.
+A request is not counted, and holds no slot, while it is only waiting:
+- for its body (`read_body`). Otherwise an attacker could lock everyone out by never sending one.
+- for admission or a payment (`State.waiting`).
+- for events to stream (`mark_streaming`).
 """
 
 from __future__ import annotations
@@ -22,19 +21,20 @@ from services.shared.http.responses import NOTES
 from services.shared.http.slow_clients import SlowClients
 from services.shared.problems import Problem
 
-# 1,024 orders in flight fill four entries of the store's log. More would only wait longer, so they are refused early.
+# 1,024 orders fill four entries of the store's log. More would only add latency, so they are rejected early.
 IN_FLIGHT_MAX: Final = 1024
-# Each may hold 64 KiB, or 250 KiB if it is the order of a customer. So strangers can fill 64 MiB, and customers 250. An
-# honest client needs one of these slots for one round trip.
+# Partially received bodies. Each holds up to 64 KiB, or 250 KiB for an order, so anonymous clients can tie up 64 MiB
+# and customers 250 MiB. A legitimate client needs a slot for just one round trip.
 ARRIVING_MAX: Final = 1024
 BODY_TIMEOUT_S: Final = 10.0  # enough for 64 KiB on a bad connection
 
 
 class State:
-    """The state of the process: its requests in flight, its open streams, and whether it is stopping.
+    """Process-wide serving state.
 
-    `warmed_up` is for a process that must first read much. It is not ready until this event is set.
-    `migrated` is not set while records have to be migrated. The API and background work wait for it."""
+    If `warmed_up` is not None, the process is not ready until it is set. `migrated` is clear while migrations are
+    pending, which blocks the API and background work.
+    """
 
     __slots__ = ("arriving", "in_flight", "migrated", "stopping", "streams", "warmed_up")
 
@@ -45,7 +45,7 @@ class State:
         self.warmed_up: asyncio.Event | None = None
         self.migrated = asyncio.Event()
         self.migrated.set()
-        # If the process may have few connections, most of them stay free for others.
+        # With a low connection limit, leave most connections for other requests.
         self.arriving = SlowClients(min(ARRIVING_MAX, connections_max() // 4), BODY_TIMEOUT_S)
 
     def check_room(self) -> None:
@@ -55,7 +55,7 @@ class State:
 
     @contextmanager
     def waiting(self, request: web.Request) -> Iterator[None]:
-        """Do not count a request during a block in which it only waits. It loses its slot, and finishes without one."""
+        """Exclude a request from the count while it waits. Its slot is released and not reacquired."""
         release_slot(request)
         self.in_flight -= 1
         try:
@@ -68,7 +68,7 @@ STATE: Final = web.AppKey("state", State)
 
 
 def release_slot(request: web.Request) -> None:
-    """Pass the request's slot on to the next one, if it has a slot."""
+    """Release the request's admission slot, if it holds one."""
     notes = request[NOTES]
     release, notes.release_slot = notes.release_slot, None
     if release is not None:
@@ -76,9 +76,7 @@ def release_slot(request: web.Request) -> None:
 
 
 def began_to_stream(request: web.Request) -> None:
-    """Count `request` as an open stream, and no longer as a request in flight. A stream lasts until its client leaves,
-    and mostly waits for events. So it must not keep other requests out. The caller has to limit the number of
-    streams."""
+    """Count a request as an open stream instead of in flight. The caller must limit the number of streams."""
     state = request.app[STATE]
     release_slot(request)
     request[NOTES].is_stream = True
@@ -87,7 +85,7 @@ def began_to_stream(request: web.Request) -> None:
 
 
 def has_whole_body(request: web.Request) -> bool:
-    """Return whether the body can be read without waiting. If the client has left since, a read raises an error."""
+    """Return whether the body is fully buffered, and not made unreadable by a disconnect."""
     return request.content.is_eof() and request.content.exception() is None
 
 
@@ -105,8 +103,8 @@ async def read_body(request: web.Request) -> bytes:
                 finally:
                     state.arriving.end(scope)
     except TimeoutError:
-        raise Problem("body_timeout", f"Send the whole body at once, within {BODY_TIMEOUT_S:g} s") from None
+        raise Problem("body_timeout", f"Send the whole body within {BODY_TIMEOUT_S:g} s") from None
     except (ConnectionError, web.RequestPayloadError):
-        raise Problem("malformed_request", "The body ended too early, or is not valid HTTP") from None
+        raise Problem("malformed_request", "The request body is truncated or malformed") from None
     state.check_room()
     return body

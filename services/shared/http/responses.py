@@ -1,4 +1,4 @@
-"""Makes HTTP responses: from JSON, from the response to a command, and from a problem."""
+"""Builds HTTP responses from JSON, command results and problems."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ from services.shared.store.ids import random_bits
 
 
 class Client(NamedTuple):
-    """`address` is empty if the socket has none. `is_forwarded` says that it comes from a trusted proxy.
-    `pages_backlog_s` is None unless that proxy is the pages."""
+    """The sender of a request.
+
+    `address` is empty if the socket has none. `is_forwarded` means that a trusted proxy supplied it. `pages_backlog_s`
+    is set only if that proxy is the storefront.
+    """
 
     address: str
     is_forwarded: bool = False
@@ -24,27 +27,26 @@ class Client(NamedTuple):
 
 
 class Notes(Struct, gc=False):
-    """The facts that a service collects about a request. They are one object, because aiohttp is slow to find out that
-    a request lacks a key."""
+    """Per-request state, kept in one object because missing-key lookups on an aiohttp request are slow."""
 
     request_id: str
-    client: Client | None = None  # `client_addresses.py` finds it when it is first needed
-    caller_id: int | None = None  # the user's id for the access log, if the caller is known
-    limit_headers: dict[str, str] | None = None  # they say how much is left of the client's rate limit
+    client: Client | None = None  # set lazily by `client_addresses.py`
+    caller_id: int | None = None  # the authenticated user, if any
+    limit_headers: dict[str, str] | None = None  # RateLimit headers for the response
     is_stream: bool = False
-    release_slot: Callable[[], None] | None = None  # set while the request has a slot (`admission.py`)
+    release_slot: Callable[[], None] | None = None  # set while the request holds a slot (`admission.py`)
 
 
 NOTES: Final = web.RequestKey("notes", Notes)
 PROBLEM_TYPE: Final = "application/problem+json"
 
-# Every response has these, unless its handler sets another value.
+# Handlers may override these.
 _DEFAULTS: Final = CIMultiDict(
     {
-        "Cache-Control": "no-store",  # responses change, and many belong to the caller alone
-        "X-Content-Type-Options": "nosniff",  # otherwise, old browsers may run JSON as a script or a page
+        "Cache-Control": "no-store",  # responses are dynamic and often private
+        "X-Content-Type-Options": "nosniff",  # stops old browsers from treating JSON as script or HTML
         "Content-Security-Policy": "default-src 'none'; frame-ancestors 'none'",
-        "Server": "shop",  # otherwise, aiohttp tells its version, and that of Python
+        "Server": "shop",  # hides the aiohttp and Python versions
     }
 )
 REQUEST_ID_HEADER: Final = istr("X-Request-Id")
@@ -55,8 +57,7 @@ def new_request_id() -> str:
 
 
 def add_headers(response: web.StreamResponse, request: web.BaseRequest) -> None:
-    """Add the headers that every response has. A stream needs them early, because it sends its headers before the
-    handler ends. For all other responses, the application does it."""
+    """Add the standard headers. The middleware does this, but streams must call it before sending their headers."""
     headers = response.headers
     notes = request[NOTES]
     headers.merge(_DEFAULTS)
@@ -66,12 +67,12 @@ def add_headers(response: web.StreamResponse, request: web.BaseRequest) -> None:
 
 
 def json_response(body: bytes, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
-    """Make a response from a body that is encoded already."""
+    """Build a response from encoded JSON."""
     return web.Response(body=body, status=status, content_type="application/json", headers=headers)
 
 
 def command_response(result: Response) -> web.Response:
-    """Make a response from the response to a command."""
+    """Build a response from a command's result."""
     response = json_response(result.body, result.status)
     if result.status >= 400:
         response.content_type = PROBLEM_TYPE
@@ -84,7 +85,7 @@ def command_response(result: Response) -> web.Response:
 
 
 def problem_response(problem: Problem, instance: str, request_id: str) -> web.Response:
-    """Make the response for a problem. `instance` is the path of the request."""
+    """Build a problem response. `instance` is the request path."""
     status = problem.kind.status
     response = web.Response(body=problem.body(instance, request_id), status=status, content_type=PROBLEM_TYPE)
     if problem.headers:
@@ -94,9 +95,8 @@ def problem_response(problem: Problem, instance: str, request_id: str) -> web.Re
 
 
 def _add_advice(response: web.Response) -> None:
-    """Add the headers that tell a client what to do after this status."""
     if response.status == 503:
-        # A new leader is elected within about a second. An overload may end sooner, but not if all clients hurry.
+        # A leader election takes about a second, and faster retries would only prolong an overload.
         response.headers.setdefault("Retry-After", "1")
     if response.status == 401:
-        response.headers.setdefault("WWW-Authenticate", 'Bearer error="invalid_token"')  # RFC 9110 demands one
+        response.headers.setdefault("WWW-Authenticate", 'Bearer error="invalid_token"')  # required by RFC 9110

@@ -1,7 +1,7 @@
-"""Streams of server-sent events (WHATWG): their limits, their heartbeat, and their end.
+"""Server-sent event streams, with limits and heartbeats.
 
-A stream ends when its client leaves, may no longer read it, or does not read for `STALLED_S`. It also ends when the
-process stops or the store is unavailable. The client then reconnects with the header `Last-Event-ID`.
+A stream ends when the client disconnects, loses access or stops reading for `STALLED_S`, and when the process stops or
+the store is unavailable. Clients resume with the `Last-Event-ID` header.
 """
 
 from __future__ import annotations
@@ -22,12 +22,11 @@ from services.shared.problems import Problem
 
 # Many proxies close a silent connection after a minute.
 HEARTBEAT_S: Final = 15.0
-# How often a stream checks whether the process is stopping, and whether the client may still read. A stopping process
-# has ten seconds.
+# How often a stream checks for shutdown and revoked access. Must be well within the ten-second shutdown grace period.
 POLL_EVERY_S: Final = 1.0
 STALLED_S: Final = 10.0
-STREAMS_MAX: Final = 2_000  # per process; each needs a connection, a watch and some 50 KB
-STREAMS_EACH_MAX: Final = 10  # of one client, per process: a few windows on two devices
+STREAMS_MAX: Final = 2_000  # per process; each needs a connection, a watch and about 50 KB
+STREAMS_EACH_MAX: Final = 10  # per process; a few windows on two devices
 _RETRY_AFTER_S: Final = 10
 RETRY_MS: Final = 1_000
 
@@ -41,20 +40,22 @@ class Streams:
     """Serves streams. One per process."""
 
     def __init__(self) -> None:
-        self._open: dict[str, list[web.Request]] = {}  # by client; a client without streams is not in it
+        self._open: dict[str, list[web.Request]] = {}  # by client; empty lists are removed
         self._streams = 0
-        # If the process may have few connections, half of them stay free for other requests.
+        # With a low connection limit, leave half of the connections for other requests.
         self._streams_max = min(STREAMS_MAX, connections_max() // 2)
 
     async def serve(
         self, request: web.Request, client: str, frames: Frames, may_continue: MayGoOn
     ) -> web.StreamResponse:
-        """Send the bytes of `frames`, which never ends. It must yield its first ones without waiting for an event:
-        until then, its errors become the response. Raises `Problem`: `overloaded`, `too_many_streams`."""
+        """Stream `frames`, an infinite generator. Raises `Problem`: `overloaded`, `too_many_streams`.
+
+        The generator must yield once without waiting for an event. Errors before that become the HTTP response.
+        """
         if self._streams >= self._streams_max:
             raise Problem("overloaded", f"This process has {self._streams_max} open streams: try again in a moment")
         theirs = self._open.get(client, [])
-        # Do not count streams whose client has left. They end within a second.
+        # Ignore disconnected streams, which end within a second.
         if sum(not has_left(other) for other in theirs) >= STREAMS_EACH_MAX:
             detail = f"You have {STREAMS_EACH_MAX} open streams: close one first"
             raise Problem("too_many_streams", detail, headers={"Retry-After": str(_RETRY_AFTER_S)})
@@ -82,7 +83,7 @@ async def _serve(request: web.Request, frames: Frames, may_continue: MayGoOn) ->
         await write_event(response, b"retry: %d\n\n%b" % (RETRY_MS, first))
         await _follow(request, response, frames, may_continue)
     except (ConnectionError, TimeoutError, kvstore.KvError, Problem) as error:
-        # If the reason lasts, the client is told it when it comes again.
+        # If the error persists, the client sees it when it reconnects.
         log.info("stream ended", path=request.path, reason=type(error).__name__)
         response.force_close()
     return response
@@ -106,17 +107,16 @@ async def _follow(request: web.Request, response: web.StreamResponse, frames: Fr
 
 
 def event_frame(event_id: int | str, type_: str, data: bytes) -> bytes:
-    """Return one event as it is sent. `data` must be a single line, as JSON is."""
+    """Encode a server-sent event. `data` must not contain newlines."""
     return f"id: {event_id}\nevent: {type_}\ndata: ".encode() + data + b"\n\n"
 
 
 def has_left(request: web.Request) -> bool:
-    """Return whether the client has closed the connection. Without this, a stream would notice it only at its next
-    heartbeat."""
+    """Return whether the client has closed the connection."""
     return request.transport is None or request.transport.is_closing()
 
 
 async def write_event(response: web.StreamResponse, data: bytes) -> None:
-    """Send data. Raises ConnectionError, and TimeoutError if the client does not read."""
+    """Send data. Raises ConnectionError, or TimeoutError if the client is not reading."""
     async with asyncio.timeout(STALLED_S):
         await response.write(data)

@@ -1,3 +1,5 @@
-"""Runs a service as a process. Begin with `serve.py`. `app.py` builds the aiohttp applications, and `processes.py` runs
-several processes on one port. `background.py` runs background tasks.
+"""Runs a service as a process.
+
+Start with `serve.py`. `app.py` builds the aiohttp applications, `processes.py` supervises multiple workers, and
+`background.py` runs background tasks.
 """

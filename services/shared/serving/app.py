@@ -1,21 +1,18 @@
-"""The aiohttp applications of a service: one for its clients, and one for its operators.
+"""A service's two aiohttp applications: the public one and the monitoring one.
 
-Clients get the endpoints, their API document, and health checks that say yes or no. Operators get the reasons as well,
-and the metrics. They have a port of their own, which must not be public.
+The public application serves the endpoints, `/openapi.json`, `/docs` and pass/fail health checks. The monitoring
+application serves metrics and detailed health checks on a separate port, which must not be exposed.
 
-For each request, the middleware (`_frame`)
-- gives it an id, which is in the response, in the log and in problems. A valid `X-Request-Id` of the client is kept
-- finds the trace that it belongs to (`tracing.py`)
-- refuses it if too many requests are in flight (`in_flight.py`). Health probes and CORS preflights are exempt
-- turns every error into a problem body. An unexpected error is logged with its traceback, which the client does not see
-- turns errors of the store into 503: `outcome_unknown` if something may have changed, otherwise `store_unavailable`,
+For each request, `_request_middleware`:
+- assigns a request id, or keeps the client's `X-Request-Id` if it is valid
+- starts or continues a trace (`tracing.py`)
+- sheds load (`in_flight.py`), except for health probes and CORS preflights
+- converts errors to problem responses, and logs unexpected ones without exposing the traceback
+- converts store errors to 503: `outcome_unknown` if a write may have been applied, otherwise `store_unavailable`,
   `store_full` or `contended`
-- writes a line of the access log, and measures the request
+- writes the access log and records metrics
 
-This is one middleware and not six, because each would cost another coroutine.
-
-Endpoints are declared (`endpoints.py`). Their API document is at `/openapi.json`, and a page to read it and to try the
-API is at `/docs`.
+These steps share one middleware, because each extra one would cost a coroutine per request.
 """
 
 from __future__ import annotations
@@ -57,15 +54,15 @@ from services.shared.telemetry.logs import AccessLog
 from services.shared.telemetry.metrics import CONTENT_TYPE as METRICS_TYPE
 from services.shared.telemetry.metrics import Metrics
 
-READY_TIMEOUT_S: Final = 1.0  # if the store needs longer than this, the service is not ready
+READY_TIMEOUT_S: Final = 1.0  # the service is not ready if the store is slower than this
 READY_KEY: Final = b"ready"  # no such record exists, but reading it proves that the store has a quorum
-# Anybody may ask whether a service is ready, as often as they like. So the store is asked at most once in this time.
+# Readiness checks are public, so the result is cached for this long.
 READY_AGE_S: Final = 0.5
-# An election affects all processes at once, so load balancers are told only of longer outages. A change of leader takes
-# up to 5 s, the last check before it is up to 1 s older, and the client needs a moment to find the new leader.
+# An election affects every process, so only longer outages are reported to load balancers. This allows 5 s for the
+# election, 1 s since the previous check, and time for the client to find the new leader.
 OUTAGE_TOLERATED_S: Final = 8.0
 
-_NOT_MIGRATED: Final = "The service waits for its store, or is migrating its records. Nothing has changed; try again"
+_NOT_MIGRATED: Final = "The service is waiting for its store or migrating its records. Nothing has changed; try again"
 _SANE_REQUEST_ID: Final = re.compile(r"\A[A-Za-z0-9._:-]{8,128}\Z")
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -78,7 +75,7 @@ METRICS: Final = web.AppKey("metrics", Metrics)
 HEALTH: Final[web.AppKey[Health]] = web.AppKey("health")
 NEEDED_STORE: Final[web.AppKey[kvstore.Client | None]] = web.AppKey("needed_store")
 
-# The defaults of aiohttp: 128 headers of 8 KiB. If an application allows larger ones, it gets fewer.
+# aiohttp's defaults: 128 headers of 8 KiB. An application that allows larger headers accepts fewer.
 _HEADER_BYTES_MAX: Final = 8190
 _ALL_HEADERS_BYTES_MAX: Final = 128 * _HEADER_BYTES_MAX
 
@@ -86,8 +83,10 @@ _ALL_HEADERS_BYTES_MAX: Final = 128 * _HEADER_BYTES_MAX
 def plain_app(
     store: kvstore.Client | None, access_log: AccessLog | None = None, header_bytes_max: int = _HEADER_BYTES_MAX
 ) -> web.Application:
-    """Make an application for clients that has only the health checks. `store` is the one without which it is not
-    ready, or None. `header_bytes_max` is the size of one header. The caller closes the store and the log."""
+    """Create a public application with health checks but no endpoints.
+
+    Readiness depends on `store`, if given. `header_bytes_max` limits each header. The caller closes the store and log.
+    """
     app = _framed_app(State(), Metrics(), access_log, header_bytes_max)
     app[PROXIES], app[NEEDED_STORE] = Proxies(), store
     health = app[HEALTH] = Health(store, app[STATE])
@@ -97,7 +96,7 @@ def plain_app(
 
 
 def new_app(store: kvstore.Client, api: Api, access_log: AccessLog | None = None) -> web.Application:
-    """Make the application for the clients of a service. The caller closes the store and the log."""
+    """Create a public application that serves `api`. The caller closes the store and log."""
     tracing.trace_store(store)
     app = plain_app(store, access_log)
     openapi = encoded_document(api)
@@ -113,8 +112,10 @@ def new_app(store: kvstore.Client, api: Api, access_log: AccessLog | None = None
 def add_admitted_routes(
     app: web.Application, routes: list[web.RouteDef], admit_other: Callable[[web.Request], Awaitable[None]]
 ) -> None:
-    """Add the routes of declared pages or endpoints, which are admitted by their stage. Every other request except a
-    probe passes `admit_other`, including one that matches no route."""
+    """Add routes that handle their own admission.
+
+    All other requests except probes go through `admit_other`, even if they match no route.
+    """
     handlers = {route.handler for route in app.add_routes(routes)}
 
     @web.middleware
@@ -132,10 +133,11 @@ def operators_app(
     metrics: Metrics | None = None,
     why_not_ready: Callable[[], str] = lambda: "",
 ) -> web.Application:
-    """Make the application for the operators of a process. Strangers must not reach it.
+    """Create the monitoring application, which must not be publicly reachable.
 
-    `state` and `metrics` are those of the process's other application, if it has one. `why_not_ready` returns a reason
-    if the process cannot work, otherwise an empty text."""
+    `state` and `metrics` are shared with the public application, if any. `readiness_error` returns why the process is
+    not ready, or an empty string.
+    """
     app = _framed_app(state or State(), metrics or Metrics(), None)
 
     async def read_metrics(request: web.Request) -> web.Response:
@@ -157,11 +159,11 @@ def _framed_app(
     return app
 
 
-# --- the middleware ---------------------------------------------------------------------------------------------------
+# --- middleware -------------------------------------------------------------------------------------------------------
 
 
 def _frame(state: State, metrics: Metrics, access_log: AccessLog | None) -> Middleware:
-    has_span = tracing.is_recording()  # then the trace has begun already
+    has_span = tracing.is_recording()  # if so, the tracing middleware has already started the trace
 
     @web.middleware
     async def frame(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -176,8 +178,8 @@ def _frame(state: State, metrics: Metrics, access_log: AccessLog | None) -> Midd
         response: web.StreamResponse
         try:
             if request.method == "OPTIONS" and cors.is_preflight(request):
-                handler = cors.respond_to_preflight  # also under overload: a failed preflight would hide the 503
-            elif request.path not in tracing.PROBES:  # a busy process is not a dead one
+                handler = cors.respond_to_preflight  # even under overload, or browsers would hide the 503
+            elif request.path not in tracing.PROBES:  # a busy process must not be mistaken for a dead one
                 state.check_room()
                 if not state.migrated.is_set() and request.path.startswith("/v1/"):
                     raise Problem("store_unavailable", _NOT_MIGRATED)
@@ -208,40 +210,40 @@ def _problem_for(error: Exception, request: web.Request, request_id: str) -> Pro
         how = (
             "send the same request again, with the same Idempotency-Key if it had one"
             if safe
-            else "read before you send it again"
+            else "check the current state before retrying"
         )
         return Problem("outcome_unknown", f"The store did not respond in time; {how}", retryable=safe)
     if isinstance(error, kvstore.Unavailable):
-        return Problem("store_unavailable", "The store cannot be reached now. Nothing has changed; try again")
+        return Problem("store_unavailable", "The store is unreachable. Nothing has changed; try again")
     if isinstance(error, kvstore.Refused) and (transient := problem_of(error)) is not None:
         return transient
     if isinstance(error, web.HTTPException):
         code = _HTTP_PROBLEMS.get(error.status, "malformed_request")
         headers = {"Allow": error.headers["Allow"]} if "Allow" in error.headers else None
         if error.status == 404:
-            return Problem(code, "There is no such path. If a name contains a slash, write it as %2F")
+            return Problem(code, "Path not found. Encode any slash within a name as %2F")
         return Problem(code, error.text or PROBLEMS[code].title, headers=headers)
-    # This includes an unexpected refusal by the store: the mistake is ours, not the client's.
+    # Unexpected store rejections end up here too, because they indicate a bug in the service.
     log.error("unexpected error", method=request.method, path=request.path, request_id=request_id, exc_info=error)
-    return Problem("internal", "The error is in the log under this request's id")
+    return Problem("internal", "The error has been logged under this request's id")
 
 
 # --- health and problem pages -----------------------------------------------------------------------------------------
 
 
 async def _is_alive(request: web.Request) -> web.Response:
-    """Respond with 200 while the process runs."""
     return json_response(b'{"status":"ok"}')
 
 
 class Health:
-    """Whether a process can do its work, for which it needs its store, if it has one.
+    """Readiness checks for a process and its dependencies.
 
-    A full store concerns all processes at once, and most requests still succeed. If a load balancer then had no process
-    left, nobody could even read. So it should ask for `/readyz?exclude=writes`, which is 200 while the process can
-    read, and during an election.
+    A full store affects every process, yet most requests still succeed, so removing them all from a load balancer would
+    needlessly block reads. Load balancers should use `/readyz?exclude=writes`, which returns 200 while reads work and
+    during an election.
 
-    The pages set `orders`, because they cannot sell without the order service. `?exclude=orders` skips that check."""
+    The storefront sets `orders`, because it cannot sell without the order service. `?exclude=orders` skips that check.
+    """
 
     def __init__(
         self, store: kvstore.Client | None, state: State, why_not_working: Callable[[], str] = lambda: ""
@@ -250,7 +252,7 @@ class Health:
         self._state = state
         self._why_not_working = why_not_working
         self._asking = asyncio.Lock()
-        self._known: tuple[float, Problem | None] = float("-inf"), None  # when the store last responded, and how
+        self._known: tuple[float, Problem | None] = float("-inf"), None  # (time, result)
         self._reads = Monitor(partial(self._problem, needs_writes=False), OUTAGE_TOLERATED_S)
         self.orders: Monitor | None = None
 
@@ -273,7 +275,7 @@ class Health:
         return json_response(b'{"status":"ok"}')
 
     async def _shared_problem(self, request: web.Request) -> Problem | None:
-        """Return the result of a recent check, so that more requests cause no more work."""
+        """Return a recent result, so that frequent probes cause no extra work."""
         if self.orders is not None and request.query.get("exclude") != "orders":
             return await self.orders.problem()
         if not _needs_writes(request):
@@ -285,7 +287,7 @@ class Health:
             return self._known[1]
 
     def _stopping(self) -> Problem | None:
-        return Problem("shutting_down", "The process has got a signal to stop") if self._state.stopping else None
+        return Problem("shutting_down", "The process has received a shutdown signal") if self._state.stopping else None
 
     async def _problem(self, needs_writes: bool) -> Problem | None:
         if self._store is None:
@@ -293,15 +295,13 @@ class Health:
         try:
             await self._store.get(READY_KEY, timeout=READY_TIMEOUT_S)
             status = await self._store.status(timeout=READY_TIMEOUT_S)
-        except kvstore.KvError as error:  # any error of the store: requests should go to other processes
-            # `kvstore status` would show a healthy cluster: only this process knows that it is the wrong one.
-            advice = error.message if error.code == "wrong_cluster" else "`kvstore status` shows its nodes"
-            return Problem(
-                "store_unavailable", f"The store does not respond to this process now ({error.code}); {advice}"
-            )
+        except kvstore.KvError as error:  # on any store error, traffic should go to other processes
+            # For `wrong_cluster`, `kvstore status` would misleadingly show a healthy cluster.
+            advice = error.message if error.code == "wrong_cluster" else "check its nodes with `kvstore status`"
+            return Problem("store_unavailable", f"The store is not responding to this process ({error.code}); {advice}")
         if "quota" in status.alarms and needs_writes:
             return full_store(
-                "The store has reached its quota, and takes no new records that last: delete some, then `kvstore "
+                "The store has reached its quota and rejects new permanent records: delete some and run `kvstore "
                 "compact`, or raise the quota"
             )
         if not self._state.migrated.is_set():
@@ -310,13 +310,13 @@ class Health:
         return Problem("store_unavailable", why_not) if why_not else None
 
     async def _why_not_warm(self) -> str:
-        """It waits a moment, so that a small shop is ready when it is first asked."""
+        """Return an error message if warm-up is incomplete. Waits briefly, so that a small shop passes its first probe."""
         if self._state.warmed_up is not None:
             try:
                 async with asyncio.timeout(READY_TIMEOUT_S):
                     await self._state.warmed_up.wait()
             except TimeoutError:
-                return "The process has just started, and is still reading from the store"
+                return "The process has just started and is still loading data from the store"
         return ""
 
 
@@ -328,5 +328,5 @@ async def _problem_page(request: web.Request) -> web.Response:
     code = request.match_info["code"]
     kind = PROBLEMS.get(code)
     if kind is None:
-        raise Problem("not_found", "There is no problem with this code")
+        raise Problem("not_found", "Unknown problem code")
     return json_response(msgspec.json.encode(ProblemType(code, kind.title, kind.status, kind.retryable)))

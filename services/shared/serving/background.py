@@ -1,4 +1,4 @@
-"""Runs background work for as long as an application runs: its migrations first, and then all other work."""
+"""Runs migrations and background tasks for the lifetime of an application."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ log = structlog.get_logger("services")
 
 
 async def kept_migrated(store: kvstore.Client, migrations: Migrations, app: web.Application) -> AsyncIterator[None]:
-    """Run `Migrations.running` as a context of `cleanup_ctx`. Add it before those of `beside`."""
+    """Run migrations as a `cleanup_ctx` context. Register it before any `background_task`."""
     async with migrations.running(store, app[STATE].migrated):
         yield
 
@@ -25,16 +25,15 @@ async def kept_migrated(store: kvstore.Client, migrations: Migrations, app: web.
 def beside(
     work: Callable[[], Coroutine[Any, Any, None]], *, drains_with: web.Application | None = None, at_once: bool = False
 ) -> Callable[[web.Application], AsyncIterator[None]]:
-    """Return a context for `cleanup_ctx`, in which `work` runs as long as the application. It begins when the records
-    are migrated, unless `at_once` is true.
+    """Return a `cleanup_ctx` context that runs `work`, after migrations unless `start_immediately` is set.
 
-    With `drains_with`, the work is cancelled as soon as that application begins to stop. So the running jobs of a
-    worker end during the same time as the last requests.
+    With `drains_with`, the task is cancelled as soon as that application starts shutting down, so that running jobs
+    drain concurrently with the last requests.
     """
     uncancelled: list[asyncio.Task[None]] = []
 
     async def cancel(_: web.Application) -> None:
-        if uncancelled:  # a second cancellation would cut the jobs off
+        if uncancelled:  # a second cancellation would interrupt the draining jobs
             uncancelled.pop().cancel()
 
     async def when_migrated(app: web.Application) -> None:
@@ -56,7 +55,7 @@ def beside(
 
 
 def log_failure(working: asyncio.Task[None]) -> None:
-    """Log why the work has failed. Otherwise nobody would know before the process stops."""
+    """Log a task's exception, which would otherwise go unnoticed until shutdown."""
     error = None if working.cancelled() else working.exception()
     if error is not None:
-        log.error("background work has failed, and begins again when the process starts", error=repr(error))
+        log.error("background task failed and will not run until the process restarts", error=repr(error))

@@ -1,6 +1,6 @@
-"""Repeats a health check in the background, so that a probe gets its response from memory.
+"""Runs a health check in the background and caches the result.
 
-Anybody may send probes. This way they cause no further work, and do not pile up behind a dependency that hangs.
+Probes are public, so they must not cause extra work or pile up behind a hung dependency.
 """
 
 from __future__ import annotations
@@ -18,14 +18,16 @@ from services.shared.problems import Problem
 from services.shared.serving.background import log_failure
 
 CHECK_EVERY_S: Final = 1.0
-_IDLE_S: Final = 600.0  # the checks stop after this time without a probe, because most shops have no load balancer
+_IDLE_S: Final = 600.0  # stop checking after this long without a probe; most shops have no load balancer
 
 log = structlog.get_logger("services")
 
 
 class Monitor:
-    """Reports the problem that `check` returns, unless it has passed within the last `grace_s`. `check` must have a
-    timeout. The first probe starts the checks, and waits for a result."""
+    """Reports the problem returned by `check`, unless it passed within the last `grace_s`.
+
+    `check` must have a timeout. The first probe starts the loop and waits for a result.
+    """
 
     _first: asyncio.Task[None]
 

@@ -1,8 +1,7 @@
-"""Runs several worker processes of a service on one port.
+"""Supervises multiple worker processes on one port.
 
-All worker processes listen on the same address with SO_REUSEPORT, and the kernel distributes the connections. They
-share only the store, and the files for their metrics. The parent process restarts a worker process if it dies. SIGTERM
-or SIGINT stops all of them.
+Workers listen with SO_REUSEPORT, so the kernel distributes connections. They share only the store and their metrics
+files. The parent restarts workers that die, and stops them all on SIGTERM or SIGINT.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from services.shared.serving.runner import GRACE_S
 from services.shared.serving.serve import CannotServe, Serving, cannot_listen
 from services.shared.telemetry.metrics import SHARED_DIRECTORY
 
-# The pause before a new start. Otherwise, a process that dies at once would keep the machine busy.
+# Prevents a tight crash loop.
 _RESTART_S: Final = 1.0
 _KILL_AFTER_S: Final = GRACE_S + 5.0
 
@@ -31,11 +30,13 @@ log = structlog.get_logger("services")
 
 
 def run_workers(count: int, serving: Serving) -> int:
-    """Run this command in `count` processes until a signal. Each gets the same options. Returns the exit code: 0, or
-    that of a process that could not start. Raises `CannotServe`."""
+    """Run the current command in `count` processes until a signal stops them. Raises `CannotServe`.
+
+    Return 0, or the exit code of a worker that failed to start.
+    """
     serving.check()
     if serving.port == 0:
-        raise CannotServe("startup_failed", "several workers need the same port: give it with --port")
+        raise CannotServe("startup_failed", "multiple workers need a fixed port: set --port")
     _check_free(serving.host, serving.port)
     if serving.metrics_port is not None:
         _check_free(serving.metrics_host, serving.metrics_port)
@@ -45,8 +46,7 @@ def run_workers(count: int, serving: Serving) -> int:
 
 
 def _check_free(host: str, port: int) -> None:
-    """Check that nobody else uses the port. With SO_REUSEPORT, a second service would silently get a part of the first
-    one's connections."""
+    """Fail if the port is in use. With SO_REUSEPORT, two services would otherwise silently share connections."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -89,8 +89,8 @@ class _Workers:
         is_first = True
         while not self._stopping.is_set():
             began_s = time.monotonic()
-            # In its own session it gets no Ctrl-C from the terminal, only SIGTERM from here. Its standard input is a
-            # pipe, which ends if this process is killed.
+            # A new session shields the worker from the terminal's Ctrl-C. The stdin pipe lets it detect that the parent
+            # has died.
             process = await asyncio.create_subprocess_exec(
                 *self._command, env=self._environment, start_new_session=True, stdin=asyncio.subprocess.PIPE
             )
@@ -103,7 +103,7 @@ class _Workers:
             if self._stopping.is_set():
                 break
             if is_first and code == 1 and time.monotonic() - began_s < GRACE_S:
-                self._code = code  # the process has said why it cannot start. Another one could not start either
+                self._code = code  # the worker has reported a startup error, and a restart would fail too
                 self._stop()
                 break
             is_first = False

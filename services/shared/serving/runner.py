@@ -1,10 +1,7 @@
-"""Runs a service's application with aiohttp, and refuses requests that the application must not see.
+"""An aiohttp runner that returns problem responses for requests that never reach the middleware.
 
-- aiohttp's parser refuses a request with a broken or too long header, or bytes that are not HTTP. No middleware sees
-  such a request, and aiohttp would respond in plain text. Here the response is a problem body, as for every other
-  error.
-- Some requests pass the parser, but would cost too much, or mean one thing to a proxy and another one to this service
-  (`why_refused` in `connections.py`).
+These are requests that aiohttp's parser rejects, which it would answer in plain text, and those that parse but are too
+expensive or ambiguous (`rejection_reason` in `connections.py`).
 """
 
 from __future__ import annotations
@@ -18,9 +15,9 @@ from services.shared.http.connections import BoundedRunner, Connection, Server, 
 from services.shared.http.responses import NOTES, Notes, add_headers, new_request_id, problem_response
 from services.shared.problems import Problem
 
-GRACE_S: Final = 10.0  # the time that requests have to finish when the service stops. The store's timeout is 5 s
+GRACE_S: Final = 10.0  # for in-flight requests at shutdown; the store's timeout is 5 s
 KEEPALIVE_S: Final = 75.0
-LINGER_S: Final = 2.0  # a client that is refused while it still sends its body has this time to read the response
+LINGER_S: Final = 2.0  # lets a client that is rejected mid-upload read the response
 
 log = structlog.get_logger("services")
 
@@ -33,10 +30,10 @@ class _Connection(Connection):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        plain = super().handle_error(request, status, exc, message)  # it logs the error, and raises if it is too late
+        plain = super().handle_error(request, status, exc, message)  # logs, and raises if a response has started
         code = "malformed_request" if 400 <= status < 500 else "internal"
-        detail = "The request cannot be read: its first line or a header is too long, or is not valid HTTP"
-        problem = Problem(code, detail if code == "malformed_request" else "The error is in the log")
+        detail = "The request line or a header is too long or is not valid HTTP"
+        problem = Problem(code, detail if code == "malformed_request" else "The error has been logged")
         response = _refusal(request, problem)
         if not plain.keep_alive:
             response.force_close()
@@ -52,7 +49,7 @@ class _Server(Server):
         if not why:
             return None
         response = _refusal(request, Problem("malformed_request", why))
-        log.info("request refused", why=why, request_id=request[NOTES].request_id)
+        log.info("request rejected", why=why, request_id=request[NOTES].request_id)
         response.force_close()  # a proxy may disagree about where this request ends
         return response
 
@@ -65,15 +62,15 @@ def _refusal(request: web.BaseRequest, problem: Problem) -> web.Response:
 
 
 class ServiceRunner(BoundedRunner):
-    """Runs the application of one service."""
+    """Runs a service's application."""
 
     server_class = _Server
 
     def __init__(self, app: web.Application) -> None:
         super().__init__(
             app,
-            access_log=None,  # the application writes it
-            auto_decompress=False,  # the service refuses compressed bodies, and must not unpack them before
+            access_log=None,  # written by our middleware
+            auto_decompress=False,  # compressed bodies are rejected without being inflated
             handle_signals=False,
             shutdown_timeout=GRACE_S,
             keepalive_timeout=KEEPALIVE_S,

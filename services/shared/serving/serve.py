@@ -1,14 +1,11 @@
-"""Runs a service in one process, until a signal.
+"""Runs a service in a single process.
 
-SIGTERM or SIGINT starts a graceful shutdown:
-1. `/readyz` returns 503, and the socket accepts no more connections.
-2. Requests in flight have `GRACE_S` to finish.
-3. The parts of the service are closed, and the store's client last.
+SIGTERM or SIGINT starts a graceful shutdown, and a second signal exits immediately:
+1. `/readyz` returns 503, and the socket stops accepting connections.
+2. In-flight requests have `GRACE_S` to finish.
+3. The service's components are closed, followed by the store client.
 
-A second signal ends the process at once.
-
-With a `certificate`, the service speaks https. Without one, it listens on an address that other machines can reach only
-with `insecure`.
+Listening on a non-loopback address requires either a `certificate` or `insecure`.
 """
 
 from __future__ import annotations
@@ -43,11 +40,10 @@ from services.shared.store.clocks import clock_compared
 from services.shared.store.connecting import connect_service
 from services.shared.telemetry.logs import AccessLog
 
-WORKERS_MAX: Final = 64  # one for each core of a very large machine
-BACKLOG: Final = 1024  # after a change of the store's leader, many clients connect at the same moment
-# uvloop accepts one connection per loop iteration for each descriptor of a socket. The iterations of a busy service
-# take 20 ms and more, so with one descriptor a full backlog would wait for 20 s. With these it waits for about a
-# second.
+WORKERS_MAX: Final = 64  # one per core of a very large machine
+BACKLOG: Final = 1024  # absorbs the burst of connections after a leader change
+# uvloop accepts one connection per descriptor per loop iteration. Iterations take 20 ms or more under load, so a full
+# backlog would take 20 s to drain. Duplicating the descriptor reduces that to about a second.
 ACCEPTS_PER_ITERATION: Final = 16
 
 log = structlog.get_logger("services")
@@ -56,7 +52,7 @@ BuildApp = Callable[[kvstore.Client, AccessLog | None, Limit | None], web.Applic
 
 
 class CannotServe(Exception):
-    """The process cannot start. `code` never changes, and the message says what to do."""
+    """The process cannot start. `code` is stable, and the message explains the fix."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(f"{message} [{code}]")
@@ -64,23 +60,23 @@ class CannotServe(Exception):
 
 
 def load_function(name: str) -> Callable[..., Any]:
-    """Return the function that an option names as `module:function`. Raises `CannotServe`."""
+    """Import a function given as `module:function`. Raises `CannotServe`."""
     try:
         found = pkgutil.resolve_name(name)
     except (ImportError, AttributeError, ValueError) as error:
-        raise CannotServe("no_such_function", f"cannot load {name!r}, which must be module:function: {error}") from None
+        raise CannotServe("no_such_function", f"cannot load {name!r} (expected module:function): {error}") from None
     if not callable(found):
-        raise CannotServe("no_such_function", f"{name!r} is not a function: give module:function")
+        raise CannotServe("no_such_function", f"{name!r} is not a function (expected module:function)")
     return cast(Callable[..., Any], found)
 
 
 class Serving(Struct, frozen=True, kw_only=True):
-    """Options of a service process.
+    """Options for a service process.
 
-    - `certificate`, `key`: PEM files, for https. Without `key`, the key of `shop.pem` is in `shop.key`.
-    - `insecure`: other machines may also use http.
-    - `shared_port`: a parent process runs several on one port.
-    - `metrics_port`: the port for operators, if there is one.
+    - `certificate`, `key`: PEM files for HTTPS. For `shop.pem`, `key` defaults to `shop.key`.
+    - `insecure`: allow plain HTTP from other machines.
+    - `shared_port`: this process is one of several supervised workers.
+    - `metrics_port`: the monitoring port, if any.
     """
 
     endpoints: str | None
@@ -97,19 +93,18 @@ class Serving(Struct, frozen=True, kw_only=True):
     metrics_port: int | None = None
 
     def check(self) -> None:
-        """Raise `CannotServe` if the service must not use these addresses, and ValueError if a network is not
-        valid."""
+        """Validate the options. Raises `CannotServe`, or ValueError for an invalid proxy network."""
         if self.key and not self.certificate:
-            raise CannotServe("startup_failed", "--key is the key of a certificate: also give --certificate")
+            raise CannotServe("startup_failed", "--key requires --certificate")
         check_host(self.host, self.insecure or bool(self.certificate))
         check_host(self.metrics_host, self.insecure or bool(self.certificate))
         if self.metrics_port == self.port:
-            raise CannotServe("startup_failed", "clients must not read the metrics: choose another --metrics-port")
+            raise CannotServe("startup_failed", "metrics must not be public: choose a different --metrics-port")
         Proxies(self.trusted_proxies)
 
 
 def run_service(service: str, build: BuildApp, serving: Serving) -> None:
-    """Run a service until a signal. Raises `CannotServe`, and ValueError if an address or a network is not valid."""
+    """Run a service until a signal stops it. Raises `CannotServe`, or ValueError for an invalid address."""
     serving.check()
     raise_descriptor_limit()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -117,33 +112,35 @@ def run_service(service: str, build: BuildApp, serving: Serving) -> None:
 
 
 def collect_garbage_seldom() -> None:
-    """Set up the garbage collector for a process that serves many requests. Call it when the process has started."""
+    """Tune the garbage collector for serving requests. Call after startup."""
     gc.set_threshold(*GC_THRESHOLDS)
-    gc.freeze()  # modules and routes live as long as the process. To look at them took 40 ms each time
+    gc.freeze()  # scanning long-lived modules and routes took 40 ms per collection
 
 
 def check_host(host: str, insecure: bool) -> None:
-    """Check that other machines cannot reach this address, unless `insecure` is true. Raises `CannotServe`."""
+    """Raise `CannotServe` for a non-loopback address, unless `insecure` is set."""
     if not insecure and not is_loopback(host):
         raise CannotServe(
             "address_not_loopback",
-            f"other machines can reach {host}, and their requests would not be encrypted: use 127.0.0.1 behind a proxy "
-            "with TLS, or give the services users and orders a --certificate, or pass --insecure",
+            f"other machines can reach {host}, and their requests would not be encrypted: use 127.0.0.1 behind a TLS "
+            "proxy, pass --certificate to the user and order services, or pass --insecure",
         )
 
 
 def check_service_url(option: str, url: str, insecure: bool) -> None:
-    """Check the address of another service. An attacker on the way to it would get tokens. So between machines it
-    has to be https, unless `insecure` is true. Raises `CannotServe`."""
+    """Validate another service's URL. Raises `CannotServe`.
+
+    Requests carry tokens, so remote URLs must use HTTPS unless `insecure` is set.
+    """
     parts = re.fullmatch(r"(https?)://(?:\[([^]]+)\]|([^/?#@:\s]+))(?::[0-9]+)?/?", url)
     if parts is None:
-        raise CannotServe("startup_failed", f"{option} must be like https://shop.example.com, without a path")
+        raise CannotServe("startup_failed", f"{option} must look like https://shop.example.com, without a path")
     if parts[1] == "http" and not insecure and not is_loopback(parts[2] or parts[3]):
-        advice = "use https, or pass --insecure if nobody else can reach that network"
-        raise CannotServe("address_not_loopback", f"{option} leads to another machine without encryption: {advice}")
+        advice = "use https, or pass --insecure if the network is private"
+        raise CannotServe("address_not_loopback", f"{option} points to another machine without encryption: {advice}")
 
 
-@lru_cache(16)  # the pages ask for each request, and parsing an address is slow
+@lru_cache(16)  # the storefront calls this for every request, and parsing is slow
 def is_loopback(host: str) -> bool:
     """Return whether only this machine can reach the address."""
     if host == "localhost":
@@ -154,7 +151,7 @@ def is_loopback(host: str) -> bool:
 
 
 def stopped_by_signal() -> asyncio.Event:
-    """Return an event that SIGTERM or SIGINT sets. A second signal ends the process without waiting."""
+    """Return an event that is set by SIGTERM or SIGINT. A second signal exits immediately."""
     stop = asyncio.Event()
 
     def on_signal() -> None:
@@ -196,14 +193,13 @@ async def _serve(service: str, build: BuildApp, serving: Serving) -> None:
 async def listening(
     runner: BoundedRunner, host: str, port: int, *, serving: Serving | None = None
 ) -> AsyncIterator[None]:
-    """Serve an application within the `async with` block. At its end, requests in flight have the runner's time to
-    finish.
+    """Serve an application for the duration of the block, then shut it down gracefully.
 
-    `serving` has a certificate, if there is one. On a loopback address, http is then allowed as well. Raises
-    `CannotServe`, and `kvstore.StartupError` if the certificate cannot be used.
+    If `serving` has a certificate, use HTTPS, but still accept plain HTTP on loopback. Raises `CannotServe`, or
+    `kvstore.StartupError` if the certificate is unusable.
     """
     try:
-        await runner.setup()  # if it fails halfway, the contexts that have begun must end too
+        await runner.setup()  # inside `try`, so that a partial setup is cleaned up
         scheme, shared_port = "http", serving is not None and serving.shared_port
         if serving is not None and serving.certificate:
             scheme = "https"
@@ -212,7 +208,7 @@ async def listening(
         site = web.TCPSite(runner, host, port, backlog=BACKLOG, reuse_port=shared_port or None)
         try:
             await site.start()
-            for sock in cast(asyncio.Server, site._server).sockets:  # aiohttp has no other way to them
+            for sock in cast(asyncio.Server, site._server).sockets:  # aiohttp has no public accessor
                 for _ in range(ACCEPTS_PER_ITERATION - 1):
                     await web.SockSite(runner, sock.dup(), backlog=BACKLOG).start()
         except OSError as error:
@@ -224,7 +220,7 @@ async def listening(
 
 
 def follow_parent(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
-    """Stop if the parent process is gone. Standard input is a pipe from it, which also ends if the parent is killed."""
+    """Set `stop` when the parent exits or is killed, which closes our stdin pipe."""
 
     def on_readable() -> None:
         if not os.read(0, 1024):
@@ -235,9 +231,9 @@ def follow_parent(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
 
 
 def cannot_listen(error: OSError, host: str, port: int) -> CannotServe:
-    """Return the exception for a port that cannot be opened."""
+    """Convert a bind error to `CannotServe`."""
     if error.errno == errno.EADDRINUSE:
-        return CannotServe("address_in_use", f"{host}:{port} is in use: stop what uses it, or choose another port")
+        return CannotServe("address_in_use", f"{host}:{port} is in use: stop the other process or choose another port")
     return CannotServe("startup_failed", f"cannot listen on {host}:{port}: {error.strerror or error}")
 
 

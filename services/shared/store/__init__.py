@@ -1,3 +1,4 @@
-"""How services use the store: records, ids, idempotent commands, encryption of personal data, and the audit log. Begin
-with `records.py` and `idempotency.py`.
+"""Storage helpers: records, ids, idempotent commands, personal data encryption and the audit log.
+
+Start with `records.py` and `idempotency.py`.
 """

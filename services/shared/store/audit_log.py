@@ -1,36 +1,31 @@
-"""The audit log: who did something, what it was, whom or what it was about, and from where.
+"""The audit log, which records who did what, to which account or resource, and from where.
 
-The transaction that makes a change also writes the entry about it. So every change has exactly one entry. An event that
-changes nothing else, such as a wrong password, has a transaction of its own.
+An entry is written in the same transaction as its change, so every change has exactly one. Events that change nothing
+else, such as a failed sign-in, get their own transaction. Each service keeps its own log, served by
+`services/shared/api/audit_api.py`.
 
-Each service has its own log, and serves it (`services/shared/api/audit_api.py`).
-
-| key, after the service's prefix | holds |
+| key, under the service's prefix | value |
 |---|---|
 | `audit/entry/{inverted time}/{id}` | `AuditEntry` |
-| `audit/account/{user}/{inverted time}/{id}` | nothing: the events of an account, for its owner |
-| `audit/about/{thing}/{inverted time}/{id}` | nothing: the work of staff, by each thing that it is about |
-| `audit-origin/{inverted time}/{id}` | `EntryOrigin`: the personal data of an entry |
+| `audit/account/{user}/{inverted time}/{id}` | empty; indexes account activity |
+| `audit/about/{resource}/{inverted time}/{id}` | empty; indexes staff actions by resource |
+| `audit-origin/{inverted time}/{id}` | `EntryOrigin`, the entry's personal data |
 
-**The log is append-only.** Below `audit/`, the access keys of a service may only create records
-(`services/admin/rights.py`). Entries expire after `KEPT_S`, and the store rejects a shorter TTL there.
+**Append-only.** A service's access keys can only create records under `audit/` (`services/admin/rights.py`). Entries
+expire up to three hours after `RETENTION_S`, and the store rejects shorter TTLs.
 
-**The work of staff.** Each command of an account with the role staff or admin has an entry. `idempotency.py` writes it,
-so endpoints do nothing for that. Also the orders that staff place for themselves have one: somebody who sets a price to
-0 and buys at it is seen in one place. Changes that are not commands call `update` or `commit`, and a read of customer
-data calls `record_view`. All of them take effect only while the sender is signed in (`sessions.py`).
+**Staff actions.** `idempotency.py` audits every command by staff or admins automatically. This includes their own
+orders, so that setting a price to 0 and then buying shows up in one place. Other writes use `update` or `commit`, and
+reads of customer data use `record_view`. All of these fail if the session is revoked (`sessions.py`). An entry is
+indexed under every resource involved, such as `staff/7`, `orders/12` and `users/17`.
 
-Such an entry is indexed by each resource that it concerns: `staff/7` did it, to `orders/12`, which belongs to
-`users/17`.
+**Personal data.** Entries refer to users by id and contain no free text about customers, so they survive an erasure
+intact. The IP address and user agent are stored separately, so that they can be erased. They are encrypted with the
+user's key for actions on their own account, and otherwise with the service's key (`personal_data.py`). The entry holds
+a hash of that record to detect tampering.
 
-**Personal data.** Entries name users by id only. They have numbers, states, and the texts of products, and no text that
-somebody typed about a customer. So the entries about the work of staff stay complete when a customer is erased. The
-IP address and the user agent are stored separately, where erasure can delete them. They are encrypted: with the
-key of the user who acted on their own account, otherwise with the service's key (`personal_data.py`). The entry has a
-hash of that record, so nobody can put another address in its place.
-
-An entry is kept for `KEPT_S`, and at most three hours longer. Texts are cut at `TEXT_CHARS_MAX`. So it has at most some
-kilobytes, and some hundred bytes more for each variant of a product that it changes.
+**Size.** Strings are truncated to `TEXT_CHARS_MAX`, so an entry is at most a few kilobytes, plus a few hundred bytes
+per changed product variant.
 """
 
 from __future__ import annotations
@@ -52,10 +47,10 @@ from services.shared.store.records import encode, revision_of
 from services.shared.store.sealing import Personal
 from services.shared.store.sessions import former_admin_key, marks_against, session_ended
 
-KEPT_S: Final = 180 * 24 * 3600.0  # half a year, because intrusions are often found months later
-# An attempt fails only if somebody else changed the same thing. If 16 fail in a row, something writes it in a loop.
+KEPT_S: Final = 180 * 24 * 3600.0  # intrusions are often discovered months later
+# Attempts fail only on a conflict. Sixteen in a row suggest a runaway writer.
 PUT_ATTEMPTS: Final = 16
-TEXT_CHARS_MAX: Final = 200  # enough to recognise a text
+TEXT_CHARS_MAX: Final = 200  # enough to recognise the value
 LAST_MS: Final = 253_402_300_799_999  # the end of the year 9999
 
 _UserId = Annotated[int, Meta(ge=0, le=ID_MAX)]
@@ -74,9 +69,11 @@ OPERATOR: Final = Origin("", "python -m services", "")
 
 
 class AuditEntry(Struct, frozen=True, tag_field="v", tag=1, omit_defaults=True):
-    """User `actor` did something. `subject` is the user whom it is about, or 0. For the work of staff, `target` names
-    the thing in the request's path, and `before` and `after` have the fields that changed. `origin_hash` is the
-    `hash_of` its stored `EntryOrigin`."""
+    """An action by the user `actor`, affecting the user `subject` (0 for none).
+
+    For staff actions, `target` is the resource, and `before` and `after` contain the changed fields. `origin_hash` is
+    the hash of the stored `EntryOrigin`.
+    """
 
     id: str
     at_ms: Annotated[int, Meta(ge=0, le=LAST_MS)]
@@ -92,7 +89,7 @@ class AuditEntry(Struct, frozen=True, tag_field="v", tag=1, omit_defaults=True):
 
 
 class EntryOrigin(Struct, frozen=True, tag_field="v", tag=1):
-    """Where the request of an entry came from."""
+    """The personal data of an audit entry."""
 
     address: Personal[str]
     user_agent: Personal[str]
@@ -102,10 +99,12 @@ decode_entry: Final = msgspec.json.Decoder(AuditEntry).decode
 
 
 class StaffRequest(Struct, frozen=True):
-    """A request of an account with the role staff or admin. `action` is the name of the endpoint, and `target` the
-    thing in its path: `orders/12`. It is empty if the path names none. `service` has got the request.
-    `issued_s` is the time of its token, in seconds since 1970. If a program sent the request, `api_key` is the name of
-    its key, and `user_id` is the key's id. `grants_access` is that of the endpoint."""
+    """The audit context of a staff or admin request to `service`.
+
+    `action` is the endpoint's name, and `target` is the resource in its path, such as `orders/12`, if any. `issued_s`
+    is the token's Unix issue time. For an API key, `api_key` is its name and `user_id` its id. `grants_access` is
+    copied from the endpoint.
+    """
 
     service: Service
     user_id: int
@@ -119,7 +118,7 @@ class StaffRequest(Struct, frozen=True):
 
     @property
     def marks(self) -> list[kvstore.Range]:
-        """The reads of the session's revocation markers, for `check` after the transaction has failed."""
+        """Reads of the session's revocation markers. If the transaction fails, pass their results to `check`."""
         former = [kvstore.Range(former_admin_key(self.service, self.user_id))] if self.grants_access else []
         return marks_against(self.service, self.session_id, self.issued_s) + former
 
@@ -129,8 +128,10 @@ class StaffRequest(Struct, frozen=True):
         return [msgspec.structs.replace(kvstore.absent(read.start), end=read.end) for read in self.marks]
 
     def check(self, found: Sequence[kvstore.RangeResult]) -> Sequence[kvstore.RangeResult]:
-        """Return the results that follow those of `marks`. Raises `Problem` `invalid_token` if the session is no longer
-        valid."""
+        """Consume the results of `revocation_reads` and return the rest.
+
+        Raises `Problem` `invalid_token` if the session is revoked.
+        """
         count = len(self.marks)
         if any(marks.records for marks in found[:count]):
             raise session_ended()
@@ -138,11 +139,11 @@ class StaffRequest(Struct, frozen=True):
 
 
 class Change(Struct, frozen=True):
-    """The part of an entry that only the changed thing's own code knows.
+    """The resource-specific part of an audit entry.
 
-    - `customers`: the users whom the change or the look is about.
-    - `target`: the thing that changed, if the path of the request does not name it exactly.
-    - `before`, `after`: the fields that changed. `difference` finds them.
+    - `customers`: the users whose data was changed or viewed.
+    - `target`: the changed resource, if the request path does not identify it exactly.
+    - `before`, `after`: the changed fields, as returned by `diff_fields`.
     """
 
     customers: tuple[int, ...] = ()
@@ -152,13 +153,15 @@ class Change(Struct, frozen=True):
 
 
 NO_CHANGE: Final = Change()
-# Takes the current record, or None. Returns the change for the audit log, and the writes.
+# Given the current record or None, returns the audit change and the writes.
 Plan = Callable[[kvstore.Record | None], tuple[Change, Sequence[kvstore.Operation]]]
 
 
 def difference(before: object | None, after: object, names: Collection[str]) -> tuple[Fields, Fields]:
-    """Return those of the fields `names` that differ, with their values before and after. `before` is None if the thing
-    is new. A thing need not have all these fields. Long texts are cut."""
+    """Return the old and new values of the named fields that differ, truncating long strings.
+
+    `before` is None for a new resource. Missing attributes are treated as None.
+    """
     changes = [(name, getattr(before, name, None), getattr(after, name, None)) for name in names]
     changes = [(name, old, new) for name, old, new in changes if old != new]
     return (
@@ -172,7 +175,7 @@ def _shortened(value: Any) -> Any:
 
 
 class AuditLog:
-    """Writes the audit log of a service."""
+    """Writes a service's audit log."""
 
     def __init__(self, store: kvstore.Client, service: Service, clock_ms: Callable[[], int] = now_ms) -> None:
         self._store = store
@@ -190,20 +193,23 @@ class AuditLog:
         actor: int | None = None,
         target: str = "",
     ) -> list[kvstore.Put]:
-        """Return the writes of an entry about an account, for the transaction that makes the change. `subject` is the
-        user whom the entry is about. This is also the user who acted, unless `actor` is given. If staff acted, give the
-        `target` of their request."""
+        """Return the writes for an account entry, to include in the transaction that makes the change.
+
+        `subject` is the affected user, and `actor` defaults to it. For staff actions, pass the request's `target`.
+        """
         actor = subject if actor is None else actor
         entry = self._entry(action, origin, actor, subject, target, details=details or {})
-        # Without an actor, the entry is indexed under its subject only. An unknown account costs as many writes.
+        # Anonymous actions are indexed by subject only. Unknown accounts take the same number of writes.
         users = sorted({subject, actor or subject})
         indexes = [activity_of(self._service, user_id) for user_id in users]
         indexes += _about_all(self._service, entry, (subject,)) if target else []
         return await self._puts(entry, origin, subject if actor == subject else SHOP, indexes)
 
     async def puts_by(self, staff: StaffRequest, change: Change = NO_CHANGE, made: str = "") -> list[kvstore.Put]:
-        """Return the writes of an entry about the work of staff, for the transaction that makes the change. The same
-        transaction has to compare `staff.signed_in`. `made` is the path of the new thing, if the request made one."""
+        """Return the writes for a staff entry, to include in the transaction that makes the change.
+
+        That transaction must compare `staff.session_guards`. `location` is the path of any newly created resource.
+        """
         target = change.target or staff.target or made.removeprefix("/v1/")
         subject = change.customers[0] if len(change.customers) == 1 else 0
         entry = self._entry(
@@ -220,8 +226,10 @@ class AuditLog:
         compare: Sequence[kvstore.Compare],
         writes: Sequence[kvstore.Operation],
     ) -> kvstore.TxnResult:
-        """Run one transaction together with its audit entry, and return its result. Without `staff`, no entry is
-        written. Raises `Problem` `invalid_token` if the session has been revoked."""
+        """Run a transaction, adding an audit entry if `staff` is given.
+
+        Raises `Problem` `invalid_token` if the session is revoked.
+        """
         if staff is None:
             return await self._store.txn(compare, writes)
         entry = await self.puts_by(staff, change)
@@ -231,23 +239,27 @@ class AuditLog:
         return result
 
     async def update(self, staff: StaffRequest, key: bytes, plan: Plan) -> tuple[kvstore.Record | None, int]:
-        """Compare-and-set with an audit entry: read `key`, commit the writes that `plan` returns, and retry if the
-        record has changed meanwhile. Return the previous record and the new revision. Raises `Problem`:
-        `invalid_token`, `contended`, and those of `plan`."""
+        """Perform an audited read-modify-write of `key`, retrying on conflicts.
+
+        Return the previous record and the new revision. Raises `Problem`: `invalid_token`, `contended`, or any raised
+        by `plan`.
+        """
         for _ in range(PUT_ATTEMPTS):
             old = await self._store.get(key)
             change, writes = plan(old)
             if result := await self.commit(staff, change, [kvstore.unchanged(key, revision_of(old))], writes):
                 return old, result.revision
-        raise Problem("contended", "Somebody else kept changing this: try again")
+        raise Problem("contended", "The record is being modified concurrently; try again")
 
     async def append(self, action: str, origin: Origin, subject: int, *, actor: int | None = None) -> None:
-        """Write an entry about an account in a transaction of its own."""
+        """Write an account entry in its own transaction."""
         await self._store.txn(success=await self.puts(action, origin, subject, actor=actor))
 
     async def record_view(self, staff: StaffRequest, *customers: int) -> None:
-        """Write that staff look at data of customers. Call it before the response is sent. Raises `Problem`
-        `invalid_token` if the session is no longer valid."""
+        """Record that staff viewed customer data. Call before sending the response.
+
+        Raises `Problem` `invalid_token` if the session is revoked.
+        """
         result = await self._store.txn(staff.signed_in, await self.puts_by(staff, Change(customers)))
         if not result.succeeded:
             raise session_ended()
@@ -257,8 +269,7 @@ class AuditLog:
         return AuditEntry(entry_id, self._clock_ms(), action, actor, subject, origin.request_id, target=target, **more)
 
     async def _puts(self, entry: AuditEntry, origin: Origin, owner: int, indexes: list[bytes]) -> list[kvstore.Put]:
-        """Return the writes of an entry. `owner` is the user whose key encrypts the IP address, or `SHOP`.
-        `indexes` are the prefixes of the indexes that list the entry."""
+        """Return the writes for an entry, its origin (encrypted for `owner`) and a key under each index prefix."""
         came_from = EntryOrigin(origin.address, origin.user_agent)
         sealed = await self._personal.encode(came_from, owner)
         value = encode(msgspec.structs.replace(entry, origin_hash=hash_of(sealed)))
@@ -271,12 +282,12 @@ class AuditLog:
 
 
 def hash_of(stored_origin: bytes) -> str:
-    """Return a hash of an encrypted `EntryOrigin`. It tells nothing about the address."""
+    """Hash an encrypted `EntryOrigin`. The hash reveals nothing about the address."""
     return hashlib.blake2b(stored_origin, digest_size=16).hexdigest()
 
 
 def log_of(service: Service) -> bytes:
-    """Return the prefix of the entries and their indexes. The keys of a service may only append there."""
+    """Return the append-only prefix that holds the entries and their indexes."""
     return service.prefix + b"audit/"
 
 
@@ -289,12 +300,12 @@ def origins_of(service: Service) -> bytes:
 
 
 def activity_of(service: Service, user_id: int) -> bytes:
-    """Return the prefix of the index of an account's events."""
+    """Return the index prefix for an account's activity."""
     return b"%baccount/%d/" % (log_of(service), user_id)
 
 
 def about(service: Service, thing: str) -> bytes:
-    """Return the prefix of the index of staff's work about a thing, such as `orders/12`."""
+    """Return the index prefix for staff actions on a resource, such as `orders/12`."""
     return b"%babout/%b/" % (log_of(service), thing.encode())
 
 
@@ -304,10 +315,10 @@ def _about_all(service: Service, entry: AuditEntry, customers: tuple[int, ...]) 
 
 
 def after_moment(at_ms: int) -> bytes:
-    """Return a place in each index, between the entries of this moment and the older ones."""
-    return b"%016d0" % (ID_MAX - at_ms)  # in the keys, a slash follows the time, and 0 comes after it
+    """Return a key suffix that sorts after the entries at `at_ms` and before all older ones."""
+    return b"%016d0" % (ID_MAX - at_ms)  # "0" sorts just after the "/" that follows the time
 
 
 def name_of(entry: AuditEntry) -> bytes:
-    """Return the part of a key that an entry, its origin and all indexes share. The newest entry comes first."""
+    """Return the key suffix shared by an entry, its origin and its index keys. Newer entries sort first."""
     return b"%016d/%b" % (ID_MAX - entry.at_ms, entry.id.encode())

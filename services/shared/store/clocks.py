@@ -1,11 +1,10 @@
 """Detects clock skew between this machine and the store's nodes.
 
-Much depends on the clocks of the services: when an order expires, when a job is due, and how long a token is valid. So
-with a worker whose clock is an hour ahead, all new orders would expire before anybody can pay them. Each process
-therefore compares its clock with those of the nodes, and logs a large difference. A worker does not even begin to work
-before its clock is about right (`until_clock_is_right`).
+Order expiry, job scheduling and token lifetimes all depend on the local clock. A worker running an hour fast would
+expire new orders before they could be paid. Every process therefore logs significant skew, and workers do not start
+until their clock is roughly right (`wait_for_correct_clock`).
 
-The median of the nodes' clocks is used, so a single node with a wrong clock does no harm.
+The comparison uses the median across nodes, which tolerates one bad clock.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ import kvstore
 from services.shared.store.ids import now_ms
 
 _EVERY_S: Final = 60.0
-_AGAIN_S: Final = 5.0  # if the store cannot be reached, or until a worker may begin
-_RESPONSE_S: Final = 1.0  # a node that needs longer is down
-_DIFFER_MS: Final = 30_000  # far more than a slow response, and less than the services can bear
-# Even clocks that nobody sets do not get this wrong in years. Customers have half an hour to pay.
+_AGAIN_S: Final = 5.0
+_RESPONSE_S: Final = 1.0  # a slower node is considered down
+_DIFFER_MS: Final = 30_000  # well above response latency, but below what the services tolerate
+# More than an unsynchronised clock drifts in years, but well within the 30-minute payment deadline.
 _WRONG_MS: Final = 600_000
 
 log = structlog.get_logger("services")
@@ -33,7 +32,7 @@ log = structlog.get_logger("services")
 
 @contextlib.asynccontextmanager
 async def clock_compared(store: kvstore.Client) -> AsyncIterator[None]:
-    """Compare the clocks regularly within the `async with` block."""
+    """Check for clock skew periodically for the duration of the block."""
 
     async def compare_again() -> None:
         while True:
@@ -52,7 +51,7 @@ async def clock_compared(store: kvstore.Client) -> AsyncIterator[None]:
 
 
 async def until_clock_is_right(store: kvstore.Client) -> None:
-    """Wait while the clock of this machine is wrong by more than ten minutes, or while the store cannot be reached."""
+    """Wait until the store is reachable and the skew is below `_SKEW_MAX_MS`."""
     while True:
         with contextlib.suppress(kvstore.KvError):
             if abs(await compare_clocks(store)) < _WRONG_MS:
@@ -61,8 +60,7 @@ async def until_clock_is_right(store: kvstore.Client) -> None:
 
 
 async def compare_clocks(store: kvstore.Client) -> int:
-    """Return by how many milliseconds the clock of this machine is ahead of those of the nodes. Log a large difference.
-    Raises `KvError`."""
+    """Return how many milliseconds this machine is ahead of the nodes, logging a large skew. Raises `KvError`."""
     differences = []
     for member in (await store.status()).members:
         with contextlib.suppress(kvstore.KvError):  # the node may be down
@@ -71,8 +69,8 @@ async def compare_clocks(store: kvstore.Client) -> int:
     ahead_ms = statistics.median_low(differences) if differences else 0
     if abs(ahead_ms) > _DIFFER_MS:
         log.error(
-            "a clock is wrong: orders may expire too early, and customers may be refused",
+            "clock skew detected: orders may expire early, and valid tokens may be rejected",
             ahead_of_nodes_s=ahead_ms // 1000,
-            cure="compare the clocks of this machine and of the nodes: timedatectl",
+            cure="run timedatectl on this machine and on the nodes",
         )
     return ahead_ms

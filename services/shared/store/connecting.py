@@ -1,4 +1,4 @@
-"""The connection of a service to its store."""
+"""Connects services and commands to their store."""
 
 from __future__ import annotations
 
@@ -11,13 +11,12 @@ from services.shared.store.migrations import Migrations
 
 
 def connect_service(endpoints: str | None, service: str, *, is_command: bool = False) -> kvstore.Client:
-    """Return a client that remembers its cluster, and uses no other one unless it was restored from that one.
+    """Return a client that is pinned to its cluster, or to one restored from it.
 
-    Otherwise an empty cluster at the same addresses would become a shop without orders. The cluster's id is in the file
-    `data/{service}-cluster-id`. The environment variable `KVSTORE_CLUSTER_FILE` names another file. With `none`,
-    nothing is remembered. Raises what `kvstore.connect` raises.
+    Pinning stops an empty cluster at the same addresses from passing as a shop with no orders. The cluster id is kept
+    in `data/{service}-cluster-id`. Set `KVSTORE_CLUSTER_FILE` to another path, or to `none` to disable pinning.
 
-    A person runs a command in any directory, so `is_command` uses the file only if it exists.
+    Commands may be run from any directory, so with `is_command` the file is used only if it already exists.
     """
     file = os.environ.get("KVSTORE_CLUSTER_FILE") or f"data/{service}-cluster-id"
     is_in_url = "cluster_file=" in (endpoints or os.environ.get("KVSTORE_URL", ""))
@@ -28,7 +27,7 @@ def connect_service(endpoints: str | None, service: str, *, is_command: bool = F
 
 @asynccontextmanager
 async def connect_command(endpoints: str | None, migrations: Migrations) -> AsyncIterator[kvstore.Client]:
-    """Connect a command to the store of a service. Raises what `Migrations.check` raises."""
+    """Connect a command to a service's store, and verify the data format with `Migrations.check`."""
     async with connect_service(endpoints, migrations.service, is_command=True) as store:
         await migrations.check(store)
         yield store

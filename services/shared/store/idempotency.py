@@ -1,28 +1,25 @@
-"""Idempotent commands: a retried request takes effect once, and gets the original response.
+"""Idempotent commands: a retried request takes effect once and gets the original response.
 
-A *command* is a write with an `Idempotency-Key` header. A key is scoped to one caller, method and path. One transaction
-makes the change and stores the response, on the condition that no response is stored yet. If two duplicates arrive at
-the same time, one takes effect and the other gets the stored response. Neither is rejected as "still running".
+A *command* is a write with an `Idempotency-Key` header, scoped to the caller, method and path. A single transaction
+applies the change and stores the response, provided that none is stored yet. If duplicates race, one takes effect and
+the other gets its response. Neither is rejected as "still running".
 
-    async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
-        ...  # read, decide, raise `Problem` to refuse
+    async def prepare(results: Sequence[kvstore.RangeResult]) -> Attempt:
+        ...  # read and decide; raise `Problem` to reject
         return Attempt(Response(201, body, location), compare=[...], success=[...])
 
     response = await command.run(store, prepare)
 
 Rules:
-1. The same key with another body is refused (`idempotency_key_reused`), whatever the record holds.
-2. A refusal that depends on the store's state (no such product, not enough stock) is stored like a success. Otherwise a
-   duplicate that is delayed in the network could place an order after its sender was told that it was refused. A
-   refusal that depends on the body alone comes before `run` and is not stored: a retry gets the same one. A retryable
-   error (503) is not stored either.
-3. A record expires after `KEPT_S`.
-4. If a response has personal data (`Response.is_personal`), it is stored encrypted. The body of the request may have
-   some as well. So the record has only an HMAC of the body: nobody can find out the body by trying likely ones.
-5. A command of staff takes effect only while its sender is signed in, and the same transaction writes an entry in the
-   audit log (`audit_log.py`). For a command of a customer, this costs nothing.
-6. If the body of a response can be rebuilt from other records, a few numbers are stored instead
-   (`Response.body_arguments`).
+1. Reusing a key with a different body fails with `idempotency_key_reused`.
+2. Rejections that depend on stored state, such as insufficient stock, are recorded like successes. Otherwise a delayed
+   duplicate could place an order that the client was told had failed. Validation errors raised before `run` are
+   deterministic and are not recorded. Neither are retryable errors.
+3. Records expire after `RETENTION_S`.
+4. Responses with personal data (`Response.is_personal`) are stored encrypted. Request bodies are stored only as an
+   HMAC, so they cannot be recovered by guessing.
+5. Staff commands require an unrevoked session, and write an audit entry in the same transaction (`audit_log.py`).
+6. If a response body can be rebuilt from other records, only `Response.body_arguments` is stored.
 """
 
 from __future__ import annotations
@@ -46,13 +43,12 @@ from services.shared.store.sealing import DataKey
 
 KEPT_S: Final = 24 * 3600.0
 _TTL: Final = kvstore.lease_for(KEPT_S)
-# An attempt fails only if another request changed one of its few records in the milliseconds since they were read.
+# Conflicts are rare, because an attempt touches few records and lasts only milliseconds.
 _ATTEMPTS_MAX: Final = 16
 
 
 class RequestRecord(Struct, frozen=True, tag_field="v", tag=1):
-    """The record of a command: a fingerprint of the request's body, and the response. An encrypted body is a text.
-    Others are objects."""
+    """A request fingerprint and its stored response. `body` is a JSON string if encrypted, otherwise an object."""
 
     fingerprint: str
     status: int
@@ -62,7 +58,7 @@ class RequestRecord(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class ShortRecord(Struct, frozen=True, tag_field="v", tag=2):
-    """The record of a command whose response is made again from `body_arguments`."""
+    """A compact record whose response body is rebuilt from `body_arguments`."""
 
     fingerprint: str
     status: int
@@ -71,14 +67,15 @@ class ShortRecord(Struct, frozen=True, tag_field="v", tag=2):
 
 
 _decode: Callable[[bytes], RequestRecord | ShortRecord] = msgspec.json.Decoder(RequestRecord | ShortRecord).decode
-_encode_body = msgspec.msgpack.Encoder(order="deterministic").encode  # a retry may reorder the keys of its metadata
+_encode_body = msgspec.msgpack.Encoder(order="deterministic").encode  # a retry may reorder metadata keys
 
 
 class Response(Struct, frozen=True):
-    """The response to a command: an HTTP status, a body in JSON, and the path of the new resource, if there is one.
-    `is_repeated` is true if the response comes from the record of an earlier attempt. `body_arguments` has the
-    arguments with which a `MakeBody` returns the same body. `revision` is that of the command's transaction, unless the
-    response is repeated."""
+    """A command's response: an HTTP status, a JSON body and the path of any new resource.
+
+    `is_repeated` marks a replay of a stored response. `body_arguments` lets a `BuildBody` recreate the body. `revision`
+    is the transaction's revision, or 0 for a replay.
+    """
 
     status: int
     body: bytes
@@ -90,11 +87,10 @@ class Response(Struct, frozen=True):
 
 
 class Attempt(Struct, frozen=True):
-    """One attempt at a command: a transaction, and the response if it succeeds.
+    """One attempt at a command: a transaction, and the response to send if it succeeds.
 
-    If a comparison fails, the store reads the ranges `reads`, and the command is prepared again with their records.
-    `refused` is called if the store refuses the transaction, and returns the problem for the response. `change` is for
-    the audit log, and only used for commands of staff.
+    If a comparison fails, the results of `reads` are passed to the next `prepare` call. If the store rejects the
+    transaction, `refused` converts the error to a problem. `change` is the audit data for staff commands.
     """
 
     response: Response
@@ -110,8 +106,10 @@ MakeBody = Callable[..., Awaitable[bytes]]
 
 
 class IdempotentRequest:
-    """One command of one caller. If it is refused, the problem names `path` and `request_id`. `staff` is None if a
-    customer sent it."""
+    """A command to execute at most once.
+
+    `path` and `request_id` appear in stored problem responses. `staff` is None for customers.
+    """
 
     __slots__ = ("_audit", "_digest", "_path", "_personal", "_request_id", "check_match", "key", "staff")
 
@@ -128,7 +126,7 @@ class IdempotentRequest:
         self.key = key
         self.staff = staff
         self.check_match: Callable[[Sequence[str]], None] | None = None
-        """If the request has a condition, this is `etags.check_tags` for it, which `prepare` has to call."""
+        """For a conditional request, `etags.check_tags` bound to that request. `prepare` must call it."""
         self._audit = audit
         self._digest = digest
         self._path = path
@@ -136,11 +134,14 @@ class IdempotentRequest:
         self._request_id = request_id
 
     async def run(self, store: kvstore.Client, prepare: Prepare, make_body: MakeBody | None = None) -> Response:
-        """Execute the command at most once, and return its response. `prepare` is called before each attempt, with the
-        records that the previous attempt has read. Raises `Problem`: those of `prepare`, `idempotency_key_reused`,
-        `contended`, and `invalid_token` if the session of a member of staff has ended.
+        """Execute the command at most once and return its response.
 
-        If a response may have `body_arguments`, give `make_body`."""
+        `prepare` is called before each attempt, with the results of the previous attempt's reads. `build_body` is
+        required if responses use `body_arguments`.
+
+        Raises `Problem`: any raised by `prepare`, `idempotency_key_reused`, `contended`, or `invalid_token` if a staff
+        session is revoked.
+        """
         found: Sequence[kvstore.RangeResult] = ()
         compared, reads, staff = [kvstore.absent(self.key)], [kvstore.Range(self.key)], self.staff
         if staff is not None:
@@ -166,15 +167,14 @@ class IdempotentRequest:
             found = others if staff is None else staff.check(others)
             if stored.records:
                 return await self._repeat(stored.records[0], make_body)
-        raise Problem("contended", "Other requests kept changing the same records. This one changed nothing: try again")
+        raise Problem("contended", "The request conflicted with concurrent changes and had no effect; try again")
 
     async def shop_key(self) -> DataKey:
-        """Return the service's own key, with which the command encrypts what its sender has typed."""
+        """Return the service's data key, for encrypting free text in the request."""
         return await self._personal.shop_key()
 
     async def _refuse(self, store: kvstore.Client, problem: Problem, make_body: MakeBody | None) -> Response:
-        """Store the problem as the response, and raise it. If a duplicate has stored its response meanwhile, return
-        that."""
+        """Record and raise a problem, unless a duplicate has already stored a response, which is returned instead."""
         if problem.retryable or not problem.is_kept:
             raise problem
         response = Response(problem.kind.status, problem.body(self._path, self._request_id))
@@ -195,9 +195,9 @@ class IdempotentRequest:
     async def _repeat(self, record: kvstore.Record, make_body: MakeBody | None) -> Response:
         stored = _decode(record.value)
         if stored.fingerprint != await self._fingerprint():
-            raise Problem("idempotency_key_reused", "Use a new Idempotency-Key for another request")
+            raise Problem("idempotency_key_reused", "Use a new Idempotency-Key for each distinct request")
         if isinstance(stored, ShortRecord):
-            assert make_body is not None, "a key counts for one endpoint, and that one has given the arguments"
+            assert make_body is not None, "an endpoint that stores body_arguments must pass build_body"
             body = await make_body(*stored.body_arguments)
         else:
             body = await self._personal.open_json(bytes(stored.body))
@@ -208,12 +208,12 @@ class IdempotentRequest:
 
 
 def responses_of(service: Service) -> bytes:
-    """Return the prefix of the keys of a service's stored responses."""
+    """Return the key prefix of a service's stored responses."""
     return service.prefix + b"idem/"
 
 
 class Idempotency:
-    """Makes commands from requests. One per process."""
+    """Creates commands from requests. One per process."""
 
     def __init__(self, store: kvstore.Client, service: Service) -> None:
         self._responses = responses_of(service)
@@ -223,8 +223,7 @@ class Idempotency:
     def new(
         self, scope: str, body: Struct | None, path: str, request_id: str, staff: StaffRequest | None = None
     ) -> IdempotentRequest:
-        """Return the command that `scope` names. The scope is the caller, the method and path, and the client's key. If
-        the caller has the role staff or admin, give `staff`."""
+        """Create a command. `scope` combines the caller, method, path and idempotency key."""
         digest = hashlib.blake2b(_encode_body(body), digest_size=16).hexdigest()
         key = self._responses + scope.encode()
         return IdempotentRequest(key, digest, path, request_id, staff, self._audit, self._personal)

@@ -1,15 +1,14 @@
-"""Time, ids and order numbers.
+"""Timestamps, ids and order numbers.
 
-An id is an integer below 2^53, so it is exact in JavaScript. Ids are ordered by time. An id has 41 bits for the
-milliseconds since 2025 (enough until 2094). Its other 12 bits start at random in each millisecond and count up.
+Ids are time-ordered integers below 2^53, so JavaScript represents them exactly. The top 41 bits are milliseconds since
+2025 (enough until 2094). The low 12 bits are a counter that starts at a random value each millisecond.
 
-Within one process ids never repeat. Two processes may generate the same id: at 500 ids a second each, about once in ten
-seconds. So the transaction that creates a record checks that the id is free; after a collision, generate another one.
-Ids are not secret: every read checks the caller.
+Ids are unique within a process, but two processes at 500 ids per second collide about every ten seconds. A transaction
+that creates a record must therefore check that the id is free, and retry with a new one if not. Ids are not secret,
+because every read is authorised.
 
-An order's number is its id as people read and type it: `0A2C-4E6G-8HJK`. It has 11 characters of Crockford's base 32
-and a check digit. The check digit is Damm's, over the field of 32 elements. It catches every single wrong character and
-every swap of two neighbours.
+An order number is the human-friendly form of an id, such as `0A2C-4E6G-8HJK`: 11 Crockford base 32 characters and a
+Damm check digit, which detects all single-character errors and adjacent transpositions.
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ from msgspec import Meta
 
 ID_MAX: Final = 2**53 - 1
 Id = Annotated[int, Meta(ge=1, le=ID_MAX)]
-# The type of a moment in responses: `timestamp` makes it.
+# A time in a response, formatted by `timestamp`.
 Timestamp = Annotated[str, Meta(examples=["2026-01-31T12:34:56.789Z"], extra_json_schema={"format": "date-time"})]
-# The type of a moment in requests. The pattern allows the 30th of February; `parse_moment` finds such mistakes.
+# A time in a request. The pattern accepts dates such as 30 February, which `parse_timestamp` rejects.
 Moment = Annotated[
     str,
     Meta(
@@ -44,31 +43,31 @@ _MILLISECONDS: Final = tuple(f".{number:03d}Z" for number in range(1000))
 _CHANCE_BITS: Final = 12
 _ALPHABET: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _VALUES: Final = {character: value for value, character in enumerate(_ALPHABET)}
-_DIGITS: Final = 11  # 55 bits, for 53
-# The products of 2 and each element of GF(2^5), modulo x^5 + x^2 + 1.
+_DIGITS: Final = 11  # 55 bits, enough for a 53-bit id
+# Multiplication by 2 in GF(2^5), modulo x^5 + x^2 + 1.
 _DOUBLED: Final = tuple(2 * value if value < 16 else 2 * value ^ 0b100101 for value in range(32))
 
 random_bits: Final = random.Random().getrandbits  # noqa: S311
-"""Returns a random number with this many bits, without a system call. It is for names that need not be secret."""
+"""Random bits without a system call. Not suitable for secrets."""
 
 
 def now_ms() -> int:
-    """Return the time now, in milliseconds since 1970."""
+    """Return the current Unix time in milliseconds."""
     return time.time_ns() // 1_000_000
 
 
 def timestamp(moment_ms: int) -> str:
-    """Return the moment as RFC 3339 writes it, in UTC and with milliseconds."""
+    """Format a time as RFC 3339, in UTC with milliseconds."""
     return _second(moment_ms // 1000) + _MILLISECONDS[moment_ms % 1000]
 
 
-@lru_cache(maxsize=64)  # new orders need this second, and the one in which they expire
+@lru_cache(maxsize=64)  # concurrent orders share their creation and expiry seconds
 def _second(moment_s: int) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(moment_s))
 
 
 def parse_moment(text: str) -> int | None:
-    """Return a `Moment` in milliseconds since 1970, rounded up. Return None if the calendar has no such day."""
+    """Parse a `TimestampInput` into Unix milliseconds, rounding up. Return None if the date does not exist."""
     try:
         moment = datetime.fromisoformat(text.upper())
     except ValueError:
@@ -77,15 +76,14 @@ def parse_moment(text: str) -> int | None:
 
 
 def first_id(moment_ms: int) -> int:
-    """Return a lower bound of the ids that are generated at that moment or later. For years before 2025 or far ahead
-    the result is outside the range of ids."""
+    """Return a lower bound for ids generated at or after a time. It may lie outside the valid id range."""
     return (moment_ms - _EPOCH_MS) << _CHANCE_BITS
 
 
 class Ids:
-    """Generates ids. One per process and kind of record."""
+    """An id generator. Use one per process and record type."""
 
-    __slots__ = ("_chance", "_clock_ms", "_last")
+    __slots__ = ("_rng", "_clock_ms", "_last")
 
     def __init__(self, clock_ms: Callable[[], int] = now_ms, chance: Callable[[int], int] = random_bits) -> None:
         self._clock_ms = clock_ms
@@ -93,10 +91,10 @@ class Ids:
         self._last = 0
 
     def next(self) -> int:
-        """Return a new id. It is greater than all earlier ones of this object, even if the clock was set back."""
+        """Return a new id. Ids strictly increase, even if the clock goes backwards."""
         moment = (self._clock_ms() - _EPOCH_MS) << _CHANCE_BITS
         if moment > self._last:
-            # The random start leaves half of the range for counting up. Past it, ids run into the next milliseconds.
+            # Start in the lower half to leave room for counting. An overflow carries into the next millisecond.
             self._last = moment | self._chance(_CHANCE_BITS - 1)
         else:
             self._last += 1
@@ -105,7 +103,7 @@ class Ids:
 
 
 def parse_id(text: str) -> int | None:
-    """Return the id that a path names, or None if the text is not an id. Each id has only one spelling."""
+    """Parse an id in canonical decimal form, or return None."""
     if not text.isascii() or not text.isdigit() or len(text) > 16 or text[0] == "0":
         return None
     value = int(text)
@@ -113,7 +111,7 @@ def parse_id(text: str) -> int | None:
 
 
 def order_number(order_id: int) -> str:
-    """Return the number that people use for the order."""
+    """Format an order id as an order number."""
     assert 0 < order_id <= ID_MAX, order_id
     high, low = divmod(order_id, 1 << 15)
     start, interim = _start_of_number(high)
@@ -121,16 +119,16 @@ def order_number(order_id: int) -> str:
     return f"{start}{_ALPHABET[first]}{_ALPHABET[second]}{_ALPHABET[third]}{_ALPHABET[_check_digit(digits, interim)]}"
 
 
-@lru_cache(maxsize=1)  # it is the same for all orders of 8 ms
+@lru_cache(maxsize=1)  # constant for 8 ms at a time
 def _start_of_number(high_bits: int) -> tuple[str, int]:
-    """Return the first two groups of an order's number, and their check digit."""
+    """Return the first two groups of an order number, and their interim check digit."""
     digits = [high_bits >> shift & 31 for shift in range(35, -1, -5)]
     text = "".join([_ALPHABET[digit] for digit in digits])
     return f"{text[:4]}-{text[4:]}-", _check_digit(digits)
 
 
 def parse_order_number(text: str) -> int | None:
-    """Return the id of the order whose number a person has typed, or None if the text is not an order's number."""
+    """Parse a user-entered order number into an id, or return None if it is invalid."""
     plain = text.upper().replace("-", "").replace(" ", "").replace("O", "0").replace("I", "1").replace("L", "1")
     if len(plain) != _DIGITS + 1 or any(character not in _VALUES for character in plain):
         return None
@@ -142,8 +140,10 @@ def parse_order_number(text: str) -> int | None:
 
 
 def _check_digit(digits: Iterable[int], interim: int = 0) -> int:
-    """Return Damm's check digit with x ∘ y = 2·(x + y) in GF(2^5). For digits that end in their check digit, the result
-    is 0. `interim` is the check digit of the digits before these."""
+    """Return the Damm check digit, using x ∘ y = 2·(x + y) in GF(2^5).
+
+    The result is 0 if `digits` ends with a valid check digit. `interim` is the result for any preceding digits.
+    """
     for digit in digits:
         interim = _DOUBLED[interim ^ digit]
     return interim

@@ -1,19 +1,19 @@
-"""Numbered migrations: they convert the records of earlier releases once, so all other code reads a single format.
+"""Numbered migrations, which convert records from earlier releases so that other code reads a single format.
 
-Each service lists its own in `migrations.py`. CONTRIBUTING.md says how to add one. Every process of the service runs
-the pending ones at its start. Until they are done, it responds with 503, and its background work waits.
+Each service lists them in its `migrations.py` (see CONTRIBUTING.md). Every process runs the pending ones at startup,
+and returns 503 and holds back background work until they finish.
 
-| key, after the service's prefix | holds |
+| key, under the service's prefix | value |
 |---|---|
-| `migration/position` | `Position`. It is missing in a new store, and in one of 1.0.0 |
-| `migration/skipped/{number}/{key}` | nothing: this migration could not convert the record `key` |
+| `migration/position` | `Position`; absent in new stores and those from 1.0.0 |
+| `migration/skipped/{number}/{key}` | empty; marks a record that could not be converted |
 
-1. One transaction writes a batch of conversions and advances the position, if that is unchanged. So each record is
-   converted once, even if a process is killed, or if several run at the same time.
-2. The position is part of each backup, and processes keep reading it. After a restore, they migrate again. Until
-   then, and after step 3, other code can meet an old record, and must do no harm with it.
-3. A damaged record is reported and skipped. It is retried at each start, and once an hour.
-4. A position beyond the last known migration was written by a newer version. The process refuses to run.
+1. Each batch commits together with a compare-and-set of the position, so every record is converted exactly once, even
+   if processes crash or run concurrently.
+2. The position is included in backups and polled, so migrations rerun after a restore. Other code must tolerate old
+   records, which it can encounter until then or after a skip.
+3. Damaged records are reported and skipped, then retried hourly and at each startup.
+4. A position beyond the last known migration was written by a newer version, and the process refuses to run.
 """
 
 from __future__ import annotations
@@ -34,28 +34,28 @@ from services.shared.problems import Problem
 from services.shared.store.owners import Service, from_reserve
 from services.shared.store.records import encode, revision_of
 
-PAGE_RECORDS: Final = 1000  # are read at once, and at most 1 MiB
-BATCH_OPERATIONS: Final = 250  # a transaction may have 1,024 operations and comparisons
-_BATCH_BYTES: Final = 256 * 1024  # a request may have 1.5 MiB, and the last record of a batch 1 MiB
-_START_WITHIN_S: Final = 10.0  # then the process listens, so that a liveness probe does not kill it
+PAGE_RECORDS: Final = 1000  # per read, up to 1 MiB
+BATCH_OPERATIONS: Final = 250  # a transaction is limited to 1,024 operations and comparisons
+_BATCH_BYTES: Final = 256 * 1024  # a request is limited to 1.5 MiB, and a batch's last record may add 1 MiB
+_START_WITHIN_S: Final = 10.0  # then start listening anyway, so that liveness probes pass
 _RETRY_S: Final = 1.0
-_YIELD_S: Final = 0.2  # after a conflict, so that the other process can go on
+_YIELD_S: Final = 0.2  # lets the competing process make progress
 POLL_S: Final = 10.0
-_POLLS_PER_RETRY: Final = 360  # an hour. Each failed retry of a damaged record is logged
+_POLLS_PER_RETRY: Final = 360  # hourly, because every failed retry is logged
 _LOG_EVERY_RECORDS: Final = 20_000
 
 log = structlog.get_logger("services.migrations")
 
 
 class Conversion(Struct, frozen=True):
-    """The writes that convert one record. `compare` guards the other records that were read for them."""
+    """The writes that convert a record. `compare` guards any other records that they depend on."""
 
     writes: Sequence[kvstore.Operation]
     compare: Sequence[kvstore.Compare] = ()
 
 
 class Migration(Struct, frozen=True):
-    """Converts each record below `prefix` for which `is_old` is true. `is_old` must not raise."""
+    """Converts each record under `prefix` for which `is_old` is true. `is_old` must not raise."""
 
     number: int
     name: str
@@ -65,8 +65,10 @@ class Migration(Struct, frozen=True):
 
 
 class Position(Struct, frozen=True, tag_field="v", tag=1):
-    """`done` migrations are complete. The next one has read `records` records, up to the key `after`. Earlier versions
-    must be able to read this record, so its format never changes."""
+    """Migration progress: `done` migrations are complete, and the next has scanned `records` keys, up to `after`.
+
+    This format must never change, because earlier versions need to read it.
+    """
 
     done: int = 0
     after: bytes = b""
@@ -74,7 +76,7 @@ class Position(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class Migrations:
-    """All migrations of a service. `report` is called with the key of each skipped record."""
+    """A service's migrations. `report` is called with the key of each skipped record."""
 
     def __init__(
         self,
@@ -90,21 +92,25 @@ class Migrations:
         self._report = report
 
     async def check(self, store: kvstore.Client) -> None:
-        """Check that a command can read the records. It writes nothing. Raises `KvError`, and `kvstore.StartupError`
-        with the code `data_format_older` or `data_format_newer`."""
+        """Verify, without writing, that the records are in the current format.
+
+        Raises `KvError`, or `kvstore.StartupError` with the code `data_format_older` or `data_format_newer`.
+        """
         position, _ = await self._position(store)
         for step in self._steps[position.done :]:
             async for record in store.scan(prefix=step.prefix):
                 if step.is_old(record):
                     raise kvstore.StartupError(
-                        f"the records of the service {self.service} are not migrated yet ({step.name}): start that "
-                        "service, and wait until it is ready",
+                        f"the {self.service} service's records are not migrated yet ({step.name}): start that service "
+                        "and wait until it is ready",
                         code="data_format_older",
                     )
 
     async def run(self, store: kvstore.Client) -> None:
-        """Run the pending migrations, and retry the skipped records. Raises `KvError`, a retryable `Problem`, and
-        `kvstore.StartupError` with the code `data_format_newer`."""
+        """Run pending migrations and retry skipped records.
+
+        Raises `KvError`, a retryable `Problem`, or `kvstore.StartupError` with the code `data_format_newer`.
+        """
         while True:
             position, revision = await self._position(store)
             if position.done == len(self._steps):
@@ -116,8 +122,10 @@ class Migrations:
 
     @asynccontextmanager
     async def running(self, store: kvstore.Client, migrated: asyncio.Event) -> AsyncIterator[None]:
-        """Keep the records migrated within the block. `migrated` is set while they are. Raises `kvstore.StartupError`
-        for the records of a newer version. If these appear later, it stops the process."""
+        """Keep records migrated for the duration of the block, with `migrated` set whenever they are up to date.
+
+        Data from a newer version raises `kvstore.StartupError` on entry, or stops the process if it appears later.
+        """
         migrated.clear()
         try:
             async with asyncio.timeout(_START_WITHIN_S):
@@ -126,7 +134,7 @@ class Migrations:
         except kvstore.StartupError:
             raise
         except (kvstore.KvError, Problem, TimeoutError):
-            pass  # `_keep_migrated` goes on, and logs what it waits for
+            pass  # `_keep_migrated` retries and logs the cause
         keeping = asyncio.create_task(self._keep_migrated(store, migrated))
         try:
             yield
@@ -145,14 +153,14 @@ class Migrations:
                     await self.run(store)
                     migrated.set()
             except kvstore.StartupError as error:
-                log.error("the service stops", error=str(error))
+                log.error("cannot migrate; stopping the service", error=str(error))
                 signal.raise_signal(signal.SIGTERM)
                 return
             except (kvstore.KvError, Problem) as error:
                 if not migrated.is_set():
-                    log.warning("migration waits", code=error.code, error=str(error))
-            except Exception:  # a bug. If this task ended, the service could stay closed without a line in its log
-                log.exception("migration failed, and is retried")
+                    log.warning("migration delayed", code=error.code, error=str(error))
+            except Exception:  # a bug; if this task died, the service could silently stay unavailable
+                log.exception("migration failed; retrying")
 
     async def _position(self, store: kvstore.Client) -> tuple[Position, int]:
         """Return the position and the revision of its record."""
@@ -161,17 +169,17 @@ class Migrations:
             try:
                 position = msgspec.json.decode(record.value, type=Position)
             except (msgspec.DecodeError, UnicodeDecodeError):
-                log.error("the position of the migrations is damaged, so all run again", record=record.key.decode())
+                log.error("the migration position is damaged; rerunning all migrations", record=record.key.decode())
         if (position.done, position.after) > (len(self._steps), b""):
             raise kvstore.StartupError(
-                f"a newer version has migrated the records of the service {self.service}, and this one knows only "
-                f"{len(self._steps)} of its migrations: run that version, or restore a backup from before the upgrade",
+                f"a newer version has migrated the {self.service} service's records, and this version knows only "
+                f"{len(self._steps)} migrations: run the newer version, or restore a backup from before the upgrade",
                 code="data_format_newer",
             )
         return position, revision_of(record)
 
     async def _migrate_page(self, store: kvstore.Client, position: Position, revision: int) -> bool:
-        """Convert the next page of records. Return False if somebody else has changed the position or a record."""
+        """Convert the next page of records. Return False on a conflict."""
         step = self._steps[position.done]
         start = position.after + b"\0" if position.after else step.prefix
         page = await store.range(start, kvstore.prefix_end(step.prefix), limit=PAGE_RECORDS)
@@ -181,7 +189,7 @@ class Migrations:
 
         async def commit(to: Position) -> bool:
             nonlocal revision, size
-            # A full store must not keep the shop closed, as long as it has a reserve.
+            # Use the reserve, so that a full store does not block startup.
             success = [*writes, kvstore.Put(self.position_key, encode(to)), from_reserve(self.service)]
             result = await store.txn([kvstore.unchanged(self.position_key, revision), *compare], success)
             revision, size, compare[:], writes[:] = result.revision, 0, [], []
@@ -194,7 +202,7 @@ class Migrations:
                 compare += [kvstore.unchanged(record.key, record.mod_revision), *change.compare]
                 writes += change.writes
                 size += len(record.value)
-                # If a conversion has read other records, the next one must see what it writes to them.
+                # Commit after a conversion that depends on other records, so that the next one sees its writes.
                 is_last = change.compare or len(compare) + len(writes) >= BATCH_OPERATIONS or size >= _BATCH_BYTES
                 if is_last and not await commit(Position(position.done, record.key, count)):
                     return False
@@ -208,22 +216,22 @@ class Migrations:
         return is_done
 
     async def _convert(self, store: kvstore.Client, step: Migration, record: kvstore.Record) -> Conversion | None:
-        """Return the conversion of a record. If it is damaged, or one that belongs to it, report that and return
-        None."""
+        """Return a record's conversion, or report it and return None if it or a related record is damaged."""
         try:
             return await step.convert(store, record)
         except Exception as error:
             if isinstance(error, kvstore.KvError) or (isinstance(error, Problem) and error.retryable):
                 raise
-            key, why = record.key.decode(errors="replace"), type(error).__name__  # its text may have personal data
+            # The message may contain personal data.
+            key, why = record.key.decode(errors="replace"), type(error).__name__
             log.error("a record cannot be migrated", migration=step.number, record=key, error=why)
         if self._report is not None:
-            with suppress(kvstore.Refused):  # a full store takes no alert
+            with suppress(kvstore.Refused):  # a full store rejects the alert
                 await self._report(store, record.key)
         return None
 
     async def _retry(self, store: kvstore.Client, mark: kvstore.Record) -> None:
-        """Convert a skipped record, if somebody has repaired it."""
+        """Retry a skipped record, in case it has been repaired."""
         number, _, key = mark.key.removeprefix(self._skipped).partition(b"/")
         step = next((step for step in self._steps if b"%d" % step.number == number), None)
         if step is None:

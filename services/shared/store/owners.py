@@ -1,7 +1,7 @@
-"""The services that own records. Each record has one owner, and its key begins with the owner's prefix.
+"""Record ownership. Every key starts with its owning service's prefix, so the services can share a cluster.
 
-A service writes the prefix into its own keys: `b"orders/cart/%d"`. Shared code is told whose records it keeps:
-`AuditLog(store, Service.ORDERS)`. So both services can use one cluster, or each its own.
+Service code spells out the prefix, as in `b"orders/cart/%d"`. Shared code takes the owner as an argument, as in
+`AuditLog(store, Service.ORDERS)`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import kvstore
 
 
 class Service(StrEnum):
-    """A service with records. The workers of the order service belong to it. The pages have no records."""
+    """A service that owns records. Order workers count as the order service, and the storefront owns none."""
 
     USERS = "users"
     ORDERS = "orders"
@@ -22,7 +22,8 @@ class Service(StrEnum):
 
 
 def from_reserve(service: Service) -> kvstore.Delete:
-    """Return a no-op write that lets a transaction pass even if the store is full: the store has a reserve for those
-    that delete something. Use it only for records that revoke somebody's access or erase their data, and for
-    migrations."""
+    """Return a no-op delete that lets a transaction use a full store's reserve.
+
+    Use only for revoking access, erasing data and migrations.
+    """
     return kvstore.Delete(service.prefix + b"nothing")

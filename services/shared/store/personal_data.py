@@ -1,36 +1,35 @@
-"""Personal data: encrypted in the store, with a key for each customer.
+"""Encryption of personal data, with one key per customer.
 
     personal = personal_data(store, Service.USERS)
     value = await personal.encode(address, user_id)  # `Personal` fields are encrypted (`sealing.py`)
     address = await personal.decode(Address, value)
 
-| key | holds |
+| key | value |
 |---|---|
-| `{service}/keys` | `ShopKeys`: the service's own keys, encrypted with its master key (`master_keys.py`) |
-| `{service}/first-start` | nothing: the service has had keys. If they are lost, it does not make new ones |
-| `{service}/customer-key/{user}` | `CustomerKey`: the key of a customer, encrypted with one of the service's keys |
+| `{service}/keys` | `ShopKeys`: the service's keys, wrapped with its master key (`master_keys.py`) |
+| `{service}/first-start` | empty; prevents lost keys from being silently regenerated |
+| `{service}/customer-key/{user}` | `CustomerKey`: a customer's key, wrapped with one of the service's keys |
 
-Each service has its own keys. So one service cannot read the personal data of another, even from a backup.
+Services have separate keys, so one cannot read another's personal data, even from a backup.
 
-**Erasure.** The transaction that erases an account deletes the customer's key. From then on, nobody can read what was
-encrypted with it, wherever a copy is. Other processes forget the key within `KEPT_S`. They cannot store new data with
-it: each such transaction reads the account, which is gone, or writes an entry of the audit log, which then has no
-readable IP address.
+**Erasure.** Erasing an account deletes the customer's key, which makes every copy of their data unreadable. Other
+processes drop the key within `CACHE_TTL_S`. They cannot store readable data with it in the meantime: such a transaction
+either reads the deleted account, or writes an audit entry whose IP address then cannot be decrypted.
 
-**The shop's own key** (owner 0) encrypts data that must outlive an account, or that belongs to nobody: the delivery
-addresses of orders, the IP addresses of staff and of strangers. So an order needs no additional request.
+**The shop key** (owner 0) encrypts data that must outlive an account or has no owner, such as delivery addresses on
+orders and the IP addresses of staff and anonymous clients. Orders therefore need no key lookup.
 
-**Pseudonyms.** Keys of records hold no email, but its HMAC with a key of the shop. They hold no IP address, but
-its encryption by AES-SIV, which always gives the same text.
+**Pseudonyms.** In record keys, email addresses are replaced by an HMAC, and IP addresses are encrypted
+deterministically with AES-SIV.
 
-**Bootstrap.** The first process that connects to a new store generates its service's keys. Each process reads them
-again every `POLL_EVERY_S`.
+**Bootstrap.** The first process to connect to a new store generates its service's keys. Every process rereads them
+every `POLL_EVERY_S`.
 
-**After a restore**, a backup may hold keys of customers whose accounts were erased since. So the keys of customers are
-locked, until the user service has erased these accounts again (`services/users/erasure/erased_list.py`). Orders go on
-meanwhile. Each read of a customer's key tells a running process whether they are locked (`key_reads`).
+**Restores.** A backup may contain the keys of customers who have since been erased, so customer keys stay locked until
+the user service has reapplied those erasures (`services/users/erasure/erased_list.py`). Orders are unaffected. Every
+read of a customer key also checks the lock (`key_reads`).
 
-**Cost.** Less than 10 µs for a record, and one request for each customer in `KEPT_S`.
+**Cost.** Under 10 µs per record, plus one request per customer every `CACHE_TTL_S`.
 """
 
 from __future__ import annotations
@@ -62,21 +61,21 @@ from services.shared.store.sealing import KEY_BYTES, DataKey, R, is_blank, seal,
 SHOP: Final = 0
 POLL_EVERY_S: Final = 60.0
 KEPT_S: Final = 60.0
-_KEPT_MAX: Final = 10_000  # customers, some 4 MB
+_KEPT_MAX: Final = 10_000  # customers; about 4 MB
 _LOCKED: Final = (
-    "The store was restored from a backup. The user service has to erase some accounts again before anybody can use "
-    "theirs. Try again in a minute"
+    "The store was restored from a backup. Accounts are unavailable until the user service has reapplied recent "
+    "erasures. Try again in a minute"
 )
 _HIDDEN: Final = "hidden-"
 _PSEUDONYM_BYTES: Final = 16
-# Each attempt fails only if another process makes the same key at this moment.
+# An attempt fails only if another process creates the same key concurrently.
 _ATTEMPTS_MAX: Final = 4
 
 log = structlog.get_logger("services.store")
 
 
 class ShopKeys(Struct, frozen=True, tag_field="v", tag=1):
-    """The record of the shop's keys. `wrapped` has a `_Secrets`, encrypted with the master key."""
+    """The stored service keys. `wrapped` is a `_Secrets` encrypted with the master key."""
 
     wrapped: bytes
     created_ms: int
@@ -87,7 +86,7 @@ class CustomerKey(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class _Secrets(Struct, frozen=True):
-    """`customers` encrypts the keys of customers, `shop` the shop's own data. `names` makes pseudonyms."""
+    """Key material: `customers` wraps customer keys, `shop` encrypts shop data, and `names` derives pseudonyms."""
 
     customers: bytes
     shop: bytes
@@ -95,12 +94,12 @@ class _Secrets(Struct, frozen=True):
 
 
 class _Keys(NamedTuple):
-    """`are_locked`: the store was restored, and accounts have to be erased again."""
+    """The unwrapped service keys. `are_locked` is true after a restore, until erasures are reapplied."""
 
     secrets: _Secrets
     shop: DataKey
     hiding: AESSIV
-    naming: HMAC  # to copy it is much faster than to make a new one
+    naming: HMAC  # copied for each use, which is much faster than creating one
     stored: ShopKeys
     are_locked: bool
 
@@ -114,7 +113,7 @@ _all: Final = {service: weakref.WeakKeyDictionary[kvstore.Client, "PersonalData"
 
 
 def keys_key(service: Service) -> bytes:
-    """Return the key of the record with a service's own keys."""
+    """Return the key of a service's `ShopKeys` record."""
     return service.prefix + b"keys"
 
 
@@ -123,19 +122,18 @@ def customer_key(service: Service, user_id: int) -> bytes:
 
 
 def key_reads(service: Service, *user_ids: int) -> list[kvstore.Range]:
-    """Return the reads of customers' keys. The first one tells whether the store was restored. Make all of them in one
-    transaction."""
+    """Return reads for customer keys, preceded by one that detects a restore. Run them in a single transaction."""
     of_customers = (kvstore.Range(customer_key(service, user_id)) for user_id in user_ids)
     return [kvstore.Range(keys_key(service), keys_only=True), *of_customers]
 
 
 def erased_key(service: Service, user_id: int) -> bytes:
-    """Return the key of a service's marker that an account was erased."""
+    """Return the key of the marker for an erased account."""
     return b"%berased-user/%d" % (service.prefix, user_id)
 
 
 def personal_data(store: kvstore.Client, service: Service) -> PersonalData:
-    """Return the keys of a service. All parts of a process that use the same client share them."""
+    """Return the shared `PersonalData` instance for a client and service."""
     found = _all[service].get(store)
     if found is None:
         found = _all[service][store] = PersonalData(store, service)
@@ -143,7 +141,7 @@ def personal_data(store: kvstore.Client, service: Service) -> PersonalData:
 
 
 class PersonalData:
-    """Encrypts and decrypts personal data. Get it with `personal_data`."""
+    """Encrypts and decrypts personal data. Use `personal_data` to get an instance."""
 
     def __init__(
         self,
@@ -153,8 +151,8 @@ class PersonalData:
         *,
         ignores_lock: bool = False,
     ) -> None:
-        """`ignores_lock` is for the code that erases accounts again after a restore."""
-        self._store = weakref.proxy(store)  # otherwise `_all` would keep the client for ever
+        """`ignores_lock` is for reapplying erasures after a restore."""
+        self._store = weakref.proxy(store)  # otherwise `_instances` would keep the client alive
         self._service = service
         self._keys_key = keys_key(service)
         self._ignores_lock = ignores_lock
@@ -164,84 +162,87 @@ class PersonalData:
         self._polling = asyncio.Lock()
         self._of_customers: TTLCache[int, DataKey] = TTLCache(_KEPT_MAX, KEPT_S, clock_s)
 
-    # --- records and texts --------------------------------------------------------------------------------------------
+    # --- records and strings ------------------------------------------------------------------------------------------
 
     async def encode(self, record: Struct, owner: int) -> bytes:
-        """Return a record as it is stored, with its personal fields encrypted for `owner`: a user's id, or `SHOP`. If
-        that account was erased, the personal fields are left out."""
+        """Encode a record, encrypting its personal fields for `owner`, a user id or `SHOP`.
+
+        If the owner has been erased, the personal fields are dropped.
+        """
         keys = await self._shop_keys()
         if is_blank(record):
             return encode(record)
         return seal(record, owner, await self._key(keys, owner))
 
     async def decode(self, kind: type[R], value: bytes) -> R:
-        """Return a stored record. If its owner was erased, the personal fields are blank. Raises `Unreadable`, and
-        `msgspec.DecodeError`."""
+        """Decode a record, with blank personal fields if its owner has been erased.
+
+        Raises `Unreadable` or `msgspec.DecodeError`.
+        """
         part = sealed_part(value)
         if part is None:
             return unseal(kind, value, None, None)
         return unseal(kind, value, part, self._known(part.owner) or (await self._load({part.owner}))[part.owner])
 
     async def decode_all(self, kind: type[R], values: Sequence[bytes]) -> list[R]:
-        """Return stored records, as `decode` does. All missing keys are read with one request."""
+        """Decode several records, fetching all uncached keys in one request."""
         parts = [sealed_part(value) for value in values]
         known = await self._load({part.owner for part in parts if part is not None})
         keys = [known[part.owner] if part is not None else None for part in parts]
         return [unseal(kind, *one) for one in zip(values, parts, keys, strict=True)]
 
     async def shop_key(self) -> DataKey:
-        """Return the shop's own key, for code that cannot wait while it encrypts."""
+        """Return the shop key, for synchronous code."""
         return (await self._shop_keys()).shop
 
     async def seal_json(self, body: bytes) -> bytes:
-        """Return an object in JSON as a text in JSON, encrypted with the service's key."""
+        """Encrypt a JSON object with the shop key, and return it as a JSON string."""
         return encode((await self._shop_keys()).shop.encrypt(body))
 
     async def open_json(self, body: bytes) -> bytes:
-        """Return the object that was given to `seal_json`. An object that is not encrypted is returned as it is."""
+        """Reverse `seal_json`. Unencrypted objects are returned unchanged."""
         if body[:1] != b'"':
             return body
         return (await self._shop_keys()).shop.decrypt(msgspec.json.decode(body, type=bytes))
 
     async def pseudonym(self, text: str) -> str:
-        """Return a name for a text that cannot be reversed without the shop's keys."""
+        """Return a keyed hash of a string."""
         keys = await self._shop_keys()
         naming = keys.naming.copy()
         naming.update(text.encode("utf-8", "replace"))
         return naming.finalize()[:_PSEUDONYM_BYTES].hex()
 
     async def hide(self, text: str) -> str:
-        """Return a name for a text, as `pseudonym` does, but `show` can reverse it."""
+        """Encrypt a string deterministically, giving a pseudonym that `decrypt_name` can reverse."""
         keys = await self._shop_keys()
         return _HIDDEN + keys.hiding.encrypt(text.encode(), None).hex()
 
     async def show(self, name: str) -> str:
-        """Return the text that was given to `hide`."""
+        """Reverse `encrypt_name`."""
         keys = await self._shop_keys()
         if not name.startswith(_HIDDEN):
             return name
         return keys.hiding.decrypt(bytes.fromhex(name.removeprefix(_HIDDEN)), None).decode()
 
-    # --- keys of customers --------------------------------------------------------------------------------------------
+    # --- customer keys ------------------------------------------------------------------------------------------------
 
     async def new_key(self, user_id: int) -> list[kvstore.Put]:
-        """Make the key of a new account. Returns its write, for the transaction that creates the account."""
+        """Generate a key for a new account, and return the write to include in the transaction that creates it."""
         keys = await self._shop_keys()
         key, put = _new_key(self._service, keys, user_id)
-        self._keep(key)  # nobody else knows this user yet
+        self._keep(key)  # safe before the commit, because the user id is not yet known elsewhere
         return [put]
 
     async def learn(self, user_id: int, found: Sequence[kvstore.RangeResult]) -> None:
-        """Take over a customer's key that the caller has read together with other records. This saves a request.
-        `found` are the results of `key_reads`."""
+        """Cache a customer key from the results of `key_reads`, which saves a separate request."""
         await self._take(await self._shop_keys(), [user_id], found)
 
     def forget(self, user_id: int) -> None:
-        """Forget the key of an erased account. Call it after the transaction."""
+        """Evict an erased account's key from the cache. Call after the erasure commits."""
         self._of_customers.pop(user_id, None)
 
     async def _key(self, keys: _Keys, owner: int) -> DataKey | None:
-        """Return the key to encrypt with, or None if the account was erased. An owner without a key gets one."""
+        """Return the owner's key, creating it if needed, or None if the account has been erased."""
         for _ in range(_ATTEMPTS_MAX):
             known = (await self._load({owner}))[owner]
             if known is not None:
@@ -257,11 +258,13 @@ class PersonalData:
                 return made
             if result.ranges[0].records:
                 return None
-        raise RuntimeError(f"others kept changing the key of user {owner}")
+        raise RuntimeError(f"too many conflicts while creating the key for user {owner}")
 
     async def _load(self, owners: Iterable[int]) -> dict[int, DataKey | None]:
-        """Return the keys of these owners, and None for erased customers. Use only the result: while some keys are
-        read, others may be forgotten."""
+        """Return each owner's key, or None if they have none.
+
+        Use the result instead of the cache, because entries may be evicted during the read.
+        """
         known = {owner: self._known(owner) for owner in owners}
         missing = [owner for owner, key in known.items() if key is None]
         if not missing:
@@ -280,11 +283,11 @@ class PersonalData:
     async def _take(
         self, keys: _Keys, user_ids: Sequence[int], found: Sequence[kvstore.RangeResult]
     ) -> dict[int, DataKey] | None:
-        """Keep the customers' keys that were read by `key_reads`, and return them. Return None if they are locked."""
+        """Unwrap, cache and return the customer keys read by `key_reads`. Return None if they are locked."""
         shop_keys, *records = found
         are_locked = _are_locked(shop_keys)
         if not shop_keys.records or are_locked is not keys.are_locked:
-            await self.poll()  # the store was restored a moment ago, or the keys were unlocked
+            await self.poll()  # the store has just been restored or unlocked
             keys = self._keys or keys
         if are_locked and not self._ignores_lock:
             return None
@@ -301,32 +304,36 @@ class PersonalData:
         if owner == SHOP:
             return self._keys.shop if self._keys is not None else None
         try:
-            return self._of_customers[owner]  # faster than `get`, which asks the clock more often
+            return self._of_customers[owner]  # faster than `get`, which reads the clock more often
         except KeyError:
             return None
 
     def _keep(self, key: DataKey) -> None:
         self._of_customers[key.owner] = key
 
-    # --- keys of the shop ---------------------------------------------------------------------------------------------
+    # --- shop keys ----------------------------------------------------------------------------------------------------
 
     async def poll(self) -> None:
-        """Read the shop's keys now. A new store gets its keys. Raises `kvstore.StartupError` if the master key is
-        missing or wrong, or if the store has lost the keys."""
+        """Reload the shop keys, generating them for a new store.
+
+        Raises `kvstore.StartupError` if the master key is missing or wrong, or if the store has lost the keys.
+        """
         self._polled_s = float("-inf")
         await self._shop_keys()
 
     @property
     def are_locked(self) -> bool:
-        """Whether the keys of customers are locked, as `poll` has found it."""
+        """Whether customer keys were locked at the last poll."""
         return self._keys is not None and self._keys.are_locked
 
     async def unlock(self) -> None:
-        """Allow the use of customers' keys again, after a restore. Also call this once a day. Otherwise the record of
-        the shop's keys gets so old that it looks like one from a backup (`RangeResult.is_from_backup`).
+        """Unlock customer keys after a restore.
 
-        A backup may have the shop's keys under an old master key. They get the current one. Otherwise, nobody could
-        read the data any more when the operator deletes the old key."""
+        Restored shop keys are rewrapped with the current master key, so that the operator can safely delete an old one.
+
+        This must also be called daily, or the key record grows so old that `RangeResult.is_from_backup` mistakes it for
+        a restored one.
+        """
         keys = await self._shop_keys()
         was = keys.stored.wrapped
         wrapped = await _wrapped_again(self._service, was) if keys.are_locked else was
@@ -336,21 +343,23 @@ class PersonalData:
         )
 
     async def check_unlocked(self) -> None:
-        """Raises what `poll` raises, and `Problem` `store_unavailable` if the keys of customers are locked."""
+        """Call `poll`, and raise `Problem` `store_unavailable` if customer keys are locked."""
         await self.poll()
         if self.are_locked:
             raise Problem("store_unavailable", _LOCKED)
 
     async def wrap_again(self) -> None:
-        """Encrypt the shop's keys with the current master key. Nothing else has to change. Call `check_unlocked`
-        before."""
+        """Rewrap the shop keys with the current master key. Call `check_unlocked` first."""
         assert self._keys is not None
         wrapped = await open_master_key(self._service, may_make=False).wrap(_encode_secrets(self._keys.secrets))
         await self._rewrite(lambda stored: msgspec.structs.replace(stored, wrapped=wrapped))
 
     async def _rewrite(self, change: Callable[[ShopKeys], ShopKeys], *, unlocks: bool = False) -> None:
-        """Change the record of the shop's keys. After a restore, any write of it unlocks the keys of customers, so all
-        but `unlock` have to wait. Raises `Problem` `store_unavailable`."""
+        """Update the `ShopKeys` record.
+
+        Any write to it lifts the restore lock, so while locked this raises `Problem` `store_unavailable` unless
+        `unlocks` is set.
+        """
 
         async def body(txn: kvstore.Transaction) -> None:
             found = await txn.range(self._keys_key)
@@ -363,7 +372,7 @@ class PersonalData:
         await self.poll()
 
     async def _shop_keys(self) -> _Keys:
-        """Return the shop's keys, and read them again if that is due. Meanwhile other requests use the known ones."""
+        """Return the shop keys, reloading them if due. Concurrent requests use the cached keys."""
         if self._clock_s() - self._polled_s > POLL_EVERY_S and not (self._polling.locked() and self._keys is not None):
             async with self._polling:
                 if self._clock_s() - self._polled_s > POLL_EVERY_S:
@@ -373,7 +382,7 @@ class PersonalData:
         return self._keys
 
     async def _read(self) -> _Keys:
-        self._of_customers.expire()  # some of these customers may be erased by now
+        self._of_customers.expire()  # drop expired keys from memory, as their owners may have been erased
         found = await self._store.range(self._keys_key)
         if not found.records or _are_locked(found):
             self._of_customers.clear()  # the restored store may not have these keys
@@ -382,13 +391,13 @@ class PersonalData:
             found = await self._store.range(self._keys_key)
         if not found.records:
             raise kvstore.StartupError(
-                f"the store has lost the record {self._keys_key.decode()} with its keys: restore a backup "
-                "that has it, or start with an empty store"
+                f"the store has lost the key record {self._keys_key.decode()}: restore a backup that contains it, or "
+                "start with an empty store"
             )
         stored, are_locked = decode_shop_keys(found.records[0].value), _are_locked(found)
         if self._keys is not None:
             known = self._keys.stored
-            # A new master key changes only `wrapped`. So this process goes on, even if it cannot read that key yet.
+            # Rotation changes only `wrapped`, so keep the cached keys. This process may not have the new master key.
             if known.wrapped == stored.wrapped or known.created_ms == stored.created_ms:
                 return self._keys._replace(stored=stored, are_locked=are_locked)
         made = _decode_secrets(await open_master_key(self._service, may_make=False).unwrap(stored.wrapped))
@@ -396,10 +405,10 @@ class PersonalData:
         return _Keys(made, DataKey(SHOP, made.shop), hiding, HMAC(made.names, SHA256()), stored, are_locked)
 
     async def _make_shop_keys(self) -> None:
-        """Write the service's keys into a store that has none. Do nothing if it had keys before: records need those."""
+        """Write the missing key record. Never generate replacements for lost keys, which existing records need."""
         mark = self._service.prefix + b"first-start"
         if self._keys is not None:
-            # The store was restored from a backup that is older than these keys. New records need them already.
+            # The restored backup predates the cached keys, which new records already depend on.
             wrapped = self._keys.stored.wrapped
         elif await self._store.get(mark) is None:
             made = _Secrets(*(secrets.token_bytes(KEY_BYTES) for _ in range(3)))
@@ -411,18 +420,20 @@ class PersonalData:
 
 
 async def _wrapped_again(service: Service, wrapped: bytes) -> bytes:
-    """Return the shop's keys, encrypted with the current master key. If this process does not know the key that they
-    are encrypted with, return them as they are: its present key may be older."""
+    """Rewrap the shop keys with the current master key.
+
+    If unwrapping fails, return them unchanged, because this process's master key may be the older one.
+    """
     try:
         master_key = open_master_key(service, may_make=False)
         return await master_key.wrap(await master_key.unwrap(wrapped))
-    except Exception as error:  # a key service may raise anything, and customers must not stay locked out
-        log.warning("the shop's keys stay under the master key of the backup", error=str(error))
+    except Exception as error:  # a KMS may raise anything, and customers must not stay locked out
+        log.warning("cannot rewrap the shop's keys; they still need the backup's master key", error=str(error))
         return wrapped
 
 
 def _are_locked(shop_keys: kvstore.RangeResult) -> bool:
-    """Return whether customers' keys are locked. `shop_keys` is the result of a read of `keys_key`."""
+    """Return whether customer keys are locked, given a read of `shop_keys_key`."""
     return any(map(shop_keys.is_from_backup, shop_keys.records))
 
 

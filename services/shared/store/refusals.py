@@ -1,4 +1,4 @@
-"""Turns a transient refusal by the store (`kvstore.Refused.is_transient`) into a 503, which the client can retry."""
+"""Maps transient store rejections (`kvstore.Refused.is_transient`) to retryable 503 responses."""
 
 from __future__ import annotations
 
@@ -8,22 +8,20 @@ import kvstore
 from services.shared.problems import Problem
 
 STORE_FULL: Final = "store_full"
-# The store compacts old MVCC versions after an hour, and leases end all the time. So there may be room at any moment.
-# But if all clients asked every second, they would only add load.
+# Compaction and lease expiry can free space at any time, but retrying every second would only add load.
 _FULL_RETRY_AFTER_S: Final = 30
 
 
 def problem_of(refusal: kvstore.Refused) -> Problem | None:
-    """Return the 503 for a transient refusal, or None for any other refusal, which is a bug in the service."""
+    """Return a 503 problem if the error is transient. Otherwise return None, which indicates a bug in the service."""
     if not refusal.is_transient:
         return None
     if refusal.code in ("quota_exceeded", "too_many_leases"):
-        return full_store("The store takes no new records now. Nothing has changed; try again later")
+        return full_store("The store is not accepting new records. Nothing has changed; try again later")
     is_contended = isinstance(refusal, kvstore.Conflict | kvstore.RevisionCompacted)
-    detail = "The store cannot do this now. Nothing has changed; try again"
+    detail = "The store cannot process this request right now. Nothing has changed; try again"
     return Problem("contended" if is_contended else "store_unavailable", detail)
 
 
 def full_store(detail: str) -> Problem:
-    """Return the problem `store_full`."""
     return Problem(STORE_FULL, detail, headers={"Retry-After": str(_FULL_RETRY_AFTER_S)})

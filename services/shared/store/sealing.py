@@ -1,21 +1,18 @@
-"""Field-level encryption (*sealing*): a record is stored with its personal fields encrypted.
-
-The author of a record only says which of its fields are personal:
+"""Field-level encryption (*sealing*) of records. Mark the fields to encrypt as `Personal`:
 
     class Address(Struct, frozen=True, tag_field="v", tag=1):
         id: int
         city: Personal[str]
 
-The stored record is JSON as always, but without these fields. In their place it has `sealed`: the owner's id, and the
-fields as JSON, encrypted by AES-256-GCM. `personal_data.py` has the keys, and services use its `encode` and `decode`.
+In the stored JSON, these fields are replaced by `sealed`, which holds the owner's id and the fields encrypted with
+AES-256-GCM. Services use `encode` and `decode` from `personal_data.py`, which manages the keys.
 
 - A record whose personal fields are all blank is stored without `sealed`.
-- `outline` reads a record without any key. Its personal fields are blank: an empty text, 0, an empty list, or
-  None if that is their default.
-- If the owner's key was deleted, the personal fields are blank for ever.
+- `decode_redacted` needs no key, and leaves personal fields blank: empty, 0, or None if that is the default.
+- Once the owner's key is deleted, the personal fields are permanently blank.
 
-The nonces are random. So one key may encrypt some four billion records (NIST SP 800-38D). The shop's own key encrypts
-one record for each order with an address, and a customer's key far fewer.
+Random nonces limit each key to about four billion encryptions (NIST SP 800-38D). The shop key encrypts one record per
+order with an address, and customer keys far fewer.
 """
 
 from __future__ import annotations
@@ -33,7 +30,7 @@ from msgspec import NODEFAULT, Meta, Struct
 
 KEY_BYTES: Final = 32
 _NONCE_BYTES: Final = 12
-SEALED_TEXT: Final = b'"\\u0001'  # in JSON, a single text that is encrypted begins with this
+SEALED_TEXT: Final = b'"\\u0001'  # the start of an individually encrypted string in JSON
 
 T = TypeVar("T")
 R = TypeVar("R", bound=Struct)
@@ -46,11 +43,11 @@ class Unreadable(ValueError):
     """Encrypted data is damaged, or was encrypted with another key."""
 
 
-DAMAGED: Final = (msgspec.DecodeError, UnicodeDecodeError, Unreadable)  # what the decoding of a damaged record raises
+DAMAGED: Final = (msgspec.DecodeError, UnicodeDecodeError, Unreadable)  # raised when decoding a damaged record
 
 
 class DataKey:
-    """A key that encrypts data of one owner: a customer's id, or 0 for the shop itself."""
+    """An encryption key bound to one owner: a customer id, or 0 for the shop."""
 
     __slots__ = ("_cipher", "_context", "owner")
 
@@ -64,15 +61,15 @@ class DataKey:
         return nonce + self._cipher.encrypt(nonce, plain, self._context)
 
     def decrypt(self, data: bytes) -> bytes:
-        """Raises `Unreadable`."""
+        """Decrypt and authenticate data. Raises `Unreadable`."""
         try:
             return self._cipher.decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], self._context)
         except (InvalidTag, ValueError):
-            raise Unreadable(f"encrypted data of owner {self.owner} cannot be read with the present key") from None
+            raise Unreadable(f"cannot decrypt data for owner {self.owner} with the current key") from None
 
 
 class Sealed(Struct, frozen=True):
-    """The encrypted fields of a record. `data` is empty if the owner had no key any more."""
+    """A record's encrypted fields. `data` is empty if the owner's key had already been deleted."""
 
     owner: int
     data: bytes
@@ -86,12 +83,12 @@ _decode_head: Final = msgspec.json.Decoder(_Head).decode
 
 
 def is_blank(record: Struct) -> bool:
-    """Return whether a record has no personal data, because all its personal fields are blank."""
+    """Return whether all of a record's personal fields are blank."""
     return not any(_shape_of(type(record)).read_personal(record))
 
 
 def seal(record: Struct, owner: int, key: DataKey | None) -> bytes:
-    """Return the record as it is stored. Without a key, its personal fields are left out."""
+    """Encode a record with its personal fields encrypted, or dropped if there is no key."""
     shape = _shape_of(type(record))
     data = key.encrypt(_encode(shape.personal(*shape.read_personal(record)))) if key is not None else b""
     return _encode(shape.others(*shape.read_others(record), Sealed(owner, data)))
@@ -103,30 +100,31 @@ def sealed_part(value: bytes) -> Sealed | None:
 
 
 def is_clear(kind: type[Struct], value: bytes) -> bool:
-    """Return whether a stored record has personal data in plaintext. Raises `msgspec.DecodeError`."""
+    """Return whether a stored record contains unencrypted personal data. Raises `msgspec.DecodeError`."""
     return sealed_part(value) is None and not is_blank(msgspec.json.decode(value, type=kind))
 
 
 def unseal(kind: type[R], value: bytes, sealed: Sealed | None, key: DataKey | None) -> R:
-    """Return a stored record with all its fields. `sealed` is its `sealed_part`. Without a key, the encrypted fields
-    are blank. Raises `Unreadable` and `msgspec.DecodeError`."""
+    """Decode a stored record, given its `sealed_part`. Without a key, encrypted fields are left blank.
+
+    Raises `Unreadable` or `msgspec.DecodeError`.
+    """
     shape = _shape_of(kind)
     if sealed is not None:
         personal = key.decrypt(sealed.data) if key is not None and sealed.data else shape.blank
         if personal != b"{}":
-            value = value[:-1] + b"," + personal[1:]  # one JSON object from two
+            value = value[:-1] + b"," + personal[1:]  # merge the two JSON objects
     record: R = shape.decode(value)
     return record
 
 
 def outline(kind: type[R], value: bytes) -> R:
-    """Return a stored record without its encrypted fields: they are blank. Never store this again. Raises
-    `msgspec.DecodeError`."""
+    """Decode a record with its encrypted fields blank. Never write the result back. Raises `msgspec.DecodeError`."""
     return unseal(kind, value, sealed_part(value), None)
 
 
 def personal_fields(kind: type[Struct]) -> dict[str, Any]:
-    """Return the names of the personal fields of a record, each with its blank value."""
+    """Map each personal field of a record type to its blank value."""
     blanks: dict[str, Any] = {}
     for field in msgspec.structs.fields(kind):
         plain, *metas = get_args(field.type) or (None,)
@@ -136,8 +134,10 @@ def personal_fields(kind: type[Struct]) -> dict[str, Any]:
 
 
 class _Shape(NamedTuple):
-    """The two parts of a kind of record: types with the same fields, and functions that read their values. `blank` is
-    the part with personal fields, all blank, as JSON."""
+    """A record type split into its personal and other fields, with a struct and a getter for each.
+
+    `blank` is the JSON for all-blank personal fields.
+    """
 
     personal: type[Struct]
     read_personal: Callable[[Struct], tuple[Any, ...]]
@@ -153,10 +153,10 @@ def _shape_of(kind: type[Struct]) -> _Shape:
     others: list[tuple[str, Any, Any]] = []
     personal: list[tuple[str, Any, Any]] = []
     for field in msgspec.structs.fields(kind):
-        if field.name in blanks:  # an optional text takes no room while it is empty
+        if field.name in blanks:  # empty optional strings are omitted
             personal.append((field.name, Any, "" if field.default == "" else msgspec.UNSET))
         else:
-            # Each field needs a default, because others may come before it that have one.
+            # Every field needs a default, because it may follow a field that has one.
             default = None if field.default is NODEFAULT else field.default
             if field.default_factory is not NODEFAULT:
                 default = msgspec.field(default_factory=field.default_factory)
@@ -176,7 +176,7 @@ def _shape_of(kind: type[Struct]) -> _Shape:
 
 
 def _reader(names: list[str]) -> Callable[[Struct], tuple[Any, ...]]:
-    """Return a function that returns the values of these fields."""
+    """Return an `attrgetter` equivalent that always returns a tuple."""
     if len(names) > 1:
         return attrgetter(*names)
     return lambda record: tuple(getattr(record, name) for name in names)

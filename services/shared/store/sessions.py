@@ -1,16 +1,16 @@
-"""Revocation markers of sessions, checked inside the transactions of staff.
+"""Session revocation markers, which staff transactions check atomically.
 
-A session is also revoked if the password or the role changes, and if the account is blocked or erased. Each service
-then writes `signed-out/{session}` into its own store: the user service at once, and the order service when the event
-`session.ended` arrives. The marker is kept until the session's last token has expired. A restore of the user service
-revokes all sessions, also those that its backup does not know. Their marker is `signed-out-before/{time}`.
+Sessions are revoked on sign-out, on a password or role change, and when an account is blocked or erased. Each service
+then writes `signed-out/{session}` to its store: the user service immediately, and the order service on receiving
+`session.ended`. The marker lasts until the session's last token expires. Restoring the user service writes
+`signed-out-before/{time}`, which revokes all sessions, including those missing from the backup.
 
-Other processes learn of the marker within ten seconds (`services/shared/auth/ended_sessions.py`). Until then, they
-accept the session's tokens. That is soon enough for reading one's own orders. It is too late for a request that gives
-somebody rights or money. So each transaction of staff commits only if their session has no marker.
+Other processes may accept a revoked token for up to ten seconds (`services/shared/auth/ended_sessions.py`). That is
+fine for reading one's own orders, but not for granting permissions or moving money, so staff transactions commit only
+if no marker exists.
 
-The order service may get `account.role_changed` before the `session.ended` that belongs to it. It then revokes the API
-keys and subscriptions of that admin, and the marker `former-admin/{user}` keeps them from making new ones meanwhile.
+The order service may receive `account.role_changed` before the corresponding `session.ended`. It then revokes that
+admin's API keys and subscriptions, and `former-admin/{user}` stops them from creating new ones in the meantime.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ def former_admin_key(service: Service, user_id: int) -> bytes:
 
 
 def marks_against(service: Service, session_id: str, issued_s: int) -> list[kvstore.Range]:
-    """Return the reads of the revocation markers that refuse a token. `issued_s` is its time, in seconds since 1970."""
+    """Return reads for the markers that would revoke a token issued at Unix time `issued_s`."""
     later = all_signed_out_key(service, issued_s + 1), all_signed_out_key(service, ID_MAX)
     return [kvstore.Range(signed_out_key(service, session_id), keys_only=True), kvstore.Range(*later, keys_only=True)]
 
 
 def session_ended() -> Problem:
     """Return the `Problem` for a request whose session is revoked."""
-    return Problem("invalid_token", "The session of this token has ended; sign in again")
+    return Problem("invalid_token", "This token's session has ended; sign in again")

@@ -1,8 +1,7 @@
-"""Structured logs on standard output: JSON lines, or columns for people if it is a terminal.
+"""Structured logging to standard output: JSON lines, or a human-readable format on a terminal.
 
-The access log does not use structlog, because it has a line for each request. With structlog, a line costs 9 µs and a
-system call. Encoded by msgspec and written in batches, it costs 2 µs. A process that is killed may lose the lines of
-its last tenth of a second.
+The access log bypasses structlog, which costs 9 µs and a system call per line. Batched msgspec encoding costs 2 µs, but
+a killed process may lose its last 0.1 s of lines.
 """
 
 from __future__ import annotations
@@ -23,12 +22,11 @@ from services.shared.store.ids import now_ms, timestamp
 from services.shared.telemetry.tracing import start_recording, traceparent
 
 _FLUSH_AFTER_S: Final = 0.1
-_LINES_MAX: Final = 256  # some 64 KiB: what a pipe takes at once
+_LINES_MAX: Final = 256  # about 64 KiB, the capacity of a pipe
 
 
 class LossyStream:
-    """A stream that ignores errors. If the disk is full or the reader of the pipe is gone, the line is lost, but the
-    request does not fail."""
+    """A stream that ignores errors, so that a full disk or broken pipe cannot fail a request."""
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
@@ -43,8 +41,10 @@ class LossyStream:
 
 
 def configure_logs(service: str) -> None:
-    """Set up the logs, and the spans if there is an OTLP address. Call it once, before the first line. `service` is in
-    every line. Raises `kvstore.StartupError`."""
+    """Configure logging and, if an OTLP endpoint is set, tracing. Raises `kvstore.StartupError`.
+
+    Call once, before anything is logged.
+    """
     shared: list[Any] = [
         structlog.contextvars.merge_contextvars,
         with_trace,
@@ -52,7 +52,7 @@ def configure_logs(service: str) -> None:
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
     if sys.stdout.isatty():
-        # Plain tracebacks, because the richer ones show local variables, and so also passwords and tokens.
+        # Rich tracebacks would show local variables, including passwords and tokens.
         console = structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_traceback)
         structlog.configure(processors=[*shared, console])
     else:
@@ -69,20 +69,19 @@ def configure_logs(service: str) -> None:
 
 
 class _FromLogging(logging.Handler):
-    """Sends the lines of libraries to structlog. A client that does not speak HTTP is not our error, so it gives one
-    short line."""
+    """Forwards standard library logging to structlog. Malformed HTTP is logged briefly, as a client error."""
 
     def emit(self, record: logging.LogRecord) -> None:
         error = record.exc_info[1] if record.exc_info else None
         log = structlog.get_logger(record.name)
         if isinstance(error, HttpProcessingError):
-            log.info("not http", detail=record.getMessage(), error=str(error)[:200])
+            log.info("malformed HTTP request", detail=record.getMessage(), error=str(error)[:200])
         else:
             log.log(record.levelno, record.getMessage(), exc_info=error)
 
 
 def with_trace(logger: Any, method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
-    """Add the trace to a line. This is a structlog processor."""
+    """Add the current trace to a log event. This is a structlog processor."""
     trace = traceparent()
     if trace:
         event.setdefault("traceparent", trace)
@@ -94,7 +93,7 @@ def _encode(logger: Any, method: str, event: structlog.typing.EventDict) -> byte
 
 
 class AccessLine(Struct, frozen=True, gc=False):
-    """The access log's line for one request, with the same fields as other lines."""
+    """An access log entry, including the fields common to all log lines."""
 
     method: str
     path: str
@@ -110,7 +109,7 @@ class AccessLine(Struct, frozen=True, gc=False):
 
 
 class AccessLog:
-    """Writes a line for each request. Use it from one event loop only."""
+    """A buffered access log. Must be used from a single event loop."""
 
     def __init__(self, service: str, stream: BinaryIO | None = None) -> None:
         """If `stream` is None, the log goes to standard output."""
@@ -124,12 +123,12 @@ class AccessLog:
     def add(
         self, method: str, path: str, status: int, started_s: float, request_id: str, user: int | None, trace: str
     ) -> None:
-        """Add a request that ends now. `started_s` is the value of `time.perf_counter()` when it began."""
+        """Log a completed request. `started_s` is its start time by `time.perf_counter()`."""
         duration_ms = round((time.perf_counter() - started_s) * 1000, 2)
         now = timestamp(now_ms())
         line = AccessLine(method, path, status, duration_ms, request_id, user, self._service, now, trace)
         if self._for_people:
-            shown = path if path.isprintable() else ascii(path)  # a stranger must not be able to control the terminal
+            shown = path if path.isprintable() else ascii(path)  # prevent terminal escape injection
             self._lines.append(f"{line.timestamp} {status} {method} {shown} {duration_ms} ms {request_id}".encode())
         else:
             self._lines.append(self._encode(line))
@@ -139,7 +138,7 @@ class AccessLog:
             self._timer = asyncio.get_running_loop().call_later(_FLUSH_AFTER_S, self.flush)
 
     def flush(self) -> None:
-        """Write all waiting lines. Call it at the end."""
+        """Write all buffered lines. Must be called at shutdown."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

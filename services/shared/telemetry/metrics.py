@@ -1,9 +1,8 @@
-"""Metrics for Prometheus at `/metrics`: the number of requests, their latency, and how many are in flight.
+"""Prometheus metrics for request counts, latency and concurrency.
 
-If several processes share a port (`processes.py`), any of them serves the metrics of all. Each writes its numbers to
-files in a shared directory, PROMETHEUS_MULTIPROC_DIR. The process that gets the request adds them up.
-
-Writing to these files takes several microseconds. So requests are counted in memory, and published once a second.
+Workers that share a port (`processes.py`) write their metrics to files in PROMETHEUS_MULTIPROC_DIR, and whichever one
+is scraped aggregates them. Each file write takes several microseconds, so requests are counted in memory and published
+once a second.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from prometheus_client.multiprocess import MultiProcessCollector
 
 SHARED_DIRECTORY: Final = "PROMETHEUS_MULTIPROC_DIR"
 CONTENT_TYPE: Final = CONTENT_TYPE_LATEST
-# From a fast read, over a sign-in behind two dozen others (0.5 s), to the timeout of the store (5 s).
+# Covers fast reads, a sign-in queued behind two dozen others (0.5 s), and the store's timeout (5 s).
 _BOUNDS_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 _UNMATCHED: Final = "(none)"
-_PUBLISH_AFTER_S: Final = 1.0  # Prometheus asks every 15 s
+_PUBLISH_AFTER_S: Final = 1.0  # Prometheus scrapes every 15 s
 
 
 class _Durations:
-    """The number of requests in each bucket of the histogram, and the sum of their durations."""
+    """Histogram bucket counts and the total duration."""
 
     __slots__ = ("counts", "total_s")
 
@@ -38,13 +37,13 @@ class _Durations:
 
 
 class Metrics:
-    """The metrics of one application. `registry` may also hold metrics of the process itself."""
+    """An application's metrics. `registry` may contain other metrics too."""
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
         self.registry = registry or CollectorRegistry()
         self._seconds = Histogram(
             "http_request_seconds",
-            "Request latency, from the request's headers to the response.",
+            "Request latency, from receiving the headers to responding.",
             ("method", "path", "status"),
             registry=self.registry,
             buckets=_BOUNDS_S,
@@ -60,14 +59,15 @@ class Metrics:
         self._timer: asyncio.TimerHandle | None = None
 
     def began(self) -> None:
-        """Count a request that has begun."""
         self._running += 1
         if self._timer is None:
             self._publish_later()
 
     def ended(self, method: str, path: str | None, status: int, began_s: float) -> None:
-        """Count a request that ends now. `path` is the endpoint's path with the names of its parameters, or None if no
-        endpoint matched. `began_s` is the value of `time.perf_counter()` when the request began."""
+        """Record a completed request.
+
+        `path` is the route template, or None if no route matched. `started_s` is from `time.perf_counter()`.
+        """
         self._running -= 1
         durations = self._new[method if path is not None else "", path or _UNMATCHED, status]
         took_s = time.perf_counter() - began_s
@@ -80,20 +80,20 @@ class Metrics:
         self._timer = asyncio.get_running_loop().call_later(_PUBLISH_AFTER_S, self.publish)
 
     def publish(self) -> None:
-        """Add the requests that were counted in memory to the metrics."""
+        """Flush the in-memory counts to the Prometheus metrics."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         self._in_flight.set(self._running)
         while self._new:
             labels, durations = self._new.popitem()
-            histogram = self._seconds.labels(*labels)  # it has no public way to take many values at once
+            histogram = self._seconds.labels(*labels)  # there is no public API for bulk observations
             histogram._sum.inc(durations.total_s)
             for bucket, count in zip(histogram._buckets, durations.counts, strict=True):
                 bucket.inc(count)
 
     def text(self) -> bytes:
-        """Return all metrics in the text format of Prometheus. Those of other processes may be a second old."""
+        """Render all metrics in Prometheus text format. Other processes' values may be a second old."""
         self.publish()
         if SHARED_DIRECTORY in os.environ:
             together = CollectorRegistry()

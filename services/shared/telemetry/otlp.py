@@ -1,10 +1,10 @@
-"""Records spans with OpenTelemetry's SDK, and sends them to a collector. It is imported only with an OTLP address.
+"""Exports spans with the OpenTelemetry SDK. Imported only if an OTLP endpoint is configured.
 
-A thread sends the spans. If the collector is slow or dead, a bounded queue drops them, and no request waits.
+A background thread sends spans from a bounded queue, so a slow or dead collector loses spans but delays no requests.
 
-**Sampling.** Anybody can send a `traceparent`, so neither its flag nor its trace id may decide whether a trace is
-recorded. A keyed hash of the trace id decides. All processes have the key, so they record the same traces, and none has
-to trust another one. A stranger cannot tell which ids these are.
+**Sampling.** Anyone can send a `traceparent`, so neither its flag nor its raw trace id can be trusted. Sampling uses a
+keyed hash of the trace id instead. Processes that share the key sample the same traces without trusting each other, and
+an attacker cannot predict which.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON, Decision, Sa
 import kvstore
 from services.shared.private_files import variable
 
-_LAST_SPANS_S: Final = 1.0  # a stopping process waits this long for the collector. The SDK would wait for 30 s
+_LAST_SPANS_S: Final = 1.0  # at shutdown; the SDK's default is 30 s
 _SECRET_CHARS_MIN: Final = 16
 
 
 class Recorder:
-    """Makes the spans of one process. Raises `kvstore.StartupError` if a variable is wrong."""
+    """Creates a process's spans. Raises `kvstore.StartupError` if the configuration is invalid."""
 
     def __init__(self, service: str, admit_store_span: Callable[[], bool]) -> None:
         sampler = _KeyedSampler(_ratio(), variable("TRACES_SECRET"))
         try:
             processor = BatchSpanProcessor(OTLPSpanExporter())
         except ValueError as error:
-            raise kvstore.StartupError(f"an OTEL_ variable is wrong: {error}") from None
+            raise kvstore.StartupError(f"invalid OTEL_ variable: {error}") from None
         resource = Resource.create({"service.name": variable("OTEL_SERVICE_NAME") or service})
         provider = TracerProvider(sampler, resource, shutdown_on_exit=False)
         provider.add_span_processor(processor)
@@ -53,19 +53,19 @@ class Recorder:
             self._closing.wait()
             provider.shutdown()
 
-        # It starts now, because an interpreter that ends cannot start a thread.
+        # Start the thread now, because that is not possible during interpreter shutdown.
         self._closer = threading.Thread(target=shut_down, name="traces", daemon=True)
         self._closer.start()
         atexit.register(self.close)
 
     def close(self, wait_s: float = _LAST_SPANS_S) -> None:
-        """Send the remaining spans, and wait at most `wait_s` for that."""
+        """Flush the remaining spans, waiting at most `wait_s`."""
         atexit.unregister(self.close)
         self._closing.set()
         self._closer.join(wait_s)
 
     def begin(self, name: str, kind: str, parent: str, attributes: Mapping[str, str | int]) -> Recorded:
-        """Begin a span. `kind` names a `SpanKind`. `parent` is a valid `traceparent`, or empty for a new trace."""
+        """Start a span. `kind` names a `SpanKind`. `parent` is a valid `traceparent`, or empty for a new trace."""
         context = Context()
         if parent:
             of_parent = trace.SpanContext(int(parent[3:35], 16), int(parent[36:52], 16), is_remote=kind != "CLIENT")
@@ -76,7 +76,7 @@ class Recorder:
 
 
 class Recorded:
-    """A span that has begun. If its trace is not sampled, its methods do nothing."""
+    """A started span, which records nothing if its trace is not sampled."""
 
     def __init__(self, span: trace.Span) -> None:
         self._span = span
@@ -111,8 +111,8 @@ class _KeyedSampler(Sampler):
     def __init__(self, ratio: float, secret: str) -> None:
         if 0 < ratio < 1 and len(secret) < _SECRET_CHARS_MIN:
             raise kvstore.StartupError(
-                "without a secret, strangers could choose which traces are recorded: set TRACES_SECRET to the same "
-                f"{_SECRET_CHARS_MIN} or more random characters for all processes"
+                "without a secret, clients could choose which traces are recorded: set TRACES_SECRET to the same "
+                f"value of {_SECRET_CHARS_MIN} or more random characters in all processes"
             )
         self._below = int(ratio * 2**64)
         self._key = secret.encode()
@@ -126,7 +126,7 @@ class _KeyedSampler(Sampler):
 
 
 def _ratio() -> float:
-    """Return the share of the traces to record, from 0 to 1. Raises `kvstore.StartupError`."""
+    """Return the fraction of traces to record. Raises `kvstore.StartupError`."""
     sampler = variable("OTEL_TRACES_SAMPLER").lower().removeprefix("parentbased_") or "always_on"
     given = {"always_on": "1", "always_off": "0", "traceidratio": variable("OTEL_TRACES_SAMPLER_ARG") or "1"}
     try:

@@ -1,19 +1,18 @@
-"""Trace context (https://www.w3.org/TR/trace-context/): marks everything that follows from one request with its trace.
+"""W3C Trace Context propagation (https://www.w3.org/TR/trace-context/) and spans.
 
-If a request has a valid `traceparent` header, the service keeps it. Otherwise it makes a new one. The value is in every
-line of the log. Durable jobs store it, so the worker that runs a job continues the same trace. Handlers send it along
-when they call a payment provider (`traceparent()`).
+Each request continues the trace in its `traceparent` header or starts a new one. The value is added to log lines,
+stored with durable jobs, and forwarded to payment providers.
 
-Without an OTLP address, the services only pass the trace on. Nothing of OpenTelemetry is imported, and no middleware is
-installed. With one, they also record spans (`otlp.py`):
+Without an OTLP endpoint, traces are only propagated: OpenTelemetry is not imported and no middleware is installed. With
+one, spans are recorded too (`otlp.py`):
 
-- `work` is the span of a request, of an attempt at a job, or of a delivery.
-- `call` is a span within it: a request to another service or to the provider. `kvstore.instrument` adds the store's
-  requests. A call outside of any work, such as a poll, has no span.
-- `join` moves the rest of the work into an earlier trace. So all that happens to an order is in the trace of its sale.
+- `work_span` covers a unit of work: a request, a job attempt or a webhook delivery.
+- `client_span` covers an outgoing call within it, and `kvstore.instrument` does the same for store requests. Calls
+  outside a unit of work, such as polls, are not recorded.
+- `join` moves the remaining work into an earlier trace, so that an order's whole history appears in one trace.
 
-A span has only names, codes and numbers that we have chosen. Never add a path, a key of the store, a header, a body or
-the message of an error: they may have secrets or personal data. Responses do not contain the trace.
+Spans may contain only names, codes and numbers that we control. Never add paths, store keys, headers, bodies or error
+messages, which may contain secrets or personal data. Traces are not exposed in responses.
 """
 
 from __future__ import annotations
@@ -36,8 +35,8 @@ if TYPE_CHECKING:
     from services.shared.telemetry.otlp import Recorded, Recorder
 
 HEADER: Final = "traceparent"
-PROBES: Final = ("/livez", "/readyz", "/metrics")  # machines ask for these every few seconds
-# In one unit of work. A stream may be open for hours, and would otherwise make a trace that no tool can show.
+PROBES: Final = ("/livez", "/readyz", "/metrics")  # polled every few seconds
+# Per unit of work. A stream that stays open for hours would otherwise produce a trace too large to display.
 _SPANS_MAX: Final = 500
 _NO_SPAN: Final = nullcontext()
 
@@ -47,7 +46,7 @@ Attributes = Mapping[str, str | int]
 _VALID: Final = re.compile(
     r"\A(?!ff)([0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?\Z"
 )
-_CHARS_MAX: Final = 256  # the current version has 55
+_CHARS_MAX: Final = 256  # version 00 uses 55
 
 _current: ContextVar[str] = ContextVar("traceparent", default="")
 _work: ContextVar[_Work | None] = ContextVar("work", default=None)
@@ -55,24 +54,23 @@ _recorder: Recorder | None = None
 
 
 def traceparent() -> str:
-    """Return the current trace as a `traceparent` value, or an empty text if there is none."""
+    """Return the current `traceparent`, or an empty string."""
     return _current.get()
 
 
 def begin(header: str | None) -> str:
-    """Continue the trace in `header`, or begin a new one if it is None or not valid. Returns the `traceparent`
-    value."""
+    """Continue the trace in `header`, or start a new one if it is missing or invalid. Return the `traceparent`."""
     taken = _taken(header) if header is not None else None
     if taken is None:
         ids = random_bits(192).to_bytes(24).hex()
-        # The last field says that nobody has recorded this trace.
+        # Flags of 00 mean "not sampled".
         taken = f"00-{ids[:32]}-{ids[32:]}-00"
     _current.set(taken)
     return taken
 
 
 def resume(remembered: str) -> None:
-    """Continue a stored trace. An empty text means that there is none."""
+    """Continue a stored trace, or clear the current one if `stored` is empty."""
     _current.set(remembered)
 
 
@@ -80,7 +78,7 @@ def _taken(header: str) -> str | None:
     match = _VALID.match(header) if len(header) <= _CHARS_MAX else None
     if match is None or (match[1] == "00" and match[5]):
         return None
-    # Pass on a later version as the one that we know.
+    # Downgrade later versions to 00.
     return header if match[1] == "00" else f"00-{match[2]}-{match[3]}-{match[4]}"
 
 
@@ -88,8 +86,10 @@ def _taken(header: str) -> str | None:
 
 
 def start_recording(service: str) -> None:
-    """Record spans from now on, if the environment has an OTLP address. Call it before any application is made. Raises
-    `kvstore.StartupError`."""
+    """Enable span recording if an OTLP endpoint is configured. Raises `kvstore.StartupError`.
+
+    Call before creating any application.
+    """
     global _recorder
     address = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") or variable("OTEL_EXPORTER_OTLP_ENDPOINT")
     if not address or variable("OTEL_SDK_DISABLED").lower() == "true" or variable("OTEL_TRACES_EXPORTER") == "none":
@@ -97,7 +97,7 @@ def start_recording(service: str) -> None:
     protocol = variable("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or variable("OTEL_EXPORTER_OTLP_PROTOCOL")
     if protocol not in ("", "http/protobuf") or not address.startswith(("http://", "https://")):
         raise kvstore.StartupError(
-            "traces are sent by http/protobuf: set OTEL_EXPORTER_OTLP_ENDPOINT to an address like "
+            "only http/protobuf is supported for traces: set OTEL_EXPORTER_OTLP_ENDPOINT to a URL such as "
             "http://127.0.0.1:4318, and unset OTEL_EXPORTER_OTLP_PROTOCOL"
         )
     try:
@@ -116,12 +116,12 @@ def is_recording() -> bool:
 
 
 def recorded() -> str:
-    """Return the current trace if it is recorded, otherwise an empty text. Store it to `join` the trace later."""
+    """Return the current `traceparent` if it is being recorded, or an empty string. Store it to `join` later."""
     return _current.get() if _recorder is not None and _current.get().endswith("1") else ""
 
 
 class Span:
-    """A span for a `with` block. In the block, it is the current one. An exception marks it as failed."""
+    """A context manager that makes a span current, and marks it as failed on an exception."""
 
     def __init__(self, own: Recorded) -> None:
         self.own = own
@@ -165,7 +165,7 @@ class _Work(Span):
         return True
 
     def leave(self) -> None:
-        """Go on in the work's own trace."""
+        """Leave any joined trace and return to the original one."""
         if self.joined is not None:
             self.joined.end()
             self.joined = None
@@ -174,15 +174,17 @@ class _Work(Span):
 
 
 def work(name: str, kind: str, parent: str | None, attributes: Attributes) -> AbstractContextManager[Recorded | None]:
-    """Return the span of a unit of work. `kind` is SERVER, CONSUMER or CLIENT. If `parent` is not a valid
-    `traceparent`, the span begins a new trace."""
+    """Return a span for a unit of work, starting a new trace unless `parent` is a valid `traceparent`.
+
+    `kind` is SERVER, CONSUMER or CLIENT.
+    """
     if _recorder is None:
         return _NO_SPAN
     return _Work(name, _recorder.begin(name, kind, _taken(parent or "") or "", attributes))
 
 
 def call(name: str, attributes: Attributes) -> AbstractContextManager[Recorded | None]:
-    """Return the span of a request that the current work sends."""
+    """Return a span for an outgoing request in the current unit of work."""
     present = _work.get()
     if _recorder is None or present is None or not present.reserve_span():
         return _NO_SPAN
@@ -190,7 +192,7 @@ def call(name: str, attributes: Attributes) -> AbstractContextManager[Recorded |
 
 
 def note(name: str, value: str | int, *, is_failure: bool = False) -> None:
-    """Add an attribute to the span of the current work. With `is_failure`, the value is also the code of its error."""
+    """Set an attribute on the current work span. `is_failure` also records the value as its error code."""
     present = _work.get()
     if present is not None and not present.has_ended:
         span = present.joined or present.own
@@ -200,8 +202,10 @@ def note(name: str, value: str | int, *, is_failure: bool = False) -> None:
 
 
 def join(earlier: str) -> None:
-    """Do the rest of the current work in the trace `earlier`, which `recorded` has returned. It gets a second span
-    there, and each of the two has a link to the other. If `earlier` is empty, go on in the work's own trace."""
+    """Continue the current work in an earlier trace from `sampled_traceparent`, or in its own if that is empty.
+
+    The work gets a second span in the earlier trace, and the two spans link to each other.
+    """
     present = _work.get()
     if _recorder is None or present is None or present.has_ended or earlier[:35] == _current.get()[:35]:
         return
@@ -215,21 +219,21 @@ def join(earlier: str) -> None:
         joined.activate()  # until the enclosing span ends
 
 
-# --- spans of HTTP and of the store -----------------------------------------------------------------------------------
+# --- HTTP and store instrumentation -----------------------------------------------------------------------------------
 
 
 def server_middlewares() -> list[Middleware]:
-    """Return what gives each request of an application a span. It must come before the other middlewares."""
+    """Return the middlewares that trace incoming requests. They must be installed first."""
     return [_served] if is_recording() else []
 
 
 def client_middlewares() -> list[aiohttp.ClientMiddlewareType]:
-    """Return what gives each request of an HTTP client a span, and sends the trace along."""
+    """Return the middlewares that trace outgoing requests and propagate `traceparent`."""
     return [_sent] if is_recording() else []
 
 
 def trace_store(store: kvstore.Client) -> None:
-    """Give each request of this client a span."""
+    """Record a span for each of this client's requests."""
     if _recorder is not None:
         kvstore.instrument(store, _recorder.store_provider)
 
@@ -275,5 +279,5 @@ def _note_status(span: Recorded | None, status: int, fails_from: int) -> None:
 
 def _admit_store_span() -> bool:
     present = _work.get()
-    # A task that a request has started may keep polling after the request has ended.
+    # A task started by a request may keep polling after the request has ended.
     return present is not None and not present.has_ended and present.reserve_span()

@@ -1,3 +1,4 @@
-"""Durable jobs: work that must follow a request, even if a process dies in between. Begin with `jobs.py`. `worker.py`
-runs them, and `api.py` shows staff the dead letters and the jobs that wait for a retry.
+"""Durable jobs, for follow-up work that must happen even if a process crashes.
+
+Start with `jobs.py`. `worker.py` runs jobs, and `api.py` lets staff inspect and retry failed ones.
 """

@@ -1,4 +1,4 @@
-"""Endpoints for staff: list failed jobs and dead letters (parked jobs), and retry them."""
+"""Staff endpoints for listing and retrying failed jobs and dead letters (parked jobs)."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from services.shared.work.waiting import due, run_now, waiting
 
 JobKind = Annotated[str, Meta(max_length=40, pattern=r"\A[a-z]+([.-][a-z]+)*\Z")]
 Subject = Annotated[
-    str, Meta(max_length=100, pattern=r"\A[0-9A-Za-z_/-]+\Z", description="In a path, write a slash as %2F.")
+    str, Meta(max_length=100, pattern=r"\A[0-9A-Za-z_/-]+\Z", description="In a path, encode slashes as %2F.")
 ]
 
 
 class ParkedJobBody(Struct, frozen=True):
-    """A dead letter: a job that workers no longer retry. `code` says why. `subject` identifies the job's resource. For
-    a payment it is the order and the attempt: `12-1`."""
+    """A dead letter: a job that workers no longer retry. `code` is the reason. `subject` identifies the job's resource,
+    such as `12-1` for payment attempt 1 of order 12."""
 
     kind: str
     subject: str
@@ -54,8 +54,8 @@ class WaitingJobBody(Struct, frozen=True, rename={"attempt": "attempts"}):
 
 
 class DueJobsBody(Struct, frozen=True):
-    """The jobs whose time has come, and that are not done yet. At most 100 are counted; `has_more` says if there are
-    more. `due_since` is the moment since which the oldest of the counted ones is due, or null."""
+    """Jobs that are due but unfinished. At most 100 are counted, and `has_more` is true if there are more. `due_since`
+    is when the oldest counted job became due, or null."""
 
     count: int
     has_more: bool
@@ -82,7 +82,7 @@ class WorkEndpoints:
     async def retry_parked_job(self, call: Call, kind: JobKind, subject: Subject) -> Response:
         """Retry a parked job
 
-        Workers do it as if it were new.
+        The job is requeued as if it were new.
         """
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
@@ -90,7 +90,7 @@ class WorkEndpoints:
             record = await self._store.get(queue.parked_key(kind, subject))
             change = queue.unpark(record) if record is not None else None
             if change is None:
-                raise Problem("not_found", "There is no such parked job, or this version cannot read it")
+                raise Problem("not_found", "The parked job does not exist, or this version cannot read it")
             parked, compare, success = change
             return Attempt(Response(200, encode(_body(parked))), compare, success)
 
@@ -98,9 +98,9 @@ class WorkEndpoints:
 
     @get("/v1/due-jobs", {200: DueJobsBody}, access=Access.STAFF)
     async def count_due_jobs(self, call: Call) -> web.Response:
-        """Count the jobs that wait for a worker
+        """Count due jobs
 
-        Workers usually take a job within a moment. If `due_since` is long ago, no worker runs, or there are too few.
+        Workers normally pick up jobs immediately. An old `due_since` means that there are too few workers, or none.
         """
         found, has_more = await due(self._store, self._service)
         since = timestamp(min(job.due_since_ms for job in found)) if found else None
@@ -110,8 +110,8 @@ class WorkEndpoints:
     async def list_waiting_jobs(self, call: Call, query: PageQuery) -> web.Response:
         """List waiting jobs
 
-        A waiting job is background work that failed and will be retried. The next one comes first. A page may have
-        fewer jobs than `limit`, or none, though more follow. `has_more` tells.
+        A waiting job is background work that failed and will be retried. Ordered by due time. A page may be short or
+        even empty, so check `has_more`.
         """
         after = key_after_cursor(query.starting_after).removesuffix(b"\0")
         found = await waiting(self._store, self._service, after, query.limit)
@@ -136,7 +136,7 @@ class WorkEndpoints:
 
 
 def _shown(job: Job) -> dict[str, Any]:
-    """Return the arguments that staff may see. A name that begins with `_` is only for the handler."""
+    """Return the arguments that staff may see. Names that start with `_` are private to the handler."""
     return {name: value for name, value in job.arguments.items() if not name.startswith("_")}
 
 

@@ -1,18 +1,16 @@
-"""The durable jobs of the services. `unstable.Queue` keeps them: `kvstore/client/queue/` says what it promises.
+"""The services' durable job queues. See `kvstore/client/queue/` for the guarantees.
 
-Example: an order is placed. The same transaction writes the job `expire` for it, due in half an hour. If the order is
-not paid by then, a worker lets it expire.
+For example, the transaction that places an order also enqueues an `expire` job, due in half an hour, which expires the
+order if it is still unpaid. A job carries the trace of the request that created it.
 
-Each service has its queues below its own prefix, so no other service can write a job into them.
+Queues live under their service's prefix, so other services cannot write to them.
 
-| prefix | holds |
+| prefix | contents |
 |---|---|
-| `{service}/job/`, `{service}/worker/`, `{service}/begun/` | the queue for the service's own work, and its workers |
-| `{service}/delivery/` | the queue for webhooks. The processes that serve requests work on it |
-| `orders/mail/` | the queue for emails about orders. The same processes work on it |
-| `{service}/parked/` | dead letters of all queues: failed jobs that staff have to retry |
-
-A job carries the trace of the request that caused it.
+| `{service}/job/`, `{service}/worker/`, `{service}/begun/` | the main queue and its workers |
+| `{service}/delivery/` | the webhook queue, consumed by the API processes |
+| `orders/mail/` | the order email queue, consumed by the API processes |
+| `{service}/parked/` | dead letters from all queues, which staff must retry |
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ FORGET_SUBSCRIBER_JOB: Final = "forget-subscriber"
 EMAIL_JOB: Final = "order-mail"
 EMAIL_BATCH_JOB: Final = "order-mails"
 
-# Each partition costs the store a watch. Only the jobs of orders are enough work for many processes.
+# Each partition needs a watch, and only order jobs are numerous enough to need many.
 _QUEUES: Final = {
     Service.ORDERS: unstable.Queue(Service.ORDERS.prefix, clock_ms=lambda: now_ms()),
     Service.USERS: unstable.Queue(Service.USERS.prefix, partitions=2),
@@ -39,15 +37,14 @@ _DELIVERIES: Final = {
     service: unstable.Queue(service.prefix + b"delivery/", partitions=2, parked=queue.parked_prefix)
     for service, queue in _QUEUES.items()
 }
-# An email is tried for about three days. So nobody has to retry all emails of a weekend on which the mail server was
-# down.
+# Emails are retried for about three days, so that a weekend mail outage needs no manual retries.
 _EMAILS: Final = unstable.Queue(
     b"orders/mail/", partitions=4, attempts_max=340, pause_max_s=900.0, parked=_QUEUES[Service.ORDERS].parked_prefix
 )
 
 
 def queue_of(service: Service, kind: str = "") -> unstable.Queue:
-    """Return the queue for jobs of this kind. Without a kind, return the one for the service's own work."""
+    """Return the queue for a kind of job, or the service's main queue by default."""
     if kind in (EMAIL_JOB, EMAIL_BATCH_JOB) and service is Service.ORDERS:
         return _EMAILS
     return (_DELIVERIES if kind in (DELIVER_JOB, FORGET_SUBSCRIBER_JOB) else _QUEUES)[service]
@@ -63,12 +60,11 @@ def put(
     once: bool = False,
     **arguments: Any,
 ) -> kvstore.Put:
-    """Return the write of a new job, like `unstable.Queue.put`. The job belongs to the trace of the caller, unless
-    `traceparent` is given."""
+    """Return a write that enqueues a job (see `unstable.Queue.put`). `traceparent` defaults to the current trace."""
     trace = tracing.traceparent() if traceparent is None else traceparent
     return queue_of(service, kind).put(kind, subject, arguments, due_ms=due_ms, once=once, traceparent=trace)
 
 
 def cancel(service: Service, kind: str, subject: str, due_ms: int) -> kvstore.Delete:
-    """Return the delete of a job, like `unstable.Queue.cancel`."""
+    """Return a delete that cancels a job (see `unstable.Queue.cancel`)."""
     return queue_of(service, kind).cancel(kind, subject, due_ms)

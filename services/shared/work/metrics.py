@@ -1,8 +1,4 @@
-"""The metrics of a worker for Prometheus: how many jobs it took, how they ended, and its lag.
-
-The labels have a fixed set of values. If a job's kind or reason code is not in the lists that the worker was given,
-its label is `(other)`.
-"""
+"""Prometheus metrics for job attempts, outcomes and lag."""
 
 from __future__ import annotations
 
@@ -21,12 +17,11 @@ _INTERRUPTED: Final = "interrupted"
 
 
 class WorkMetrics:
-    """The metrics of one worker. `kinds` and `codes` are the kinds of jobs and the reason codes that get labels of
-    their own."""
+    """A worker's metrics. To bound cardinality, labels not listed in `kinds` or `codes` become `(other)`."""
 
     def __init__(self, registry: CollectorRegistry, kinds: Iterable[str], codes: Iterable[str] = ()) -> None:
         self._kinds, self._codes = frozenset(kinds), frozenset(codes)
-        taken = Counter("jobs_taken", "Attempts that began.", ("kind",), registry=registry)
+        taken = Counter("jobs_taken", "Attempts started.", ("kind",), registry=registry)
         ended = Counter(
             "jobs_ended",
             "Attempts by outcome: finished, retried (after a backoff), parked (dead-lettered), dropped "
@@ -34,18 +29,18 @@ class WorkMetrics:
             ("kind", "outcome", "code"),
             registry=registry,
         )
-        # To look up the labels costs more than to count. They have a fixed set of values, so the caches are small.
+        # Label lookup costs more than the increment, so cache it. The set of labels is small and fixed.
         self._taken, self._ended = functools.cache(taken.labels), functools.cache(ended.labels)
-        self._running = Gauge("jobs_running", "Attempts under way.", registry=registry)
+        self._running = Gauge("jobs_running", "Attempts in progress.", registry=registry)
         self._lag = Gauge(
-            "jobs_lag_seconds", "How late the oldest job that is due is; 0 if none is due.", registry=registry
+            "jobs_lag_seconds", "How overdue the oldest due job is, or 0 if none is due.", registry=registry
         )
         self._lost = Counter(
             "worker_leases_lost",
-            "How often the worker lost its lease, and so its share of the jobs.",
+            "Times the worker lost its lease, and with it its share of the jobs.",
             registry=registry,
         )
-        # Begin with zeros: an alert looks for an increase, and would not see the change from no value to 1.
+        # Initialise to 0, or alerts would miss the first increment.
         for kind in sorted({*self._kinds, _OTHER}):
             self._taken(kind)
             self._ended(kind, AttemptOutcome.FINISHED, "")
@@ -57,13 +52,13 @@ class WorkMetrics:
         self._taken(self._kind(kind)).inc()
 
     def ended(self, kind: str, ending: AttemptOutcome, code: str) -> None:
-        """Count the end of an attempt. `code` is the reason, or empty if the job is finished."""
+        """Record an attempt's outcome. `code` is the failure reason, or empty on success."""
         self._running.dec()
         known = code if not code or code in self._codes else _OTHER
         self._ended(self._kind(kind), ending, known).inc()
 
     def cut_off(self, kind: str) -> None:
-        """Count an attempt whose outcome is not known, instead of calling `ended`."""
+        """Record an attempt with an unknown outcome, instead of calling `record_end`."""
         self._running.dec()
         self._ended(self._kind(kind), _INTERRUPTED, "").inc()
 
@@ -71,7 +66,7 @@ class WorkMetrics:
         self._lost.inc()
 
     def follow(self, worker: unstable.Worker) -> None:
-        """Take the lag from this worker. It also grows while the worker cannot see its jobs."""
+        """Report this worker's lag, which keeps growing while it cannot read its jobs."""
 
         def lag_s() -> float:
             due_ms = worker.oldest_due_ms

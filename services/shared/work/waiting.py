@@ -1,8 +1,7 @@
-"""Waiting jobs: those that failed and are in backoff before a retry. Staff can list them, and retry one now.
+"""Waiting jobs, which have failed and are backing off. Staff can list them and retry them early.
 
-A job that was never tried does not count as waiting: an order's expiry, for example, is due at its own time and must
-not come early. The next attempt of a job that failed is at most the queue's longest backoff away. So only jobs that are
-due by then are read.
+Jobs that have never run are excluded, because a scheduled job such as order expiry must not run early. Scans look no
+further ahead than the queue's maximum backoff.
 """
 
 from __future__ import annotations
@@ -21,23 +20,22 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of
 
-# Jobs read for one page. Among them are the expiry jobs of all orders that wait to be paid.
+# Jobs scanned per page, including the expiry jobs of unpaid orders.
 _SCANNED_MAX: Final = 1000
-_DUE_MAX: Final = 100  # enough to see that the workers are behind
-# Each try fails only if a worker tried the job in between, and it failed again.
+_DUE_MAX: Final = 100  # enough to show that the workers are behind
+# A lookup is repeated only if a worker runs the job concurrently.
 _RACES_MAX: Final = 8
 
 
 class Found(Struct, frozen=True):
-    """Some waiting jobs, ordered by their due time. `last` is the cursor of the last job that was read, or empty if no
-    more follow."""
+    """A page of waiting jobs, ordered by due time. `last` is the next cursor, or empty on the final page."""
 
     jobs: list[Job]
     last: bytes
 
 
 async def waiting(store: kvstore.Client, service: Service, after: bytes, limit: int) -> Found:
-    """Return at most `limit` waiting jobs after the cursor `after`. There may be none, though more follow."""
+    """Return up to `limit` waiting jobs after the cursor `after`. A page may be empty even if more follow."""
     queue = queue_of(service)
     records, last = await queue.page(store, _until_ms(queue), _SCANNED_MAX, after)
     jobs: list[Job] = []
@@ -51,7 +49,7 @@ async def waiting(store: kvstore.Client, service: Service, after: bytes, limit: 
 
 
 async def due(store: kvstore.Client, service: Service) -> tuple[list[Job], bool]:
-    """Return the first jobs whose time has come, and whether more follow."""
+    """Return the first due jobs, and whether there are more."""
     queue = queue_of(service)
     records, last = await queue.page(store, now_ms(), _DUE_MAX)
     return [job for record in records if (job := queue.read(record)) is not None], bool(last)
@@ -65,11 +63,10 @@ async def run_now(
     subject: str,
     response: Callable[[Job], Response],
 ) -> Response:
-    """Make a waiting job due now, so that the next free worker tries it. `response` makes the command's response from
-    the changed job.
+    """Make a waiting job due immediately, without resetting its backoff.
 
-    This brings the next attempt forward. If it fails, its backoff continues as before. A job that is due already is not
-    changed. Raises `Problem` `not_found` if no such job is waiting."""
+    `build_response` receives the updated job. Raises `Problem` `not_found` if no such job is waiting.
+    """
 
     queue = queue_of(service, kind)
 
@@ -82,7 +79,7 @@ async def run_now(
 
 
 async def _failed(store: kvstore.Client, queue: unstable.Queue, kind: str, subject: str) -> tuple[kvstore.Record, Job]:
-    """Return the record of a waiting job, and the job. Raises `Problem`: `not_found`, `contended`."""
+    """Return a waiting job's record and decoded value. Raises `Problem`: `not_found`, `contended`."""
     for _ in range(_RACES_MAX):
         records = [await store.get(key) for key in await queue.find_keys(store, kind, subject, _until_ms(queue))]
         if None in records:
@@ -91,8 +88,8 @@ async def _failed(store: kvstore.Client, queue: unstable.Queue, kind: str, subje
             job = queue.read(record)
             if job is not None and job.attempt:
                 return record, job
-        raise Problem("not_found", "No such job has failed and waits to be tried again")
-    raise Problem("contended", f"Workers were trying {kind} {subject} each time it was read. Try again")
+        raise Problem("not_found", "No such job is waiting for a retry")
+    raise Problem("contended", f"Workers are currently retrying {kind} {subject}. Try again")
 
 
 def _until_ms(queue: unstable.Queue) -> int:

@@ -1,7 +1,7 @@
-"""Runs a service's background jobs: `unstable.Worker` with the services' traces, metrics and log.
+"""Extends `unstable.Worker` with the services' tracing, metrics and logging.
 
-A handler runs in the trace of the request that caused its job. Its log lines and new jobs carry this trace. It passes
-`tracing.traceparent()` on to the systems that it calls.
+A handler runs in the trace of the request that created its job. Its log lines and new jobs inherit that trace, and it
+should forward `tracing.traceparent()` to external systems.
 """
 
 from __future__ import annotations
@@ -20,15 +20,17 @@ from services.shared.serving.runner import GRACE_S
 from services.shared.telemetry import tracing
 from services.shared.work.metrics import WorkMetrics
 
-PAUSE_S: Final = 1.0  # before background work begins again after an error
+PAUSE_S: Final = 1.0  # after an error in background work
 
 Handler = Callable[[JobRun], Awaitable[None]]
 log = structlog.get_logger("services.work")
 
 
 class Worker(unstable.Worker):
-    """One worker of a queue of `jobs.queue_of`. `options` are those of `unstable.Worker`. At a stop, its jobs get as
-    long as the requests of a service, unless `stop_s` is given."""
+    """A worker for one of the service's queues.
+
+    `options` are passed to `unstable.Worker`. `stop_s` defaults to the shutdown grace period for requests.
+    """
 
     def __init__(
         self,
@@ -47,13 +49,11 @@ class Worker(unstable.Worker):
 
     @property
     def why_not_working(self) -> str:
-        """Return why the worker takes no jobs now, or an empty string if it is working."""
-        return (
-            "" if self.is_working else "This worker has no lease, or cannot see its share of the jobs. Its log says why"
-        )
+        """Why the worker is not taking jobs, or an empty string if it is."""
+        return "" if self.is_working else "This worker has no lease or cannot read its jobs. See its log for details"
 
     async def keep_running(self) -> None:
-        """Run inside a service, and restart after an error. Otherwise the worker could stop unnoticed."""
+        """Run until cancelled, restarting after errors so that the worker never stops silently."""
         while True:
             try:
                 await self.run()
@@ -63,7 +63,7 @@ class Worker(unstable.Worker):
 
     async def attempt(self, run: JobRun) -> tuple[AttemptOutcome, str]:
         job = run.job
-        tracing.resume(job.traceparent)  # jobs that run at the same time have tasks of their own
+        tracing.resume(job.traceparent)  # safe, because concurrent jobs run in separate tasks
         with tracing.work(f"job {job.kind}", "CONSUMER", job.traceparent, {"job.attempt": job.attempt}):
             self._metrics.began(job.kind)
             try:
@@ -71,7 +71,7 @@ class Worker(unstable.Worker):
             except (unstable.JobLost, kvstore.KvError) as error:
                 self._metrics.cut_off(job.kind)
                 interruption = error
-            except BaseException:  # the lease is lost, or the process stops
+            except BaseException:  # lost lease or shutdown
                 self._metrics.cut_off(job.kind)
                 raise
             else:
@@ -79,14 +79,14 @@ class Worker(unstable.Worker):
                 is_failure = ending is AttemptOutcome.PARKED or code == self.INTERNAL
                 tracing.note("job.outcome", code or ending.value, is_failure=is_failure)
                 return ending, code
-        raise interruption  # outside of the span, because this is not a failure of the job
+        raise interruption  # outside the span, because the job itself did not fail
 
     def on_lease_lost(self) -> None:
         self._metrics.lease_lost()
         super().on_lease_lost()
 
     def describe(self, error: BaseException) -> str:
-        return ""  # an exception may hold personal data, and a dead letter is not encrypted
+        return ""  # exceptions may contain personal data, and dead letters are not encrypted
 
     def log(self, level: int, text: str, error: BaseException | None = None, **fields: object) -> None:
         log.log(level, text, **fields, **({} if error is None else {"exc_info": error}))
