@@ -74,10 +74,10 @@ def seed(endpoints: str, users_endpoints: str, products: int, users: int, seed: 
     purpose. If it is not set, the command makes one, keeps it in data/secrets, and prints it.
     """
     from demo.seed.command import run_seed
-    from services.shared.private_files import secret
+    from services.shared.private_files import load_secret
 
     uvloop.run(
-        run_seed(endpoints, users_endpoints or endpoints, products, users, seed, secret("SEED_PASSWORD"), as_json)
+        run_seed(endpoints, users_endpoints or endpoints, products, users, seed, load_secret("SEED_PASSWORD"), as_json)
     )
 
 

@@ -19,11 +19,11 @@ import kvstore
 from demo.sandbox import PROVIDERS
 from services.admin.own_shop.folder import ON_SERVER
 from services.admin.supervisor import LOGS, process_environment
-from services.shared.local_shop import FIRST, OF_USERS
-from services.shared.private_files import ADMIN, access_key, make_private_directory, private, replace_file
+from services.shared.local_shop import MAIN_STORE, SEPARATE_USERS_STORE
+from services.shared.private_files import ADMIN, access_key, make_private_directory, private_opener, replace_file
 
 # The number of stores of the shop in ./data. Earlier shops, whose records this one cannot use, did not write this file.
-_STORES_FILE: Final = FIRST.directory / "stores"
+_STORES_FILE: Final = MAIN_STORE.directory / "stores"
 _DEFAULT_VARIABLES: Final = {
     "PAYMENT_PROVIDERS": " ".join((*PROVIDERS, "bank_transfer", "cash_on_delivery", "store_credit")),
     "BANK_TRANSFER_INSTRUCTIONS": "Linden & Lark (a demo: send no money)\nIBAN DE00 0000 0000 0000 0000 00",
@@ -44,9 +44,9 @@ def launch(stores: int, if_two_stores: bool, command: tuple[str, ...]) -> None:
         signal.pause()  # exiting would make the runner stop all other processes
     try:
         claim_data_directory(stores)
-        for store in (FIRST, OF_USERS)[:stores]:
+        for store in (MAIN_STORE, SEPARATE_USERS_STORE)[:stores]:
             access_key(store.access, ADMIN)
-        access_key(FIRST.access, "redis")  # unlike the services, the gateway does not create its own key file
+        access_key(MAIN_STORE.access, "redis")  # unlike the services, the gateway does not create its own key file
         os.execvpe(command[0], command, process_environment(_DEFAULT_VARIABLES | os.environ))  # noqa: S606
     except (kvstore.StartupError, OSError) as error:
         sys.exit(f"Cannot start {command[0]}: {error}")
@@ -58,11 +58,11 @@ def claim_data_directory(stores: int) -> None:
         sys.exit(f"The demo needs the ports of the shop in {ON_SERVER}, which are public. Run it on another machine.")
     aside = next(name for number in count(1) if not os.path.lexists(name := f"data.old{number}"))
     advice = f"move it aside with `mv data {aside}`"
-    make_private_directory(FIRST.directory)
-    with open(FIRST.directory / "launch.lock", "wb", opener=private) as lock:
+    make_private_directory(MAIN_STORE.directory)
+    with open(MAIN_STORE.directory / "launch.lock", "wb", opener=private_opener) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not _STORES_FILE.exists():
-            if LOGS.exists() or (FIRST.directory / "cluster-id").exists():
+            if LOGS.exists() or (MAIN_STORE.directory / "cluster-id").exists():
                 sys.exit(f"./data is from an earlier shop, whose records this one cannot read: {advice}.")
             replace_file(_STORES_FILE, b"%d\n" % stores)
     if (recorded := _STORES_FILE.read_text().strip()) != str(stores):

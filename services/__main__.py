@@ -5,9 +5,9 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Final
 
-from services.shared.installed import missing_packages_explained, quick_imports
+from services.shared.installed import explain_missing_packages, fast_imports
 
-with missing_packages_explained():
+with explain_missing_packages():
     import click
 
 # Command name -> (package, function in that package's command.py).
@@ -29,7 +29,7 @@ class _LazyGroup(click.Group):
         if cmd_name not in _COMMANDS:
             return None
         package, name = _COMMANDS[cmd_name]
-        with quick_imports():
+        with fast_imports():
             module = import_module(f"services.{package}.command")
         command: click.Command = getattr(module, name.replace("-", "_"))
         return command
@@ -45,5 +45,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    with missing_packages_explained():
+    with explain_missing_packages():
         main(prog_name="python -m services")

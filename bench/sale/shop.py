@@ -39,7 +39,7 @@ from services.orders.records.settings import UNSENT_KEY
 from services.shared.auth.public_keys import COPY_KEY
 from services.shared.auth.tokens import Role
 from services.shared.private_files import access_key
-from services.shared.store.idempotency import responses_of
+from services.shared.store.idempotency import responses_prefix
 from services.shared.store.ids import first_id, now_ms
 from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
@@ -60,7 +60,7 @@ from tests.support.rig.shop import (
 ADMIN = "bench"  # the name of our access key
 _PRODUCTS_AT_ONCE = 16
 _JOBS_MAX = 10  # an idle shop has only the few jobs that never end
-_DELETED = {"idempotency records": responses_of(Service.ORDERS), "events": EVENT_LOG.prefix}
+_DELETED = {"idempotency records": responses_prefix(Service.ORDERS), "events": EVENT_LOG.prefix}
 _DELETED_WITHIN = 1.5  # retentions. Deletions come in steps of up to a tenth of one
 _TABLES = {
     "home": "GB",  # where the buyers live

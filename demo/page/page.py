@@ -30,7 +30,7 @@ from services.pages.visitor.cookie import is_own_host
 from services.pages.visitor.visit import Site, TestCard, Visit
 from services.shared.emails.writing import split_paragraphs
 from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
-from services.shared.local_shop import FIRST
+from services.shared.local_shop import MAIN_STORE
 
 _REFRESH_S: Final = 0.5  # an election takes about a second, so the page shows it
 _SALE_SHOWN_S: Final = 15.0  # the plot of a sale is at least this wide. Most sales are shorter
@@ -64,7 +64,7 @@ class _Refusal(Refusal):
 
 def open_demo(store: kvstore.Client, site: Site) -> Extension:
     """Return the demo's page for the shop of `make run`, and the sandbox's test cards."""
-    controls = DemoControls(store, str(FIRST.directory), site.users_url, site.orders_url)
+    controls = DemoControls(store, str(MAIN_STORE.directory), site.users_url, site.orders_url)
     pages = DemoPage(controls).pages()
     return Extension(pages=pages, overlay=_HERE, test_cards=TEST_CARDS, admit=_admit, close=controls.close)
 

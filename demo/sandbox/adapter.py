@@ -59,7 +59,7 @@ from services.orders.providers.provider import (
     payment_key,
 )
 from services.shared.events import signatures
-from services.shared.private_files import Renewed, newest, renewed_secret
+from services.shared.private_files import Reloadable, current_value, reloading_secret
 from services.shared.strict_json import decode_strictly
 
 # A bank takes one or two seconds to authorise, and rarely five. After ten seconds most customers have given up.
@@ -172,15 +172,15 @@ class SandboxProvider:
         self,
         session: aiohttp.ClientSession,
         url: str,
-        api_key: Renewed[str],
-        webhook_secrets: Renewed[Sequence[str]],
+        api_key: Reloadable[str],
+        webhook_secrets: Reloadable[Sequence[str]],
         *,
         timeout_s: float = TIMEOUT_S,
         method: Method = CARD,
     ) -> None:
         """`url` is the provider's address, without a path. Raises ValueError if there is no webhook secret, or a
         malformed one."""
-        if not [signatures.decode_secret(secret) for secret in newest(webhook_secrets)]:
+        if not [signatures.decode_secret(secret) for secret in current_value(webhook_secrets)]:
             raise ValueError("give at least one webhook secret")
         self.method = method
         self._session = session
@@ -232,7 +232,7 @@ class SandboxProvider:
 
     async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
         try:
-            signatures.verify(headers, newest(self._secrets), body, now_s)
+            signatures.verify(headers, current_value(self._secrets), body, now_s)
             event = decode_strictly(_event_decoder, body)
         except signatures.BadSignature as error:
             raise InvalidWebhook(error.code, str(error)) from None
@@ -288,7 +288,7 @@ class SandboxProvider:
         body: bytes | None = None,
     ) -> tuple[int, bytes]:
         """Send one request. Return the status and body of the response. Raises `ProviderUnknown`."""
-        headers = {"Authorization": f"Bearer {newest(self._api_key)}", "Accept-Encoding": "identity"}
+        headers = {"Authorization": f"Bearer {current_value(self._api_key)}", "Accept-Encoding": "identity"}
         if key:
             headers |= {"Idempotency-Key": key, "Content-Type": "application/json"}
         if traceparent is not None:
@@ -415,7 +415,7 @@ class SandboxSecrets(NamedTuple):
 def sandbox_secrets() -> SandboxSecrets:
     """Return the secrets that the shop and the sandbox share. Raises `kvstore.StartupError`."""
     return SandboxSecrets(
-        renewed_secret("SANDBOX_PSP_API_KEY", str), signatures.configured_secrets("SANDBOX_PSP_WEBHOOK_SECRETS")
+        reloading_secret("SANDBOX_PSP_API_KEY", str), signatures.configured_secrets("SANDBOX_PSP_WEBHOOK_SECRETS")
     )
 
 

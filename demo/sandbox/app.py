@@ -52,7 +52,7 @@ from demo.sandbox.failures import Failures
 from demo.sandbox.operations import Operations
 from demo.sandbox.rules import Refusal
 from demo.sandbox.webhooks import Webhooks
-from services.shared.private_files import Renewed, newest
+from services.shared.private_files import Reloadable, current_value
 from services.shared.telemetry import tracing
 
 BODY_BYTES_MAX: Final = 16 * 1024  # ten times the longest request
@@ -67,7 +67,7 @@ def create_app(
     failures: Failures,
     acquirer: Acquirer,
     webhooks: Webhooks | None,
-    api_key: Renewed[str],
+    api_key: Reloadable[str],
     public_url: str = "",
 ) -> web.Application:
     """Make the application. The caller closes its parts. `public_url` is the address for customers, if it differs from
@@ -113,7 +113,7 @@ def create_app(
     return app
 
 
-def _frame(books: Books, api_key: Renewed[str]) -> Middleware:
+def _frame(books: Books, api_key: Reloadable[str]) -> Middleware:
     """Make the middleware. It checks the API key, and turns errors into bodies. Before it responds, it waits until the
     journal is on the disk."""
 
@@ -122,7 +122,7 @@ def _frame(books: Books, api_key: Renewed[str]) -> Middleware:
         try:
             if not request.path.startswith(_WITHOUT_KEY):
                 given = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
-                if not hmac.compare_digest(given, f"Bearer {newest(api_key)}".encode()):
+                if not hmac.compare_digest(given, f"Bearer {current_value(api_key)}".encode()):
                     raise Refusal(401, "unauthorised", "Send Authorization: Bearer with the API key")
             try:
                 return await handler(request)

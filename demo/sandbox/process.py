@@ -26,9 +26,9 @@ from demo.sandbox.books import Books
 from demo.sandbox.failures import Failures, Settings
 from demo.sandbox.journal import JournalDamaged
 from demo.sandbox.webhooks import AT_ONCE_MAX, Webhooks
-from services.shared.http.connections import BoundedRunner, outgoing, raise_descriptor_limit
-from services.shared.private_files import Renewed
-from services.shared.serving.serve import CannotServe, check_host, collect_garbage_seldom, listening, stopped_by_signal
+from services.shared.http.connections import BoundedRunner, create_connector, raise_descriptor_limit
+from services.shared.private_files import Reloadable
+from services.shared.serving.serve import CannotServe, check_host, install_stop_signals, listening, tune_gc
 from services.shared.telemetry import tracing
 from services.shared.telemetry.logs import configure_logs
 
@@ -45,9 +45,9 @@ class Options(Struct, frozen=True, kw_only=True):
     host: str = "127.0.0.1"
     port: int = 0
     insecure: bool = False
-    api_key: Renewed[str]
+    api_key: Reloadable[str]
     webhook_url: str = ""
-    webhook_secrets: Renewed[Sequence[str]]
+    webhook_secrets: Reloadable[Sequence[str]]
     public_url: str = ""
     settings: Settings = Settings()
 
@@ -89,7 +89,7 @@ async def sandbox(options: Options) -> AsyncIterator[web.Application]:
         if options.webhook_url:
             session = await stack.enter_async_context(
                 aiohttp.ClientSession(
-                    connector=outgoing(AT_ONCE_MAX),
+                    connector=create_connector(AT_ONCE_MAX),
                     cookie_jar=aiohttp.DummyCookieJar(),
                     middlewares=tracing.client_middlewares(),
                 )
@@ -103,9 +103,9 @@ async def sandbox(options: Options) -> AsyncIterator[web.Application]:
 
 
 async def _serve(options: Options) -> None:
-    stop = stopped_by_signal()
+    stop = install_stop_signals()
     async with sandbox(options) as app:
-        collect_garbage_seldom()
+        tune_gc()
         # If a client gives up, its handler is cancelled, and the held connection is free.
         runner = BoundedRunner(
             app, access_log=None, handle_signals=False, handler_cancellation=True, shutdown_timeout=GRACE_S

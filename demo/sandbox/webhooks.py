@@ -20,7 +20,7 @@ from demo.sandbox.books import Books
 from demo.sandbox.failures import Failure, Failures, plan_of
 from demo.sandbox.records import Change, Event, encode
 from services.shared.events.signatures import sign
-from services.shared.private_files import Renewed, newest
+from services.shared.private_files import Reloadable, current_value
 
 # Each waiting event is a task of a few KiB, so this is some 50 MB. If the merchant is down for longer, events are
 # dropped, and the merchant has to ask for the state of its charges.
@@ -43,7 +43,7 @@ class Webhooks:
         failures: Failures,
         session: aiohttp.ClientSession,
         url: str,
-        secrets: Renewed[Sequence[str]],
+        secrets: Reloadable[Sequence[str]],
     ) -> None:
         self._books = books
         self._failures = failures
@@ -128,7 +128,7 @@ class Webhooks:
     async def _post(self, event: Event, body: bytes) -> bool:
         headers = {
             "Content-Type": "application/json",
-            **sign(newest(self._secrets), event.id, body, time.time()),
+            **sign(current_value(self._secrets), event.id, body, time.time()),
         }
         async with self._at_once:
             try:

@@ -35,7 +35,7 @@ from demo.shoppers.client import Broken, GaveUp, Refused, ServiceClient
 from demo.shoppers.tally import Tally
 from services.contracts.states import OrderState
 from services.shared.auth.tokens import Role
-from services.shared.private_files import secret
+from services.shared.private_files import load_secret
 from services.shared.problems import Problem
 from services.users.service import create_staff
 
@@ -130,7 +130,7 @@ class FlashSale:
     # --- preparing ----------------------------------------------------------------------------------------------------
 
     async def _prepare(self) -> None:
-        password = secret("SHOPPERS_PASSWORD")  # the same in each sale, because the accounts stay
+        password = load_secret("SHOPPERS_PASSWORD")  # the same in each sale, because the accounts stay
         count = min(_ACCOUNTS_MAX, 1 + (self._options.units - 1) // _UNITS_FOR_AN_ACCOUNT)
         self._accounts = [
             self._account(f"flash-buyer{number}@example.com", password, self._buyers_tally) for number in range(count)

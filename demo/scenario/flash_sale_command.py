@@ -14,7 +14,7 @@ import uvloop
 import kvstore
 from services.shared.command_line import Command, endpoints_option, users_endpoints_option
 from services.shared.local_shop import ORDERS_URL, USERS_URL
-from services.shared.serving.serve import follow_parent, stopped_by_signal
+from services.shared.serving.serve import install_stop_signals, stop_with_parent
 from services.shared.store.owners import Service
 
 _INTERRUPTED = 130  # the exit code of a program after Ctrl-C
@@ -51,9 +51,9 @@ async def _run(endpoints: str, options: dict[str, Any], *, with_parent: bool) ->
     code."""
     from demo.scenario.flash_sale import FlashSale, SaleOptions
 
-    stop = stopped_by_signal()
+    stop = install_stop_signals()
     if with_parent:
-        follow_parent(asyncio.get_running_loop(), stop)
+        stop_with_parent(asyncio.get_running_loop(), stop)
     async with kvstore.connect(endpoints) as store, aiohttp.ClientSession() as session:
         sale = FlashSale(store, session, SaleOptions(**options), lambda now: click.echo(msgspec.json.encode(now)))
         running, stopping = asyncio.create_task(sale.run()), asyncio.create_task(stop.wait())

@@ -43,7 +43,7 @@ from demo.shoppers.accounts import Account
 from demo.shoppers.client import Broken, GaveUp, Refused, ServiceClient
 from demo.shoppers.tally import Tally
 from services.admin.rights import EXAMPLES_PREFIX, PROGRAMS
-from services.shared.local_shop import EXAMPLES, LocalStore
+from services.shared.local_shop import EXAMPLES_KEY, LocalStore
 from services.shared.private_files import ADMIN
 from services.shared.store.owners import Service
 
@@ -159,7 +159,7 @@ class _Scenario:
         """Wait for the stores and the services. If a store serves only clients with an access key, the services are
         ready when they have theirs."""
         report = self._report
-        programs = {self._of_orders: {*PROGRAMS[Service.ORDERS], "redis", EXAMPLES}}
+        programs = {self._of_orders: {*PROGRAMS[Service.ORDERS], "redis", EXAMPLES_KEY}}
         programs.setdefault(self._of_users, set()).update(PROGRAMS[Service.USERS])
         with report.step("wait for the store") as step:
             cluster = await _until(report, "the store", self._cluster.ready, _READY_WITHIN_S)
@@ -318,7 +318,7 @@ class _Scenario:
         new_key = "python3 -c 'import uuid; print(uuid.uuid4())'"
         who = msgspec.json.encode({"email": email, "password": password}).decode()
         statistics.commands = [
-            f"cd {shlex.quote(str(folder))}; export KVSTORE_URL={shlex.quote(self._of_orders.url(EXAMPLES))}",
+            f"cd {shlex.quote(str(folder))}; export KVSTORE_URL={shlex.quote(self._of_orders.url(EXAMPLES_KEY))}",
             f"{programs}/kvstore status",
             f"{programs}/kvstore put {EXAMPLES_PREFIX.decode()}greeting hello",
             f"{curl} {orders_url}/v1/products/{SKU}",
@@ -340,7 +340,7 @@ class _Scenario:
         say("[bold]To try the store and the shop from another terminal, paste[/]")
         for command in statistics.commands:
             plain(command)
-        if self._of_orders.url(EXAMPLES) != self._of_orders.endpoints:
+        if self._of_orders.url(EXAMPLES_KEY) != self._of_orders.endpoints:
             say()
             say(f"That access key is only for records that begin with {EXAMPLES_PREFIX.decode()}, not for the shop's.")
         say()

@@ -23,7 +23,7 @@ from demo.shoppers.customer import Customer, Habits
 from demo.shoppers.ledger import Ledger
 from demo.shoppers.staff import ReturnsDesk, Staff, hot_skus
 from demo.shoppers.tally import Tally
-from services.shared.private_files import secret
+from services.shared.private_files import load_secret
 
 # Longer than a customer waits, and than the last request is repeated.
 GRACE_S: Final = 60.0
@@ -75,7 +75,7 @@ class Simulation:
         self._desk = ReturnsDesk()
         self._next_visit_at = 0.0
         self._ends_at = 0.0
-        password = secret("SHOPPERS_PASSWORD")  # the same in each run, because the accounts stay
+        password = load_secret("SHOPPERS_PASSWORD")  # the same in each run, because the accounts stay
         self.accounts = [
             self._account(number, f"shopper{number}@example.com", password) for number in range(options.accounts)
         ]

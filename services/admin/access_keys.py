@@ -15,7 +15,7 @@ import kvstore
 from kvstore import unstable
 from services.admin.rights import NOT_IN_EVERY_SHOP, RIGHTS, Prefixes, Rights
 from services.shared.private_files import access_key
-from services.shared.store.audit_log import KEPT_S
+from services.shared.store.audit_log import RETENTION_S
 
 DEFAULT_PROGRAMS: Final = tuple(name for name in RIGHTS if name not in NOT_IN_EVERY_SHOP)
 
@@ -64,7 +64,7 @@ async def _update_permissions(store: kvstore.Client, key: unstable.AccessKey, *,
     missing, unneeded = _describe_difference(required, current), _describe_difference(current, required)
     # Protect the audit log even without `drop_old`, because no version needs to modify it.
     is_log_unprotected = not required.append <= set(key.append) or (
-        bool(required.append) and key.retention_ms < KEPT_S * 1000
+        bool(required.append) and key.retention_ms < RETENTION_S * 1000
     )
     if drop_old and unneeded:
         await store.access_change(key.name, admin=False, **required.as_arguments())

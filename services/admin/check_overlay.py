@@ -17,5 +17,5 @@ def validate_overlay(directory: Path) -> None:
     overlay = Overlay(directory)
     check_templates(overlay)
     Templates(overlay=overlay).check(OF_ORDERS | OF_USERS)
-    if overlay.mistakes:
-        raise CannotServe("bad_overlay", "\n  ".join([f"fix these errors in {directory}:", *overlay.mistakes]))
+    if overlay.errors:
+        raise CannotServe("bad_overlay", "\n  ".join([f"fix these errors in {directory}:", *overlay.errors]))

@@ -10,7 +10,7 @@ import click
 from services.orders.providers.contract_tests import CHECKS, ContractBroken, Rig
 from services.orders.providers.loading import OpenProvider
 from services.orders.providers.provider import ProviderRefused, ProviderUnknown, RequiresAction
-from services.shared.http.connections import outgoing
+from services.shared.http.connections import create_connector
 
 _TIMEOUT_S: Final = 600.0  # long enough to enter card details by hand
 
@@ -23,7 +23,7 @@ class _InteractiveRig(Rig):
 async def run_checks(open_provider: OpenProvider, **options: Any) -> bool:
     """Run all checks, and return True if none failed. `options` are passed to `Rig`."""
     passed = True
-    async with aiohttp.ClientSession(connector=outgoing()) as session:
+    async with aiohttp.ClientSession(connector=create_connector()) as session:
         rig = _InteractiveRig(open_provider(session), reopen=open_provider, patience_s=_TIMEOUT_S, **options)
         for check in CHECKS:
             title = check.__name__.replace("_", " ")

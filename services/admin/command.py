@@ -16,7 +16,7 @@ from services.shared.command_line import (
     parse_networks,
     users_endpoints_option,
 )
-from services.shared.options import drop_output, print_done
+from services.shared.options import drop_output, print_result
 from services.shared.private_files import ADMIN
 from services.shared.serving.serve import CannotServe
 from services.shared.store.owners import Service
@@ -165,7 +165,7 @@ def access(
     if service is not None:
         programs = tuple(dict.fromkeys((*PROGRAMS[Service(service)], *programs)))
     for line in uvloop.run(provision_access_keys(endpoints, programs, directory, drop_old=drop_old)):
-        print_done(line)
+        print_result(line)
 
 
 @main.command("import")

@@ -25,7 +25,7 @@ from services.orders.migrations import MIGRATIONS
 from services.orders.records.prices import TABLES_KEY, decode_tables
 from services.orders.records.products import PRODUCTS, decode_product, image_file_key
 from services.shared.events.sending import Networks
-from services.shared.private_files import make_private_directory, private
+from services.shared.private_files import make_private_directory, private_opener
 from services.shared.store.ids import now_ms
 
 _ROWS_PER_LINE: Final = 5000  # of progress, if the output is not a terminal
@@ -156,4 +156,4 @@ async def run_export(endpoints: str, path: Path, images: Path | None) -> None:
 
 def _new(path: Path) -> BinaryIO:
     """Open a file for writing. Only its owner can read it, because an export has drafts and stock."""
-    return open(path, "wb", opener=private)
+    return open(path, "wb", opener=private_opener)

@@ -27,9 +27,9 @@ from typing import Any, Final
 from msgspec import Struct
 
 from services.orders.records.backups import BACKUP_KEY
-from services.shared.local_shop import EXAMPLES
+from services.shared.local_shop import EXAMPLES_KEY
 from services.shared.serving.app import READY_KEY
-from services.shared.store.audit_log import KEPT_S, log_of
+from services.shared.store.audit_log import RETENTION_S, audit_prefix
 from services.shared.store.owners import Service
 
 Prefixes = Set[bytes]
@@ -48,13 +48,13 @@ class Rights(Struct, frozen=True):
     def as_arguments(self) -> dict[str, Any]:
         """Return the arguments of `access_add` and `access_change` that give these rights."""
         prefixes = {"read": sorted(self.read), "write": sorted(self.write), "append": sorted(self.append)}
-        return {**prefixes, "retention_s": KEPT_S if self.append else 0}
+        return {**prefixes, "retention_s": RETENTION_S if self.append else 0}
 
 
 def _owner(*services: Service) -> Rights:
     """Return the rights of a program that works with all records of these services."""
     own = {service.prefix for service in services}
-    return Rights(own | {READY_KEY}, own, {log_of(service) for service in services})
+    return Rights(own | {READY_KEY}, own, {audit_prefix(service) for service in services})
 
 
 RIGHTS: Final[dict[str, Rights]] = {
@@ -65,11 +65,11 @@ RIGHTS: Final[dict[str, Rights]] = {
     "audit": Rights({service.prefix for service in Service}, frozenset()),
     "backup": Rights({b""}, frozenset()),
     SHOP_BACKUP: Rights({b""}, {BACKUP_KEY}),
-    EXAMPLES: Rights({EXAMPLES_PREFIX}, {EXAMPLES_PREFIX}),
+    EXAMPLES_KEY: Rights({EXAMPLES_PREFIX}, {EXAMPLES_PREFIX}),
     "redis": Rights({b"redis/"}, {b"redis/"}),
 }
 
-NOT_IN_EVERY_SHOP: Final = frozenset({EXAMPLES, SHOP_BACKUP, "redis"})
+NOT_IN_EVERY_SHOP: Final = frozenset({EXAMPLES_KEY, SHOP_BACKUP, "redis"})
 # The programs that use the cluster of a service, if each service has its own.
 PROGRAMS: Final = {
     Service.USERS: ("users", "audit", "backup"),

@@ -19,10 +19,10 @@ from pathlib import Path
 from threading import Thread
 from typing import IO, Final
 
-from services.shared.local_shop import FIRST
-from services.shared.private_files import make_private_directory, new_file, private
+from services.shared.local_shop import MAIN_STORE
+from services.shared.private_files import create_private_file, make_private_directory, private_opener
 
-LOGS: Final = FIRST.directory / "logs"
+LOGS: Final = MAIN_STORE.directory / "logs"
 _LOG_BYTES_MAX: Final = 20 * 2**20  # some 100,000 requests. All logs of a shop stay below 250 MiB
 _LINES_SHOWN: Final = 6  # the last lines of the log of a process that ended by itself
 _STOP_S: Final = 30.0  # as in deploy/: a worker takes up to 20 s, and then a store up to 8 s
@@ -39,7 +39,7 @@ class _Process:
         self._backoff_s = 0.0
         self._rotate_log(0)
         if log:
-            new_file(log).close()
+            create_private_file(log).close()
         self.start()
 
     def start(self) -> None:
@@ -76,7 +76,9 @@ class _Process:
                 self.last_lines.append(line.decode(errors="replace"))
                 with suppress(OSError):  # if the disk is full, the line is lost, but nothing stops
                     self._rotate_log(_LOG_BYTES_MAX)
-                    with open(self.log or sys.stdout.fileno(), "ab", opener=private, closefd=bool(self.log)) as file:
+                    with open(
+                        self.log or sys.stdout.fileno(), "ab", opener=private_opener, closefd=bool(self.log)
+                    ) as file:
                         file.write(line)
             guard.kill()
 

@@ -21,7 +21,7 @@ from services.contracts.catalogue.product_lists import ProductSummary
 from services.contracts.catalogue.products import VariantBody
 from services.shared.colours import text_colour_for
 from services.shared.emails.writing import SHOP_NAME
-from services.shared.http.connections import outgoing
+from services.shared.http.connections import create_connector
 from services.shared.language import shop_language
 from services.shared.store.ids import Timestamp
 from services.shared.store.sealing import Personal
@@ -301,7 +301,7 @@ async def read_public(orders_url: str, path: str, kind: type[T]) -> T | None:
     try:
         async with (
             asyncio.timeout(_RESPONSE_WITHIN_S),
-            aiohttp.ClientSession(connector=outgoing(), raise_for_status=True) as session,
+            aiohttp.ClientSession(connector=create_connector(), raise_for_status=True) as session,
             session.get(f"{orders_url.rstrip('/')}{path}", allow_redirects=False) as response,
         ):
             if not 0 < (response.content_length or 0) <= _BODY_BYTES_MAX:

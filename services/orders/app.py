@@ -80,8 +80,8 @@ from services.shared.http.cors import allow_origins
 from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Allowance, Limit
 from services.shared.http.streams import Streams
-from services.shared.serving.app import METRICS, new_app
-from services.shared.serving.background import beside, kept_migrated
+from services.shared.serving.app import METRICS, create_api_app
+from services.shared.serving.background import background_task, migration_context
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
@@ -189,24 +189,24 @@ def create_app(
     api.add(WorkEndpoints(store, Service.ORDERS), tag="Back office")
     api.add(ApiKeyEndpoints(api_keys), tag="API keys")
     add_event_endpoints(api, store, delivery, ORDER_TYPES, tokens, streams)
-    app = new_app(store, api, access_log)
+    app = create_api_app(store, api, access_log)
     allow_origins(app, settings.cors_origins)
     app[GATE] = Gate(SLOTS, app[METRICS].registry)
     app[STATE].warmed_up = search.ready
     app.cleanup_ctx.append(partial(check_keys_on_startup, store, Service.ORDERS))
-    app.cleanup_ctx.append(partial(kept_migrated, store, MIGRATIONS))
-    app.cleanup_ctx.append(beside(partial(watch_for_restores, store)))
-    app.cleanup_ctx.append(beside(partial(watch_backups, store)))
-    app.cleanup_ctx.append(beside(partial(keep_unlocked, store, Service.ORDERS, read_restore)))
-    app.cleanup_ctx.append(beside(keys.run))
-    app.cleanup_ctx.append(beside(reports.run))
-    app.cleanup_ctx.append(beside(index.keep_reading))
-    app.cleanup_ctx.append(beside(search.run))
+    app.cleanup_ctx.append(partial(migration_context, store, MIGRATIONS))
+    app.cleanup_ctx.append(background_task(partial(watch_for_restores, store)))
+    app.cleanup_ctx.append(background_task(partial(watch_backups, store)))
+    app.cleanup_ctx.append(background_task(partial(keep_unlocked, store, Service.ORDERS, read_restore)))
+    app.cleanup_ctx.append(background_task(keys.run))
+    app.cleanup_ctx.append(background_task(reports.run))
+    app.cleanup_ctx.append(background_task(index.keep_reading))
+    app.cleanup_ctx.append(background_task(search.run))
     app.cleanup_ctx.append(methods.running)
-    app.cleanup_ctx.append(beside(partial(delivery.run, app[METRICS].registry), drains_with=app))
+    app.cleanup_ctx.append(background_task(partial(delivery.run, app[METRICS].registry), drains_with=app))
     if settings.mailer is not None:
         emails = OrderEmails(store, settings.mailer, settings.templates, shop_cache)
-        app.cleanup_ctx.append(beside(emails.worker.keep_running, drains_with=app))
-        app.cleanup_ctx.append(beside(follower.keep_following))
+        app.cleanup_ctx.append(background_task(emails.worker.keep_running, drains_with=app))
+        app.cleanup_ctx.append(background_task(follower.keep_following))
     app.on_shutdown.extend((results.close, cards.close))
     return app

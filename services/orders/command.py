@@ -27,7 +27,7 @@ from services.shared.command_line import (
 )
 from services.shared.emails.options import configure_email, email_options
 from services.shared.local_shop import ORDERS_PORT, USERS_URL
-from services.shared.options import print_done
+from services.shared.options import print_result
 from services.shared.serving.serve import check_service_url
 from services.shared.time_zone import shop_zone
 
@@ -188,7 +188,7 @@ def rotate_master_key(endpoints: str) -> None:
     from services.orders.migrations import MIGRATIONS
     from services.shared.customer_keys import rotate_master_key as rotate
 
-    print_done(uvloop.run(rotate(endpoints, MIGRATIONS)))
+    print_result(uvloop.run(rotate(endpoints, MIGRATIONS)))
 
 
 @main.command()
@@ -200,4 +200,4 @@ def subscribe(**options: Any) -> None:
     from services.orders.migrations import MIGRATIONS
     from services.shared.subscribe import ensure_subscription
 
-    print_done(ensure_subscription(MIGRATIONS, ORDER_TYPES, **options))
+    print_result(ensure_subscription(MIGRATIONS, ORDER_TYPES, **options))

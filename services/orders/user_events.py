@@ -54,10 +54,10 @@ from services.shared.events.rounds import AFTER_HEADER, NO_EVENT, REWIND_HEADER
 from services.shared.events.signatures import BadSignature, verify
 from services.shared.http.in_flight import read_body
 from services.shared.problems import Problem
-from services.shared.store.owners import Service, from_reserve
+from services.shared.store.owners import Service, use_reserve
 from services.shared.store.personal_data import erased_key
 from services.shared.store.records import encode, write
-from services.shared.store.sealing import DAMAGED, outline
+from services.shared.store.sealing import DECODE_ERRORS, decode_redacted
 from services.shared.store.sessions import former_admin_key, signed_out_key
 from services.shared.work import jobs
 
@@ -124,13 +124,13 @@ class UserEventEndpoints:
             if isinstance(data, events.RoleChanged) and not _has(position, event.id):
                 await self._follow_role(txn, data)
             if isinstance(data, events.EmailSurge) and not _has(position, event.id):
-                write(txn, [put_alert(Alarm.ACCOUNT_EMAILS), from_reserve(Service.ORDERS)])
+                write(txn, [put_alert(Alarm.ACCOUNT_EMAILS), use_reserve(Service.ORDERS)])
             if after != NO_EVENT and not is_event_id(after):
                 return None  # nobody says what came before this event
             if not _has(position, after):
                 return position
             if not _has(position, event.id):
-                write(txn, [kvstore.Put(POSITION, event.id.encode()), from_reserve(Service.ORDERS)])
+                write(txn, [kvstore.Put(POSITION, event.id.encode()), use_reserve(Service.ORDERS)])
             return None
 
         missing_after = await self._store.run_transaction(body)
@@ -177,17 +177,17 @@ class UserEventEndpoints:
             if await txn.get(mark) is None:
                 gone_ms, by_ms = data.tokens_gone_ms, data.addresses_until_ms
                 job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(data.user_id), by_ms=by_ms, tokens_gone_ms=gone_ms)
-                write(txn, [kvstore.Put(mark, b""), job, from_reserve(Service.ORDERS)])
+                write(txn, [kvstore.Put(mark, b""), job, use_reserve(Service.ORDERS)])
                 # An admin loses the role first. But a restore of the accounts repeats only the erasure.
                 await self._revoke(txn, ApiKeyState.ADMIN_LEFT, lambda grant: grant.admin == data.user_id)
         elif isinstance(data, events.GuestErased):
             job = jobs.put(Service.ORDERS, FORGET_ORDER, str(data.order_id), by_ms=data.addresses_until_ms)
-            write(txn, [job, from_reserve(Service.ORDERS)])
+            write(txn, [job, use_reserve(Service.ORDERS)])
         elif isinstance(data, events.ContactErased):
-            write(txn, [jobs.put(Service.ORDERS, FORGET_ORDER, str(data.order_id)), from_reserve(Service.ORDERS)])
+            write(txn, [jobs.put(Service.ORDERS, FORGET_ORDER, str(data.order_id)), use_reserve(Service.ORDERS)])
         elif isinstance(data, events.ContactCorrected):
             job = jobs.put(Service.ORDERS, CHECK_CORRECTION_JOB, f"{data.order_id}-{data.corrected_ms}")
-            write(txn, [job, from_reserve(Service.ORDERS)])
+            write(txn, [job, use_reserve(Service.ORDERS)])
 
     async def _follow_role(self, txn: kvstore.Transaction, data: events.RoleChanged) -> None:
         def is_void(grant: Grant) -> bool:
@@ -210,8 +210,8 @@ class UserEventEndpoints:
         for record in owner.records:
             if why is ApiKeyState.RESTORED and owner.is_from_backup(record):
                 continue  # it was restored with the accounts, and the owner must get the alert of that
-            with suppress(*DAMAGED):  # a damaged record gets no emails, and `emails/following.py` reports it
-                if is_void(outline(StoredOwner, record.value).grant):
+            with suppress(*DECODE_ERRORS):  # a damaged record gets no emails, and `emails/following.py` reports it
+                if is_void(decode_redacted(StoredOwner, record.value).grant):
                     write(txn, [kvstore.Delete(OWNER_KEY), put_alert(Alarm.OWNER_EMAIL_REMOVED)])
 
 

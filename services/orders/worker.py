@@ -27,21 +27,21 @@ from services.orders.payments.reconciliation_rounds import begin_rounds
 from services.orders.providers.loading import OpenProvider
 from services.orders.providers.provider import Provider
 from services.orders.staff.index import OrderIndex
-from services.shared.http.connections import outgoing, raise_descriptor_limit
+from services.shared.http.connections import create_connector, raise_descriptor_limit
 from services.shared.http.in_flight import STATE
-from services.shared.serving.app import operators_app
+from services.shared.serving.app import create_monitoring_app
 from services.shared.serving.background import log_failure
 from services.shared.serving.runner import ServiceRunner
-from services.shared.serving.serve import check_host, collect_garbage_seldom, listening
-from services.shared.store.clocks import clock_compared, until_clock_is_right
+from services.shared.serving.serve import check_host, listening, tune_gc
+from services.shared.store.clocks import monitor_clock_skew, wait_for_correct_clock
 from services.shared.store.connecting import connect_service
 from services.shared.store.master_keys import has_master_key
 from services.shared.store.owners import Service
-from services.shared.store.personal_data import keys_key, personal_data
+from services.shared.store.personal_data import personal_data, shop_keys_key
 from services.shared.telemetry.metrics import Metrics
 from services.shared.work.jobs import queue_of
 from services.shared.work.metrics import WorkMetrics
-from services.shared.work.worker import PAUSE_S, Worker
+from services.shared.work.worker import RESTART_DELAY_S, Worker
 
 log = structlog.get_logger("services.worker")
 
@@ -71,9 +71,9 @@ async def _work(
     loop = asyncio.get_running_loop()
     async with (
         connect_service(endpoints, Service.ORDERS) as store,
-        clock_compared(store),
+        monitor_clock_skew(store),
         # The worker bounds its jobs, and so its connections.
-        aiohttp.ClientSession(connector=outgoing(limit=0), cookie_jar=aiohttp.DummyCookieJar()) as session,
+        aiohttp.ClientSession(connector=create_connector(limit=0), cookie_jar=aiohttp.DummyCookieJar()) as session,
         AsyncExitStack() as stack,
     ):
         opened = [open_provider(session) for open_provider in providers]
@@ -90,7 +90,7 @@ async def _work(
             metrics=metrics,
             stop_s=stop_s,
         )
-        app = operators_app(store, metrics=Metrics(registry), why_not_ready=lambda: worker.why_not_working)
+        app = create_monitoring_app(store, metrics=Metrics(registry), readiness_error=lambda: worker.readiness_error)
         if listener is not None:
             await stack.enter_async_context(listening(ServiceRunner(app), listener.host, listener.port))
         working = asyncio.create_task(_run(store, worker, app[STATE].migrated))
@@ -102,7 +102,7 @@ async def _work(
 
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop)
-        collect_garbage_seldom()
+        tune_gc()
         log.info("working", pid=os.getpid())
         await asyncio.wait((working,))
         beginning.cancel()
@@ -112,7 +112,7 @@ async def _work(
 
 
 async def _run(store: kvstore.Client, worker: Worker, migrated: asyncio.Event) -> None:
-    await until_clock_is_right(store)
+    await wait_for_correct_clock(store)
     await _check_master_key(store)
     async with MIGRATIONS.running(store, migrated):
         await migrated.wait()
@@ -129,7 +129,7 @@ async def _check_master_key(store: kvstore.Client) -> None:
     while True:
         try:
             # A worker never makes the first key: the service may have been given another one.
-            if has_master_key(Service.ORDERS) or await store.get(keys_key(Service.ORDERS)):
+            if has_master_key(Service.ORDERS) or await store.get(shop_keys_key(Service.ORDERS)):
                 await personal_data(store, Service.ORDERS).poll()
                 return
             log.info("waiting for the first start of the order service, which makes the master key")
@@ -137,7 +137,7 @@ async def _check_master_key(store: kvstore.Client) -> None:
             raise
         except kvstore.KvError as error:
             log.warning("cannot check the master key yet", code=error.code)
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(RESTART_DELAY_S)
 
 
 async def _begin_rounds(store: kvstore.Client, providers: Sequence[Provider]) -> None:
@@ -148,6 +148,6 @@ async def _begin_rounds(store: kvstore.Client, providers: Sequence[Provider]) ->
             await begin_changes(store, providers)
         except kvstore.KvError as error:
             log.warning("the reconciliation of payments waits for the store", code=error.code)
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RESTART_DELAY_S)
         else:
             return

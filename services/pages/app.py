@@ -59,12 +59,12 @@ from services.pages.staff import products as staff_products
 from services.pages.visitor.cookie import HEADER_BYTES_MAX
 from services.pages.visitor.visit import Backends, Site
 from services.shared.http.admission import GATE, Gate, Stage
-from services.shared.http.connections import outgoing
+from services.shared.http.connections import create_connector
 from services.shared.http.limits import Limit
 from services.shared.overlay import NO_OVERLAY, Overlay
-from services.shared.private_files import renewed_secret
-from services.shared.serving.app import HEALTH, METRICS, add_admitted_routes, plain_app
-from services.shared.serving.background import beside
+from services.shared.private_files import reloading_secret
+from services.shared.serving.app import HEALTH, METRICS, add_admitted_routes, create_public_app
+from services.shared.serving.background import background_task
 from services.shared.serving.monitor import Monitor
 from services.shared.serving.serve import CannotServe, check_service_url, is_loopback
 from services.shared.telemetry import tracing
@@ -131,7 +131,7 @@ def checked_site(
     return Site(
         users_url=users_url.rstrip("/"),
         orders_url=orders_url.rstrip("/"),
-        secret=renewed_secret("PAGES_SECRET", _checked_secret),
+        secret=reloading_secret("PAGES_SECRET", _checked_secret),
         public_url=public_url.rstrip("/"),
         zone=shop_zone(),
         overlay=overlay,
@@ -161,7 +161,7 @@ def create_app(
     if extension is not None:
         site = replace(site, overlay=Overlay(extension.overlay, *site.overlay.folders), test_cards=extension.test_cards)
         pages += extension.pages
-    app = plain_app(None, access_log, HEADER_BYTES_MAX)
+    app = create_public_app(None, access_log, HEADER_BYTES_MAX)
     app[GATE] = Gate(SLOTS, app[METRICS].registry)
     if file_cache is not None:
         app.middlewares.append(copying_to(file_cache))
@@ -174,7 +174,9 @@ def create_app(
     async def running(_: web.Application) -> AsyncIterator[None]:
         # Requests in flight and streams have their own limits. With one more here, streams could keep pages waiting.
         async with aiohttp.ClientSession(
-            connector=outgoing(limit=0), cookie_jar=aiohttp.DummyCookieJar(), middlewares=tracing.client_middlewares()
+            connector=create_connector(limit=0),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            middlewares=tracing.client_middlewares(),
         ) as session:
             backends.users.session = backends.orders.session = session
             yield
@@ -183,7 +185,7 @@ def create_app(
             await extension.close()
 
     app.cleanup_ctx.append(running)
-    app.cleanup_ctx.append(beside(partial(_keep_fresh, backends)))
+    app.cleanup_ctx.append(background_task(partial(_keep_fresh, backends)))
     return app
 
 

@@ -17,7 +17,7 @@ import click
 import kvstore
 from services.shared.http.cors import parse_origin
 from services.shared.http.limits import Allowance
-from services.shared.local_shop import EXAMPLES, FIRST, local_store
+from services.shared.local_shop import EXAMPLES_KEY, MAIN_STORE, local_store
 from services.shared.options import check_options, drop_output
 from services.shared.problems import Problem
 from services.shared.serving.serve import WORKERS_MAX, BuildApp, CannotServe, Serving, run_service
@@ -79,7 +79,7 @@ def endpoints_option(key: str, service: Service = Service.ORDERS) -> Callable[[F
     def resolve_endpoints(ctx: click.Context, option: click.Parameter, endpoints: str | None) -> str:
         # Ignore the URL that `make run` suggests for example programs, so that the shop's commands still work in a
         # shell that has exported it.
-        if endpoints is not None and endpoints != FIRST.url_with_file(EXAMPLES):
+        if endpoints is not None and endpoints != MAIN_STORE.url_with_file(EXAMPLES_KEY):
             return endpoints
         ctx.meta[_IS_LOCAL] = True
         return local_store(service).url(key)

@@ -81,7 +81,7 @@ async def rotate_master_key(endpoints: str, migrations: Migrations) -> str:
         personal = personal_data(store, service)
         await personal.check_unlocked()
         path = add_master_key(service)
-        await personal.wrap_again()
+        await personal.rewrap()
     copy_hint = (
         f"Added a new key at the top of {path}. Copy the file to every host that runs this service.\n" if path else ""
     )

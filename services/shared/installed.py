@@ -14,22 +14,22 @@ GC_THRESHOLDS: Final = (20_000, 50, 100)
 
 
 @contextmanager
-def missing_packages_explained() -> Iterator[None]:
+def explain_missing_packages() -> Iterator[None]:
     """Exit with installation instructions if a third-party import fails."""
     try:
         yield
-    except ModuleNotFoundError as missing:
-        if (missing.name or "").partition(".")[0] in ("kvstore", "services"):
+    except ModuleNotFoundError as error:
+        if (error.name or "").partition(".")[0] in ("kvstore", "services"):
             raise
         sys.exit(
-            f"error [not_installed]: the package {missing.name} is not installed for {sys.executable}. After `make "
+            f"error [not_installed]: the package {error.name} is not installed for {sys.executable}. After `make "
             "run`, use: .venv/bin/python -m services. To install it for this Python, run in the checkout (with pip "
             "25.1 or newer): pip install --editable . --group shop"
         )
 
 
 @contextmanager
-def quick_imports() -> Iterator[None]:
+def fast_imports() -> Iterator[None]:
     """Speed up the imports in this block, then apply the services' garbage collection settings."""
     gc.disable()  # imports create little garbage
     try:

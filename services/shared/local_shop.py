@@ -14,7 +14,7 @@ from services.shared.store.owners import Service
 USERS_PORT, ORDERS_PORT = 8001, 8002
 USERS_URL: Final = f"http://127.0.0.1:{USERS_PORT}"
 ORDERS_URL: Final = f"http://127.0.0.1:{ORDERS_PORT}"
-EXAMPLES: Final = "examples"  # the access key for example programs
+EXAMPLES_KEY: Final = "examples"  # the access key for example programs
 USERS_STORE: Final = "users-store"  # directory and Procfile entry used by `make run STORES=2`
 
 
@@ -43,10 +43,12 @@ class LocalStore(Struct, frozen=True):
         return f"kvstore://{self.endpoints}?secret_file={quote(str(self.access / key))}"
 
 
-FIRST: Final = LocalStore(Path("data"), "127.0.0.1:7421,127.0.0.1:7422,127.0.0.1:7423")
-OF_USERS: Final = LocalStore(FIRST.directory / USERS_STORE, "127.0.0.1:7521,127.0.0.1:7522,127.0.0.1:7523")
+MAIN_STORE: Final = LocalStore(Path("data"), "127.0.0.1:7421,127.0.0.1:7422,127.0.0.1:7423")
+SEPARATE_USERS_STORE: Final = LocalStore(
+    MAIN_STORE.directory / USERS_STORE, "127.0.0.1:7521,127.0.0.1:7522,127.0.0.1:7523"
+)
 
 
 def local_store(service: Service) -> LocalStore:
     """Return the store that a service uses."""
-    return OF_USERS if service is Service.USERS and OF_USERS.directory.exists() else FIRST
+    return SEPARATE_USERS_STORE if service is Service.USERS and SEPARATE_USERS_STORE.directory.exists() else MAIN_STORE

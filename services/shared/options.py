@@ -19,17 +19,17 @@ _NUMBER_MAX: Final = 2**63 - 1  # the largest integer that the store can hold
 def check_options(command: click.Command) -> None:
     """Add basic sanity checks to all of a command's parameters, on top of their type checks."""
     for param in command.params:
-        param.callback = partial(_checked, param.callback)
+        param.callback = partial(_validate, param.callback)
 
 
-def _checked(following: Callable[..., Any] | None, ctx: click.Context, param: click.Parameter, given: Any) -> Any:
-    for value in given if isinstance(given, tuple) else (given,):
-        if why := _why_unusable(value, is_url=param.opts[0].endswith("-url")):
-            raise click.BadParameter(why)  # omit the value, which may contain a secret
-    return given if following is None else following(ctx, param, given)
+def _validate(callback: Callable[..., Any] | None, ctx: click.Context, param: click.Parameter, values: Any) -> Any:
+    for value in values if isinstance(values, tuple) else (values,):
+        if error := _validation_error(value, is_url=param.opts[0].endswith("-url")):
+            raise click.BadParameter(error)  # omit the value, which may contain a secret
+    return values if callback is None else callback(ctx, param, values)
 
 
-def _why_unusable(value: object, *, is_url: bool) -> str:
+def _validation_error(value: object, *, is_url: bool) -> str:
     if isinstance(value, float) and math.isnan(value):
         return "must be a number"
     if isinstance(value, (int, float)) and abs(value) > _NUMBER_MAX:
@@ -57,7 +57,7 @@ def _is_url(text: str) -> bool:
         return False
 
 
-def print_done(text: str) -> None:
+def print_result(text: str) -> None:
     """Print the result of a completed change, falling back to stderr so that the exit code still reports success."""
     try:
         click.echo(text)

@@ -25,23 +25,25 @@ from babel import localedata
 from jinja2 import meta, nodes
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-from services.shared.translations import CATALOGUES, our_texts, parse_catalogue, placeholders
+from services.shared.translations import CATALOGUES, builtin_translations, parse_catalogue, placeholders
 from services.shared.untrusted_files import open_inside, read_inside
 
 T = TypeVar("T")
 _CATALOGUE: Final = re.compile(r"locale/(staff/)?([a-z]{2})\.po")
-_NAMES: Final = "style.css, static/…, templates/….html, emails/….txt, or a language such as locale/fr.po"
+_SUPPORTED_FILES: Final = "style.css, static/…, templates/….html, emails/….txt, or a language such as locale/fr.po"
 _PLAIN_DATA: Final = (str, int, float, tuple, list, set, frozenset, date, Enum)
 
 log = structlog.get_logger("services.overlay")
 
 
-def overlay_files(folder: Path, on_error: Callable[[OSError], None] | None = None) -> Iterator[str]:
+def overlay_files(directory: Path, on_error: Callable[[OSError], None] | None = None) -> Iterator[str]:
     """Yield the relative paths of an overlay's files and links, skipping hidden files and editor artefacts."""
-    for parent, folders, names in os.walk(folder, onerror=on_error):
-        links = {name for name in (*folders, *names) if name[0] != "." and Path(parent, name).is_symlink()}
-        folders[:], names = (sorted(x for x in some if not re.search(r"^\.|~$|\.mo$", x)) for some in (folders, names))
-        yield from (Path(parent, name).relative_to(folder).as_posix() for name in sorted({*names, *links}))
+    for parent, subdirs, names in os.walk(directory, onerror=on_error):
+        links = {name for name in (*subdirs, *names) if name[0] != "." and Path(parent, name).is_symlink()}
+        subdirs[:], names = (
+            sorted(name for name in group if not re.search(r"^\.|~$|\.mo$", name)) for group in (subdirs, names)
+        )
+        yield from (Path(parent, name).relative_to(directory).as_posix() for name in sorted({*names, *links}))
 
 
 class _Sandbox(ImmutableSandboxedEnvironment):
@@ -63,57 +65,57 @@ class Overlay:
 
     def __init__(self, *folders: Path) -> None:
         self.folders = folders
-        self.mistakes: list[str] = []
+        self.errors: list[str] = []
         self.style = ""
         self.static: dict[str, Path] = {}  # NAME -> the directory that contains static/NAME
         self.templates: dict[str, dict[str, str]] = {"templates": {}, "emails": {}}
         self.languages = frozenset({"en", *(path.stem for path in CATALOGUES.glob("*.po"))})
         self.staff_languages = frozenset({"en", *(path.stem for path in CATALOGUES.glob("staff/*.po"))})
-        self._texts: dict[str, dict[str, str]] = {}
-        for folder in folders:
-            for name in overlay_files(folder, lambda error: self.mistakes.append(str(error))):
+        self._translations: dict[str, dict[str, str]] = {}
+        for directory in folders:
+            for name in overlay_files(directory, lambda error: self.errors.append(str(error))):
                 try:
-                    self._read(folder, name)
+                    self._read(directory, name)
                 except jinja2.TemplateSyntaxError as error:
-                    self.mistakes.append(f"{name}: line {error.lineno}: {error.message}")
+                    self.errors.append(f"{name}: line {error.lineno}: {error.message}")
                 except (SyntaxError, RecursionError) as error:  # Jinja leaves some errors to Python's compiler
-                    self.mistakes.append(f"{name}: {error.args[0]}")
+                    self.errors.append(f"{name}: {error.args[0]}")
                 except OSError as error:
-                    self.mistakes.append(f"{name}: {error.strerror}")
+                    self.errors.append(f"{name}: {error.strerror}")
                 except UnicodeDecodeError as error:
-                    self.mistakes.append(f"{name}: must be encoded in UTF-8: {error}")
+                    self.errors.append(f"{name}: must be encoded in UTF-8: {error}")
 
-    def _read(self, folder: Path, name: str) -> None:
-        def text() -> str:
-            return read_inside(folder, name).decode("utf-8-sig").replace("\r\n", "\n")
+    def _read(self, directory: Path, name: str) -> None:
+        def read_text() -> str:
+            return read_inside(directory, name).decode("utf-8-sig").replace("\r\n", "\n")
 
-        part, _, inner = name.partition("/")
-        os.close(open_inside(folder, name))
+        part, _, subpath = name.partition("/")
+        os.close(open_inside(directory, name))
         if part == "static":
-            self.static[inner] = folder
+            self.static[subpath] = directory
         elif name == "style.css":
-            self.style += text()
+            self.style += read_text()
         elif part in self.templates and name.endswith((".html", ".txt")):
-            _Sandbox(autoescape=True).compile(source := text())  # sandboxed, because compiling evaluates constants
-            self.templates[part][inner] = source
-        elif (found := _CATALOGUE.fullmatch(name)) and localedata.exists(found[2]):
-            texts, mistakes = parse_catalogue(text())
-            self.mistakes += [f"{name}: {mistake}" for mistake in mistakes]
-            self._texts.setdefault(found[2], {}).update(texts)
-            self.languages |= {found[2]}
-            if found[1]:
-                self.staff_languages |= {found[2]}
+            _Sandbox(autoescape=True).compile(source := read_text())  # sandboxed, because compiling evaluates constants
+            self.templates[part][subpath] = source
+        elif (match := _CATALOGUE.fullmatch(name)) and localedata.exists(match[2]):
+            translations, errors = parse_catalogue(read_text())
+            self.errors += [f"{name}: {error}" for error in errors]
+            self._translations.setdefault(match[2], {}).update(translations)
+            self.languages |= {match[2]}
+            if match[1]:
+                self.staff_languages |= {match[2]}
         else:
-            self.mistakes.append(f"{name}: unrecognised file. Expected {_NAMES}")
+            self.errors.append(f"{name}: unrecognised file. Expected {_SUPPORTED_FILES}")
 
     def translated(self, language: str, message: str) -> str:
         """Translate a message, or return it unchanged if there is no translation."""
-        return self._texts.get(language, {}).get(message) or our_texts(language).get(message, message)
+        return self._translations.get(language, {}).get(message) or builtin_translations(language).get(message, message)
 
     def warn(self) -> None:
         """Print the errors to stderr, because logging is not configured yet at startup."""
-        for mistake in self.mistakes:
-            print(f"Warning: error in the overlay: {mistake} [bad_overlay]", file=sys.stderr)
+        for error in self.errors:
+            print(f"Warning: error in the overlay: {error} [bad_overlay]", file=sys.stderr)
 
 
 NO_OVERLAY: Final = Overlay()
@@ -127,11 +129,11 @@ class OverlaidTemplates:
     """
 
     def __init__(
-        self, overlay: Overlay, part: str, folder: Path,
+        self, overlay: Overlay, part: str, directory: Path,
         is_exposed: Callable[[object, str], bool] = _Sandbox.is_exposed, /, **values: object,
     ) -> None:  # fmt: skip
         self._overlay, self._part, self.sources = overlay, part, overlay.templates[part]
-        self._loader = jinja2.FileSystemLoader(folder)
+        self._loader = jinja2.FileSystemLoader(directory)
         options: dict[str, Any] = {
             "autoescape": jinja2.select_autoescape(["html"], default=part != "emails"),
             "undefined": jinja2.StrictUndefined,
@@ -139,8 +141,8 @@ class OverlaidTemplates:
             "lstrip_blocks": True,
             "auto_reload": False,
         }
-        self.ours = jinja2.Environment(loader=self._loader, **options)  # noqa: S701  # autoescape is in the options
-        self.ours.globals.update(values)
+        self.builtin = jinja2.Environment(loader=self._loader, **options)  # noqa: S701  # autoescape is in the options
+        self.builtin.globals.update(values)
         loaders = [jinja2.DictLoader(self.sources), self._loader, jinja2.PrefixLoader({"original": self._loader})]
         self.overlaid = _Sandbox(loader=jinja2.ChoiceLoader(loaders), **options)
         self.overlaid.globals.update(values)
@@ -153,9 +155,9 @@ class OverlaidTemplates:
                 return render(self.overlaid)
             except Exception as error:  # an expression in a template may raise anything
                 log.error("overlay template failed", code="bad_overlay", template=name, exc_info=error)
-        return render(self.ours)
+        return render(self.builtin)
 
-    def check(self, models_of: Callable[[str], Iterable[str]], **attributes: list[str]) -> None:
+    def check(self, references_for: Callable[[str], Iterable[str]], **attributes: list[str]) -> None:
         """Record references to unknown templates, variables and blocks as overlay errors.
 
         `references_for(name)` returns the built-in templates with the same context, whose variables and blocks the
@@ -164,72 +166,88 @@ class OverlaidTemplates:
         """
 
         @cache
-        def parsed(name: str) -> tuple[nodes.Template, set[str]]:
-            tree = self.ours.parse(self._loader.get_source(self.ours, name)[0])
+        def parse_builtin(name: str) -> tuple[nodes.Template, set[str]]:
+            tree = self.builtin.parse(self._loader.get_source(self.builtin, name)[0])
             return tree, meta.find_undeclared_variables(tree)
 
         trees = {name: self.overlaid.parse(source) for name, source in self.sources.items()}
-        ours, files = self.ours.list_templates(), self.overlaid.list_templates()
+        builtin, files = self.builtin.list_templates(), self.overlaid.list_templates()
         for name, tree in trees.items():
-            wanted = set(ours if Path(name).name.startswith("_") else models_of(name))
-            if not wanted <= set(ours):
-                self._add(
+            references = set(builtin if Path(name).name.startswith("_") else references_for(name))
+            if not references <= set(builtin):
+                self._add_error(
                     name, "does not override any template. Correct its name, or prefix it with _ if it is a partial"
                 )
                 continue
-            models = [parsed(one)[0] for one in wanted]
-            known = {variable for one in wanted for variable in parsed(one)[1]}
-            known.update(variable for one in (*models, *trees.values()) for variable in _declared(one))
+            reference_trees = [parse_builtin(reference)[0] for reference in references]
+            known = {variable for reference in references for variable in parse_builtin(reference)[1]}
+            known.update(
+                variable for other in (*reference_trees, *trees.values()) for variable in _declared_names(other)
+            )
             for variable in sorted(meta.find_undeclared_variables(tree) - known):
-                self._add(name, f"unknown variable '{variable}'")
-            for mistake in self._wrong_expressions(tree, attributes):
-                self._add(name, mistake)
+                self._add_error(name, f"unknown variable '{variable}'")
+            for error in self._expression_errors(tree, attributes):
+                self._add_error(name, error)
             for file in filter(None, meta.find_referenced_templates(tree)):
                 if file == name or file not in files:
-                    self._add(name, f"cannot use the template '{file}'. The built-in version is 'original/{name}'")
-            if name in ours and parsed(name)[0].find(nodes.Extends) and not _is_whole(tree, self.sources[name]):
-                self._add(name, f"not a complete page. Start it with {{% extends 'original/{name}' %}}")
+                    self._add_error(
+                        name, f"cannot use the template '{file}'. The built-in version is 'original/{name}'"
+                    )
+            if (
+                name in builtin
+                and parse_builtin(name)[0].find(nodes.Extends)
+                and not _is_full_page(tree, self.sources[name])
+            ):
+                self._add_error(name, f"not a complete page. Start it with {{% extends 'original/{name}' %}}")
                 del self.sources[name]  # it would render without error, so there would be no fallback
-            others = [*models, *(one for one in trees.values() if one is not tree)]
-            blocks = {block.name for one in others for block in one.find_all(nodes.Block)}
+            others = [*reference_trees, *(other for other in trees.values() if other is not tree)]
+            blocks = {block.name for other in others for block in other.find_all(nodes.Block)}
             for node in tree.body if tree.find(nodes.Extends) else ():
                 if isinstance(node, nodes.Block) and node.name not in blocks:
-                    self._add(name, f"unknown block '{node.name}'. Choose one of: {', '.join(sorted(blocks))}")
-                elif isinstance(node, nodes.Macro) and name in ours and node.name in _declared(parsed(name)[0]):
-                    self._add(
+                    self._add_error(name, f"unknown block '{node.name}'. Choose one of: {', '.join(sorted(blocks))}")
+                elif (
+                    isinstance(node, nodes.Macro)
+                    and name in builtin
+                    and node.name in _declared_names(parse_builtin(name)[0])
+                ):
+                    self._add_error(
                         name, f"`extends` cannot replace the macro '{node.name}'. Edit a copy of the original file"
                     )
-                elif isinstance(node, nodes.Output) and any(x.data.strip() for x in node.find_all(nodes.TemplateData)):
-                    self._add(name, f"line {node.lineno}: this text is outside the page. Move it into a block")
+                elif isinstance(node, nodes.Output) and any(
+                    text.data.strip() for text in node.find_all(nodes.TemplateData)
+                ):
+                    self._add_error(name, f"line {node.lineno}: this text is outside the page. Move it into a block")
 
-    def _wrong_expressions(self, tree: nodes.Template, attributes: dict[str, list[str]]) -> Iterator[str]:
+    def _expression_errors(self, tree: nodes.Template, attributes: dict[str, list[str]]) -> Iterator[str]:
         """Yield errors that Jinja would detect only at render time."""
         for node in tree.find_all(nodes.Expr):
             match node:
                 case nodes.Getattr(attr=name) if name.startswith("_"):
                     yield f"line {node.lineno}: a template must not use the private attribute '{name}'"
-                case nodes.Getattr(node=nodes.Name(name=of), attr=name) if name not in attributes.get(of, [name]):
-                    yield f"line {node.lineno}: '{of}' has no attribute '{name}'"
-                case nodes.Filter(name=name) | nodes.Test(name=name) if name not in self.ours.filters | self.ours.tests:
+                case nodes.Getattr(node=nodes.Name(name=owner), attr=name) if name not in attributes.get(owner, [name]):
+                    yield f"line {node.lineno}: '{owner}' has no attribute '{name}'"
+                case nodes.Filter(name=name) | nodes.Test(name=name) if (
+                    name not in self.builtin.filters | self.builtin.tests
+                ):
                     yield f"line {node.lineno}: unknown filter or test '{name}'"
                 case nodes.Call(node=nodes.Name(name="_"), args=[nodes.Const(value=str(text))], dyn_kwargs=None):
-                    if placeholders(text) - {f"%({one.key})s" for one in node.kwargs}:
+                    if placeholders(text) - {f"%({kwarg.key})s" for kwarg in node.kwargs}:
                         yield f"line {node.lineno}: each placeholder in “{text}” needs a value. Write a literal % as %%"
 
-    def _add(self, name: str, mistake: str) -> None:
-        self._overlay.mistakes.append(f"{self._part}/{name}: {mistake}")
+    def _add_error(self, name: str, error: str) -> None:
+        self._overlay.errors.append(f"{self._part}/{name}: {error}")
 
 
-def _is_whole(tree: nodes.Template, source: str) -> bool:
+def _is_full_page(tree: nodes.Template, source: str) -> bool:
     """Return whether a template has an `<html>` element, or may get one from another template."""
     return "<html" in source.lower() or any(tree.find_all((nodes.Extends, nodes.Include)))
 
 
-def _declared(tree: nodes.Template) -> Iterator[str]:
+def _declared_names(tree: nodes.Template) -> Iterator[str]:
     """Yield the names that a template defines, which Jinja reports as undeclared in blocks and other files."""
     for assignment in tree.find_all((nodes.Assign, nodes.AssignBlock)):
-        yield from (one.name for one in assignment.find_all(nodes.Name) if one.ctx == "store")
-    yield from (one.name for one in tree.find_all(nodes.Macro))
-    yield from (one.target for one in tree.find_all(nodes.Import))
-    for one in tree.find_all(nodes.FromImport):
-        yield from (name if isinstance(name, str) else name[1] for name in one.names)
+        yield from (node.name for node in assignment.find_all(nodes.Name) if node.ctx == "store")
+    yield from (node.name for node in tree.find_all(nodes.Macro))
+    yield from (node.target for node in tree.find_all(nodes.Import))
+    for node in tree.find_all(nodes.FromImport):
+        yield from (name if isinstance(name, str) else name[1] for name in node.names)

@@ -33,23 +33,23 @@ import kvstore
 from kvstore import unstable
 
 T = TypeVar("T")
-Renewed: TypeAlias = Callable[[], T] | T
+Reloadable: TypeAlias = Callable[[], T] | T
 """A secret, or a function that returns its current value. Read it with `current_value`."""
 
 SECRETS: Final = Path("data/secrets")
 ADMIN: Final = "admin"  # the operator's access key
 
 
-def private(path: str, flags: int, dir_fd: int | None = None) -> int:
+def private_opener(path: str, flags: int, dir_fd: int | None = None) -> int:
     """Open a file, creating it with owner-only permissions. Use as the `opener` argument of `open`."""
     return os.open(path, flags, 0o600, dir_fd=dir_fd)
 
 
 def make_private_directory(path: Path) -> None:
     """Create an owner-only directory and any missing parents. Raises OSError."""
-    for missing in (*reversed(path.parents), path):
-        if not missing.is_dir():
-            missing.mkdir(mode=0o700, exist_ok=True)
+    for directory in (*reversed(path.parents), path):
+        if not directory.is_dir():
+            directory.mkdir(mode=0o700, exist_ok=True)
 
 
 def copy_directory(source: Path, target: Path, untrusted: str = ".") -> None:
@@ -58,61 +58,65 @@ def copy_directory(source: Path, target: Path, untrusted: str = ".") -> None:
     Symbolic links and special files under the subpath `untrusted` are skipped. Links elsewhere are followed.
     """
 
-    def left_out(parent: str, names: list[str]) -> list[str]:
+    def ignored_names(parent: str, names: list[str]) -> list[str]:
         checked = names if Path(parent).is_relative_to(source / untrusted) else []
-        return [x for x in checked if stat.S_IFMT(Path(parent, x).lstat().st_mode) not in (stat.S_IFREG, stat.S_IFDIR)]
+        return [
+            name
+            for name in checked
+            if stat.S_IFMT(Path(parent, name).lstat().st_mode) not in (stat.S_IFREG, stat.S_IFDIR)
+        ]
 
     make_private_directory(target)
-    shutil.copytree(source, target, ignore=left_out, dirs_exist_ok=True)
+    shutil.copytree(source, target, ignore=ignored_names, dirs_exist_ok=True)
     target.chmod(0o700)
 
 
-def new_file(path: Path) -> BinaryIO:
+def create_private_file(path: Path) -> BinaryIO:
     """Open a new private file for unbuffered writing, replacing any existing one. Raises OSError."""
     path.unlink(missing_ok=True)  # an existing file may be accessible to others
-    return cast(BinaryIO, open(path, "xb", buffering=0, opener=private))
+    return cast(BinaryIO, open(path, "xb", buffering=0, opener=private_opener))
 
 
 def replace_file(path: Path, content: bytes, dir_fd: int | None = None) -> None:
     """Write a private file atomically and durably. `path` is relative to `dir_fd`, if given. Raises OSError."""
-    draft = path.with_name(f".{path.name}.new")
+    temp_path = path.with_name(f".{path.name}.new")
     with suppress(FileNotFoundError):
-        os.unlink(draft, dir_fd=dir_fd)
+        os.unlink(temp_path, dir_fd=dir_fd)
     # buffered, so that a short write cannot go unnoticed.
-    with open(draft, "xb", opener=partial(private, dir_fd=dir_fd)) as file:
+    with open(temp_path, "xb", opener=partial(private_opener, dir_fd=dir_fd)) as file:
         file.write(content)
         file.flush()
         sync_file(file.fileno())
-    os.rename(draft, path, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+    os.rename(temp_path, path, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
     sync_directory(path.parent) if dir_fd is None else sync_file(dir_fd)
 
 
-def sync_file(handle: int) -> None:
+def sync_file(fd: int) -> None:
     """Flush a file to stable storage. Raises OSError.
 
     macOS needs `F_FULLFSYNC`, because its `fsync` leaves data in the drive's cache.
     """
     if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
         try:
-            fcntl.fcntl(handle, full_sync)
+            fcntl.fcntl(fd, full_sync)
         except OSError as error:
             if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL):  # a network share
                 raise
         else:
             return
-    os.fsync(handle)
+    os.fsync(fd)
 
 
 def sync_directory(directory: Path) -> None:
     """Sync a directory, so that a new file in it still exists after a power failure. Raises OSError."""
-    handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        sync_file(handle)
+        sync_file(fd)
     finally:
-        os.close(handle)
+        os.close(fd)
 
 
-def variable(name: str) -> str:
+def read_env(name: str) -> str:
     """Return a stripped environment variable, or "" if unset. Raises `kvstore.StartupError` if it is not UTF-8."""
     value = os.environ.get(name, "").strip()
     if any("\udc80" <= character <= "\udcff" for character in value):  # surrogate escapes of undecodable bytes
@@ -125,67 +129,67 @@ def secret_file(name: str) -> Path:
     return (SECRETS / name).absolute()
 
 
-def secret(name: str) -> str:
+def load_secret(name: str) -> str:
     """Return a secret from the environment or its file, generating it if needed. Raises `kvstore.StartupError`."""
-    given = variable(name)
-    if given:
-        return given
-    return _secret_in(secret_file(name), _kept)
+    value = read_env(name)
+    if value:
+        return value
+    return _read_secret(secret_file(name), _read_or_create)
 
 
-def renewed_secret(name: str, parse: Callable[[str], T]) -> Callable[[], T]:
+def reloading_secret(name: str, parse: Callable[[str], T]) -> Callable[[], T]:
     """Return a getter for the parsed secret that picks up changes to its file. Raises `kvstore.StartupError`.
 
     If the file later becomes invalid or disappears, the error is logged and the previous value is kept.
     """
-    first, path = parse(secret(name)), secret_file(name)
-    if variable(name):
-        return lambda: first
+    initial, path = parse(load_secret(name)), secret_file(name)
+    if read_env(name):
+        return lambda: initial
 
     def report(error: kvstore.KvError) -> None:
         structlog.get_logger("services").error(
             "cannot reload the secret; keeping the old one", name=name, error=str(error)
         )
 
-    return unstable.Reloader((str(path),), lambda: parse(_secret_in(path, _read)), report).get
+    return unstable.Reloader((str(path),), lambda: parse(_read_secret(path, _read)), report).get
 
 
-def newest(given: Renewed[T]) -> T:
+def current_value(source: Reloadable[T]) -> T:
     """Return the current value of a reloadable secret."""
-    return given() if callable(given) else given
+    return source() if callable(source) else source
 
 
-def _secret_in(path: Path, read: Callable[[Path], str]) -> str:
+def _read_secret(path: Path, read: Callable[[Path], str]) -> str:
     name = path.name
     try:
-        found = read(path)
+        value = read(path)
     except UnicodeError:
         raise kvstore.StartupError(f"{path} is not a text file: write a secret to it") from None
     except OSError as error:
         raise kvstore.StartupError(
             f"{name} is not set, and {path} cannot be used ({error.strerror}): set {name}"
         ) from None
-    if not found:
+    if not value:
         raise kvstore.StartupError(f"{path} is empty: write a secret to it, or delete it to generate a new one")
-    return found
+    return value
 
 
 def access_key(directory: Path, name: str) -> str:
     """Return an access key's secret, generating its file if needed. Raises `kvstore.StartupError`."""
     path = (directory / name).absolute()
     try:
-        owner, _, found = _kept(path, f"{name}:").rpartition(":")
+        owner, _, value = _read_or_create(path, f"{name}:").rpartition(":")
     except OSError as error:
         raise kvstore.StartupError(f"cannot use {path}: {error.strerror}") from None
-    if owner != name or not found:
+    if owner != name or not value:
         raise kvstore.StartupError(f"{path} must contain one line, {name}:SECRET. Delete it to generate a new secret")
-    return found
+    return value
 
 
-def _kept(path: Path, before: str = "") -> str:
+def _read_or_create(path: Path, prefix: str = "") -> str:
     """Read a secret file, creating it if needed. Raises OSError or `kvstore.StartupError`."""
     if not path.exists():
-        _make_secret(path, before)
+        _create_secret(path, prefix)
     return _read(path)
 
 
@@ -194,28 +198,28 @@ def _read(path: Path) -> str:
     return path.read_text().strip()
 
 
-def _make_secret(path: Path, before: str) -> None:
+def _create_secret(path: Path, prefix: str) -> None:
     """Create a file containing `prefix` and a random secret. If processes race, the first one wins.
 
     The file is synced, because the store may soon hold data that only this secret can decrypt.
     """
     make_private_directory(path.parent)
-    draft = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    temp_path = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
-        with new_file(draft) as file:
-            file.write(f"{before}{secrets.token_urlsafe(24)}\n".encode())
+        with create_private_file(temp_path) as file:
+            file.write(f"{prefix}{secrets.token_urlsafe(24)}\n".encode())
             sync_file(file.fileno())
         with suppress(FileExistsError):
-            os.link(draft, path)  # unlike a rename, it never replaces a file
+            os.link(temp_path, path)  # unlike a rename, it never replaces a file
     finally:
-        draft.unlink(missing_ok=True)
+        temp_path.unlink(missing_ok=True)
     sync_directory(path.parent)
 
 
 def _check_private(path: Path) -> None:
-    found = path.stat()
-    of_others = 0o037 if found.st_uid == 0 else 0o077  # root may share a file with a service's group
-    if found.st_mode & of_others:
+    info = path.stat()
+    forbidden_bits = 0o037 if info.st_uid == 0 else 0o077  # root may share a file with a service's group
+    if info.st_mode & forbidden_bits:
         raise kvstore.StartupError(
             f"other users of this machine can read or change {path}: delete it to get a new secret, or run `chmod 600 "
             f"{shlex.quote(str(path))}` if nobody has read it",

@@ -9,6 +9,6 @@ from typing import Final
 _FORMULA: Final = re.compile(r"(\A|[;\t\r\n])(?=[\s\"]*[-+=@\uff0d\uff0b\uff1d\uff20])")
 
 
-def without_formulas(text: str) -> str:
+def escape_formulas(text: str) -> str:
     """Insert an apostrophe wherever a formula could start."""
     return _FORMULA.sub(r"\1'", text)

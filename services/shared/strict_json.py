@@ -18,7 +18,7 @@ def decode_strictly(decoder: msgspec.json.Decoder[T], raw: bytes) -> T:
     """
     try:
         decoded = decoder.decode(raw)
-        _names_checker.raw_decode(raw.decode().lstrip())
+        _duplicate_checker.raw_decode(raw.decode().lstrip())
     except RecursionError:
         raise msgspec.DecodeError("The JSON is nested too deeply") from None
     except msgspec.DecodeError:
@@ -28,11 +28,11 @@ def decode_strictly(decoder: msgspec.json.Decoder[T], raw: bytes) -> T:
     return decoded
 
 
-def _check_names(members: list[tuple[str, object]]) -> None:
+def _reject_duplicate_keys(members: list[tuple[str, object]]) -> None:
     if len(dict(members)) < len(members):
         names = sorted(name for name, _ in members)
-        twice = next(name for name, following in pairwise(names) if name == following)
-        raise msgspec.DecodeError(f"Duplicate object key {twice[:100]!a}")
+        duplicate = next(name for name, next_name in pairwise(names) if name == next_name)
+        raise msgspec.DecodeError(f"Duplicate object key {duplicate[:100]!a}")
 
 
-_names_checker: Final = json.JSONDecoder(object_pairs_hook=_check_names)
+_duplicate_checker: Final = json.JSONDecoder(object_pairs_hook=_reject_duplicate_keys)

@@ -29,31 +29,31 @@ def placeholders(text: str) -> set[str]:
 
 def parse_catalogue(source: str) -> tuple[dict[str, str], list[str]]:
     """Return the valid translations by msgid, and a list of errors. For duplicates, the last entry wins."""
-    texts, mistakes, is_fuzzy, line, counted = {}, [], False, 1, 0
+    translations, errors, is_fuzzy, line, offset = {}, [], False, 1, 0
     for item in _ITEM.finditer(source):
-        line, counted = line + source.count("\n", counted, item.start()), item.start()
+        line, offset = line + source.count("\n", offset, item.start()), item.start()
         if comment := item[1]:  # flags apply to the next entry, which may be obsolete (#~)
             is_fuzzy = not comment.startswith("#~") and (is_fuzzy or (comment.startswith("#,") and "fuzzy" in comment))
             continue
         if not item[2]:
             return {}, [f'line {line}: expected msgid "…" followed by msgstr "…". Escape inner quotes as \\"']
-        message, text = ("".join(map(pofile.unescape, re.findall(_STRING, one))) for one in item.group(2, 3))
+        message, text = ("".join(map(pofile.unescape, re.findall(_STRING, quoted))) for quoted in item.group(2, 3))
         if is_fuzzy or not (message and text):
             is_fuzzy = False
             continue
-        wanted, found = placeholders(message), placeholders(text)
+        expected, actual = placeholders(message), placeholders(text)
         where = f"line {line}: the translation of “{message}”"
-        if wanted != found and (found or message != _ORDER_BUTTON):
-            mistakes.append(f"{where} needs {', '.join(sorted(wanted)) or 'no placeholder'}. Write a literal % as %%")
+        if expected != actual and (actual or message != _ORDER_BUTTON):
+            errors.append(f"{where} needs {', '.join(sorted(expected)) or 'no placeholder'}. Write a literal % as %%")
         elif re.search(r"</?[A-Za-z]|&#?\w+;|[\r\n]", text) or text.isspace():
-            mistakes.append(f"{where} must be one line of plain text, without HTML")
+            errors.append(f"{where} must be one line of plain text, without HTML")
         else:
-            texts[message] = text
-    return texts, mistakes
+            translations[message] = text
+    return translations, errors
 
 
 @cache
-def our_texts(language: str) -> dict[str, str]:
+def builtin_translations(language: str) -> dict[str, str]:
     """Return the built-in customer and staff translations. Errors are ignored, because a test checks for them."""
     parsed = (parse_catalogue(path.read_text(encoding="utf-8"))[0] for path in CATALOGUES.rglob(f"{language}.po"))
-    return {message: text for texts in parsed for message, text in texts.items()}
+    return {message: text for catalogue in parsed for message, text in catalogue.items()}

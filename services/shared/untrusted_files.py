@@ -17,33 +17,33 @@ _BYTES_MAX: Final = 100 * 2**20  # stops sparse files from exhausting memory; ma
 _NOT_REGULAR: Final = "Is a link or a special file. Replace it with a copy"
 
 
-def open_inside(folder: Path, name: str | Path, *, mkdir: bool = False) -> int:
+def open_inside(directory: Path, name: str | Path, *, mkdir: bool = False) -> int:
     """Open a regular file or directory under the trusted path `directory`. The caller closes the descriptor.
 
     With `mkdir`, missing components are created as private directories. Raises OSError, including if the file has other
     hard links or any component of `name` is a symbolic link.
     """
-    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         for part in Path(name).parts:
             if mkdir:
                 with suppress(FileExistsError):
-                    os.mkdir(part, 0o700, dir_fd=handle)
-            parent, handle = handle, os.open(part, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=handle)
+                    os.mkdir(part, 0o700, dir_fd=fd)
+            parent, fd = fd, os.open(part, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=fd)
             os.close(parent)
-        found = os.fstat(handle)
-        if not (stat.S_ISDIR(found.st_mode) or (stat.S_ISREG(found.st_mode) and found.st_nlink <= 1)):
+        info = os.fstat(fd)
+        if not (stat.S_ISDIR(info.st_mode) or (stat.S_ISREG(info.st_mode) and info.st_nlink <= 1)):
             raise OSError(errno.EINVAL, _NOT_REGULAR)
     except OSError as error:
-        os.close(handle)
-        why = _NOT_REGULAR if error.errno == errno.ELOOP else error.strerror
-        raise OSError(error.errno, why, str(folder / name)) from None
-    return handle
+        os.close(fd)
+        reason = _NOT_REGULAR if error.errno == errno.ELOOP else error.strerror
+        raise OSError(error.errno, reason, str(directory / name)) from None
+    return fd
 
 
-def read_inside(folder: Path, name: str | Path) -> bytes:
+def read_inside(directory: Path, name: str | Path) -> bytes:
     """Read a file with `open_inside`. Raises OSError, including if it is larger than 100 MiB."""
-    with open(name, "rb", opener=lambda *_: open_inside(folder, name)) as file:
+    with open(name, "rb", opener=lambda *_: open_inside(directory, name)) as file:
         if (size := os.fstat(file.fileno()).st_size) > _BYTES_MAX:
-            raise OSError(errno.EFBIG, f"File is larger than {_BYTES_MAX >> 20} MiB", str(folder / name))
+            raise OSError(errno.EFBIG, f"File is larger than {_BYTES_MAX >> 20} MiB", str(directory / name))
         return file.read(size)

@@ -21,8 +21,8 @@ from services.shared.http.admission import GATE, Gate
 from services.shared.http.cors import allow_origins
 from services.shared.http.limits import Limit
 from services.shared.http.streams import Streams
-from services.shared.serving.app import METRICS, new_app
-from services.shared.serving.background import beside, kept_migrated
+from services.shared.serving.app import METRICS, create_api_app
+from services.shared.serving.background import background_task, migration_context
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
 from services.shared.telemetry.logs import AccessLog
@@ -65,7 +65,7 @@ def create_app(
     api.add(AuditEndpoints(store, Service.USERS, service.audit), tag="Administration")
     api.add(WorkEndpoints(store, Service.USERS), tag="Administration")
     add_event_endpoints(api, store, service.delivery, USER_TYPES, service.tokens, Streams())
-    app = new_app(store, api, access_log)
+    app = create_api_app(store, api, access_log)
     app[GATE] = Gate(SLOTS, app[METRICS].registry)
     allow_origins(app, settings.cors_origins)
     app[METRICS].registry.register(credit.stopped)
@@ -76,11 +76,11 @@ def create_app(
         passwords.close()
 
     app.cleanup_ctx.append(partial(check_keys_on_startup, store, Service.USERS))
-    app.cleanup_ctx.append(partial(kept_migrated, store, MIGRATIONS))
+    app.cleanup_ctx.append(partial(migration_context, store, MIGRATIONS))
     if service.erased_list is not None:
         # After a restore, it unlocks the customers' keys, which migrations may need.
-        app.cleanup_ctx.append(beside(service.erased_list.run, at_once=True))
+        app.cleanup_ctx.append(background_task(service.erased_list.run, start_immediately=True))
     app.cleanup_ctx.append(passwords_of)
-    app.cleanup_ctx.append(beside(service.worker.keep_running, drains_with=app))
-    app.cleanup_ctx.append(beside(partial(service.delivery.run, app[METRICS].registry), drains_with=app))
+    app.cleanup_ctx.append(background_task(service.worker.keep_running, drains_with=app))
+    app.cleanup_ctx.append(background_task(partial(service.delivery.run, app[METRICS].registry), drains_with=app))
     return app

@@ -27,7 +27,7 @@ from services.shared.command_line import (
 from services.shared.emails.mailers import EMAIL_DIRECTORY
 from services.shared.emails.options import configure_email, email_options
 from services.shared.local_shop import ORDERS_URL, USERS_PORT
-from services.shared.options import print_done
+from services.shared.options import print_result
 from services.shared.store.connecting import connect_command
 from services.shared.store.owners import Service
 from services.users.erasure.retention import Retention
@@ -179,7 +179,7 @@ def create_staff(
         async with connect_command(endpoints, MIGRATIONS) as store:
             return (await create_account(store, email, password, name, age, Role(role), replace=replace)).id
 
-    print_done(f"{role} account {uvloop.run(create())} for {email}")
+    print_result(f"{role} account {uvloop.run(create())} for {email}")
 
 
 @main.command("reset-second-factor")
@@ -199,7 +199,7 @@ def reset_second_factor(endpoints: str, email: str) -> None:
         async with connect_command(endpoints, MIGRATIONS) as store:
             return (await remove(store, email)).id
 
-    print_done(f"Account {uvloop.run(reset())} has no second factor now. Sign in, and enrol a new one.")
+    print_result(f"Account {uvloop.run(reset())} has no second factor now. Sign in, and enrol a new one.")
 
 
 @main.command("rotate-keys")
@@ -222,7 +222,7 @@ def rotate_keys(endpoints: str, drop_old: bool) -> None:
         async with connect_command(endpoints, MIGRATIONS) as store:
             return await rotate(store, drop_old=drop_old)
 
-    print_done(f"All processes now sign tokens with key {uvloop.run(rotated())}.")
+    print_result(f"All processes now sign tokens with key {uvloop.run(rotated())}.")
 
 
 @main.command("rotate-master-key")
@@ -236,7 +236,7 @@ def rotate_master_key(endpoints: str) -> None:
     from services.shared.customer_keys import rotate_master_key as rotate
     from services.users.migrations import MIGRATIONS
 
-    print_done(uvloop.run(rotate(endpoints, MIGRATIONS)))
+    print_result(uvloop.run(rotate(endpoints, MIGRATIONS)))
 
 
 @main.command()
@@ -248,4 +248,4 @@ def subscribe(**options: Any) -> None:
     from services.shared.subscribe import ensure_subscription
     from services.users.migrations import MIGRATIONS
 
-    print_done(ensure_subscription(MIGRATIONS, USER_TYPES, **options))
+    print_result(ensure_subscription(MIGRATIONS, USER_TYPES, **options))

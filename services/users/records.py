@@ -53,7 +53,7 @@ from services.shared.events.log import EventLog
 from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import erased_key as erased_key
-from services.shared.store.sealing import Personal, outline
+from services.shared.store.sealing import Personal, decode_redacted
 
 NOBODY: Final = 0
 
@@ -177,12 +177,12 @@ encode = msgspec.json.Encoder().encode
 
 def outline_user(value: bytes) -> User:
     """Return an account without its personal data, for example to read its role."""
-    return outline(User, value)
+    return decode_redacted(User, value)
 
 
 def outline_session(value: bytes) -> Session:
     """Return a session without the address and the user agent of its client."""
-    return outline(Session, value)
+    return decode_redacted(Session, value)
 
 
 def user_key(user_id: int) -> bytes:

@@ -34,7 +34,7 @@ from msgspec import Struct
 
 import kvstore
 from services.contracts.email_addresses import index_name, mailbox_of
-from services.shared.http.client_addresses import counted_address
+from services.shared.http.client_addresses import address_bucket
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
@@ -150,7 +150,7 @@ async def counts_of(store: kvstore.Client, txn: kvstore.Transaction, email: str,
     counts = [
         Count(
             SIGN_IN_PAIR.name,
-            await personal_data(store, Service.USERS).show(record.key[len(pairs) :].decode()),
+            await personal_data(store, Service.USERS).decrypt_name(record.key[len(pairs) :].decode()),
             _decode(record.value),
         )
         for record in found.records
@@ -192,8 +192,8 @@ async def mailbox_name(store: kvstore.Client, email: str) -> str:
 
 async def address_name(store: kvstore.Client, address: str) -> str | None:
     """Return the name of an IP address in counters, or None if it is not counted."""
-    counted = counted_address(address)
-    return await personal_data(store, Service.USERS).hide(counted) if counted is not None else None
+    counted = address_bucket(address)
+    return await personal_data(store, Service.USERS).encrypt_name(counted) if counted is not None else None
 
 
 class Throttle:

@@ -355,8 +355,8 @@ def known_metrics() -> dict[str, set[str]]:
     """Return the labels of each metric. Prometheus itself adds some."""
     shop = CollectorRegistry()
     web = Metrics(shop)
-    web.began()
-    web.ended("GET", "/", 200, 0.0)
+    web.record_start()
+    web.record_end("GET", "/", 200, 0.0)
     web.publish()
     WorkMetrics(shop, ["pay"], ["code"])
     sent, lag = delivery_metrics(shop)

@@ -19,7 +19,7 @@ import pytest
 import kvstore
 from kvstore.system.descriptors import raise_limit
 from kvstore.system.files import disk
-from services.shared.private_files import secret, sync_file
+from services.shared.private_files import load_secret, sync_file
 from tests.support.imports import name_of, sources
 
 F_FULLFSYNC = 51
@@ -68,7 +68,7 @@ def test_writes_backups_and_secrets_get_a_full_sync(tmp_path: Path, monkeypatch:
         assert is_durable("backup")
     with kvstore.open_embedded_sync("store") as kv:
         assert kv.get(b"cups").value == b"3"
-    secret("A_SECRET")
+    load_secret("A_SECRET")
     assert is_durable("data/secrets/*")
     assert is_durable("data/secrets")
 

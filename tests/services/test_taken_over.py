@@ -26,10 +26,10 @@ from services.shared.auth.public_keys import COPY_KEY, JWKS_PATH, KeySet
 from services.shared.auth.tokens import Audience, Role
 from services.shared.events.signatures import sign
 from services.shared.serving.app import READY_KEY
-from services.shared.store.audit_log import KEPT_S, log_of
-from services.shared.store.master_keys import MASTER_KEY, open_master_key
+from services.shared.store.audit_log import RETENTION_S, audit_prefix
+from services.shared.store.master_keys import MASTER_KEY, load_master_key
 from services.shared.store.owners import Service
-from services.shared.store.personal_data import decode_shop_keys, keys_key
+from services.shared.store.personal_data import decode_shop_keys, shop_keys_key
 from services.shared.store.records import encode
 from services.shared.work import jobs
 from services.users.authentication.signing_keys import SigningKey
@@ -88,7 +88,7 @@ def test_each_key_has_one_prefix() -> None:
         assert (RIGHTS[program].read, RIGHTS[program].write) == (own | {READY_KEY}, own), program
     assert not RIGHTS["audit"].write | RIGHTS["backup"].write
     for program, rights in RIGHTS.items():
-        for log in map(log_of, Service):
+        for log in map(audit_prefix, Service):
             assert not log.startswith(tuple(rights.write)) or log in rights.append, program
 
 
@@ -153,9 +153,9 @@ async def test_the_secrets_of_one_program_give_no_account(pages: Pages, program:
     assert not any(message.token.partition(".")[2].encode() in stolen_backup for message in messages)
 
     # Read the accounts in a backup, with the master key of orders.
-    [keys] = await records_of(pages.store, keys_key(Service.USERS))
+    [keys] = await records_of(pages.store, shop_keys_key(Service.USERS))
     with pytest.raises(kvstore.StartupError, match="needs the master key"):
-        await open_master_key(Service.ORDERS, may_make=False).unwrap(decode_shop_keys(keys.value).wrapped)
+        await load_master_key(Service.ORDERS, create=False).unwrap(decode_shop_keys(keys.value).wrapped)
 
 
 async def test_orders_gets_no_account_by_what_it_is_sent_or_answers(pages: Pages) -> None:
@@ -227,21 +227,21 @@ async def test_no_key_removes_or_changes_an_entry_of_its_audit_log(pages: Pages,
     await pages.paid.shop.register()
     owner, thief = OWNERS[program], as_program(pages.store, program)
     assert owner is not None
-    log = await records_of(thief, log_of(owner))
+    log = await records_of(thief, audit_prefix(owner))
     assert len({record.key.split(b"/")[2] for record in log}) == 2, "the entries, and an index"
-    short, long = [(await thief.grant_lease(ttl_s)).lease for ttl_s in (KEPT_S - 60, KEPT_S + 3600)]
+    short, long = [(await thief.grant_lease(ttl_s)).lease for ttl_s in (RETENTION_S - 60, RETENTION_S + 3600)]
     for record in log:
         tries = [
             thief.delete(record.key),
             thief.put(record.key, b"{}"),
             thief.put(record.key, record.value, lease=long),
             thief.put(record.key + b"0", record.value, lease=short),
-            thief.put(record.key + b"0", record.value, ttl=KEPT_S - 60),
+            thief.put(record.key + b"0", record.value, ttl=RETENTION_S - 60),
         ]
         for one in tries:
             assert await refusal_of(one) in ("access_denied", "record_exists", "lease_not_found")
         assert await refusal_of(thief.revoke_lease(record.lease)) == "invalid_request"  # it is a shared one
-    for prefix in (log_of(owner), owner.prefix):
+    for prefix in (audit_prefix(owner), owner.prefix):
         assert await refusal_of(thief.delete_prefix(prefix)) == "access_denied"
-    assert await records_of(thief, log_of(owner)) == log
-    assert KEPT_S < (await pages.store.lease_status(log[0].lease)).ttl_ms / 1000 <= KEPT_S + 2 * 24 * 3600
+    assert await records_of(thief, audit_prefix(owner)) == log
+    assert RETENTION_S < (await pages.store.lease_status(log[0].lease)).ttl_ms / 1000 <= RETENTION_S + 2 * 24 * 3600

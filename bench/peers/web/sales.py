@@ -33,7 +33,7 @@ from services.contracts.addresses import AddressInput, checked_address
 from services.contracts.orders import LINES_MAX
 from services.orders.providers.provider import InvalidWebhook, News, Provider
 from services.shared.problems import Problem
-from services.shared.serving.serve import collect_garbage_seldom
+from services.shared.serving.serve import tune_gc
 from services.shared.store.ids import now_ms, parse_id, timestamp
 from services.shared.store.sealing import DataKey
 
@@ -160,7 +160,7 @@ def add_routes(application: FastAPI, sales: Sales) -> None:
 async def _lifespan(application: FastAPI) -> AsyncIterator[None]:
     async with open_pool(_CONNECTIONS) as pool, aiohttp.ClientSession() as session:
         add_routes(application, Sales(pool, DataKey(0, bytes.fromhex(os.environ[SHOP_KEY])), open_sandbox(session)))
-        collect_garbage_seldom()
+        tune_gc()
         yield
 
 

@@ -35,8 +35,8 @@ from services.orders.providers.provider import (
     Void,
     request_key,
 )
-from services.shared.http.connections import outgoing, raise_descriptor_limit
-from services.shared.serving.serve import collect_garbage_seldom
+from services.shared.http.connections import create_connector, raise_descriptor_limit
+from services.shared.serving.serve import tune_gc
 from services.shared.store.ids import now_ms
 
 READY = "the worker runs"
@@ -115,7 +115,7 @@ class Worker:
 
 
 async def _main(provider_url: str) -> None:
-    async with open_pool(_CONNECTIONS) as pool, aiohttp.ClientSession(connector=outgoing(JOBS_MAX)) as session:
+    async with open_pool(_CONNECTIONS) as pool, aiohttp.ClientSession(connector=create_connector(JOBS_MAX)) as session:
         worker = Worker(pool, open_sandbox(session, provider_url))
         print(READY, flush=True)
         await worker.run()
@@ -123,5 +123,5 @@ async def _main(provider_url: str) -> None:
 
 if __name__ == "__main__":
     raise_descriptor_limit()
-    collect_garbage_seldom()
+    tune_gc()
     uvloop.run(_main(sys.argv[1]))

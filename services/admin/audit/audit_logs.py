@@ -11,7 +11,15 @@ from typing import Final
 
 from services.admin.audit.findings import declare
 from services.admin.audit.view import KEYS_PER_READ, View, batched
-from services.shared.store.audit_log import KEPT_S, after_moment, decode_entry, entries_of, hash_of, log_of, origins_of
+from services.shared.store.audit_log import (
+    RETENTION_S,
+    audit_prefix,
+    decode_entry,
+    entries_prefix,
+    hash_origin,
+    origins_prefix,
+    time_boundary,
+)
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 
@@ -24,11 +32,11 @@ CHANGED: Final = declare(
 
 async def check_audit_log(view: View, service: Service) -> int:
     """Check a service's audit log, and return the number of entries."""
-    prefix, count = entries_of(service), 0
+    prefix, count = entries_prefix(service), 0
     # Entries from this key onwards are past their TTL, and their records may be deleted at different revisions.
-    first_expired_key = prefix + after_moment(now_ms() - int(KEPT_S * 1000))
+    first_expired_key = prefix + time_boundary(now_ms() - int(RETENTION_S * 1000))
     for index in (b"about/", b"account/"):
-        async for batch in batched(view.scan(log_of(service) + index, keys_only=True), KEYS_PER_READ):
+        async for batch in batched(view.scan(audit_prefix(service) + index, keys_only=True), KEYS_PER_READ):
             # Each index key ends with the entry's timestamp and id.
             index_keys = {prefix + b"/".join(record.key.split(b"/")[-2:]): record.key for record in batch}
             for key, entry_record in zip(index_keys, await view.get(list(index_keys), keys_only=True), strict=True):
@@ -38,14 +46,14 @@ async def check_audit_log(view: View, service: Service) -> int:
                     )
     async for batch in batched(view.scan(prefix), KEYS_PER_READ):
         count += len(batch)
-        origins = await view.get([origins_of(service) + record.key[len(prefix) :] for record in batch])
+        origins = await view.get([origins_prefix(service) + record.key[len(prefix) :] for record in batch])
         for record, origin in zip(batch, origins, strict=True):
             if record.version > 1:
                 view.findings.add(CHANGED, record.key, "one write", f"{record.version} writes")
             elif (entry := view.decode(decode_entry, record)) is None:
                 continue
             elif origin is not None:
-                if hash_of(origin.value) != entry.origin_hash:
+                if hash_origin(origin.value) != entry.origin_hash:
                     view.findings.add(CHANGED, record.key, "the original network address", "a different one")
             elif record.key < first_expired_key and (
                 service is Service.ORDERS or await view.get([b"users/erased-user/%d" % entry.subject]) == [None]

@@ -17,9 +17,9 @@ from services.orders.records.settings import OWNER_KEY, StoredOwner
 from services.orders.records.withdrawals import DECLARATIONS, Declaration
 from services.orders.staff.index import BLOCKS, Block
 from services.shared.events.records import Subscription, subscriptions_prefix
-from services.shared.store.audit_log import EntryOrigin, origins_of
+from services.shared.store.audit_log import EntryOrigin, origins_prefix
 from services.shared.store.owners import Service
-from services.shared.store.sealing import is_clear
+from services.shared.store.sealing import has_plaintext
 from services.users.authentication.signing_keys import SIGNING_KEYS, KeyRing
 from services.users.email_index import EMAILS
 from services.users.records import (
@@ -53,7 +53,7 @@ RECORDS: Final[dict[bytes, type[Struct]]] = {
     DECLARATIONS: Declaration,
     BLOCKS: Block,
     OWNER_KEY: StoredOwner,
-    **dict.fromkeys(map(origins_of, Service), EntryOrigin),
+    **dict.fromkeys(map(origins_prefix, Service), EntryOrigin),
     **dict.fromkeys(map(subscriptions_prefix, Service), Subscription),
 }
 _PSEUDONYM: Final = re.compile(rb"[0-9a-f]{32}")
@@ -64,7 +64,7 @@ async def check_encrypted(views: Mapping[Service, View]) -> None:
     for prefix, record_type in RECORDS.items():
         view = views[Service(prefix.partition(b"/")[0].decode())]
         async for record in view.scan(prefix):
-            if view.decode(partial(is_clear, record_type), record):
+            if view.decode(partial(has_plaintext, record_type), record):
                 view.findings.add(UNENCRYPTED_DATA, record.key, "encrypted fields", "plaintext")
     view = views[Service.USERS]
     async for record in view.scan(EMAILS):

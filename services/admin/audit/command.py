@@ -20,7 +20,7 @@ from services.admin.audit.findings import CODES
 from services.admin.audit.run import CannotAudit, Report, audit
 from services.orders.providers.loading import OpenProvider
 from services.orders.providers.provider import Books, Provider, ProviderUnknown
-from services.shared.http.connections import outgoing
+from services.shared.http.connections import create_connector
 from services.shared.store.connecting import connect_service
 from services.shared.store.owners import Service
 
@@ -40,7 +40,7 @@ async def run_audit(
         async with (
             connect_service(endpoints, Service.ORDERS, is_command=True) as store,
             kvstore.connect(users_endpoints) if users_endpoints else nullcontext(store) as store_of_users,
-            aiohttp.ClientSession(connector=outgoing()) as session,
+            aiohttp.ClientSession(connector=create_connector()) as session,
         ):
             await require_both_services(store, store_of_users)
             books = [_require_books(open_provider(session)) for open_provider in providers]

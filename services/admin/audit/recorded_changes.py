@@ -20,7 +20,7 @@ from services.admin.audit.view import KEYS_PER_READ, View, batches
 from services.orders.records.orders import decode_payment
 from services.orders.records.products import decode_product, product_key
 from services.shared.auth.tokens import Role
-from services.shared.store.audit_log import KEPT_S, AuditEntry, decode_entry, entries_of
+from services.shared.store.audit_log import RETENTION_S, AuditEntry, decode_entry, entries_prefix
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.users.records import USERS, outline_user
@@ -85,8 +85,8 @@ async def check_recorded_changes(orders: View, users: View) -> int:
     roles: defaultdict[str, AuditTrail] = defaultdict(AuditTrail)
     staff_actions: dict[int, bytes] = {}  # user id -> the key of an entry that requires staff
     admin_actions: dict[int, bytes] = {}  # user id -> the key of an entry that requires an admin
-    oldest_ms, count = now_ms() - int(KEPT_S * 1000), 0
-    async for record in orders.scan(entries_of(Service.ORDERS)):
+    oldest_ms, count = now_ms() - int(RETENTION_S * 1000), 0
+    async for record in orders.scan(entries_prefix(Service.ORDERS)):
         if (entry := orders.decode(decode_entry, record)) is None:
             continue
         if entry.at_ms >= oldest_ms:
@@ -103,7 +103,7 @@ async def check_recorded_changes(orders: View, users: View) -> int:
                 old_price, new_price = ((fields or {}).get("price") for fields in (before, after))
                 prices[int(target_id)][sku].add(old_price, new_price, is_old=entry.at_ms < oldest_ms)
                 count += 1
-    async for record in users.scan(entries_of(Service.USERS)):
+    async for record in users.scan(entries_prefix(Service.USERS)):
         # Few entries concern roles, so filter before decoding.
         if b'"role' not in record.value or (entry := users.decode(decode_entry, record)) is None:
             continue

@@ -45,7 +45,7 @@ from services.orders.records.products import (
     STOCK,
     UNITS,
 )
-from services.shared.store.audit_log import entries_of
+from services.shared.store.audit_log import entries_prefix
 from services.shared.store.owners import Service
 from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 
@@ -56,7 +56,7 @@ _SCANNED_PREFIXES: Final = (
     order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
     STOCK, UNITS, PRODUCTS, ITEMS, HANDLES, FORMER_HANDLES, PICTURES, CATEGORIES,
     responses.RESPONSES, responses.CARTS, missing_jobs.JOBS, missing_jobs.PARKED,
-    entries_of(Service.ORDERS), DOCUMENTS, SUMMARIES, WAITING, FAILED, MOVEMENTS,
+    entries_prefix(Service.ORDERS), DOCUMENTS, SUMMARIES, WAITING, FAILED, MOVEMENTS,
 )  # fmt: skip
 
 

@@ -14,7 +14,7 @@ from services.orders.records.orders import Order, address_key, decode_grant, dec
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.rules.refund_parts import Granted
 from services.orders.staff.index import BLOCKS, POSITION_KEY, Block, decode_position
-from services.shared.store.sealing import outline
+from services.shared.store.sealing import decode_redacted
 
 STAFF_INDEX: Final = declare(
     "staff_index",
@@ -59,7 +59,7 @@ async def _read_flags(view: View) -> dict[int, int]:
     flags_by_order: dict[int, int] = {}
     next_id = 0
     async for record in view.scan(BLOCKS):
-        block = view.decode(partial(outline, Block), record)
+        block = view.decode(partial(decode_redacted, Block), record)
         if block is None:
             continue
         lowest, ids = int(record.key[len(BLOCKS) :]), block.ids

@@ -40,8 +40,8 @@ from services.contracts.email_addresses import email_or_none
 from services.orders.providers.loading import BUILT_IN, load_providers
 from services.shared.http.client_addresses import Proxies
 from services.shared.http.cors import parse_origin
-from services.shared.local_shop import FIRST, LocalStore
-from services.shared.private_files import ADMIN, access_key, make_private_directory, private
+from services.shared.local_shop import MAIN_STORE, LocalStore
+from services.shared.private_files import ADMIN, access_key, make_private_directory, private_opener
 from services.shared.serving.serve import CannotServe, is_loopback
 from services.shared.time_zone import shop_zone
 
@@ -136,7 +136,7 @@ def prepare_backups(directory: Path, target: str) -> None:
         return
     make_keys(Path())
     if not FIRST_ADMIN.exists():  # a backup needs this list. Later, a new one would hide that the right one is lost
-        open(ERASURES, "ab", opener=private).close()
+        open(ERASURES, "ab", opener=private_opener).close()
     click.echo(f"Keep a copy of {directory / KEYS} in a safe place. Without it, nobody can restore your backups.")
     local = local_backups(Path.cwd())
     try:
@@ -144,7 +144,7 @@ def prepare_backups(directory: Path, target: str) -> None:
     except kvstore.StartupError as error:
         click.echo(f"Warning: there are no backups, because {error.message}.")
     else:
-        if not target or os.stat(target).st_dev == FIRST.directory.stat().st_dev:
+        if not target or os.stat(target).st_dev == MAIN_STORE.directory.stat().st_dev:
             click.echo("Warning: the backups are on the shop's own disk. Set BACKUP_DIRECTORY to another disk.")
     for replaced in set_aside(Path.cwd()):
         click.echo(f"When all is well, delete {replaced}. It has personal data that no erasure reaches.")
@@ -171,7 +171,7 @@ async def providers_for_tests(names: list[str]) -> list[str]:
 
 def _processes(variables: dict[str, str], email: str, port: int, store_port: int) -> dict[str, str]:
     """Return the shell command of each process, and make the files of their access keys."""
-    store = LocalStore(FIRST.directory, f"127.0.0.1:{store_port + CLIENT_PORT_ABOVE}")
+    store = LocalStore(MAIN_STORE.directory, f"127.0.0.1:{store_port + CLIENT_PORT_ABOVE}")
     access_key(store.access, ADMIN)  # the store begins with this key
     pages, users, orders = (f"http://127.0.0.1:{port + offset}" for offset in range(3))
     credit = "--store-credit" if "store_credit" in variables.get("PAYMENT_PROVIDERS", "").split() else ""

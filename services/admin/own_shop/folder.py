@@ -20,13 +20,13 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 import kvstore
-from services.shared.local_shop import FIRST
-from services.shared.private_files import new_file, private, replace_file
+from services.shared.local_shop import MAIN_STORE
+from services.shared.private_files import create_private_file, private_opener, replace_file
 
 SETTINGS: Final = Path("settings.env")
 KEYS: Final = Path("backup-keys")
-FIRST_ADMIN: Final = FIRST.directory / "admin"
-TOKEN: Final = FIRST.directory / "token"
+FIRST_ADMIN: Final = MAIN_STORE.directory / "admin"
+TOKEN: Final = MAIN_STORE.directory / "token"
 ON_SERVER: Final = Path("/srv/shop")
 MOVED: Final = Path("moved-to-server")
 TRIAL: Final = Path("trial")
@@ -72,7 +72,7 @@ def read_settings(path: Path) -> dict[str, str]:
     """Return the variables in a file, which has NAME='value' as a shell does. If the file is missing, make it. Raises
     OSError and `kvstore.StartupError`. No message repeats a value, because it may be a password."""
     if not path.exists():
-        with new_file(path) as file:
+        with create_private_file(path) as file:
             file.write(_NEW_SETTINGS.encode())
     try:
         words = shlex.split(path.read_text(encoding="utf-8-sig"), comments=True)
@@ -116,10 +116,10 @@ def refuse_lost_store(folder: Path) -> None:
     place of the real ones."""
     was_used = (folder / FIRST_ADMIN).exists()
     # A first start makes the access keys before the keys of the backups.
-    has_old_keys = (folder / KEYS).exists() and not (folder / FIRST.directory / "access").exists()
-    if (was_used or has_old_keys) and not any((folder / FIRST.directory).glob("n1/*")):
+    has_old_keys = (folder / KEYS).exists() and not (folder / MAIN_STORE.directory / "access").exists()
+    if (was_used or has_old_keys) and not any((folder / MAIN_STORE.directory).glob("n1/*")):
         sys.exit(
-            f"The shop's data are missing in {folder / FIRST.directory}. Mount their disk, or restore the shop:"
+            f"The shop's data are missing in {folder / MAIN_STORE.directory}. Mount their disk, or restore the shop:"
             f" see docs/shop/start.md. To begin a new shop, first move {folder} away."
         )
 
@@ -137,7 +137,7 @@ def as_user(user: str, *, may_read_all: bool) -> list[str]:
 
 def locked(folder: Path) -> BinaryIO:
     """Keep other starts and restores out, until the result is closed. Raises OSError and `kvstore.StartupError`."""
-    file = open(f"{folder}.lock", "ab", opener=private)  # noqa: SIM115  # not inside: a restore renames the folder
+    file = open(f"{folder}.lock", "ab", opener=private_opener)  # noqa: SIM115  # not inside: a restore renames the folder
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

@@ -61,20 +61,20 @@ from services.contracts.email_addresses import email_or_none
 from services.orders.records.backups import read_backup
 from services.shared.command_line import Command
 from services.shared.emails.smtp import SmtpMailer
-from services.shared.local_shop import FIRST, ORDERS_URL, USERS_URL, LocalStore
+from services.shared.local_shop import MAIN_STORE, ORDERS_URL, USERS_URL, LocalStore
 from services.shared.overlay import overlay_files
 from services.shared.private_files import (
     ADMIN,
     SECRETS,
     access_key,
     copy_directory,
+    load_secret,
     make_private_directory,
     replace_file,
-    secret,
 )
 from services.shared.untrusted_files import open_inside, read_inside
 
-_STORE: Final = LocalStore(ON_SERVER / FIRST.directory, "127.0.0.1:7421")
+_STORE: Final = LocalStore(ON_SERVER / MAIN_STORE.directory, "127.0.0.1:7421")
 _SYSTEMD: Final = Path("/etc/systemd/system")
 _STATE: Final = Path("/var/lib")
 _PUBLIC: Final = Path("/opt/shop")  # copies of the overlay and of the owner's modules, which all services may read
@@ -314,14 +314,14 @@ def move(link: Path, target: Path) -> None:
 
 def _prepare_folder(backups: str) -> None:
     """Make the files that the units cannot make themselves, and give each unit those that it writes."""
-    make_private_directory(node := FIRST.directory / "n1")
+    make_private_directory(node := MAIN_STORE.directory / "n1")
     names, settings = ["USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET", "PAGES_SECRET"], read_settings(SETTINGS)
     if not FIRST_ADMIN.exists():  # later, new files would hide that the right ones are lost
         names += [Path(path).name for path in MASTER_KEYS]
     make_private_directory(SECRETS)
     for name in names:
         if not settings.get(name):
-            secret(name)
+            load_secret(name)
     if not TOKEN.exists():
         replace_file(TOKEN, secrets.token_hex(16).encode())
     for name in (ADMIN, *DEFAULT_PROGRAMS):
@@ -332,7 +332,7 @@ def _prepare_folder(backups: str) -> None:
     prepare_backups(ON_SERVER, backups)
     _give("shop-users", Path(ERASURES))
     # By this file, `make_keys` knows that missing keys were in use.
-    _run("ln", "-sf", "/var/lib/kvstore-backup/data/backup-cluster-id", FIRST.directory)
+    _run("ln", "-sf", "/var/lib/kvstore-backup/data/backup-cluster-id", MAIN_STORE.directory)
     make_private_directory(local_backups(ON_SERVER))
     _give("shop-backup", local_backups(ON_SERVER))
     if os.path.isdir(backups):
@@ -358,7 +358,7 @@ def environments(variables: Mapping[str, str]) -> dict[str, dict[str, str]]:
 
 def _variables(settings: dict[str, str]) -> dict[str, str]:
     """Return the secrets and the settings of all services."""
-    variables = {path.name: secret(path.name) for path in SECRETS.glob("[A-Z]*")}
+    variables = {path.name: load_secret(path.name) for path in SECRETS.glob("[A-Z]*")}
     variables |= {name: value for name, value in settings.items() if value}
     return variables | {"SHOP_OVERLAY": str(_PUBLIC / "overlay")}
 

@@ -21,8 +21,8 @@ from services.admin.access_keys import DEFAULT_PROGRAMS, provision_access_keys
 from services.admin.rights import SHOP_BACKUP
 from services.shared.auth.tokens import Role
 from services.shared.language import shop_language
-from services.shared.local_shop import FIRST, LocalStore
-from services.shared.private_files import ADMIN, new_file
+from services.shared.local_shop import MAIN_STORE, LocalStore
+from services.shared.private_files import ADMIN, create_private_file
 
 _READY_WITHIN_S: Final = 300.0  # enough to read some 100,000 products on a busy machine
 _POLL_S: Final = 0.1
@@ -31,7 +31,7 @@ _POLL_S: Final = 0.1
 async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, *service_urls: str) -> None:
     """Prepare the shop, and print where it is. With an `email`, make this admin, who also gets the emails to the
     owner, and write the file `first_admin`, if one is named."""
-    store = LocalStore(FIRST.directory, endpoints)
+    store = LocalStore(MAIN_STORE.directory, endpoints)
     await _until(
         "the store", partial(provision_access_keys, store.url(ADMIN), (*DEFAULT_PROGRAMS, SHOP_BACKUP), store.access)
     )
@@ -54,7 +54,7 @@ async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, 
         print(f"\nSign in as {email} with the password {password}")
         print("It is shown only this once. You can change it under Account.", flush=True)
         if first_admin:
-            new_file(Path(first_admin)).close()
+            create_private_file(Path(first_admin)).close()
     print(f"\nYour shop runs. Its back office is at {os.environ.get('SHOP_URL') or pages_url}/staff", flush=True)
 
 

@@ -13,7 +13,7 @@ from aiohttp import web
 from cachetools import TLRUCache
 
 from services.shared.api.endpoints import Endpoint
-from services.shared.http.admission import BACKLOG_KNOWN_S, GATE, LATE_S, Overloaded, Stage
+from services.shared.http.admission import BACKLOG_TTL_S, GATE, RETRY_GRACE_S, Overloaded, Stage
 from services.shared.http.client_addresses import client_of
 
 SLOTS: Final = 128  # concurrent orders share the store's log entries, so fewer would lower the throughput
@@ -27,7 +27,7 @@ class OrderAdmission:
     def __init__(self) -> None:
         # Maps the hash of a rejected request's path and idempotency key to (first arrival time, retry interval).
         self._arrivals: TLRUCache[int, tuple[float, int]] = TLRUCache(
-            _REJECTED_MAX, lambda _, position, now_s: now_s + position[1] + LATE_S
+            _REJECTED_MAX, lambda _, position, now_s: now_s + position[1] + RETRY_GRACE_S
         )
         self._backlog_s = self._backlog_until_s = 0.0  # as reported by the storefront
 
@@ -49,7 +49,7 @@ class OrderAdmission:
         key, now_s = request.headers.get("Idempotency-Key"), time.time()
         if (backlog_s := client_of(request).pages_backlog_s) is not None:
             if backlog_s:
-                self._backlog_s, self._backlog_until_s = backlog_s, now_s + BACKLOG_KNOWN_S
+                self._backlog_s, self._backlog_until_s = backlog_s, now_s + BACKLOG_TTL_S
             return
         arrived_s = self._arrivals.pop(request_hash := hash((request.path, key)), (now_s, 0))[0]
         is_behind_queue = now_s < self._backlog_until_s and stage is Stage.ORDER and request.path in _ORDER_PATHS

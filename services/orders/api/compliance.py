@@ -47,7 +47,7 @@ from services.shared.api.uploads import Media, Upload
 from services.shared.http.bodies import Name, RequestBody, Text
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem, field_problem
-from services.shared.store.audit_log import AuditLog, Change, difference
+from services.shared.store.audit_log import AuditLog, Change, diff_fields
 from services.shared.store.ids import ID_MAX, Id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_values
@@ -243,7 +243,7 @@ class ComplianceApi:
         key = manufacturer_key(brand)
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
-            before, after = to_builtins(difference(manufacturer_in(old), new, Manufacturer.__struct_fields__))
+            before, after = to_builtins(diff_fields(manufacturer_in(old), new, Manufacturer.__struct_fields__))
             change = Change(target="shop/manufacturers", before=before, after={"brand": brand, **after})
             return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new))]
 

@@ -21,7 +21,7 @@ from services.shared.api.uploads import Media, Upload
 from services.shared.http.bodies import RequestBody
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AuditLog, Change, Fields, difference
+from services.shared.store.audit_log import AuditLog, Change, Fields, diff_fields
 from services.shared.store.ids import Id
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, revision_of
@@ -97,7 +97,7 @@ class HomeApi:
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             check_match(call.request, revision_of(old))
             new = replace(home_in(old), **fields)
-            before, after = difference(home_in(old), new, fields)
+            before, after = diff_fields(home_in(old), new, fields)
             put_settings = kvstore.Put(HOME_KEY, encode(StoredHome(**asdict(new))))
             return Change(target="shop/home", before=_audit_fields(before), after=_audit_fields(after)), [
                 put_settings,

@@ -41,9 +41,9 @@ from services.shared.api.uploads import Media
 from services.shared.http.bodies import LongText, Name, RequestBody, Text
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem, field_problem, unusable_value
-from services.shared.store.audit_log import AuditLog, Change, difference
+from services.shared.store.audit_log import AuditLog, Change, diff_fields
 from services.shared.store.idempotency import Response
-from services.shared.store.ids import ID_MAX, Id, Moment
+from services.shared.store.ids import ID_MAX, Id, TimestampInput
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode, revision_of
@@ -57,7 +57,7 @@ DocumentNumber = Annotated[int, Meta(ge=1, le=ID_MAX)]
 class InvoicingInput(RequestBody, frozen=True):
     """The seller's details, and the other settings of `Invoicing`. Send a `vat_id`, a `tax_number`, or both."""
 
-    schema_adds: ClassVar[dict[str, Any]] = {
+    schema_extra: ClassVar[dict[str, Any]] = {
         "anyOf": [{"required": [name], "properties": {name: {"type": "string"}}} for name in ("vat_id", "tax_number")]
     }
 
@@ -72,8 +72,8 @@ class InvoicingInput(RequestBody, frozen=True):
 
 
 class PeriodQuery(Query, frozen=True):
-    issued_from: Annotated[Moment, Meta(description="Start of the period, inclusive. Encode + as %2B.")]
-    issued_to: Annotated[Moment, Meta(description="End of the period, exclusive.")]
+    issued_from: Annotated[TimestampInput, Meta(description="Start of the period, inclusive. Encode + as %2B.")]
+    issued_to: Annotated[TimestampInput, Meta(description="End of the period, exclusive.")]
 
 
 class InvoiceApi:
@@ -112,7 +112,7 @@ class InvoiceApi:
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             check_match(call.request, revision_of(old))
-            before, after = difference(old and _flatten(decode_settings(old.value)), new, vars(new))
+            before, after = diff_fields(old and _flatten(decode_settings(old.value)), new, vars(new))
             change = Change(target="invoicing", before=before, after=after)
             return change, [kvstore.Put(SETTINGS_KEY, encode(settings)), NEW_VERSION]
 

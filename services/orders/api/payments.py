@@ -140,7 +140,7 @@ class RefundInput(RequestBody, frozen=True):
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
-    schema_adds: ClassVar[dict[str, Any]] = {
+    schema_extra: ClassVar[dict[str, Any]] = {
         "anyOf": [
             {"properties": {"amount": {"type": "null"}}},
             {"properties": {"lines": {"type": "null"}, "shipping": {"type": "null"}}},

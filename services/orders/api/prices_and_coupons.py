@@ -41,8 +41,8 @@ from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.http.bodies import PRINTABLE, RequestBody
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem, field_problem
-from services.shared.store.audit_log import TEXT_CHARS_MAX, AuditLog, Change, difference
-from services.shared.store.ids import Moment, parse_moment, timestamp
+from services.shared.store.audit_log import TEXT_CHARS_MAX, AuditLog, Change, diff_fields
+from services.shared.store.ids import TimestampInput, parse_timestamp, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, revision_of
 
@@ -74,7 +74,7 @@ class TaxRateInput(RequestBody, frozen=True):
     countries: _Countries
     rate: Annotated[int, Meta(ge=0, le=100 * PERCENT, examples=[19000])]
     tax_class: TaxClass = STANDARD_CLASS
-    starts_at: Moment | None = None
+    starts_at: TimestampInput | None = None
 
 
 class ShippingRateInput(RequestBody, frozen=True):
@@ -113,8 +113,8 @@ class CouponInput(RequestBody, frozen=True):
     amount: Price = 0
     currency: _Currency | None = None
     goods_min: Price = 0
-    starts_at: Moment | None = None
-    ends_at: Moment | None = None
+    starts_at: TimestampInput | None = None
+    ends_at: TimestampInput | None = None
     limit: _Count = 0
     customer_limit: _Count = 0
     is_active: bool = True
@@ -206,7 +206,7 @@ class PriceApi:
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             check_match(call.request, revision_of(old))
-            before, after = difference(old and decode_coupon(old.value), coupon, Coupon.__struct_fields__)
+            before, after = diff_fields(old and decode_coupon(old.value), coupon, Coupon.__struct_fields__)
             limit_check = kvstore.Add(uses_key(coupon.code), 0, max=coupon.limit or None)
             writes: list[kvstore.Operation] = [limit_check, kvstore.Put(key, encode(coupon))]
             if old is not None:  # a new coupon cannot be cached yet
@@ -299,7 +299,7 @@ def _check_currency(currency: str, pointer: str) -> None:
 def _validate_timestamp(text: str | None, pointer: str) -> str | None:
     if text is None:
         return None
-    time_ms = parse_moment(text)
+    time_ms = parse_timestamp(text)
     if time_ms is None or not 0 < time_ms < _TIMESTAMP_MAX_MS:
         raise field_problem(pointer, "invalid_moment", "Send a valid date between the years 1970 and 3000")
     return timestamp(time_ms)
@@ -315,7 +315,7 @@ def _coupon_body(coupon: Coupon, uses: kvstore.Record | None) -> CouponBody:
 
 def _audit_change(old: PriceTables, new: PriceTables) -> Change:
     """Describe the changed settings and the removed and added rows for the audit log."""
-    before, after = difference(old, new, ("prices", "home", "export_countries"))
+    before, after = diff_fields(old, new, ("prices", "home", "export_countries"))
     for name in ("tax_rates", "shipping_rates"):
         old_rows, new_rows = getattr(old, name), getattr(new, name)
         if set(old_rows) != set(new_rows):

@@ -22,15 +22,15 @@ from services.shared.http.bodies import RequestBody
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Attempt, Response
-from services.shared.store.ids import Moment, now_ms, parse_moment, timestamp
+from services.shared.store.ids import TimestampInput, now_ms, parse_timestamp, timestamp
 from services.shared.store.records import encode
-from services.shared.store.sealing import DAMAGED
+from services.shared.store.sealing import DECODE_ERRORS
 
 
 class ConfirmationInput(RequestBody, frozen=True):
     """The `noticed_at` of the restore that the admin has checked."""
 
-    noticed_at: Moment
+    noticed_at: TimestampInput
 
 
 class RestoreEndpoints:
@@ -57,7 +57,7 @@ class RestoreEndpoints:
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             restore, unchanged = await read_stored_restore(self._store)
-            if not restore.is_open or parse_moment(body.noticed_at) != restore.noticed_ms:
+            if not restore.is_open or parse_timestamp(body.noticed_at) != restore.noticed_ms:
                 raise Problem("restore_changed", "This restore is already confirmed, or superseded by a newer one")
             await self._mark_handovers_unknown(restore)
             restore = replace(restore, orders=None, accounts=None, confirmed_ms=now_ms())
@@ -81,7 +81,7 @@ class RestoreEndpoints:
                 if restore.doubts(order_id := id_at(entry.key.removeprefix(index))):
                     try:
                         await self._store.run_transaction(partial(mark, order_key(order_id)))
-                    except DAMAGED:
+                    except DECODE_ERRORS:
                         await report_damage(self._store, order_key(order_id))
 
     @get("/v1/unknown-payments", {200: Page[UnknownPaymentBody]}, access=Access.STAFF)

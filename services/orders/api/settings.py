@@ -83,7 +83,7 @@ from services.shared.http.bodies import ANY_LINES, PRINTABLE, RequestBody
 from services.shared.http.responses import json_response
 from services.shared.language import shop_language
 from services.shared.problems import Problem, unusable_value
-from services.shared.store.audit_log import AuditLog, Change, difference
+from services.shared.store.audit_log import AuditLog, Change, diff_fields
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import body_of, encode, read_ranges, revision_of
@@ -302,7 +302,7 @@ class ShopApi:
         new = Budget(**asdict(body))
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
-            before, after = difference(budget_in(old), new, Budget.__struct_fields__)
+            before, after = diff_fields(budget_in(old), new, Budget.__struct_fields__)
             write = kvstore.Put(BUDGET_KEY, encode(StoredBudget(**asdict(new))))
             return Change(target="shop/unpaid-budget", before=before, after=after), [write]
 
@@ -376,7 +376,7 @@ class ShopApi:
     async def _change_shop(self, call: Call, writes: list[kvstore.Operation], **fields: Any) -> web.Response:
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             new = replace(shop_in(old), **fields)
-            before, after = difference(shop_in(old), new, fields)
+            before, after = diff_fields(shop_in(old), new, fields)
             put_identity = kvstore.Put(IDENTITY_KEY, encode(StoredShop(**asdict(new))))
             return Change(target="shop/identity", before=before, after=after), [put_identity, *writes]
 
@@ -396,7 +396,7 @@ class ShopApi:
             check_match(call.request, revision_of(old))
             if is_full and old is None and isinstance(title_write, kvstore.Put):
                 raise Problem("too_many_pages", f"The limit is {PAGES_MAX} pages, including translations: remove one")
-            before, after = difference(old and decode_text(old.value), new, ("text", "title"))
+            before, after = diff_fields(old and decode_text(old.value), new, ("text", "title"))
             change = Change(target=f"shop/texts/{name}/{language}", before=before, after=after)
             return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new)), title_write]
 

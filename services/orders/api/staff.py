@@ -35,7 +35,7 @@ from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Response
 from services.shared.store.ids import Id, now_ms
 from services.shared.store.records import encode
-from services.shared.store.sealing import DAMAGED
+from services.shared.store.sealing import DECODE_ERRORS
 
 _CSV: Final = "text/csv"
 
@@ -140,7 +140,7 @@ class BackOfficeEndpoints:
                 await self._orders.apply(order_id, hand_over)
             except kvstore.Again:
                 raise Problem("contended", "Too many concurrent updates to an order: try again") from None
-            except DAMAGED:
+            except DECODE_ERRORS:
                 orders[order_id] = None
                 await report_damage(self._store, order_key(order_id))
 

@@ -25,7 +25,7 @@ from services.shared.api.endpoints import Access, Call, Condition, get, post
 from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.auth.tokens import Role
 from services.shared.http.bodies import Name, RequestBody, Text
-from services.shared.http.client_addresses import client_address, counted_address
+from services.shared.http.client_addresses import address_bucket, client_address
 from services.shared.http.limits import Limit
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem
@@ -95,7 +95,7 @@ class WithdrawalEndpoints:
         """
         _check_offered(await self._shop_cache.recent())
         email = checked_email(body.email)
-        if (address := counted_address(client_address(call.request))) is not None:
+        if (address := address_bucket(client_address(call.request))) is not None:
             self._limit.take(address)
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:

@@ -205,12 +205,12 @@ class Catalogue:
         """
         compare, operations = write.compare, write.operations
         if by is not None:
-            compare = [*compare, *by.signed_in]
+            compare = [*compare, *by.session_guards]
         if by is not None and operations:
-            operations = [*operations, *await self._audit.puts_by(by, write.change)]
+            operations = [*operations, *await self._audit.staff_puts(by, write.change)]
         read = kvstore.Range(product_key(write.product.id), keys_only=True)  # gives the revision even without a write
         try:
-            result = await self._store.txn(compare, [*operations, read], by.marks if by is not None else ())
+            result = await self._store.txn(compare, [*operations, read], by.revocation_reads if by is not None else ())
         except kvstore.Refused as error:
             raise translate_write_error(write, error) from None
         if not result.succeeded:

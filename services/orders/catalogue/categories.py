@@ -15,7 +15,7 @@ import kvstore
 from services.contracts.catalogue.products import CategoryBody
 from services.orders.records.products import CATEGORIES, Category, category_key, decode_category
 from services.shared.problems import Problem, field_problem
-from services.shared.store.audit_log import PUT_ATTEMPTS, AuditLog, Change, StaffRequest, difference
+from services.shared.store.audit_log import PUT_ATTEMPTS, AuditLog, Change, StaffRequest, diff_fields
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import Ids
 from services.shared.store.owners import Service
@@ -202,7 +202,7 @@ def _transaction(
         tree.check(category)
     compare = [kvstore.unchanged(VERSION_KEY, tree.version)]
     write = kvstore.Delete(key) if category is None else kvstore.Put(key, encode(category))
-    before, after = difference(tree.by_id.get(category_id), category, ("name", "parent_id"))
+    before, after = diff_fields(tree.by_id.get(category_id), category, ("name", "parent_id"))
     change = Change(target=f"categories/{category_id}", before=before, after=after)
     return compare, [write, kvstore.Put(VERSION_KEY, b"")], change
 

@@ -40,7 +40,7 @@ from services.orders.records.products import (
 )
 from services.orders.records.public_events import EVENT_LOG, of_product, stock_changed
 from services.shared.problems import Problem
-from services.shared.store.audit_log import Change, difference
+from services.shared.store.audit_log import Change, diff_fields
 from services.shared.store.records import encode
 
 # Fits the longest Chinese description. With its items and audit entry, a product this large fills a transaction.
@@ -199,7 +199,7 @@ def adjustment_operations(*adjustments: Adjustment, allow_negative: bool = False
 
 def _audit_change(old: Product | None, product: Product, adjustments: Sequence[Adjustment]) -> Change:
     """Build the audit entry. `variants` maps SKUs to their changed fields, or to null where a variant does not exist."""
-    before, after = difference(old, product, _PRODUCT_FIELDS)
+    before, after = diff_fields(old, product, _PRODUCT_FIELDS)
     old_variants = {variant.sku: variant for variant in old.variants} if old else {}
     variants_before: dict[str, Any] = {}
     variants_after: dict[str, Any] = {}
@@ -208,7 +208,7 @@ def _audit_change(old: Product | None, product: Product, adjustments: Sequence[A
         optional = [
             name for name in _OPTIONAL_VARIANT_FIELDS if getattr(previous, name, None) or getattr(variant, name)
         ]
-        fields = difference(previous, variant, (*_VARIANT_FIELDS, "needs_shipping", "is_active", *optional))
+        fields = diff_fields(previous, variant, (*_VARIANT_FIELDS, "needs_shipping", "is_active", *optional))
         if fields[1]:
             variants_before[variant.sku], variants_after[variant.sku] = fields[0] or None, fields[1]
     for sku, variant in old_variants.items():
@@ -224,7 +224,7 @@ def _audit_change(old: Product | None, product: Product, adjustments: Sequence[A
     if old is not None and old.metadata != product.metadata:
         before["metadata"], after["metadata"] = old.metadata, product.metadata
     if old is not None and old.safety_information != product.safety_information:
-        texts = difference(old, product, ("safety_information",))
+        texts = diff_fields(old, product, ("safety_information",))
         before, after = before | texts[0], after | texts[1]
     if adjustments:
         after["adjustments"] = {str(adjustment.id): adjustment.delta for adjustment in adjustments}

@@ -87,7 +87,7 @@ from services.orders.rules.payment_rules import new_payment
 from services.orders.rules.staff_rights import OWN_ORDER
 from services.shared.auth.tokens import Caller
 from services.shared.http.bodies import ANY_LINES, Name, RequestBody
-from services.shared.language import shop_tag
+from services.shared.language import shop_language_tag
 from services.shared.problems import FieldError, Problem, field_problem
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import ID_MAX, Id, Ids, now_ms, order_number
@@ -134,11 +134,11 @@ class OrderInput(RequestBody, frozen=True):
 
     Tax and shipping are those for the country of `ship_to`. Without it, they are those for the shop's own country.
     Without `shipping_method`, the order gets the cheapest delivery, and never a pickup.
-    `contact`, `bill_to` and `note` need a `ship_to`. Without `contact`, the order gets no emails. `note` is the
+    `contact`, `bill_to` and `set_attribute` need a `ship_to`. Without `contact`, the order gets no emails. `set_attribute` is the
     customer's note to the shop, which the packing slip shows."""
 
     bytes_max: ClassVar[int] = LINES_MAX * 2048  # a line with the longest SKU and name has 1,640 bytes of UTF-8
-    schema_adds: ClassVar[dict[str, Any]] = {
+    schema_extra: ClassVar[dict[str, Any]] = {
         "oneOf": [{"required": ["lines"]}, {"required": ["cart_id"]}],
         "dependentRequired": {"cart_version": ["cart_id"]}
         | {one: ["ship_to"] for one in ("contact", "bill_to", "note")},
@@ -163,7 +163,7 @@ class OrderInput(RequestBody, frozen=True):
 class GuestOrderInput(OrderInput, frozen=True):
     """An order of a guest. It needs `lines`, `ship_to` and `contact`. A guest has no cart in the shop."""
 
-    schema_adds: ClassVar[dict[str, Any]] = {
+    schema_extra: ClassVar[dict[str, Any]] = {
         "required": ["lines", "ship_to", "contact"],
         "not": {"anyOf": [{"required": ["cart_id"]}, {"required": ["cart_version"]}]},
     }
@@ -408,9 +408,9 @@ class OrderPlacement:
         ]
         if total > TOTAL_MAX or priced.quote.subtotal > TOTAL_MAX:
             raise Problem("total_too_large", f"An order's total is at most {TOTAL_MAX} minor units")
-        order_id, trace = self._ids.next(), tracing.recorded()
+        order_id, trace = self._ids.next(), tracing.sampled_traceparent()
         if trace:
-            tracing.note("order.id", order_id)
+            tracing.set_attribute("order.id", order_id)
         return Order(
             id=order_id,
             number=order_number(order_id),
@@ -492,7 +492,7 @@ def _personal_part(given: OrderInput) -> ShipTo | None:
     if contact is UNSET:
         return ShipTo(**ship_to, bill_to=bill_to)
     email = checked_email(contact.email, "/contact/email")
-    language = shop_tag() if contact.language is UNSET else contact.language
+    language = shop_language_tag() if contact.language is UNSET else contact.language
     return ShipTo(**ship_to, email=email, language=language, bill_to=bill_to, buyer_name=contact.name or "")
 
 

@@ -24,10 +24,10 @@ from services.orders.emails.owner import Unsent, collect, decode_unsent, sum_up
 from services.orders.records.damage import readable, report_damage
 from services.orders.records.public_events import EVENT_LOG, DueEmail, news_in
 from services.orders.records.settings import OWNER_KEY, UNSENT_KEY, StoredOwner
-from services.shared.store.owners import Service, from_reserve
+from services.shared.store.owners import Service, use_reserve
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, revision_of
-from services.shared.store.sealing import DAMAGED
+from services.shared.store.sealing import DECODE_ERRORS
 from services.shared.work import jobs
 
 BATCH: Final = 16  # emails. They share one job and one read. A larger batch saves little, and a crash repeats it
@@ -107,7 +107,7 @@ class NewsFollower:
             writes += await sum_up(store, unsent, kinds)
         if (value := encode(unsent)) != (stored.value if stored else encode(Unsent())):
             # A full store must not stop this, because the deletion of old events waits for it.
-            writes += [kvstore.Put(UNSENT_KEY, value), from_reserve(Service.ORDERS)]
+            writes += [kvstore.Put(UNSENT_KEY, value), use_reserve(Service.ORDERS)]
             sums_up &= (await store.txn([kvstore.unchanged(UNSENT_KEY, revision_of(stored))], writes)).succeeded
         if sums_up:
             self._summed_up_s = time.monotonic()
@@ -133,6 +133,6 @@ class NewsFollower:
             return ()
         try:
             return (await personal_data(self._store, Service.ORDERS).decode(StoredOwner, owner.value)).kinds
-        except DAMAGED:  # the emails to customers go on
+        except DECODE_ERRORS:  # the emails to customers go on
             await report_damage(self._store, owner.key)
             return ()

@@ -28,7 +28,7 @@ from services.orders.rules.notifications import CANCELLED, WITHDRAWAL, news_for_
 from services.orders.rules.refund_rules import REFUND_BY_HAND, REFUND_FAILED
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from services.shared.store.sealing import DAMAGED
+from services.shared.store.sealing import DECODE_ERRORS
 from services.shared.work import jobs
 
 PAUSE_MS: Final = 600_000  # at most 144 emails a day, whatever attackers order
@@ -106,7 +106,7 @@ def _heading(notice: str) -> str:
 async def _raised_alerts(store: kvstore.Client) -> dict[str, int]:
     try:
         raised = {alarm.value: at_ms for alarm, at_ms in (await recent_alerts(store)).items()}
-    except DAMAGED:  # this must not stop the emails to customers. The auditor names the record
+    except DECODE_ERRORS:  # this must not stop the emails to customers. The auditor names the record
         raised = {Alarm.DAMAGED_RECORD.value: now_ms()}
     parked = await store.range(prefix=jobs.queue_of(Service.ORDERS).parked_prefix, limit=1, keys_only=True)
     return raised | {_PARKED: now_ms()} if parked.records else raised
@@ -121,7 +121,7 @@ async def summary_values(store: kvstore.Client, job: unstable.Job, language: str
         for order_id in news[name].ids:
             try:
                 found = await OrderStore(store).read(order_id)
-            except DAMAGED:
+            except DECODE_ERRORS:
                 await report_damage(store, order_key(order_id))
                 continue
             if found is None or name not in map(_heading, news_for_shop(None, found)):

@@ -53,7 +53,7 @@ from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode
 from services.shared.telemetry import tracing
 from services.shared.work import jobs
-from services.shared.work.worker import PAUSE_S, Worker
+from services.shared.work.worker import RESTART_DELAY_S, Worker
 
 _WITHOUT_PARTS: Final = (OrderEmail.RECEIVED, OrderEmail.PAID)
 _QUEUE: Final = jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB)
@@ -103,7 +103,7 @@ class OrderEmails:
         write of that job or of its dead letter."""
         tracing.resume(job.traceparent)
         try:
-            with tracing.work(f"job {job.kind}", "CONSUMER", job.traceparent, {"job.attempt": 0}):
+            with tracing.work_span(f"job {job.kind}", "CONSUMER", job.traceparent, {"job.attempt": 0}):
                 return await self._send(job, record, address)
         except (NotSent, OSError) as error:
             failure = _failure(job, error)
@@ -225,7 +225,7 @@ async def _finish_batch(run: JobRun, writes: list[kvstore.Operation]) -> None:
         try:
             await run.finish(success=writes)
         except kvstore.QuotaExceeded:
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RESTART_DELAY_S)
 
 
 def _keys_of(job: unstable.Job) -> tuple[bytes, bytes]:

@@ -27,10 +27,10 @@ from services.orders.records.orders import STATE_INDEX, ShipTo, order_key, user_
 from services.orders.rules.draft import Draft
 from services.shared.auth.tokens import mailbox_hash
 from services.shared.store.ids import ID_MAX
-from services.shared.store.owners import Service, from_reserve
+from services.shared.store.owners import Service, use_reserve
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, write
-from services.shared.store.sealing import DAMAGED
+from services.shared.store.sealing import DECODE_ERRORS
 from services.shared.work import jobs
 
 HOLD_BLOCKED_JOB: Final = "hold-blocked"
@@ -64,9 +64,9 @@ async def follow_account(store: kvstore.Client, txn: kvstore.Transaction, event:
     for key in await block_keys(store, None, event.mailbox):
         stored = await txn.get(key)
         if not isinstance(event, events.AccountUnblocked):
-            write(txn, [*block(key, stored, event.user_id), from_reserve(Service.ORDERS)])
+            write(txn, [*block(key, stored, event.user_id), use_reserve(Service.ORDERS)])
         elif others := _ids_in(stored) - {event.user_id}:
-            write(txn, [kvstore.Put(key, encode(sorted(others))), from_reserve(Service.ORDERS)])
+            write(txn, [kvstore.Put(key, encode(sorted(others))), use_reserve(Service.ORDERS)])
         else:
             txn.delete(key)
 
@@ -90,7 +90,7 @@ async def hold_orders_of_blocked(store: kvstore.Client, orders: OrderStore, run:
     for order_id in ids:
         try:
             await orders.apply(order_id, _hold)
-        except DAMAGED:  # such an order cannot be shipped either
+        except DECODE_ERRORS:  # such an order cannot be shipped either
             await report_damage(store, order_key(order_id))
     if page.more:
         await run.finish(success=[_job(key, user_id, step, kvstore.key_after(page.records[-1].key).decode())])

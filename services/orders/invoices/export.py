@@ -24,8 +24,8 @@ from services.orders.records.invoices import (
     summary_key,
 )
 from services.shared.problems import Problem, parameter_problem
-from services.shared.spreadsheets import without_formulas
-from services.shared.store.ids import order_number, parse_moment
+from services.shared.spreadsheets import escape_formulas
+from services.shared.store.ids import order_number, parse_timestamp
 from services.shared.store.records import read_values
 
 DOCUMENTS_MAX: Final = 100_000  # some 20 MB, which the service and the pages hold in memory
@@ -81,7 +81,7 @@ async def _next_readable(store: kvstore.Client, first: int, counter: Counter) ->
     while first < counter.number:
         (record,) = (await store.range(summary_key(first), summary_key(counter.number + 1), limit=1)).records
         for summary in await readable(store, [record], decode_summary):
-            return summary.number, parse_moment(summary.issued_at) or 0
+            return summary.number, parse_timestamp(summary.issued_at) or 0
         first = int(record.key.removeprefix(SUMMARIES)) + 1
     return counter.number, counter.issued_ms
 
@@ -102,4 +102,4 @@ def _rows(summary: Summary) -> Iterator[list[str]]:
     ]
     for one in summary.by_rate:
         amounts = (decimal_text(summary.kind.sign * part, summary.currency) for part in (one.net, one.tax, one.gross))
-        yield [*map(without_formulas, texts), rate_text(one.rate), *amounts]  # a provider chooses the charge's id
+        yield [*map(escape_formulas, texts), rate_text(one.rate), *amounts]  # a provider chooses the charge's id

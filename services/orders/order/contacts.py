@@ -29,12 +29,12 @@ from services.orders.records.restores import RESTORE_KEY, Restore, read_restore,
 from services.orders.rules.bodies import contact_body
 from services.orders.rules.draft import Draft
 from services.shared.auth.tokens import GUEST_TOKEN_PREFIX, Caller, Role, token_problem
-from services.shared.http.client_addresses import counted_address
+from services.shared.http.client_addresses import address_bucket
 from services.shared.store.ids import first_id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
 from services.shared.store.records import record_of
-from services.shared.store.sealing import DAMAGED
+from services.shared.store.sealing import DECODE_ERRORS
 
 TOKEN_LASTS_MS: Final = 731 * 24 * 3600 * 1000  # two years: so long a buyer in the EU may complain about goods
 _TOKEN: Final = re.compile(rf"{GUEST_TOKEN_PREFIX}([0-9]{{1,16}})-([0-9]{{1,16}})-([0-9]{{1,16}})-[0-9a-f]{{32}}")
@@ -54,7 +54,7 @@ async def read_contacts(store: kvstore.Client, order_ids: Sequence[int]) -> dict
         try:
             if record is not None:
                 contacts[order_id] = contact_body(order_id, await personal.decode(ShipTo, record.value))
-        except DAMAGED:
+        except DECODE_ERRORS:
             await report_damage(store, address_key(order_id))
     return contacts
 
@@ -75,7 +75,7 @@ async def confirmation_code(personal: PersonalData, order: Order) -> str:
 async def network_number(personal: PersonalData, address: str) -> int:
     """Return the number by which limits count an IP address, or 0 for an address of this machine. It is one of
     `GUEST_IDS`. Some 256 addresses of IPv4 have the same number, so even the shop cannot turn it back."""
-    counted = counted_address(address)
+    counted = address_bucket(address)
     return 0 if counted is None else await guest_number(personal, counted)
 
 

@@ -49,7 +49,7 @@ from services.orders.rules.draft import Draft, FullOrder, full_order, other_part
 from services.shared.api.etags import etag
 from services.shared.auth.tokens import Caller, Scope
 from services.shared.problems import Problem
-from services.shared.store.audit_log import NO_CHANGE, Change, difference
+from services.shared.store.audit_log import NO_CHANGE, Change, diff_fields
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
@@ -244,13 +244,13 @@ def _response(before: FullOrder, order: Order, part: Part | None) -> Response:
 
 def _change_of(found: FullOrder, draft: Draft, *, is_flagged: bool) -> Change:
     """Return the change of an order for the audit log."""
-    before, after = difference(found.order, draft.order, _RECORDED)
+    before, after = diff_fields(found.order, draft.order, _RECORDED)
     for kind in DECODERS:
         known = parts_of(found, kind)
         for number, part in parts_of(draft, kind).items():
             if part is not known.get(number):
                 name = f"{kind.machine.noun} {number}"
-                before[name], after[name] = difference(known.get(number), part, _RECORDED_OF_PARTS)
+                before[name], after[name] = diff_fields(known.get(number), part, _RECORDED_OF_PARTS)
     if is_flagged:
         after[staff_rights.OWN_ORDER] = True
     return Change((found.order.user_id,), before=before, after=after)
@@ -279,4 +279,4 @@ def may_see(caller: Caller, record: Order | Payment) -> bool:
 
 
 def no_order() -> Problem:
-    return Problem("not_found", "There is no such order, or you may not read it", is_kept=False)
+    return Problem("not_found", "There is no such order, or you may not read it", is_stored=False)

@@ -132,9 +132,9 @@ class Declines:
 
     def _forgive(self, who: int) -> None:
         limit = self._limit(who)
-        if limit.has_counted(who) and not self._forgiven[limit].wait_s(who):
+        if limit.has_usage(who) and not self._forgiven[limit].wait_s(who):
             self._forgiven[limit].add(who, 1)
-            limit.give_back(who)
+            limit.refund(who)
 
     def _limit(self, who: int) -> Limit:
         return self._of_customer if who > 0 else self._of_network

@@ -16,7 +16,7 @@ from services.orders.rules.draft import PAYMENT_JOB, REFUND_JOB, payment_subject
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
-from services.shared.store.sealing import DAMAGED
+from services.shared.store.sealing import DECODE_ERRORS
 from services.shared.work import jobs
 
 # Providers send a webhook again for up to three days. A month also helps to find out later what was received.
@@ -55,7 +55,7 @@ class Inbox:
         if (warning := event.warning) is not None:  # before the marker, so that a crash cannot lose it
             try:
                 await self._orders.apply(order_id, lambda draft: draft.hold(warning))
-            except DAMAGED:  # such an order cannot be shipped either
+            except DECODE_ERRORS:  # such an order cannot be shipped either
                 await report_damage(self._store, order_key(order_id))
         job = jobs.put(Service.ORDERS, kind, subject, once=True)
         if part is None and await self._store.get(part_key("payment", order_id, attempt)) is None:

@@ -75,7 +75,7 @@ from services.orders.rules.draft import (
 )
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.owners import Service
-from services.shared.telemetry.tracing import call, join, traceparent
+from services.shared.telemetry.tracing import client_span, join, traceparent
 from services.shared.work import jobs
 from services.shared.work.worker import Handler
 
@@ -449,7 +449,7 @@ class PaymentJobs:
         """Send a request for a payment. Return the result, or the refusal of the request. Raises `Again` if the
         provider gives no usable response, or if the same request may succeed later."""
         try:
-            with call(f"provider {type(request).__name__.lower()}", {}):
+            with client_span(f"provider {type(request).__name__.lower()}", {}):
                 return await send(request, traceparent=traceparent() or None)
         except ProviderUnknown as error:
             raise await self._unknown(payment) from error
@@ -466,7 +466,7 @@ class PaymentJobs:
         provider = self._provider(payment)
         await self._paces[payment.provider].acquire()
         try:
-            with call("provider find", {}):
+            with client_span("provider find", {}):
                 return await provider.find(lookup, traceparent=traceparent() or None)
         except ProviderUnknown as error:
             raise await self._unknown(payment) from error

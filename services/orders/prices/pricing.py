@@ -26,7 +26,7 @@ from services.orders.records.prices import (
     decode_tables,
     uses_key,
 )
-from services.shared.http.client_addresses import counted_address
+from services.shared.http.client_addresses import address_bucket
 from services.shared.http.limits import Limit
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
@@ -120,7 +120,7 @@ class Pricing:
         """Count a wrong code. Raises `Problem` `coupon_throttled` if there were too many."""
         for limit, client in (
             (self._of_customer, shopper.user_id),
-            (self._of_address, counted_address(shopper.address)),
+            (self._of_address, address_bucket(shopper.address)),
         ):
             if not client:
                 continue

@@ -24,7 +24,7 @@ from services.orders.prices.calculation import NO_DISCOUNT, Discount, Item, Pric
 from services.orders.records import products as catalogue
 from services.orders.records.prices import VERSION_KEY
 from services.shared.problems import Problem, field_problem
-from services.shared.store.ids import parse_moment
+from services.shared.store.ids import parse_timestamp
 
 
 class Tables:
@@ -200,4 +200,4 @@ def _refusal(code: str, detail: str) -> Problem:
 
 
 def _ms(moment: str | None) -> int:
-    return (moment and parse_moment(moment)) or 0
+    return (moment and parse_timestamp(moment)) or 0

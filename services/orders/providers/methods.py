@@ -12,7 +12,7 @@ from aiohttp import web
 from services.contracts.orders import CaptureMode, PaymentFlow, PaymentMethodBody
 from services.orders.providers.loading import OpenProvider, by_name
 from services.orders.providers.provider import Ability, Method, Provider
-from services.shared.http.connections import outgoing
+from services.shared.http.connections import create_connector
 from services.shared.problems import field_problem, unusable_value
 
 _OWN_MACHINE: Final = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:[0-9]+)?")
@@ -39,7 +39,7 @@ class PaymentMethods:
 
     async def running(self, _: web.Application) -> AsyncIterator[None]:
         """Open the providers with an HTTP client, and close the client at the end. For aiohttp's `cleanup_ctx`."""
-        async with aiohttp.ClientSession(connector=outgoing(), cookie_jar=aiohttp.DummyCookieJar()) as session:
+        async with aiohttp.ClientSession(connector=create_connector(), cookie_jar=aiohttp.DummyCookieJar()) as session:
             self.providers = by_name(open_provider(session) for open_provider in self._to_open)
             self.longest_pay_within_ms = max((one.method.pay_within_ms for one in self.providers.values()), default=0)
             yield

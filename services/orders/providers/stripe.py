@@ -63,7 +63,7 @@ from services.orders.providers.provider import (
     parts_of_key,
     payment_key,
 )
-from services.shared.private_files import Renewed, newest, renewed_secret, secret_file, variable
+from services.shared.private_files import Reloadable, current_value, read_env, reloading_secret, secret_file
 
 API_VERSION: Final = "2026-08-26.dahlia"  # `make verify` checks requests and responses by the OpenAPI file of this one
 TIMEOUT_S: Final = 10.0  # no request waits for a bank: the customer does that, on Stripe's page
@@ -394,8 +394,8 @@ class StripeProvider:
     def __init__(
         self,
         session: aiohttp.ClientSession,
-        api_key: Renewed[str],
-        webhook_secrets: Renewed[Sequence[str]],
+        api_key: Reloadable[str],
+        webhook_secrets: Reloadable[Sequence[str]],
         *,
         url: str = stripe.DEFAULT_API_BASE,
         timeout_s: float = TIMEOUT_S,
@@ -411,7 +411,7 @@ class StripeProvider:
     @property
     def _api(self) -> stripe.StripeClient:
         """The client with the newest API key."""
-        key = newest(self._api_key)
+        key = current_value(self._api_key)
         if self._client is None or self._client[0] != key:
             client = stripe.StripeClient(
                 key,
@@ -535,7 +535,7 @@ class StripeProvider:
 
     async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
         header = headers.get("Stripe-Signature", "")
-        if not any(_is_signed(body, header, secret) for secret in newest(self._secrets)):
+        if not any(_is_signed(body, header, secret) for secret in current_value(self._secrets)):
             raise InvalidWebhook("signature_invalid", "The webhook has no valid signature of Stripe")
         # The package would use its own clock, and accept any time in the future. It has checked the first `t`.
         signed_s = int(next(part for part in header.split(",") if part.startswith("t=")).split("=")[1])
@@ -706,10 +706,10 @@ def open_stripe(session: aiohttp.ClientSession) -> StripeProvider:
     secrets = _secret("STRIPE_WEBHOOK_SECRETS", r"whsec_\S+(\s+whsec_\S+)*", "the secret of your webhook, whsec_…")
     if is_test := "_test_" in api_key():
         log.warning("STRIPE_API_KEY is a test key: anybody can pay with a test card, and no money comes")
-    rate = variable("STRIPE_CALLS_PER_S") or str(_TEST_CALLS_PER_S if is_test else STRIPE.calls_per_s)
+    rate = read_env("STRIPE_CALLS_PER_S") or str(_TEST_CALLS_PER_S if is_test else STRIPE.calls_per_s)
     if not re.fullmatch(r"[1-9][0-9]{0,4}", rate):
         raise kvstore.StartupError(f"STRIPE_CALLS_PER_S must be a whole number from 1 to 99999, not {rate!r}")
-    title = variable("STRIPE_TITLE").strip() or STRIPE.title
+    title = read_env("STRIPE_TITLE").strip() or STRIPE.title
     if len(title) > _TITLE_CHARS_MAX or not title.isprintable():
         raise kvstore.StartupError(f"STRIPE_TITLE must be one line of at most {_TITLE_CHARS_MAX} characters")
     method = replace(STRIPE, title=title, calls_per_s=int(rate), is_test=is_test)
@@ -723,5 +723,5 @@ def _secret(name: str, form: str, what: str) -> Callable[[], str]:
         return text.strip()
 
     if not secret_file(name).exists():  # otherwise a random secret would be made
-        checked(variable(name))
-    return renewed_secret(name, checked)
+        checked(read_env(name))
+    return reloading_secret(name, checked)

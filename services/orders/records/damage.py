@@ -15,7 +15,7 @@ import structlog
 
 import kvstore
 from services.orders.records.alerts import Alarm, raise_alert
-from services.shared.store.sealing import DAMAGED
+from services.shared.store.sealing import DECODE_ERRORS
 
 T = TypeVar("T")
 
@@ -37,6 +37,6 @@ async def readable(
         if record is not None:
             try:
                 values.append(decode(record.value))
-            except DAMAGED:
+            except DECODE_ERRORS:
                 await report_damage(store, record.key)
     return values

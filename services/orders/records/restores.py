@@ -33,8 +33,8 @@ from services.contracts.shop import Alarm
 from services.orders.records.alerts import raise_alert
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.store.ids import first_id, now_ms
-from services.shared.store.owners import Service, from_reserve
-from services.shared.store.personal_data import keys_key
+from services.shared.store.owners import Service, use_reserve
+from services.shared.store.personal_data import shop_keys_key
 from services.shared.store.records import encode, record_of, revision_of
 from services.shared.work import jobs
 
@@ -43,7 +43,7 @@ LIST_PAYMENTS_JOB: Final = "list-payments"
 PAUSE_MS: Final = 300_000  # of a job that waits for the confirmation. A longer one would delay the expiry after it
 _LOOK_EVERY_S: Final = 10.0  # only the alert waits for this
 _LOOKS_PER_WRITE: Final = 8640  # a day. A record that is never written looks restored after 10^10 changes of the store
-_READS: Final = (kvstore.Range(RESTORE_KEY), kvstore.Range(keys_key(Service.ORDERS), keys_only=True))
+_READS: Final = (kvstore.Range(RESTORE_KEY), kvstore.Range(shop_keys_key(Service.ORDERS), keys_only=True))
 
 log = structlog.get_logger("services.orders")
 
@@ -114,7 +114,7 @@ async def read_stored_restore(store: kvstore.Client) -> tuple[Restore, kvstore.C
         restore, unchanged = restore_in(record), kvstore.unchanged(RESTORE_KEY, revision_of(record))
         # 1.0.0 has no such record, but it wrote its keys again after each restore.
         witness = record or record_of(keys)
-        writes: list[kvstore.Operation] = [from_reserve(Service.ORDERS)]
+        writes: list[kvstore.Operation] = [use_reserve(Service.ORDERS)]
         if witness is not None and found.is_from_backup(witness):
             lost = Lost(await EVENT_LOG.last_before_restore(store, witness), now_ms()).after(restore.orders)
             restore = replace(restore, orders=lost, orders_ms=lost.until_ms, are_payments_listed=False)

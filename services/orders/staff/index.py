@@ -14,7 +14,7 @@ Rules
 3. The workers catch up every second. Each search catches up first, so it sees all earlier changes.
 4. The text is encrypted with the shop's key. When an order's address is erased, its entry loses all personal data.
 5. A process that searches keeps the blocks in its memory, and reads only those that have changed. It does so at least
-   once in `KEPT_S`, so erased data leaves the memory too.
+   once in `CACHE_TTL_S`, so erased data leaves the memory too.
 6. If the position is missing, or if events were lost, all entries are rebuilt. Searches use the old ones meanwhile.
 7. A damaged record spoils only the entry of its own order: it becomes empty, so it keeps no personal data. The log
    names the order, the owner gets an alert, and the auditor tell of it.
@@ -58,10 +58,10 @@ from services.orders.rules.refund_parts import Granted
 from services.orders.staff.search_terms import FORM, Terms, forms_of_words, line_of
 from services.shared.events.envelope import sequence_of
 from services.shared.store.ids import ID_MAX
-from services.shared.store.owners import Service, from_reserve
-from services.shared.store.personal_data import KEPT_S, SHOP, personal_data
+from services.shared.store.owners import Service, use_reserve
+from services.shared.store.personal_data import CACHE_TTL_S, SHOP, personal_data
 from services.shared.store.records import encode, read_ranges, read_values, record_of, revision_of
-from services.shared.store.sealing import DAMAGED, Personal
+from services.shared.store.sealing import DECODE_ERRORS, Personal
 
 BLOCKS: Final = b"orders/order-index/"
 POSITION_KEY: Final = b"orders/order-index-position"
@@ -237,7 +237,7 @@ class OrderIndex:
                 await self._load()
             return True
 
-        await _repeat(load, KEPT_S)
+        await _repeat(load, CACHE_TTL_S)
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -319,7 +319,7 @@ class OrderIndex:
                     written[lowest_id] = await self._personal.encode(part, SHOP)
         puts: list[kvstore.Operation] = [kvstore.Put(block_key(one), value) for one, value in written.items()]
         # A full store must not keep erased data in the index.
-        puts += [kvstore.Put(POSITION_KEY, encode(position)), from_reserve(Service.ORDERS)]
+        puts += [kvstore.Put(POSITION_KEY, encode(position)), use_reserve(Service.ORDERS)]
         result = await self._store.txn([kvstore.unchanged(POSITION_KEY, self._listed_at)], puts)
         if not result.succeeded:
             return None
@@ -353,7 +353,7 @@ class OrderIndex:
         """Return the entries of these orders. That of an order with a damaged record is empty."""
         try:
             return await self._entries(ids)
-        except DAMAGED:
+        except DECODE_ERRORS:
             if half := len(ids) // 2:
                 return await self._readable_entries(ids[:half]) | await self._readable_entries(ids[half:])
             await report_damage(self._store, order_key(ids[0]))
@@ -452,4 +452,4 @@ async def _repeat(work: Callable[[], Awaitable[bool]], every_s: float) -> None:
             log.warning("the index of orders waits for the store", code=error.code)
         except Exception as error:  # a damaged block must not stop the service
             log.error("the index of orders has failed", exc_info=error)
-            await asyncio.sleep(KEPT_S)
+            await asyncio.sleep(CACHE_TTL_S)

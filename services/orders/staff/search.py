@@ -39,7 +39,7 @@ from services.shared.api.paging import Page, PageQuery, encode_cursor, key_after
 from services.shared.auth.tokens import Caller
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.audit_log import AuditLog, StaffRequest
-from services.shared.store.ids import ID_MAX, Moment, parse_order_number
+from services.shared.store.ids import ID_MAX, TimestampInput, parse_order_number
 
 NUMBER_CHARS_MAX: Final = 40
 _INVOICE: Final = re.compile(r"#?([0-9]{10}-[0-9]{6}|[0-9]{1,16})")
@@ -65,9 +65,10 @@ class OrderQuery(PageQuery, frozen=True):
     number: OrderNumber | None = None
     sku: Annotated[Sku, Meta(description="Finds orders with this product.")] | None = None
     placed_from: (
-        Annotated[Moment, Meta(description="Finds orders from this moment on. Send the + of an offset as %2B.")] | None
+        Annotated[TimestampInput, Meta(description="Finds orders from this moment on. Send the + of an offset as %2B.")]
+        | None
     ) = None
-    placed_to: Annotated[Moment, Meta(description="Finds orders before this moment.")] | None = None
+    placed_to: Annotated[TimestampInput, Meta(description="Finds orders before this moment.")] | None = None
     needs_attention: Annotated[bool, Meta(description="For staff: whether staff have to look at the order.")] | None = (
         None
     )

@@ -18,7 +18,7 @@ from services.orders.records.restores import Restore
 from services.orders.rules import withdrawal_rules
 from services.orders.rules.actions import to_pack
 from services.orders.rules.draft import FullOrder
-from services.shared.spreadsheets import without_formulas
+from services.shared.spreadsheets import escape_formulas
 from services.shared.store.ids import now_ms
 
 _ADDRESS: Final = ("name", "line1", "line2", "postal_code", "city", "district", "region", "country")
@@ -45,7 +45,7 @@ async def parcel_rows(store: kvstore.Client, orders: Sequence[FullOrder], restor
             decimal_text(order.owed, order.currency) if order.is_due_on_delivery else "",
             order.currency,
         ]
-        rows.append([without_formulas(cell) for cell in row])
+        rows.append([escape_formulas(cell) for cell in row])
     return rows
 
 

@@ -24,7 +24,7 @@ from services.orders.records.orders import STATE_INDEX, decode_order, order_key
 from services.shared.api.endpoints import Query
 from services.shared.api.paging import parse_time_parameter
 from services.shared.problems import parameter_problem
-from services.shared.store.ids import Moment, timestamp
+from services.shared.store.ids import TimestampInput, timestamp
 from services.shared.store.records import read_ranges
 
 INTERVALS_MAX: Final = 200  # enough for a week by the hour; a plot cannot show many more
@@ -42,8 +42,12 @@ _LAST_MS: Final = 253_402_300_799_999  # the end of the year 9999: a timestamp h
 class StatisticsQuery(Query, frozen=True):
     """A period, and the length of its intervals."""
 
-    placed_from: Annotated[Moment, Meta(description="The first interval begins here. Send the + of an offset as %2B.")]
-    placed_to: Annotated[Moment, Meta(description="The last interval ends here, so it may be shorter than the others.")]
+    placed_from: Annotated[
+        TimestampInput, Meta(description="The first interval begins here. Send the + of an offset as %2B.")
+    ]
+    placed_to: Annotated[
+        TimestampInput, Meta(description="The last interval ends here, so it may be shorter than the others.")
+    ]
     interval_minutes: Annotated[int, Meta(ge=1, le=_INTERVAL_MINUTES_MAX, description="The length of an interval.")] = (
         60
     )

@@ -24,11 +24,11 @@ from aiohttp import web
 from services.pages.serving.rendering import View
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import SHOWN_EVENT, Visit
-from services.shared.http.client_addresses import counted_client
+from services.shared.http.client_addresses import client_bucket
 from services.shared.http.connections import connections_max
-from services.shared.http.in_flight import STATE, began_to_stream
+from services.shared.http.in_flight import STATE, mark_streaming
 from services.shared.http.responses import add_headers
-from services.shared.http.streams import HEARTBEAT_S, POLL_EVERY_S, has_left, write_event
+from services.shared.http.streams import HEARTBEAT_S, POLL_EVERY_S, is_disconnected, write_event
 
 LIFE_S: Final = 120.0  # somebody who has lost a role sees a page for at most this long
 STREAMS_MAX: Final = 500  # per process. Each has two connections: to the browser, and to the order service
@@ -54,7 +54,7 @@ class Streams:
         """Send the page unless the browser already shows it, and then whenever `changes` yields. `remember` adds the
         cookie to the response. Raises `Refusal` if the stream cannot begin."""
         request, visit.is_stream = visit.request, True
-        visitor = visit.user.user_id if visit.user is not None else counted_client(request)
+        visitor = visit.user.user_id if visit.user is not None else client_bucket(request)
         if self._open.total() >= self._streams_max or self._open[visitor] >= STREAMS_EACH_MAX:
             raise Refusal("too_many_streams", 429)
 
@@ -75,7 +75,7 @@ class Streams:
             remember(response)
             try:
                 await response.prepare(request)
-                began_to_stream(request)
+                mark_streaming(request)
                 await write_event(response, first)
                 await _follow(request, response, event, changes)
             except (ConnectionError, TimeoutError, Refusal) as error:
@@ -96,7 +96,7 @@ async def _follow(
     async with aclosing(changes):
         following = asyncio.ensure_future(anext(changes, False))
         try:
-            while not (request.app[STATE].stopping or has_left(request) or time.monotonic() - began_s > LIFE_S):
+            while not (request.app[STATE].stopping or is_disconnected(request) or time.monotonic() - began_s > LIFE_S):
                 done, _ = await asyncio.wait((following,), timeout=POLL_EVERY_S)
                 if done and following.result() is False:
                     return

@@ -27,13 +27,13 @@ from services.pages.visitor.backend import Refusal
 from services.pages.visitor.checkout_pass import VALID_S, CheckoutPass
 from services.pages.visitor.cookie import needs_secure
 from services.pages.visitor.visit import Site, Visit
-from services.shared.http.admission import FAIR_REQUESTS, GATE, LATE_S, WAIT_S, Overloaded, Stage
-from services.shared.http.client_addresses import counted_client, limited_client
+from services.shared.http.admission import FAIR_REQUESTS, GATE, RETRY_GRACE_S, WAIT_S, Overloaded, Stage
+from services.shared.http.client_addresses import client_bucket, rate_limit_key
 from services.shared.http.connections import connections_max
 from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Limit
 from services.shared.http.responses import NOTES
-from services.shared.private_files import newest
+from services.shared.private_files import current_value
 from services.shared.problems import Problem
 
 SLOTS: Final = 32  # enough to keep a process busy while requests wait for the store. 16 was no fairer in a crowd
@@ -107,7 +107,7 @@ class WaitingRoom:
     async def enter_new_cart(self, visit: Visit) -> None:
         """Like `enter`, but report goods that are sold out instead of queuing for them, and issue a pass."""
         request = visit.request
-        units = await self._units(visit) if time.time() - request.app[GATE].refused_s < LATE_S else None
+        units = await self._units(visit) if time.time() - request.app[GATE].last_rejection_s < RETRY_GRACE_S else None
         if units == 0:
             if self._is_flooding(request):
                 await self._delay(request, WAIT_S)
@@ -146,7 +146,7 @@ class WaitingRoom:
             else:  # a person who has pressed reload should not think that the shop is down
                 self._prompt_reloads.add("all", 1)
             raise MustWait(503, Overloaded(ticket.due_s - time.time()).retry_s, ticket)
-        client = limited_client(request, user_id) if stage is None or stage.is_rate_limited else None
+        client = rate_limit_key(request, user_id) if stage is None or stage.is_rate_limited else None
         limit = self._limit if client is not None else None
         try:
             if limit is not None:
@@ -155,10 +155,10 @@ class WaitingRoom:
                 await request.app[GATE].enter(request, stage, ticket.arrived_s, units)
         except Overloaded as refusal:
             if limit is not None:
-                limit.give_back(client)
+                limit.refund(client)
             if refusal.is_greedy:  # the ticket is not renewed, or a flood could keep it alive
                 await self._delay(request, WAIT_S)
-                raise MustWait(503, min(refusal.retry_s, LATE_S // 4), None, is_flood=True) from None
+                raise MustWait(503, min(refusal.retry_s, RETRY_GRACE_S // 4), None, is_flood=True) from None
             now_s = time.time()
             renewed = ticket._replace(due_s=now_s + refusal.retry_s, turn_s=now_s + refusal.wait_s, ahead=refusal.ahead)
             is_other_tab = sent is not None and sent.stage == Stage.NEW_CART != stage
@@ -203,7 +203,7 @@ class WaitingRoom:
 
     def _is_flooding(self, request: web.Request) -> bool:
         """Count a request that is answered without admission, and return whether its address sends too many."""
-        is_flooding = bool(self._unadmitted.wait_s(client := counted_client(request)))
+        is_flooding = bool(self._unadmitted.wait_s(client := client_bucket(request)))
         self._unadmitted.add(client, not is_flooding)
         return is_flooding
 
@@ -225,14 +225,18 @@ class WaitingRoom:
         if match is None or not hmac.compare_digest(match[2], self._signature(request, match[1])):
             return None
         ticket = _Ticket(*map(float, match[1].split("-")))
-        return ticket if time.time() < ticket.due_s + LATE_S and ticket.arrived_s not in self._used_tickets else None
+        return (
+            ticket
+            if time.time() < ticket.due_s + RETRY_GRACE_S and ticket.arrived_s not in self._used_tickets
+            else None
+        )
 
     def _set(self, request: web.Request, response: web.StreamResponse, ticket: _Ticket) -> None:
         text = "-".join(str(float(field)) for field in ticket)
         value, secure = f"{text}_{self._signature(request, text)}", needs_secure(request, self._site.public_url)
-        max_age = round(ticket.due_s - time.time()) + LATE_S
+        max_age = round(ticket.due_s - time.time()) + RETRY_GRACE_S
         response.set_cookie("queue", value, max_age=max_age, httponly=True, samesite="Lax", secure=secure)
 
     def _signature(self, request: web.Request, text: str) -> str:
-        key = newest(self._site.secret).splitlines()[0].encode()
-        return hmac.digest(key, f"position {counted_client(request)} {text}".encode(), "sha256").hex()[:24]
+        key = current_value(self._site.secret).splitlines()[0].encode()
+        return hmac.digest(key, f"position {client_bucket(request)} {text}".encode(), "sha256").hex()[:24]

@@ -89,7 +89,7 @@ async def show_overview(visit: Visit) -> View:
     revenue: Counter[str] = Counter()
     for interval in statistics.intervals:
         revenue.update(interval.revenue)
-    queued_s = visit.request.app[GATE].refused_s
+    queued_s = visit.request.app[GATE].last_rejection_s
     return View(
         "staff/overview.html",
         alerts=alerts,

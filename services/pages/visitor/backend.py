@@ -23,7 +23,7 @@ from msgspec import Struct
 from services.shared.api.paging import Page
 from services.shared.http.in_flight import IN_FLIGHT_MAX
 from services.shared.problems import FieldError, Problem, ProblemBody
-from services.shared.serving.app import OUTAGE_TOLERATED_S
+from services.shared.serving.app import OUTAGE_GRACE_S
 
 T = TypeVar("T")
 ServiceName = Literal["users", "orders"]
@@ -101,7 +101,7 @@ class Backend:
 
     async def check_readiness(self) -> Problem | None:
         """Return why the service is not ready, or None. Its own check already tolerates an election."""
-        url, timeout = f"{self.url}/readyz?exclude=writes", aiohttp.ClientTimeout(total=OUTAGE_TOLERATED_S)
+        url, timeout = f"{self.url}/readyz?exclude=writes", aiohttp.ClientTimeout(total=OUTAGE_GRACE_S)
         try:
             async with self.session.head(url, timeout=timeout, raise_for_status=True, middlewares=()):  # no trace
                 return None

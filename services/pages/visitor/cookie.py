@@ -33,7 +33,7 @@ from services.contracts.catalogue.products import QUANTITY_MAX, SKU_CHARS_MAX, S
 from services.contracts.orders import LINES_MAX
 from services.pages.visitor.checkout_pass import CheckoutPass
 from services.shared.auth.tokens import Role
-from services.shared.private_files import Renewed, newest
+from services.shared.private_files import Reloadable, current_value
 from services.shared.serving.serve import is_loopback
 
 KEPT_S: Final = 30 * 24 * 3600  # as long as a refresh token
@@ -96,7 +96,7 @@ class Memory(Struct):
 class Cookies:
     """Reads and writes the cookies. Make one per process."""
 
-    def __init__(self, secret: Renewed[str]) -> None:
+    def __init__(self, secret: Reloadable[str]) -> None:
         self._secret = secret
 
     def read(self, request: web.Request, *, is_secure: bool) -> Memory | None:
@@ -181,9 +181,9 @@ def sent_cookies(request: web.Request) -> dict[str, str]:
     return dict(_OURS.findall(request.headers.get("Cookie", "")))
 
 
-def cipher(secret: Renewed[str]) -> MultiFernet:
+def cipher(secret: Reloadable[str]) -> MultiFernet:
     """Return what encrypts and signs with the present secret."""
-    return _fernet(newest(secret))
+    return _fernet(current_value(secret))
 
 
 @lru_cache(maxsize=1)

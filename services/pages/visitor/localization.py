@@ -22,7 +22,7 @@ from services.contracts.addresses import COUNTRIES, DELIVERED_BY_PHONE, PostalAd
 from services.contracts.catalogue.unit_prices import UNITS, net_quantity_of, price_per_base_unit
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import rate_text
-from services.shared.language import shop_language, shop_tag
+from services.shared.language import shop_language, shop_language_tag
 from services.shared.overlay import NO_OVERLAY, Overlay
 
 _TAG: Final = re.compile(r"\s*([A-Za-z]{2,3}(?:-[A-Za-z0-9]{2,4}){0,2})\s*(?:;\s*q=([01](?:\.[0-9]{0,3})?))?\s*")
@@ -217,7 +217,7 @@ def language_name(language: str) -> str:
 
 def negotiate(accept_language: str, chosen: str, languages: frozenset[str]) -> tuple[str, Locale]:
     """Return the language of the texts, and the locale of the formats."""
-    return _negotiate(accept_language[:_HEADER_CHARS_MAX], chosen, languages, shop_tag())
+    return _negotiate(accept_language[:_HEADER_CHARS_MAX], chosen, languages, shop_language_tag())
 
 
 @lru_cache(256)  # most browsers send one of a few headers

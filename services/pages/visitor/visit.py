@@ -30,10 +30,10 @@ from services.pages.visitor.renewals import Renewals
 from services.shared.auth.tokens import Role
 from services.shared.http.admission import GATE
 from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
-from services.shared.http.client_addresses import client_address, from_pages, user_agent
+from services.shared.http.client_addresses import client_address, storefront_forwarded_for, user_agent
 from services.shared.http.responses import NOTES, REQUEST_ID_HEADER
 from services.shared.overlay import NO_OVERLAY, Overlay
-from services.shared.private_files import Renewed
+from services.shared.private_files import Reloadable
 
 T = TypeVar("T")
 
@@ -83,7 +83,7 @@ class Site(Struct, frozen=True, kw_only=True):
 
     users_url: str
     orders_url: str
-    secret: Renewed[str]
+    secret: Reloadable[str]
     public_url: str = ""
     zone: tzinfo = UTC
     console_url: str = ""
@@ -149,7 +149,7 @@ class Visit:
         """The id of the newest event that a live page reflects, or 0 if it is unknown."""
         headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[NOTES].request_id}
         if address := client_address(request):
-            headers[FORWARDED_FOR] = from_pages(address, request.app[GATE].backlog_s)
+            headers[FORWARDED_FOR] = storefront_forwarded_for(address, request.app[GATE].backlog_s)
         self._to_users, self._to_orders = headers, dict(headers)
         self.users = Service(backends.users, lambda _: self._to_users)
         self.orders = Service(backends.orders, self._headers_for_orders)

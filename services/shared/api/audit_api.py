@@ -24,20 +24,20 @@ from services.shared.api.endpoints import Access, Call, get
 from services.shared.api.paging import Page, PageQuery, encode_cursor, key_after_cursor, parse_time_parameter
 from services.shared.http.responses import json_response
 from services.shared.store.audit_log import (
-    LAST_MS,
+    TIMESTAMP_MAX_MS,
     AuditEntry,
     AuditLog,
     EntryOrigin,
-    about,
-    activity_of,
-    after_moment,
+    account_index,
     decode_entry,
-    entries_of,
-    hash_of,
-    name_of,
-    origins_of,
+    entries_prefix,
+    entry_name,
+    hash_origin,
+    origins_prefix,
+    resource_index,
+    time_boundary,
 )
-from services.shared.store.ids import ID_MAX, Moment, Timestamp
+from services.shared.store.ids import ID_MAX, Timestamp, TimestampInput
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import body_of, encode
@@ -83,9 +83,10 @@ class AuditQuery(PageQuery, frozen=True):
     ) = None
     action: Annotated[str, Meta(max_length=64, pattern=r"\A[a-z_]+\Z", examples=["put_product"])] | None = None
     since: (
-        Annotated[Moment, Meta(description="Entries at or after this time. Encode + in an offset as %2B.")] | None
+        Annotated[TimestampInput, Meta(description="Entries at or after this time. Encode + in an offset as %2B.")]
+        | None
     ) = None
-    until: Annotated[Moment, Meta(description="Entries before this time.")] | None = None
+    until: Annotated[TimestampInput, Meta(description="Entries before this time.")] | None = None
 
     @property
     def customers(self) -> set[int]:
@@ -152,14 +153,14 @@ class AuditReader:
         has_more = result.more or scanned < len(names)
         cursor = encode_cursor(names[scanned - 1][:_NAME_BYTES]) if has_more else None
         bodies = [
-            body_of(AuditEntryBody, entry, cursor=encode_cursor(name_of(entry)), **msgspec.structs.asdict(origin))
+            body_of(AuditEntryBody, entry, cursor=encode_cursor(entry_name(entry)), **msgspec.structs.asdict(origin))
             for entry, origin in zip(matches, await self._origins(matches), strict=True)
         ]
         return Page(bodies, has_more, cursor)
 
     async def entries(self, names: Sequence[bytes]) -> list[AuditEntry | None]:
         """Fetch up to 100 entries by name, with None for each missing entry."""
-        prefix = entries_of(self._service)
+        prefix = entries_prefix(self._service)
         records = await self._store.get_many(prefix + name for name in names if _NAME.fullmatch(name))
         values = {record.key[len(prefix) :]: record.value for record in records if record is not None}
         return [_parse_entry(name, values[name]) if name in values else None for name in names]
@@ -169,27 +170,27 @@ class AuditReader:
 
         Origins of other people's actions on the account are kept. Idempotent. Raises `KvError`.
         """
-        origins = origins_of(self._service)
-        for index in (activity_of(self._service, user_id), about(self._service, f"staff/{user_id}")):
+        origins = origins_prefix(self._service)
+        for index in (account_index(self._service, user_id), resource_index(self._service, f"staff/{user_id}")):
             start, end = index, kvstore.prefix_end(index)
             while records := (await self._store.range(start, end, keys_only=True, limit=_BATCH_SIZE)).records:
                 entries = await self.entries([record.key[len(index) :] for record in records])
                 own_entries = [
                     entry for entry in entries if entry is not None and (entry.actor or entry.subject) == user_id
                 ]
-                await self._store.txn(success=[kvstore.Delete(origins + name_of(entry)) for entry in own_entries])
+                await self._store.txn(success=[kvstore.Delete(origins + entry_name(entry)) for entry in own_entries])
                 start = kvstore.key_after(records[-1].key)
 
     async def _origins(self, entries: Sequence[AuditEntry]) -> list[EntryOrigin]:
         """Return each entry's origin, which is blank if its record was deleted or replaced."""
-        records = await self._store.get_many(origins_of(self._service) + name_of(entry) for entry in entries)
+        records = await self._store.get_many(origins_prefix(self._service) + entry_name(entry) for entry in entries)
         values = {
-            name_of(entry): record.value
+            entry_name(entry): record.value
             for entry, record in zip(entries, records, strict=True)
-            if record and len(record.value) <= _RECORD_BYTES_MAX and hash_of(record.value) == entry.origin_hash
+            if record and len(record.value) <= _RECORD_BYTES_MAX and hash_origin(record.value) == entry.origin_hash
         }
         origins = dict(zip(values, await self._decode_origins(list(values.values())), strict=True))
-        return [origins.get(name_of(entry), _UNKNOWN_ORIGIN) for entry in entries]
+        return [origins.get(entry_name(entry), _UNKNOWN_ORIGIN) for entry in entries]
 
     async def _decode_origins(self, values: Sequence[bytes]) -> list[EntryOrigin]:
         try:
@@ -202,8 +203,8 @@ class AuditReader:
     def _choose_index(self, query: AuditQuery) -> tuple[bytes, bool]:
         """Return the index prefix for a query, and whether every entry in that index matches."""
         if query.about is not None:
-            return about(self._service, query.about), query.user is None and query.action is None
-        index = entries_of(self._service) if query.user is None else activity_of(self._service, query.user)
+            return resource_index(self._service, query.about), query.user is None and query.action is None
+        index = entries_prefix(self._service) if query.user is None else account_index(self._service, query.user)
         return index, query.action is None
 
 
@@ -228,20 +229,20 @@ class AuditEndpoints:
 def _parse_entry(name: bytes, value: bytes) -> AuditEntry | None:
     """Decode an entry. If it is damaged, return a placeholder, or None if its timestamp is out of range."""
     try:
-        if len(value) <= _RECORD_BYTES_MAX and name_of(entry := decode_entry(value)) == name:
+        if len(value) <= _RECORD_BYTES_MAX and entry_name(entry := decode_entry(value)) == name:
             return entry
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         pass
     inverted, entry_id = name.decode().split("/")
     at_ms = ID_MAX - int(inverted)
-    return AuditEntry(entry_id, at_ms, UNREADABLE, 0, 0, "") if 0 <= at_ms <= LAST_MS else None
+    return AuditEntry(entry_id, at_ms, UNREADABLE, 0, 0, "") if 0 <= at_ms <= TIMESTAMP_MAX_MS else None
 
 
 def _bounds(index: bytes, query: AuditQuery) -> tuple[bytes, bytes]:
     """Return the key range to scan for a page."""
     since_ms, until_ms = parse_time_parameter("since", query.since), parse_time_parameter("until", query.until)
-    start = index + (b"0" if until_ms is None else after_moment(until_ms))
-    end = kvstore.prefix_end(index) if since_ms is None else index + after_moment(since_ms)
+    start = index + (b"0" if until_ms is None else time_boundary(until_ms))
+    end = kvstore.prefix_end(index) if since_ms is None else index + time_boundary(since_ms)
     after = key_after_cursor(query.starting_after)
     # Valid names are never longer, so skip all oversized keys with this prefix. This keeps cursors short.
     resume_key = kvstore.prefix_end(index + after[:_NAME_BYTES]) if len(after) > _NAME_BYTES else index + after

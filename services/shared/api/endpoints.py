@@ -40,7 +40,7 @@ from services.shared.api.uploads import Upload, UploadReader
 from services.shared.auth.tokens import API_KEY_PREFIX, GUEST_TOKEN_PREFIX, Caller, Role, Scope, Tokens
 from services.shared.http.admission import Overloaded, Stage
 from services.shared.http.bodies import BodyReader, RequestBody, field_error
-from services.shared.http.client_addresses import client_address, counted_client, limited_client, origin_of
+from services.shared.http.client_addresses import client_address, client_bucket, origin_of, rate_limit_key
 from services.shared.http.in_flight import read_body
 from services.shared.http.limits import Allowance, Limit
 from services.shared.http.responses import NOTES, command_response
@@ -349,7 +349,7 @@ class Api:
 
     def _check_rate_limit(self, request: web.Request) -> int | str | None:
         """Count a request against the rate limit, and return the client that was charged, if any. Raises `Problem`."""
-        if self._limit is None or (client := limited_client(request, request[NOTES].caller_id)) is None:
+        if self._limit is None or (client := rate_limit_key(request, request[NOTES].caller_id)) is None:
             return None
         request[NOTES].limit_headers = self._limit.headers(self._limit.take(client))
         return client
@@ -360,7 +360,7 @@ class Api:
                 await self._admission.enter(request, stage)
         except Overloaded as error:
             if self._limit is not None and not error.is_greedy:
-                self._limit.give_back(charged_client)
+                self._limit.refund(charged_client)
             raise
 
     def _build_handler(self, bound: Bound) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
@@ -483,7 +483,7 @@ class Api:
 
     async def _throttle_forgeries(self, request: web.Request) -> None:
         """Give a signed request the lowest priority if its address has exhausted the rate limit."""
-        if self._limit is not None and self._limit.wait_s(limited_client(request)):
+        if self._limit is not None and self._limit.wait_s(rate_limit_key(request)):
             await read_body(request)
             await self._enter(request, Stage.SEARCH, None)
 
@@ -532,7 +532,7 @@ class Api:
     def _count_auth_failure(self, request: web.Request) -> None:
         """Count an invalid token or signature against the IP address's rate limit. Raises `Problem`."""
         if self._limit is not None:
-            self._limit.take(counted_client(request))
+            self._limit.take(client_bucket(request))
 
 
 def bearer_token(request: web.Request) -> str:

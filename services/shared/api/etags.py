@@ -52,7 +52,7 @@ def require_match(request: web.Request) -> None:
     """Raise `Problem` `precondition_required` if `If-Match` is missing. The idempotency key remains usable."""
     if "If-Match" not in request.headers:
         detail = "Send If-Match with the resource's ETag. For a command on an order, use the order's ETag"
-        raise Problem("precondition_required", detail, is_kept=False)
+        raise Problem("precondition_required", detail, is_stored=False)
 
 
 def is_conditional(request: web.Request) -> bool:
@@ -93,6 +93,6 @@ def check_tags(request: web.Request, current: Collection[str]) -> None:
         is_satisfied = not current
     else:
         detail = 'Send one of: If-Match: "<ETag>", If-Match: *, If-None-Match: *'
-        raise Problem("malformed_request", detail, is_kept=False)  # allow a corrected retry with the same key
+        raise Problem("malformed_request", detail, is_stored=False)  # allow a corrected retry with the same key
     if not is_satisfied:
         raise Problem("precondition_failed", "Fetch the resource again and retry with its new ETag")

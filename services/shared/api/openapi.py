@@ -117,7 +117,7 @@ class _Schemas:
         self._by_name = {name: _make_portable(schema) for name, schema in components.items()}
         for bound in api.endpoints:
             if bound.endpoint.body is not None:
-                self._by_name[bound.endpoint.body.__name__].update(bound.endpoint.body.schema_adds)
+                self._by_name[bound.endpoint.body.__name__].update(bound.endpoint.body.schema_extra)
         self.components = {name: schema for name, schema in self._by_name.items() if name not in queries}
         for schema in self.components.values():
             for field in schema.get("properties", {}).values():

@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 import kvstore
 from services.shared.api.endpoints import Query
 from services.shared.problems import parameter_problem
-from services.shared.store.ids import parse_moment
+from services.shared.store.ids import parse_timestamp
 
 S = TypeVar("S")
 T = TypeVar("T")
@@ -88,7 +88,7 @@ def parse_time_parameter(name: str, text: str | None) -> int | None:
     """
     if text is None:
         return None
-    moment_ms = parse_moment(text)
+    moment_ms = parse_timestamp(text)
     if moment_ms is None:
         raise parameter_problem(name, "invalid_value", "Invalid date")
     return max(moment_ms, 0)

@@ -16,7 +16,7 @@ from typing import Final
 from aiohttp import web
 from msgspec import Struct
 
-from services.shared.http.bodies import media_type, refuse_compressed
+from services.shared.http.bodies import media_type, reject_compressed
 from services.shared.problems import Problem
 
 # Limits on concurrent uploads per endpoint and process. Each body stays in memory until its handler returns.
@@ -73,7 +73,7 @@ class UploadReader:
         if content_type != OCTET_STREAM and not content_type.startswith(self._families):
             allowed = ", ".join((*self._upload.media_types, OCTET_STREAM))
             raise Problem("unsupported_media_type", f"Send the raw file with one of these content types: {allowed}")
-        refuse_compressed(request)
+        reject_compressed(request)
         self._check_size(request.content_length or 0)
         if len(self._reading) >= min(UPLOADS_MAX, max(1, _TOTAL_BYTES_MAX // self._upload.bytes_max)):
             raise Problem("overloaded", f"{len(self._reading)} uploads are in progress; try again in a moment")

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct
 
 from kvstore import Again, Park
-from services.shared.private_files import make_private_directory, new_file
+from services.shared.private_files import create_private_file, make_private_directory
 
 EMAIL_DIRECTORY: Final = "data/mail"
 
@@ -83,7 +83,7 @@ class FileMailer:
         make_private_directory(self._directory)
         name = re.sub(r"[^A-Za-z0-9-]", "-", message.id)
         temp_path = self._directory / f".{name}.{os.getpid()}"
-        with new_file(temp_path) as file:
+        with create_private_file(temp_path) as file:
             file.write(msgspec.json.format(msgspec.json.encode(message)))
         temp_path.rename(self._directory / f"{name}.json")
 

@@ -12,7 +12,7 @@ import click
 
 from services.shared.command_line import F, overlay_option
 from services.shared.emails.mailers import FileMailer, Mailer
-from services.shared.private_files import variable
+from services.shared.private_files import read_env
 from services.shared.serving.serve import CannotServe
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def configure_email(
     shop_url, directory, overlay_path = (options.pop(name) for name in ("shop_url", "email_directory", "overlay"))
     mailer: Mailer | None = FileMailer(directory) if directory else None
     name = SHOP_NAME
-    if url := variable("MAIL_URL"):
+    if url := read_env("MAIL_URL"):
         from services.shared.emails.smtp import SmtpMailer
 
         mailer = SmtpMailer(url)
@@ -63,7 +63,7 @@ def configure_email(
         )
     if shop_url and not re.fullmatch(r"https?://[^\s/?#][^\s?#]*", shop_url):
         raise CannotServe("startup_failed", f"SHOP_URL must look like https://shop.example, not {shop_url!r}")
-    if variable("MAIL_TEMPLATES"):
+    if read_env("MAIL_TEMPLATES"):
         raise CannotServe("startup_failed", "SHOP_OVERLAY has replaced MAIL_TEMPLATES: see docs/shop/overlay.md")
     overlay = Overlay(Path(overlay_path)) if overlay_path else NO_OVERLAY
     templates = Templates(name, shop_url or SHOP_URL, overlay)

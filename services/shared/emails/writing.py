@@ -63,7 +63,7 @@ class Templates:
         """Record template errors on the overlay. `examples` maps email kinds to sample contexts."""
         if not self._templates.sources:  # the built-in templates are covered by tests
             return
-        builtin = self._templates.ours.list_templates()
+        builtin = self._templates.builtin.list_templates()
         self._templates.check(lambda name: builtin if name in builtin else [*builtin, name.replace(".html", ".txt")])
         kinds = {}  # keyed by error, so that an error in the layout is reported once
         for kind, values in examples.items():
@@ -71,7 +71,7 @@ class Templates:
                 self._render(self._templates.overlaid, kind, "en", values)
             except Exception as error:  # an expression in a template may raise anything
                 kinds[str(error)] = kind
-        self.overlay.mistakes += [
+        self.overlay.errors += [
             f"emails/{kind}.txt, or a file that it uses: {reason}" for reason, kind in kinds.items()
         ]
 

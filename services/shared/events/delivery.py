@@ -43,12 +43,12 @@ from services.shared.events.rounds import (
 )
 from services.shared.events.sending import ALL_NETWORKS, Networks, send, webhook_session
 from services.shared.store.ids import now_ms
-from services.shared.store.owners import from_reserve
+from services.shared.store.owners import use_reserve
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, record_of, revision_of
 from services.shared.work import jobs
 from services.shared.work.jobs import DELIVER_JOB, FORGET_SUBSCRIBER_JOB
-from services.shared.work.worker import PAUSE_S, Handler, Worker
+from services.shared.work.worker import RESTART_DELAY_S, Handler, Worker
 
 POLL_EVERY_S: Final = 2.0  # maximum poll interval; polling recovers from dropped jobs
 _BATCH_DELAY_S: Final = 0.02  # between polls, so that events are batched under load
@@ -173,7 +173,7 @@ class Delivery:
                 deliver = partial(self._deliver, restricted, unrestricted, attempts)
                 handlers: dict[str, Handler] = {DELIVER_JOB: deliver, FORGET_SUBSCRIBER_JOB: self._purge_subscriber}
                 async with asyncio.TaskGroup() as senders:
-                    senders.create_task(_repeat(Worker(self._store, self._queue, handlers).run, PAUSE_S))
+                    senders.create_task(_repeat(Worker(self._store, self._queue, handlers).run, RESTART_DELAY_S))
                     for subscriber in self._configured.values():
                         senders.create_task(
                             _repeat(partial(self._ping, unrestricted, attempts, subscriber), PING_EVERY_S)
@@ -210,7 +210,7 @@ class Delivery:
             due_ms = max(progress.paused_until_ms, now if has_new else progress.retry_ms)
             if (has_new or progress.retry_ms) and due_ms <= now:
                 unchanged = kvstore.unchanged(key, revision_of(records.get(key)))
-                reserve = [from_reserve(self._service)] if name in self._configured else []
+                reserve = [use_reserve(self._service)] if name in self._configured else []
                 await self._store.txn([kvstore.absent(job.key), unchanged], [job, *reserve])
                 continue
             watch_log |= not has_new
@@ -317,8 +317,8 @@ async def _repeat(work: Callable[[], Awaitable[None]], interval_s: float, initia
             await work()
         except kvstore.KvError as error:
             log.warning("webhook delivery is waiting for the store", code=error.code)
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RESTART_DELAY_S)
         except Exception as error:
             log.error("webhook delivery failed; restarting", exc_info=error)
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RESTART_DELAY_S)
         await asyncio.sleep(interval_s)

@@ -35,7 +35,7 @@ from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
-from services.shared.telemetry.tracing import recorded
+from services.shared.telemetry.tracing import sampled_traceparent
 
 # Longer than backups are kept (30 days), so that a restored subscriber can catch up.
 RETENTION_S: Final = 35 * 24 * 3600
@@ -103,7 +103,7 @@ class EventLog:
 
     def append(self, *events: RawEvent) -> kvstore.Append:
         """Return an operation that appends up to 1,000 events. Include it in the transaction that causes them."""
-        trace = recorded()
+        trace = sampled_traceparent()
         return kvstore.Append(self.prefix, encode((now_ms(), events, trace) if trace else (now_ms(), events)))
 
     def emit(self, txn: kvstore.Transaction, type_: str, subject: str, data: dict[str, Any]) -> None:

@@ -30,7 +30,7 @@ from services.shared.events.log import event_time_ms
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
-from services.shared.store.sealing import DAMAGED, Personal, outline
+from services.shared.store.sealing import DECODE_ERRORS, Personal, decode_redacted
 
 log = structlog.get_logger("services.events")
 
@@ -140,8 +140,8 @@ def damaged_subscription(key: bytes) -> Subscription:
 
 def _decode_without_secrets(record: kvstore.Record) -> Subscription:
     try:
-        return outline(Subscription, record.value)
-    except DAMAGED:
+        return decode_redacted(Subscription, record.value)
+    except DECODE_ERRORS:
         log.error("suspending a damaged subscription", record=record.key.decode(errors="replace"))
         return damaged_subscription(record.key)
 

@@ -28,7 +28,7 @@ from yarl import URL
 from services.shared.authorities import aiohttp_ssl
 from services.shared.events.envelope import CONTENT_TYPE, Event
 from services.shared.events.signatures import sign
-from services.shared.private_files import variable
+from services.shared.private_files import read_env
 from services.shared.store.records import encode
 from services.shared.telemetry import tracing
 
@@ -147,7 +147,7 @@ async def webhook_session(
             is_permitted = is_allowed(ip_address(host), allowed)
         except ValueError:  # a notation such as 2130706433, which only the OS understands
             is_permitted = False
-        if not is_permitted or (variable("SHOP_IS_TRIAL") and not ip_address(host).is_loopback):
+        if not is_permitted or (read_env("SHOP_IS_TRIAL") and not ip_address(host).is_loopback):
             raise _InternalAddress
         return socket.socket(family, kind, protocol)
 
@@ -170,10 +170,10 @@ async def send(
 ) -> SendResult:
     """Attempt to deliver an event once, recording a span in the event's trace."""
     parent = event.traceparent or tracing.traceparent()
-    with tracing.work(f"webhook {event.type}", "CLIENT", parent, {"cloudevents.event_id": event.id}) as span:
+    with tracing.work_span(f"webhook {event.type}", "CLIENT", parent, {"cloudevents.event_id": event.id}) as span:
         headers = extra_headers if span is None else {**extra_headers, tracing.HEADER: span.traceparent}
         result = await _post(session, url, secrets, event, headers)
-        tracing.note("webhook.outcome", result.failure or "delivered", is_failure=bool(result.failure))
+        tracing.set_attribute("webhook.outcome", result.failure or "delivered", is_failure=bool(result.failure))
         return result
 
 

@@ -16,7 +16,7 @@ from secrets import token_bytes
 from typing import Final
 
 import kvstore
-from services.shared.private_files import renewed_secret
+from services.shared.private_files import reloading_secret
 
 # Allows for clock skew and network delay. Retries are signed afresh.
 TOLERANCE_S: Final = 300
@@ -73,7 +73,7 @@ def configured_secrets(variable: str) -> Callable[[], list[str]]:
             )
         return [encode_secret(word.encode()) for word in words]
 
-    return renewed_secret(variable, parse_secrets)
+    return reloading_secret(variable, parse_secrets)
 
 
 def encode_secret(key: bytes) -> str:

@@ -47,7 +47,7 @@ from services.shared.store.idempotency import Attempt, IdempotentRequest, Respon
 from services.shared.store.ids import Ids, Timestamp, parse_id
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode, record_of, write
-from services.shared.store.sealing import DAMAGED
+from services.shared.store.sealing import DECODE_ERRORS
 from services.shared.work import jobs
 
 # Each may keep one of a worker's 32 slots busy, and each reads the whole log.
@@ -368,7 +368,7 @@ class Subscriptions:
         unchanged = (kvstore.unchanged(record.key, record.mod_revision) for record in (sub_record, progress))
         try:
             subscription = await self._personal.decode(Subscription, sub_record.value)
-        except DAMAGED:
+        except DECODE_ERRORS:
             subscription = damaged_subscription(sub_record.key)
         subscription = subscription.suspended_if(result.ranges[0].is_from_backup(sub_record))
         return _StoredSubscription(subscription, decode_progress(progress.value), keys, *unchanged)

@@ -28,12 +28,12 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry, Counter
 from sortedcontainers import SortedDict, SortedList
 
-from services.shared.http.client_addresses import counted_client
+from services.shared.http.client_addresses import client_bucket
 from services.shared.http.connections import connections_max
 from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Limit
 from services.shared.http.responses import NOTES
-from services.shared.http.streams import has_left
+from services.shared.http.streams import is_disconnected
 from services.shared.problems import Problem
 
 WAIT_S: Final = 2.0  # outlasts a leader election, while a page still loads within 3 s
@@ -50,8 +50,8 @@ _RATE_MIN: Final = 10.0  # admissions per second; without a floor, a brief stall
 _SOLD_OUT_SPREAD_S: Final = 5.0, 18.0  # retry jitter for customers who will probably miss out
 _ORDER_VIEWS: Final = 10, 60.0  # (views, seconds) per order; only the excess counts against the IP address
 FAIR_REQUESTS: Final = 30, 10.0  # (requests, seconds) per client and stage; enough for a busy office
-LATE_S: Final = 120  # how late a retry may be and keep its position; hidden tabs wake only once a minute
-BACKLOG_KNOWN_S: Final = 3.0  # the backlog is considered clear after this long without a rejection
+RETRY_GRACE_S: Final = 120  # how late a retry may be and keep its position; hidden tabs wake only once a minute
+BACKLOG_TTL_S: Final = 3.0  # the backlog is considered clear after this long without a rejection
 _LOG_EVERY_S: Final = 60.0
 
 log = structlog.get_logger("services")
@@ -111,19 +111,19 @@ class _Pool:
                 return
         self.free += 1
 
-    def refuse(self, waiter: _Waiter) -> None:
-        at = bisect_left(self.waiters, waiter)
-        if self.waiters[at : at + 1] == [waiter]:
-            del self.waiters[at]
+    def reject(self, waiter: _Waiter) -> None:
+        index = bisect_left(self.waiters, waiter)
+        if self.waiters[index : index + 1] == [waiter]:
+            del self.waiters[index]
         if not waiter.admitted.done():
             waiter.admitted.set_result(False)
 
-    def of_stage(self, stage: Stage) -> list[_Waiter]:
+    def waiters_at(self, stage: Stage) -> list[_Waiter]:
         """Return the non-greedy waiters at a stage."""
         return self.waiters[bisect_left(self.waiters, (False, stage)) : bisect_left(self.waiters, (False, stage + 1))]
 
 
-class _Queue:
+class _RetryQueue:
     """The customers at one stage who have been told to retry.
 
     Used only to estimate waiting times, so a customer who never returns delays nobody. The estimate also works with
@@ -149,7 +149,7 @@ class _Queue:
             self.remove(self._by_due[0][1])
         return int(self._due_by_arrival.bisect_left(arrived_s))
 
-    def note_admission(self, now_s: float) -> None:
+    def record_admission(self, now_s: float) -> None:
         self._admitted_s.append(now_s)
 
     def rate(self, now_s: float) -> float:
@@ -169,15 +169,17 @@ class Gate:
     def __init__(self, slots: int, registry: CollectorRegistry) -> None:
         purchases, catalogue, accounts = _Pool(slots), _Pool(slots // 4), _Pool(slots // 4)
         self._pools = [
-            purchases if one < Stage.PAGE else catalogue if one < Stage.ACCOUNT else accounts for one in Stage
+            purchases if stage < Stage.PAGE else catalogue if stage < Stage.ACCOUNT else accounts for stage in Stage
         ]
         self._waiting_max = min(_WAITING_MAX, connections_max() // 8)
-        self._fair = Limit("fair", *FAIR_REQUESTS)
+        self._fair_share = Limit("fair", *FAIR_REQUESTS)
         self._order_views = Limit("order views", *_ORDER_VIEWS)
-        self._queues = [_Queue() for _ in Stage]
+        self._queues = [_RetryQueue() for _ in Stage]
         self._numbers = count()
-        self._refusals = Counter("http_requests_queued", "Requests told to retry later.", ("stage",), registry=registry)
-        self._backlog_s = self._backlog_until_s = self._logged_s = self.refused_s = 0.0
+        self._rejections = Counter(
+            "http_requests_queued", "Requests told to retry later.", ("stage",), registry=registry
+        )
+        self._backlog_s = self._backlog_until_s = self._logged_s = self.last_rejection_s = 0.0
 
     @property
     def backlog_s(self) -> float:
@@ -198,13 +200,13 @@ class Gate:
             return
         loop, is_greedy = asyncio.get_running_loop(), self.is_greedy(request, stage)
         insort(pool.waiters, waiter := _Waiter(is_greedy, stage, arrived_s, next(self._numbers), loop.create_future()))
-        if stage is Stage.NEW_CART and len(new_carts := pool.of_stage(stage)) > _NEXT_MAX:
-            pool.refuse(new_carts[-1])
+        if stage is Stage.NEW_CART and len(new_carts := pool.waiters_at(stage)) > _NEXT_MAX:
+            pool.reject(new_carts[-1])
         elif len(pool.waiters) > min(self._waiting_max, bisect_left(pool.waiters, (True,)) + _GREEDY_MAX):
-            pool.refuse(pool.waiters[-1])
+            pool.reject(pool.waiters[-1])
         has_queued = stage is Stage.NEW_CART and time.time() - arrived_s > WAIT_S
         waits_long = (stage < Stage.NEW_CART or has_queued) and not is_greedy
-        timer = loop.call_later(WAIT_S * (_LONG_WAIT_FACTOR if waits_long else 1), pool.refuse, waiter)
+        timer = loop.call_later(WAIT_S * (_LONG_WAIT_FACTOR if waits_long else 1), pool.reject, waiter)
         try:
             with request.app[STATE].waiting(request):
                 await waiter.admitted
@@ -213,14 +215,14 @@ class Gate:
             if is_admitted := not waiter.admitted.cancelled() and waiter.admitted.result():
                 notes.release_slot = pool.release
         if not is_admitted:
-            raise self._refusal(waiter, pool, units)
-        self._queues[stage].note_admission(time.time())
-        if has_left(request):  # the client would never see the response, which may confirm a payment
+            raise self._rejection_error(waiter, pool, units)
+        self._queues[stage].record_admission(time.time())
+        if is_disconnected(request):  # the client would never see the response, which may confirm a payment
             raise Overloaded(0)
 
     def is_greedy(self, request: web.Request, stage: Stage) -> bool:
         """Count a request, and return whether its client has exceeded its fair share."""
-        shares: list[tuple[Limit, object]] = [(self._fair, (counted_client(request), stage))]
+        shares: list[tuple[Limit, object]] = [(self._fair_share, (client_bucket(request), stage))]
         if stage is Stage.CONFIRMATION:  # a flood from the same address must not hide a buyer's confirmation
             shares.insert(0, (self._order_views, request[NOTES].caller_id or request.match_info.get("id")))
         for limit, client in shares:
@@ -229,18 +231,18 @@ class Gate:
                 return False
         return True
 
-    def _refusal(self, waiter: _Waiter, pool: _Pool, units: int | None) -> Overloaded:
+    def _rejection_error(self, waiter: _Waiter, pool: _Pool, units: int | None) -> Overloaded:
         now_s, stage = time.time(), waiter.stage.name.lower()
-        queue, present = self._queues[waiter.stage], pool.of_stage(waiter.stage)
-        self._refusals.labels(stage).inc()
-        self.refused_s = now_s
+        queue, waiters = self._queues[waiter.stage], pool.waiters_at(waiter.stage)
+        self._rejections.labels(stage).inc()
+        self.last_rejection_s = now_s
         if waiter.stage is Stage.NEW_CART and not waiter.is_greedy:  # a flood that delays only itself is not a backlog
-            front_s = (present[len(present) // 2] if present else waiter).arrived_s  # the median ignores old tickets
-            self._backlog_s, self._backlog_until_s = now_s - front_s, time.monotonic() + BACKLOG_KNOWN_S
+            front_s = (waiters[len(waiters) // 2] if waiters else waiter).arrived_s  # the median ignores old tickets
+            self._backlog_s, self._backlog_until_s = now_s - front_s, time.monotonic() + BACKLOG_TTL_S
         if now_s - self._logged_s > _LOG_EVERY_S:
             self._logged_s = now_s
             log.warning("the queue is active", stage=stage)
-        ahead, rate = queue.ahead_of(waiter.arrived_s, now_s) + bisect_left(present, waiter), queue.rate(now_s)
+        ahead, rate = queue.ahead_of(waiter.arrived_s, now_s) + bisect_left(waiters, waiter), queue.rate(now_s)
         is_next = ahead < _NEXT_MAX and len(pool.waiters) < self._waiting_max  # a full pool would reject it again
         retry_s = 0.0 if is_next else max((ahead - _NEXT_MAX / 2) / rate / 2, 1)
         if units is not None:

@@ -23,16 +23,16 @@ _MESSAGE_CHARS_MAX = 300  # messages may quote arbitrarily long field names
 # Text needs at least one visible character, and must not contain control characters, line breaks or bidirectional
 # overrides. The pattern ends with \Z, because $ also matches before a trailing newline.
 _UNPRINTABLE = r"\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069"
-_UNSEEN = r"\s\u00ad\u034f\u061c\u115f\u1160\u180e\u200b-\u200f\u2060-\u2065\u2800\u3164\ufe00-\ufe0f\ufeff\uffa0"
-PRINTABLE = rf"\A[^{_UNPRINTABLE}]*[^{_UNSEEN}{_UNPRINTABLE}][^{_UNPRINTABLE}]*\Z"
+_INVISIBLE = r"\s\u00ad\u034f\u061c\u115f\u1160\u180e\u200b-\u200f\u2060-\u2065\u2800\u3164\ufe00-\ufe0f\ufeff\uffa0"
+PRINTABLE = rf"\A[^{_UNPRINTABLE}]*[^{_INVISIBLE}{_UNPRINTABLE}][^{_UNPRINTABLE}]*\Z"
 
 Name = Annotated[str, Meta(min_length=1, max_length=200, pattern=PRINTABLE)]
 Text = Annotated[str, Meta(min_length=1, max_length=500, pattern=PRINTABLE)]
 
 # Multi-line text, which may also contain newlines.
-_IN_LINES = r"[^\x00-\x09\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*"
-_PRINTABLE_LINES = rf"\A{_IN_LINES}[^{_UNSEEN}{_UNPRINTABLE}]{_IN_LINES}\Z"
-ANY_LINES = rf"\A{_IN_LINES}\Z"  # for longer text, which the pattern above rejects in quadratic time
+_MULTILINE_CHARS = r"[^\x00-\x09\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*"
+_PRINTABLE_LINES = rf"\A{_MULTILINE_CHARS}[^{_INVISIBLE}{_UNPRINTABLE}]{_MULTILINE_CHARS}\Z"
+ANY_LINES = rf"\A{_MULTILINE_CHARS}\Z"  # for longer text, which the pattern above rejects in quadratic time
 LongText = Annotated[str, Meta(min_length=1, max_length=2000, pattern=_PRINTABLE_LINES)]
 
 
@@ -46,7 +46,7 @@ class RequestBody(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     """
 
     bytes_max: ClassVar[int] = BODY_BYTES_MAX
-    schema_adds: ClassVar[dict[str, Any]] = {}
+    schema_extra: ClassVar[dict[str, Any]] = {}
 
 
 B = TypeVar("B", bound=RequestBody)
@@ -65,7 +65,7 @@ class BodyReader(Generic[B]):
         """Return the raw body. Raises `Problem`, or aiohttp's 413, which the middleware converts."""
         if media_type(request) != "application/json":
             raise Problem("unsupported_media_type", "Send the header Content-Type: application/json")
-        refuse_compressed(request)
+        reject_compressed(request)
         content = request.content
         if has_whole_body(request) and content.total_bytes <= self._bytes_max:  # already buffered
             return content.read_nowait()
@@ -77,12 +77,12 @@ class BodyReader(Generic[B]):
             return decode_strictly(self._decoder, raw)
         except msgspec.ValidationError as error:
             field = field_error(str(error), "body")
-            raise Problem("invalid_body", _sentence(field), errors=(field,)) from None
+            raise Problem("invalid_body", _format_error(field), errors=(field,)) from None
         except msgspec.DecodeError as error:
             raise Problem("malformed_json", str(error)[:_MESSAGE_CHARS_MAX]) from None
 
 
-def refuse_compressed(request: web.Request) -> None:
+def reject_compressed(request: web.Request) -> None:
     """Raise `Problem` `unsupported_media_type` for a compressed body, which could be a decompression bomb."""
     if "Content-Encoding" in request.headers:
         raise Problem("unsupported_media_type", "Send the body without Content-Encoding")
@@ -96,10 +96,10 @@ def media_type(request: web.Request) -> str:
     return request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
 
 
-_STEP = re.compile(r"\.([A-Za-z_][A-Za-z0-9_]*)|\[(\d+)\]")
+_PATH_SEGMENT = re.compile(r"\.([A-Za-z_][A-Za-z0-9_]*)|\[(\d+)\]")
 # Prefixes of msgspec messages that end with a field name.
-_NAMED = (("Object missing required field `", "missing"), ("Object contains unknown field `", "unknown_field"))
-_TOO_LONG_LIST = "Expected `array` of length <= "
+_FIELD_MESSAGES = (("Object missing required field `", "missing"), ("Object contains unknown field `", "unknown_field"))
+_LIST_TOO_LONG = "Expected `array` of length <= "
 
 
 def field_error(message: str, place: Literal["body", "query"]) -> FieldError:
@@ -107,23 +107,23 @@ def field_error(message: str, place: Literal["body", "query"]) -> FieldError:
 
     The message may quote a 64 KiB field name, so it is split on fixed strings. A regex search could take seconds.
     """
-    what, mark, path = message.replace(" - at `key` in ", " - at ").rpartition(" - at `$")
-    if not mark:
-        what, path = message, ""
-    pointer = "".join(f"/{name or index}" for name, index in _STEP.findall(path[:_MESSAGE_CHARS_MAX]))
-    named = next(((start, code) for start, code in _NAMED if what.startswith(start)), None)
-    if named is not None:
-        start, code = named
-        name = what[len(start) : len(start) + _MESSAGE_CHARS_MAX].removesuffix("`")
+    reason, separator, path = message.replace(" - at `key` in ", " - at ").rpartition(" - at `$")
+    if not separator:
+        reason, path = message, ""
+    pointer = "".join(f"/{name or index}" for name, index in _PATH_SEGMENT.findall(path[:_MESSAGE_CHARS_MAX]))
+    match = next(((prefix, code) for prefix, code in _FIELD_MESSAGES if reason.startswith(prefix)), None)
+    if match is not None:
+        prefix, code = match
+        name = reason[len(prefix) : len(prefix) + _MESSAGE_CHARS_MAX].removesuffix("`")
         pointer += "/" + name.replace("~", "~0").replace("/", "~1")
     else:
-        code = "invalid_type" if ", got " in what else "invalid_value"
-    if what.startswith(_TOO_LONG_LIST):
-        what = f"has too many entries: send at most {what.removeprefix(_TOO_LONG_LIST)} in one request"
-    elif "matching regex" in what:
-        what = "has an invalid format or contains invalid characters"
-    return FieldError(pointer[:_MESSAGE_CHARS_MAX], code, what[:_MESSAGE_CHARS_MAX].replace("`", ""), place)
+        code = "invalid_type" if ", got " in reason else "invalid_value"
+    if reason.startswith(_LIST_TOO_LONG):
+        reason = f"has too many entries: send at most {reason.removeprefix(_LIST_TOO_LONG)} in one request"
+    elif "matching regex" in reason:
+        reason = "has an invalid format or contains invalid characters"
+    return FieldError(pointer[:_MESSAGE_CHARS_MAX], code, reason[:_MESSAGE_CHARS_MAX].replace("`", ""), place)
 
 
-def _sentence(field: FieldError) -> str:
+def _format_error(field: FieldError) -> str:
     return f"{field.pointer}: {field.message}" if field.pointer else field.message

@@ -32,11 +32,11 @@ HEADER: Final = "X-Forwarded-For"
 _ADDRESS_CHARS_MAX: Final = 64  # an IPv6 address with brackets, zone and port
 # ISPs assign each household at least a /56 (RIPE-690). Mobile devices get a /64, so up to 256 of them share a limit,
 # which is fewer than share an IPv4 address.
-_HOME_BITS: Final = 56
+_IPV6_PREFIX_BITS: Final = 56
 # The prefix of IPv4 clients on IPv6-only networks (RFC 6052).
-_TRANSLATED: Final = ipaddress.IPv6Network("64:ff9b::/96")
+_NAT64: Final = ipaddress.IPv6Network("64:ff9b::/96")
 _HOPS_MAX: Final = 16  # longer than any real proxy chain
-_FROM_PAGES: Final = re.compile(r"%pages=([0-9]{1,9})\Z")
+_STOREFRONT_MARKER: Final = re.compile(r"%pages=([0-9]{1,9})\Z")
 _WARNINGS_MAX: Final = 8  # bounded, because any client can trigger them
 _AGENT_CHARS_MAX: Final = 200  # browsers send about 120
 
@@ -48,7 +48,7 @@ class Proxies:
 
     def __init__(self, networks: Iterable[str] = ()) -> None:
         """`networks` are addresses or networks, such as 10.0.0.0/8. Raises ValueError."""
-        self._networks = tuple(map(_network, networks))
+        self._networks = tuple(map(_parse_network, networks))
         self._warned: set[str] = set()
 
     def client_of(self, request: web.Request) -> Client:
@@ -59,7 +59,7 @@ class Proxies:
         if hops == [""]:
             if is_trusted:
                 self._warn(f"the trusted proxy {address} sends no {HEADER}")
-            elif counted_address(address) is None:
+            elif address_bucket(address) is None:
                 self._warn(f"if a local proxy forwards requests, configure it to set {HEADER} and add --trusted-proxy")
             return Client(address)
         if not is_trusted:
@@ -72,18 +72,18 @@ class Proxies:
             address = str(parsed)
             if not self._trusts(address):
                 break
-        mark = _FROM_PAGES.search(hops[0]) if len(hops) == 1 else None
-        return Client(address, True, int(mark[1]) if mark else None)
+        marker = _STOREFRONT_MARKER.search(hops[0]) if len(hops) == 1 else None
+        return Client(address, True, int(marker[1]) if marker else None)
 
     def _trusts(self, address: str) -> bool:
         parsed = _parse(address)
         return parsed is not None and any(parsed in network for network in self._networks)
 
-    def _warn(self, why: str) -> None:
+    def _warn(self, reason: str) -> None:
         """Log a possible proxy misconfiguration, once per reason."""
-        if why not in self._warned and len(self._warned) < _WARNINGS_MAX:
-            self._warned.add(why)
-            log.warning("cannot determine client addresses", why=why)
+        if reason not in self._warned and len(self._warned) < _WARNINGS_MAX:
+            self._warned.add(reason)
+            log.warning("cannot determine client addresses", why=reason)
 
 
 PROXIES: Final = web.AppKey("proxies", Proxies)
@@ -102,12 +102,12 @@ def client_address(request: web.Request) -> str:
     return client_of(request).address
 
 
-def from_pages(address: str, backlog_s: float) -> str:
+def storefront_forwarded_for(address: str, backlog_s: float) -> str:
     """Return the `X-Forwarded-For` value that the storefront sends on behalf of a visitor."""
     return f"{address}%pages={backlog_s:.0f}"
 
 
-def counted_address(address: str) -> str | None:
+def address_bucket(address: str) -> str | None:
     """Return the rate limit bucket for an address: the address itself for IPv4, or its /56 network for IPv6.
 
     Return None for invalid and loopback addresses. The latter may be a proxy that does not set `X-Forwarded-For`, and
@@ -117,12 +117,12 @@ def counted_address(address: str) -> str | None:
     if parsed is None or parsed.is_loopback:
         return None
     if isinstance(parsed, ipaddress.IPv6Address):
-        others = 128 - _HOME_BITS
-        return str(ipaddress.IPv6Address(int(parsed) >> others << others))
+        host_bits = 128 - _IPV6_PREFIX_BITS
+        return str(ipaddress.IPv6Address(int(parsed) >> host_bits << host_bits))
     return str(parsed)
 
 
-def limited_client(request: web.Request, user_id: int | None = None) -> int | str | None:
+def rate_limit_key(request: web.Request, user_id: int | None = None) -> int | str | None:
     """Return the key to rate-limit a request by: its user, or else its address.
 
     Return None if the storefront has already counted the request, or if it comes directly from localhost. That
@@ -131,13 +131,13 @@ def limited_client(request: web.Request, user_id: int | None = None) -> int | st
     client = client_of(request)
     if client.pages_backlog_s is not None or (not client.is_forwarded and client.address in ("127.0.0.1", "::1")):
         return None
-    return counted_client(request) if user_id is None else user_id
+    return client_bucket(request) if user_id is None else user_id
 
 
-def counted_client(request: web.Request) -> str:
+def client_bucket(request: web.Request) -> str:
     """Return the rate limit bucket for the client's address, without exempting loopback."""
     address = client_address(request)
-    return counted_address(address) or address
+    return address_bucket(address) or address
 
 
 def user_agent(request: web.Request) -> str:
@@ -151,7 +151,7 @@ def origin_of(request: web.Request) -> Origin:
     return Origin(client_address(request), user_agent(request), request[NOTES].request_id)
 
 
-def _network(text: str) -> Network:
+def _parse_network(text: str) -> Network:
     network = ipaddress.ip_network(text, strict=False)
     if network.prefixlen == 0:
         raise ValueError(f"--trusted-proxy {text} matches every address, which allows spoofing: list only your proxies")
@@ -169,6 +169,6 @@ def _parse(text: str) -> Address | None:
         parsed = ipaddress.ip_address(text.partition("%")[0])
     except ValueError:
         return None
-    if isinstance(parsed, ipaddress.IPv6Address) and (parsed.ipv4_mapped or parsed in _TRANSLATED):
+    if isinstance(parsed, ipaddress.IPv6Address) and (parsed.ipv4_mapped or parsed in _NAT64):
         return ipaddress.IPv4Address(parsed.packed[-4:])
     return parsed

@@ -31,19 +31,19 @@ DESCRIPTORS_MAX: Final = 16_384
 # macOS reports no hard limit, but may still reject values above its OPEN_MAX.
 _MACOS_DESCRIPTORS: Final = 10_240
 # Reserve one descriptor in four for the store, the payment provider, email, logs and Python itself.
-_OWN_SHARE: Final = 4
+_RESERVE_DIVISOR: Final = 4
 # Browsers preconnect a few seconds early. Later requests are subject to the keep-alive timeout instead.
-HEADERS_S: Final = 20.0
+HEADERS_TIMEOUT_S: Final = 20.0
 # Our paths are at most 200 characters. aiohttp's router takes 20 ms of CPU time on a path with 8,000 slashes.
 PATH_CHARS_MAX: Final = 1_000
 _PARAMETERS_MAX: Final = 100  # even a cache hit parses its query, and thousands of parameters take milliseconds
 # Enough for the largest responses (about 800 KiB) at 14 KiB/s.
-UNREAD_S: Final = 60.0
+WRITE_TIMEOUT_S: Final = 60.0
 UNREAD_MAX: Final = 256  # unread responses, which hold at most 200 MiB in total
 
 # TLS handshakes may use an extra eighth of the connection limit.
-_HANDSHAKES_SHARE: Final = 8
-_NEEDS_TLS: Final = (
+_HANDSHAKE_DIVISOR: Final = 8
+_TLS_REQUIRED_RESPONSE: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 23\r\nConnection: close\r\n\r\n"
     b"this port speaks https\n"
 )
@@ -60,22 +60,22 @@ _KEEP_ALIVE: Final = (
 def raise_descriptor_limit() -> None:
     """Raise the soft limit on open files, often 1,024, as far as allowed, up to `DESCRIPTORS_MAX`."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_MAX)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
+    target = DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_MAX)
+    if soft != resource.RLIM_INFINITY and soft < target:
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
         except ValueError:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(wanted, _MACOS_DESCRIPTORS)), hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(target, _MACOS_DESCRIPTORS)), hard))
 
 
 def connections_max() -> int:
     """Return the maximum number of concurrent client connections."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = DESCRIPTORS_MAX if soft == resource.RLIM_INFINITY else min(soft, DESCRIPTORS_MAX)
-    return limit - limit // _OWN_SHARE
+    return limit - limit // _RESERVE_DIVISOR
 
 
-def keep_alive(sock: Any) -> None:
+def enable_keep_alive(sock: Any) -> None:
     """Configure a socket or asyncio transport socket to detect a dead peer in about 30 s."""
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
@@ -86,16 +86,16 @@ def keep_alive(sock: Any) -> None:
                 sock.setsockopt(level, option, value)
 
 
-def outgoing(limit: int = 100) -> aiohttp.TCPConnector:
+def create_connector(limit: int = 100) -> aiohttp.TCPConnector:
     """Return an aiohttp connector with TCP keep-alive. A `limit` of 0 means unlimited connections."""
 
-    def opened(address: Any) -> socket.socket:
+    def create_socket(address: Any) -> socket.socket:
         family, kind, protocol, _, _ = address
         sock = socket.socket(family, kind, protocol)
-        keep_alive(sock)
+        enable_keep_alive(sock)
         return sock
 
-    return aiohttp.TCPConnector(socket_factory=opened, limit=limit, ssl=aiohttp_ssl())
+    return aiohttp.TCPConnector(socket_factory=create_socket, limit=limit, ssl=aiohttp_ssl())
 
 
 class Connection(RequestHandler):
@@ -109,25 +109,25 @@ class Connection(RequestHandler):
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
-        keep_alive(transport.get_extra_info("socket"))
+        enable_keep_alive(transport.get_extra_info("socket"))
         self._stream = transport
-        self._server.opened(self)
+        self._server.register(self)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self._server.closed(self)
+        self._server.unregister(self)
         super().connection_lost(exc)
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._server.unread.begin(self, self.abort)
+        self._server.unread.add(self, self.abort)
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self._server.unread.end(self)
+        self._server.unread.discard(self)
 
     def abort(self) -> None:
         """Close the connection immediately. aiohttp then calls `connection_lost`."""
-        self._server.closed(self)
+        self._server.unregister(self)
         self._stream.abort()
 
 
@@ -148,7 +148,7 @@ class Server(web.Server):
         """Create the protocol for a new connection."""
         return Connection(self, loop=self._loop, **self._kwargs)
 
-    def encrypt(self, certificate: str, key: str, *, accepts_plain: bool) -> None:
+    def enable_tls(self, certificate: str, key: str, *, accepts_plain: bool) -> None:
         """Use TLS for new connections, also allowing plaintext if `accepts_plain` is set.
 
         Raises `kvstore.StartupError` if the certificate or key cannot be loaded.
@@ -157,63 +157,63 @@ class Server(web.Server):
             self.connection,
             certificate=certificate,
             key=key,
-            plain_response=None if accepts_plain else _NEEDS_TLS,
-            handshakes_max=max(1, self.connections_max // _HANDSHAKES_SHARE),
+            plain_response=None if accepts_plain else _TLS_REQUIRED_RESPONSE,
+            handshakes_max=max(1, self.connections_max // _HANDSHAKE_DIVISOR),
         )
 
-    def opened(self, connection: Connection) -> None:
+    def register(self, connection: Connection) -> None:
         """Track a new connection. At the limit, evict another, or abort this one if all others are busy."""
-        if len(self._open) >= self.connections_max and not self._make_room():
+        if len(self._open) >= self.connections_max and not self._evict_one():
             connection.abort()
             return
         self._open.add(connection)
-        self._silent.begin(connection, connection.abort)
+        self._silent.add(connection, connection.abort)
 
-    def _make_room(self) -> bool:
-        if self._silent.give_up_longest():
+    def _evict_one(self) -> bool:
+        if self._silent.evict_oldest():
             return True
-        for longest in self._idle:
-            longest.abort()
+        for connection in self._idle:
+            connection.abort()
             return True
         return False
 
-    def closed(self, connection: Connection) -> None:
+    def unregister(self, connection: Connection) -> None:
         """Stop tracking a connection. Idempotent."""
         self._open.discard(connection)
         self._idle.pop(connection, None)
-        self._silent.end(connection)
-        self.unread.end(connection)
+        self._silent.discard(connection)
+        self.unread.discard(connection)
 
-    def bound(self, most: int) -> None:
+    def set_limit(self, limit: int) -> None:
         """Set the connection limit. Call once, before accepting connections."""
-        self.connections_max, self._open, self._idle = most, set(), {}
-        self._silent, self.unread = SlowClients(most, HEADERS_S), SlowClients(UNREAD_MAX, UNREAD_S)
+        self.connections_max, self._open, self._idle = limit, set(), {}
+        self._silent, self.unread = SlowClients(limit, HEADERS_TIMEOUT_S), SlowClients(UNREAD_MAX, WRITE_TIMEOUT_S)
         handle = self.request_handler
 
-        async def tracked(request: web.BaseRequest) -> web.StreamResponse:
+        async def tracking_handler(request: web.BaseRequest) -> web.StreamResponse:
             connection = cast(Connection, request.protocol)
-            self._silent.end(connection)
+            self._silent.discard(connection)
             self._idle.pop(connection, None)
             try:
-                refusal = self.refuse(request)
-                return await handle(request) if refusal is None else refusal
+                rejection = self.check_request(request)
+                return await handle(request) if rejection is None else rejection
             finally:
                 if connection in self._open:
                     self._idle[connection] = None
 
-        self.request_handler = tracked
+        self.request_handler = tracking_handler
 
-    def refuse(self, request: web.BaseRequest) -> web.StreamResponse | None:
+    def check_request(self, request: web.BaseRequest) -> web.StreamResponse | None:
         """Return an error response if the request must not reach the application, otherwise None."""
-        why = why_refused(request)
-        if not why:
+        reason = rejection_reason(request)
+        if not reason:
             return None
-        response = web.Response(status=400, text=why)
+        response = web.Response(status=400, text=reason)
         response.force_close()  # a proxy may disagree about where this request ends
         return response
 
 
-def why_refused(request: web.BaseRequest) -> str:
+def rejection_reason(request: web.BaseRequest) -> str:
     """Return why the request must not reach the application, or an empty string."""
     if len(request.raw_path) > PATH_CHARS_MAX and len(request.rel_url.raw_path) > PATH_CHARS_MAX:
         return f"The path must be at most {PATH_CHARS_MAX} characters"
@@ -237,7 +237,7 @@ class BoundedRunner(web.AppRunner):
     async def _make_server(self) -> web.Server:
         server = await super()._make_server()
         server.__class__ = self.server_class  # aiohttp has no other way to choose the protocol
-        cast(Server, server).bound(connections_max())
+        cast(Server, server).set_limit(connections_max())
         return server
 
     @property

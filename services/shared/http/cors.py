@@ -28,13 +28,13 @@ def parse_origin(text: str) -> str:
 
     Raises ValueError if it is invalid. This includes `null`, which any page can send from a sandboxed frame.
     """
-    found = _ORIGIN.fullmatch(text.lower())
-    if found is None or int(found[3] or 0) > 65535:
+    match = _ORIGIN.fullmatch(text.lower())
+    if match is None or int(match[3] or 0) > 65535:
         raise ValueError(
             f"{text!r} is not an origin. Use the form https://app.example or http://localhost:3000, in ASCII and "
             "without a path or wildcard. Separate the origins in CORS_ORIGINS with spaces"
         )
-    return found[0].removesuffix("/").removesuffix(":443" if found[1] == "https" else ":80")
+    return match[0].removesuffix("/").removesuffix(":443" if match[1] == "https" else ":80")
 
 
 def allow_origins(app: web.Application, origins: Collection[str]) -> None:

@@ -48,7 +48,7 @@ class State:
         # With a low connection limit, leave most connections for other requests.
         self.arriving = SlowClients(min(ARRIVING_MAX, connections_max() // 4), BODY_TIMEOUT_S)
 
-    def check_room(self) -> None:
+    def check_capacity(self) -> None:
         """Raise `Problem` `overloaded` if too many requests are in flight, including the current one."""
         if self.in_flight > IN_FLIGHT_MAX:
             raise Problem("overloaded", f"{IN_FLIGHT_MAX} requests are in flight; try again in a moment")
@@ -75,7 +75,7 @@ def release_slot(request: web.Request) -> None:
         release()
 
 
-def began_to_stream(request: web.Request) -> None:
+def mark_streaming(request: web.Request) -> None:
     """Count a request as an open stream instead of in flight. The caller must limit the number of streams."""
     state = request.app[STATE]
     release_slot(request)
@@ -97,14 +97,14 @@ async def read_body(request: web.Request) -> bytes:
     try:
         with state.waiting(request):
             async with asyncio.timeout(None) as scope:
-                state.arriving.begin(scope, partial(scope.reschedule, 0.0))
+                state.arriving.add(scope, partial(scope.reschedule, 0.0))
                 try:
                     body = await request.read()
                 finally:
-                    state.arriving.end(scope)
+                    state.arriving.discard(scope)
     except TimeoutError:
         raise Problem("body_timeout", f"Send the whole body within {BODY_TIMEOUT_S:g} s") from None
     except (ConnectionError, web.RequestPayloadError):
         raise Problem("malformed_request", "The request body is truncated or malformed") from None
-    state.check_room()
+    state.check_capacity()
     return body

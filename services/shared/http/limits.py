@@ -15,19 +15,19 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-from services.shared.http.client_addresses import counted_address
+from services.shared.http.client_addresses import address_bucket
 from services.shared.problems import Problem
 
 # About 10 MB. Beyond this, the least recently seen clients are evicted.
 _CLIENTS_MAX: Final = 100_000
 _DAY_S: Final = 24 * 3600.0
 # Offices and mobile carriers put many customers behind one address, but they do not all order on the same day.
-_CUSTOMERS_AT_AN_ADDRESS: Final = 16
+_CUSTOMERS_PER_ADDRESS: Final = 16
 # Tolerance for floating-point error, which could otherwise reject the last request of a quota.
 _ROUNDING_S: Final = 1e-6
 
 
-class Standing:
+class LimitStatus:
     """A client's remaining requests, and the seconds until its quota is fully restored."""
 
     __slots__ = ("remaining", "reset_s")
@@ -46,59 +46,59 @@ class Limit:
         self._name = name
         self._quota = quota
         self._window_s = window_s
-        self._each_s = window_s / quota
+        self._interval_s = window_s / quota
         self._clock_s = clock_s
         # Not a plain dict, which has to scan past deleted entries to find its first key.
-        self._spread_until: OrderedDict[object, float] = OrderedDict()
+        self._empty_at: OrderedDict[object, float] = OrderedDict()
         self.policy = f'"{name}";q={quota};w={window_s:g}'
 
-    def take(self, client: object) -> Standing:
+    def take(self, client: object) -> LimitStatus:
         """Count one request, or raise `Problem` `rate_limited` without counting it."""
         now = self._clock_s()
-        until = max(self._spread_until.pop(client, now), now) + self._each_s
+        until = max(self._empty_at.pop(client, now), now) + self._interval_s
         ahead_s = until - now
         if ahead_s > self._window_s + _ROUNDING_S:
-            self._spread_until[client] = until - self._each_s
+            self._empty_at[client] = until - self._interval_s
             wait_s = math.ceil(ahead_s - self._window_s)
-            headers = {"Retry-After": str(wait_s), **self.headers(Standing(0, wait_s))}
+            headers = {"Retry-After": str(wait_s), **self.headers(LimitStatus(0, wait_s))}
             raise Problem("rate_limited", f"Wait {wait_s} s, then retry at a lower rate", headers=headers)
-        self._keep(client, until)
-        return Standing(int((self._window_s - ahead_s) / self._each_s), math.ceil(ahead_s))
+        self._update(client, until)
+        return LimitStatus(int((self._window_s - ahead_s) / self._interval_s), math.ceil(ahead_s))
 
     def wait_s(self, client: object, count: int = 1) -> int:
         """Return the seconds until the client may send `count` requests, without consuming quota."""
-        until = self._spread_until.get(client)
+        until = self._empty_at.get(client)
         ahead_s = 0.0 if until is None else max(0.0, until - self._clock_s())
-        return max(0, math.ceil(ahead_s + (count - self._quota) * self._each_s))
+        return max(0, math.ceil(ahead_s + (count - self._quota) * self._interval_s))
 
-    def has_counted(self, client: object) -> bool:
+    def has_usage(self, client: object) -> bool:
         """Return whether any of the client's quota is in use."""
-        return client in self._spread_until and self._spread_until[client] > self._clock_s()
+        return client in self._empty_at and self._empty_at[client] > self._clock_s()
 
-    def give_back(self, client: object) -> None:
+    def refund(self, client: object) -> None:
         """Refund one request, up to the full quota."""
-        if client in self._spread_until:
-            self._spread_until[client] -= self._each_s
+        if client in self._empty_at:
+            self._empty_at[client] -= self._interval_s
 
     def add(self, client: object, cost: float) -> None:
         """Charge `cost` requests unconditionally. Any excess delays the client's later requests."""
         now = self._clock_s()
-        self._keep(client, max(self._spread_until.pop(client, now), now) + cost * self._each_s)
+        self._update(client, max(self._empty_at.pop(client, now), now) + cost * self._interval_s)
 
     def clear(self) -> None:
         """Reset every client's quota."""
-        self._spread_until.clear()
+        self._empty_at.clear()
 
-    def _keep(self, client: object, until: float) -> None:
-        if len(self._spread_until) >= _CLIENTS_MAX:
-            self._spread_until.popitem(last=False)
-        self._spread_until[client] = until  # reinsert at the end, to maintain LRU order
+    def _update(self, client: object, until: float) -> None:
+        if len(self._empty_at) >= _CLIENTS_MAX:
+            self._empty_at.popitem(last=False)
+        self._empty_at[client] = until  # reinsert at the end, to maintain LRU order
 
-    def headers(self, standing: Standing) -> dict[str, str]:
+    def headers(self, status: LimitStatus) -> dict[str, str]:
         """Return the RateLimit response headers."""
         return {
             "RateLimit-Policy": self.policy,
-            "RateLimit": f'"{self._name}";r={standing.remaining};t={standing.reset_s}',
+            "RateLimit": f'"{self._name}";r={status.remaining};t={status.reset_s}',
         }
 
 
@@ -110,19 +110,19 @@ class Allowance:
     """
 
     def __init__(self, service: str, customer_kib: int, clock_s: Callable[[], float] = time.monotonic) -> None:
-        self._of_customer = Limit(f"{service}-stored", customer_kib, _DAY_S, clock_s)
-        self._of_address = Limit(f"{service}-stored", customer_kib * _CUSTOMERS_AT_AN_ADDRESS, _DAY_S, clock_s)
+        self._per_customer = Limit(f"{service}-stored", customer_kib, _DAY_S, clock_s)
+        self._per_address = Limit(f"{service}-stored", customer_kib * _CUSTOMERS_PER_ADDRESS, _DAY_S, clock_s)
 
     def take(self, user_id: int, address: str) -> None:
         """Charge one write. Raises `Problem` `rate_limited` if the quota is exhausted."""
-        self._of_customer.take(user_id)  # first, so that a rejected customer does not drain the shared quota
-        counted = counted_address(address)
-        if counted is not None:
-            self._of_address.take(counted)
+        self._per_customer.take(user_id)  # first, so that a rejected customer does not drain the shared quota
+        bucket = address_bucket(address)
+        if bucket is not None:
+            self._per_address.take(bucket)
 
     def add(self, user_id: int, address: str, size_bytes: int) -> None:
         """Charge for a command's response or a cart's new lines."""
-        kib, counted = 2 * size_bytes / 1024, counted_address(address)
-        if counted is not None:
-            self._of_address.add(counted, kib)
-        self._of_customer.add(user_id, kib)
+        kib, bucket = 2 * size_bytes / 1024, address_bucket(address)
+        if bucket is not None:
+            self._per_address.add(bucket, kib)
+        self._per_customer.add(user_id, kib)

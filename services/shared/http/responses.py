@@ -41,7 +41,7 @@ NOTES: Final = web.RequestKey("notes", Notes)
 PROBLEM_TYPE: Final = "application/problem+json"
 
 # Handlers may override these.
-_DEFAULTS: Final = CIMultiDict(
+_DEFAULT_HEADERS: Final = CIMultiDict(
     {
         "Cache-Control": "no-store",  # responses are dynamic and often private
         "X-Content-Type-Options": "nosniff",  # stops old browsers from treating JSON as script or HTML
@@ -60,7 +60,7 @@ def add_headers(response: web.StreamResponse, request: web.BaseRequest) -> None:
     """Add the standard headers. The middleware does this, but streams must call it before sending their headers."""
     headers = response.headers
     notes = request[NOTES]
-    headers.merge(_DEFAULTS)
+    headers.merge(_DEFAULT_HEADERS)
     headers[REQUEST_ID_HEADER] = notes.request_id
     if notes.limit_headers is not None:
         headers.update(notes.limit_headers)
@@ -76,7 +76,7 @@ def command_response(result: Response) -> web.Response:
     response = json_response(result.body, result.status)
     if result.status >= 400:
         response.content_type = PROBLEM_TYPE
-        _add_advice(response)
+        _add_status_headers(response)
     if result.location:
         response.headers["Location"] = result.location
     if result.is_repeated:
@@ -90,11 +90,11 @@ def problem_response(problem: Problem, instance: str, request_id: str) -> web.Re
     response = web.Response(body=problem.body(instance, request_id), status=status, content_type=PROBLEM_TYPE)
     if problem.headers:
         response.headers.update(problem.headers)
-    _add_advice(response)
+    _add_status_headers(response)
     return response
 
 
-def _add_advice(response: web.Response) -> None:
+def _add_status_headers(response: web.Response) -> None:
     if response.status == 503:
         # A leader election takes about a second, and faster retries would only prolong an overload.
         response.headers.setdefault("Retry-After", "1")

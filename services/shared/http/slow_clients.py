@@ -14,34 +14,34 @@ from collections.abc import Callable, Hashable
 class SlowClients:
     """Tracks the clients in one kind of wait."""
 
-    def __init__(self, most: int, wait_s: float) -> None:
-        self._most = most
-        self._wait_s = wait_s
+    def __init__(self, capacity: int, timeout_s: float) -> None:
+        self._capacity = capacity
+        self._timeout_s = timeout_s
         self._waiting: dict[Hashable, tuple[asyncio.TimerHandle, Callable[[], object]]] = {}  # oldest first
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def begin(self, client: Hashable, give_up: Callable[[], object]) -> None:
+    def add(self, client: Hashable, on_evict: Callable[[], object]) -> None:
         """Start waiting for a client. `on_evict` is called if it times out or is displaced."""
-        if len(self._waiting) >= self._most:
-            self.give_up_longest()
-        self._waiting[client] = asyncio.get_running_loop().call_later(self._wait_s, self._give_up, client), give_up
+        if len(self._waiting) >= self._capacity:
+            self.evict_oldest()
+        self._waiting[client] = asyncio.get_running_loop().call_later(self._timeout_s, self._evict, client), on_evict
 
-    def end(self, client: Hashable) -> None:
+    def discard(self, client: Hashable) -> None:
         """Stop waiting for a client, if it is tracked."""
-        waiting = self._waiting.pop(client, None)
-        if waiting is not None:
-            waiting[0].cancel()
+        entry = self._waiting.pop(client, None)
+        if entry is not None:
+            entry[0].cancel()
 
-    def give_up_longest(self) -> bool:
+    def evict_oldest(self) -> bool:
         """Evict the client that has stalled longest. Return False if there is none."""
         for client in self._waiting:
-            self._give_up(client)
+            self._evict(client)
             return True
         return False
 
-    def _give_up(self, client: Hashable) -> None:
-        timer, give_up = self._waiting.pop(client)
+    def _evict(self, client: Hashable) -> None:
+        timer, on_evict = self._waiting.pop(client)
         timer.cancel()
-        give_up()
+        on_evict()

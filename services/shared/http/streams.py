@@ -16,7 +16,7 @@ from aiohttp import web
 
 import kvstore
 from services.shared.http.connections import connections_max
-from services.shared.http.in_flight import STATE, began_to_stream
+from services.shared.http.in_flight import STATE, mark_streaming
 from services.shared.http.responses import add_headers
 from services.shared.problems import Problem
 
@@ -26,12 +26,12 @@ HEARTBEAT_S: Final = 15.0
 POLL_EVERY_S: Final = 1.0
 STALLED_S: Final = 10.0
 STREAMS_MAX: Final = 2_000  # per process; each needs a connection, a watch and about 50 KB
-STREAMS_EACH_MAX: Final = 10  # per process; a few windows on two devices
+STREAMS_PER_CLIENT_MAX: Final = 10  # per process; a few windows on two devices
 _RETRY_AFTER_S: Final = 10
 RETRY_MS: Final = 1_000
 
 Frames = AsyncGenerator[bytes, None]
-MayGoOn = Callable[[], Awaitable[bool]]
+AccessCheck = Callable[[], Awaitable[bool]]
 
 log = structlog.get_logger("services")
 
@@ -46,7 +46,7 @@ class Streams:
         self._streams_max = min(STREAMS_MAX, connections_max() // 2)
 
     async def serve(
-        self, request: web.Request, client: str, frames: Frames, may_continue: MayGoOn
+        self, request: web.Request, client: str, frames: Frames, may_continue: AccessCheck
     ) -> web.StreamResponse:
         """Stream `frames`, an infinite generator. Raises `Problem`: `overloaded`, `too_many_streams`.
 
@@ -54,13 +54,13 @@ class Streams:
         """
         if self._streams >= self._streams_max:
             raise Problem("overloaded", f"This process has {self._streams_max} open streams: try again in a moment")
-        theirs = self._open.get(client, [])
+        client_streams = self._open.get(client, [])
         # Ignore disconnected streams, which end within a second.
-        if sum(not has_left(other) for other in theirs) >= STREAMS_EACH_MAX:
-            detail = f"You have {STREAMS_EACH_MAX} open streams: close one first"
+        if sum(not is_disconnected(other) for other in client_streams) >= STREAMS_PER_CLIENT_MAX:
+            detail = f"You have {STREAMS_PER_CLIENT_MAX} open streams: close one first"
             raise Problem("too_many_streams", detail, headers={"Retry-After": str(_RETRY_AFTER_S)})
         self._streams += 1
-        self._open[client] = [*theirs, request]
+        self._open[client] = [*client_streams, request]
         try:
             async with aclosing(frames):
                 return await _serve(request, frames, may_continue)
@@ -73,15 +73,15 @@ class Streams:
                 del self._open[client]
 
 
-async def _serve(request: web.Request, frames: Frames, may_continue: MayGoOn) -> web.StreamResponse:
+async def _serve(request: web.Request, frames: Frames, may_continue: AccessCheck) -> web.StreamResponse:
     first = await anext(frames)
     response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
     add_headers(response, request)
     try:
         await response.prepare(request)
-        began_to_stream(request)
+        mark_streaming(request)
         await write_event(response, b"retry: %d\n\n%b" % (RETRY_MS, first))
-        await _follow(request, response, frames, may_continue)
+        await _send_frames(request, response, frames, may_continue)
     except (ConnectionError, TimeoutError, kvstore.KvError, Problem) as error:
         # If the error persists, the client sees it when it reconnects.
         log.info("stream ended", path=request.path, reason=type(error).__name__)
@@ -89,21 +89,23 @@ async def _serve(request: web.Request, frames: Frames, may_continue: MayGoOn) ->
     return response
 
 
-async def _follow(request: web.Request, response: web.StreamResponse, frames: Frames, may_continue: MayGoOn) -> None:
+async def _send_frames(
+    request: web.Request, response: web.StreamResponse, frames: Frames, may_continue: AccessCheck
+) -> None:
     state, silent_s = request.app[STATE], 0.0
-    following = asyncio.ensure_future(anext(frames))
+    next_frame = asyncio.ensure_future(anext(frames))
     try:
-        while not (state.stopping or has_left(request)) and await may_continue():
-            done, _ = await asyncio.wait((following,), timeout=POLL_EVERY_S)
+        while not (state.stopping or is_disconnected(request)) and await may_continue():
+            done, _ = await asyncio.wait((next_frame,), timeout=POLL_EVERY_S)
             if done:
-                await write_event(response, following.result())
-                following, silent_s = asyncio.ensure_future(anext(frames)), 0.0
+                await write_event(response, next_frame.result())
+                next_frame, silent_s = asyncio.ensure_future(anext(frames)), 0.0
             elif (silent_s := silent_s + POLL_EVERY_S) >= HEARTBEAT_S:
                 silent_s = 0.0
                 await write_event(response, b":\n\n")
     finally:
-        following.cancel()
-        await asyncio.gather(following, return_exceptions=True)  # a generator cannot be closed while it runs
+        next_frame.cancel()
+        await asyncio.gather(next_frame, return_exceptions=True)  # a generator cannot be closed while it runs
 
 
 def event_frame(event_id: int | str, type_: str, data: bytes) -> bytes:
@@ -111,7 +113,7 @@ def event_frame(event_id: int | str, type_: str, data: bytes) -> bytes:
     return f"id: {event_id}\nevent: {type_}\ndata: ".encode() + data + b"\n\n"
 
 
-def has_left(request: web.Request) -> bool:
+def is_disconnected(request: web.Request) -> bool:
     """Return whether the client has closed the connection."""
     return request.transport is None or request.transport.is_closing()
 

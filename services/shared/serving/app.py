@@ -48,7 +48,7 @@ from services.shared.http.responses import (
 )
 from services.shared.problems import PROBLEMS, Problem, ProblemType
 from services.shared.serving.monitor import Monitor
-from services.shared.store.refusals import full_store, problem_of
+from services.shared.store.refusals import store_full_problem, transient_problem
 from services.shared.telemetry import tracing
 from services.shared.telemetry.logs import AccessLog
 from services.shared.telemetry.metrics import CONTENT_TYPE as METRICS_TYPE
@@ -57,13 +57,13 @@ from services.shared.telemetry.metrics import Metrics
 READY_TIMEOUT_S: Final = 1.0  # the service is not ready if the store is slower than this
 READY_KEY: Final = b"ready"  # no such record exists, but reading it proves that the store has a quorum
 # Readiness checks are public, so the result is cached for this long.
-READY_AGE_S: Final = 0.5
+READY_CACHE_S: Final = 0.5
 # An election affects every process, so only longer outages are reported to load balancers. This allows 5 s for the
 # election, 1 s since the previous check, and time for the client to find the new leader.
-OUTAGE_TOLERATED_S: Final = 8.0
+OUTAGE_GRACE_S: Final = 8.0
 
 _NOT_MIGRATED: Final = "The service is waiting for its store or migrating its records. Nothing has changed; try again"
-_SANE_REQUEST_ID: Final = re.compile(r"\A[A-Za-z0-9._:-]{8,128}\Z")
+_VALID_REQUEST_ID: Final = re.compile(r"\A[A-Za-z0-9._:-]{8,128}\Z")
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 log = structlog.get_logger("services")
@@ -73,32 +73,32 @@ _HTTP_PROBLEMS: Final = {404: "not_found", 405: "method_not_allowed", 413: "body
 
 METRICS: Final = web.AppKey("metrics", Metrics)
 HEALTH: Final[web.AppKey[Health]] = web.AppKey("health")
-NEEDED_STORE: Final[web.AppKey[kvstore.Client | None]] = web.AppKey("needed_store")
+REQUIRED_STORE: Final[web.AppKey[kvstore.Client | None]] = web.AppKey("needed_store")
 
 # aiohttp's defaults: 128 headers of 8 KiB. An application that allows larger headers accepts fewer.
 _HEADER_BYTES_MAX: Final = 8190
 _ALL_HEADERS_BYTES_MAX: Final = 128 * _HEADER_BYTES_MAX
 
 
-def plain_app(
+def create_public_app(
     store: kvstore.Client | None, access_log: AccessLog | None = None, header_bytes_max: int = _HEADER_BYTES_MAX
 ) -> web.Application:
     """Create a public application with health checks but no endpoints.
 
     Readiness depends on `store`, if given. `header_bytes_max` limits each header. The caller closes the store and log.
     """
-    app = _framed_app(State(), Metrics(), access_log, header_bytes_max)
-    app[PROXIES], app[NEEDED_STORE] = Proxies(), store
+    app = _create_base_app(State(), Metrics(), access_log, header_bytes_max)
+    app[PROXIES], app[REQUIRED_STORE] = Proxies(), store
     health = app[HEALTH] = Health(store, app[STATE])
-    app.add_routes([web.get("/readyz", health.respond_to_stranger)])
+    app.add_routes([web.get("/readyz", health.handle_public)])
     app.on_shutdown.append(health.stop)
     return app
 
 
-def new_app(store: kvstore.Client, api: Api, access_log: AccessLog | None = None) -> web.Application:
+def create_api_app(store: kvstore.Client, api: Api, access_log: AccessLog | None = None) -> web.Application:
     """Create a public application that serves `api`. The caller closes the store and log."""
     tracing.trace_store(store)
-    app = plain_app(store, access_log)
+    app = create_public_app(store, access_log)
     openapi = encoded_document(api)
 
     async def read_openapi(request: web.Request) -> web.Response:
@@ -127,60 +127,60 @@ def add_admitted_routes(
     app.middlewares.append(admit)
 
 
-def operators_app(
+def create_monitoring_app(
     store: kvstore.Client | None,
     state: State | None = None,
     metrics: Metrics | None = None,
-    why_not_ready: Callable[[], str] = lambda: "",
+    readiness_error: Callable[[], str] = lambda: "",
 ) -> web.Application:
     """Create the monitoring application, which must not be publicly reachable.
 
     `state` and `metrics` are shared with the public application, if any. `readiness_error` returns why the process is
     not ready, or an empty string.
     """
-    app = _framed_app(state or State(), metrics or Metrics(), None)
+    app = _create_base_app(state or State(), metrics or Metrics(), None)
 
     async def read_metrics(request: web.Request) -> web.Response:
         return web.Response(body=app[METRICS].text(), headers={"Content-Type": METRICS_TYPE})
 
-    health = Health(store, app[STATE], why_not_ready)
-    app.add_routes([web.get("/metrics", read_metrics), web.get("/readyz", health.respond_to_operator)])
+    health = Health(store, app[STATE], readiness_error)
+    app.add_routes([web.get("/metrics", read_metrics), web.get("/readyz", health.handle_detailed)])
     return app
 
 
-def _framed_app(
+def _create_base_app(
     state: State, metrics: Metrics, access_log: AccessLog | None, header_bytes_max: int = _HEADER_BYTES_MAX
 ) -> web.Application:
-    middlewares = [*tracing.server_middlewares(), _frame(state, metrics, access_log)]
+    middlewares = [*tracing.server_middlewares(), _request_middleware(state, metrics, access_log)]
     headers = {"max_field_size": header_bytes_max, "max_headers": _ALL_HEADERS_BYTES_MAX // header_bytes_max}
     app = web.Application(middlewares=middlewares, client_max_size=BODY_BYTES_MAX, handler_args=headers)
     app[STATE], app[METRICS] = state, metrics
-    app.add_routes([web.get("/livez", _is_alive), web.get("/problems/{code}", _problem_page)])
+    app.add_routes([web.get("/livez", _handle_liveness), web.get("/problems/{code}", _problem_page)])
     return app
 
 
 # --- middleware -------------------------------------------------------------------------------------------------------
 
 
-def _frame(state: State, metrics: Metrics, access_log: AccessLog | None) -> Middleware:
+def _request_middleware(state: State, metrics: Metrics, access_log: AccessLog | None) -> Middleware:
     has_span = tracing.is_recording()  # if so, the tracing middleware has already started the trace
 
     @web.middleware
-    async def frame(request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
         started = time.perf_counter()
         request_id = request.headers.get(REQUEST_ID_HEADER)
-        if request_id is None or not _SANE_REQUEST_ID.match(request_id):
+        if request_id is None or not _VALID_REQUEST_ID.match(request_id):
             request_id = new_request_id()
         notes = request[NOTES] = Notes(request_id)
-        trace = tracing.traceparent() if has_span else tracing.begin(request.headers.get(tracing.HEADER))
+        trace = tracing.traceparent() if has_span else tracing.start_trace(request.headers.get(tracing.HEADER))
         state.in_flight += 1
-        metrics.began()
+        metrics.record_start()
         response: web.StreamResponse
         try:
             if request.method == "OPTIONS" and cors.is_preflight(request):
                 handler = cors.respond_to_preflight  # even under overload, or browsers would hide the 503
             elif request.path not in tracing.PROBES:  # a busy process must not be mistaken for a dead one
-                state.check_room()
+                state.check_capacity()
                 if not state.migrated.is_set() and request.path.startswith("/v1/"):
                     raise Problem("store_unavailable", _NOT_MIGRATED)
             response = await handler(request)
@@ -196,26 +196,26 @@ def _frame(state: State, metrics: Metrics, access_log: AccessLog | None) -> Midd
                 state.in_flight -= 1
         add_headers(response, request)
         resource = request.match_info.route.resource
-        metrics.ended(request.method, None if resource is None else resource.canonical, response.status, started)
+        metrics.record_end(request.method, None if resource is None else resource.canonical, response.status, started)
         if access_log is not None and request.raw_path != "/livez?quiet":  # Caddy asks twice a second
             access_log.add(request.method, request.path, response.status, started, request_id, notes.caller_id, trace)
         return response
 
-    return frame
+    return middleware
 
 
 def _problem_for(error: Exception, request: web.Request, request_id: str) -> Problem:
     if isinstance(error, kvstore.OutcomeUnknown):
         safe = request.method in ("GET", "HEAD", "PUT") or "Idempotency-Key" in request.headers
-        how = (
+        advice = (
             "send the same request again, with the same Idempotency-Key if it had one"
             if safe
             else "check the current state before retrying"
         )
-        return Problem("outcome_unknown", f"The store did not respond in time; {how}", retryable=safe)
+        return Problem("outcome_unknown", f"The store did not respond in time; {advice}", retryable=safe)
     if isinstance(error, kvstore.Unavailable):
         return Problem("store_unavailable", "The store is unreachable. Nothing has changed; try again")
-    if isinstance(error, kvstore.Refused) and (transient := problem_of(error)) is not None:
+    if isinstance(error, kvstore.Refused) and (transient := transient_problem(error)) is not None:
         return transient
     if isinstance(error, web.HTTPException):
         code = _HTTP_PROBLEMS.get(error.status, "malformed_request")
@@ -231,7 +231,7 @@ def _problem_for(error: Exception, request: web.Request, request_id: str) -> Pro
 # --- health and problem pages -----------------------------------------------------------------------------------------
 
 
-async def _is_alive(request: web.Request) -> web.Response:
+async def _handle_liveness(request: web.Request) -> web.Response:
     return json_response(b'{"status":"ok"}')
 
 
@@ -246,50 +246,50 @@ class Health:
     """
 
     def __init__(
-        self, store: kvstore.Client | None, state: State, why_not_working: Callable[[], str] = lambda: ""
+        self, store: kvstore.Client | None, state: State, readiness_error: Callable[[], str] = lambda: ""
     ) -> None:
         self._store = store
         self._state = state
-        self._why_not_working = why_not_working
-        self._asking = asyncio.Lock()
-        self._known: tuple[float, Problem | None] = float("-inf"), None  # (time, result)
-        self._reads = Monitor(partial(self._problem, needs_writes=False), OUTAGE_TOLERATED_S)
+        self._readiness_error = readiness_error
+        self._check_lock = asyncio.Lock()
+        self._last_check: tuple[float, Problem | None] = float("-inf"), None  # (time, result)
+        self._reads = Monitor(partial(self._check, needs_writes=False), OUTAGE_GRACE_S)
         self.orders: Monitor | None = None
 
     async def stop(self, app: web.Application) -> None:
         for monitor in filter(None, (self._reads, self.orders)):
             await monitor.stop(app)
 
-    async def respond_to_operator(self, request: web.Request) -> web.Response:
+    async def handle_detailed(self, request: web.Request) -> web.Response:
         """Respond with 200, or 503 with the reason."""
-        problem = self._stopping() or await self._problem(_needs_writes(request))
+        problem = self._shutdown_problem() or await self._check(_needs_writes(request))
         if problem is not None:
             raise problem
         return json_response(b'{"status":"ok"}')
 
-    async def respond_to_stranger(self, request: web.Request) -> web.Response:
+    async def handle_public(self, request: web.Request) -> web.Response:
         """Respond with 200, or 503 without a reason."""
-        problem = self._stopping() or await self._shared_problem(request) or self._stopping()
+        problem = self._shutdown_problem() or await self._cached_problem(request) or self._shutdown_problem()
         if problem is not None:
             raise Problem(problem.code, "Send requests to another process", headers=problem.headers)
         return json_response(b'{"status":"ok"}')
 
-    async def _shared_problem(self, request: web.Request) -> Problem | None:
+    async def _cached_problem(self, request: web.Request) -> Problem | None:
         """Return a recent result, so that frequent probes cause no extra work."""
         if self.orders is not None and request.query.get("exclude") != "orders":
             return await self.orders.problem()
         if not _needs_writes(request):
             return await self._reads.problem()
-        async with self._asking:
-            if time.monotonic() - self._known[0] >= READY_AGE_S:
-                problem = await self._problem(needs_writes=True)
-                self._known = time.monotonic(), problem
-            return self._known[1]
+        async with self._check_lock:
+            if time.monotonic() - self._last_check[0] >= READY_CACHE_S:
+                problem = await self._check(needs_writes=True)
+                self._last_check = time.monotonic(), problem
+            return self._last_check[1]
 
-    def _stopping(self) -> Problem | None:
+    def _shutdown_problem(self) -> Problem | None:
         return Problem("shutting_down", "The process has received a shutdown signal") if self._state.stopping else None
 
-    async def _problem(self, needs_writes: bool) -> Problem | None:
+    async def _check(self, needs_writes: bool) -> Problem | None:
         if self._store is None:
             return None
         try:
@@ -300,16 +300,16 @@ class Health:
             advice = error.message if error.code == "wrong_cluster" else "check its nodes with `kvstore status`"
             return Problem("store_unavailable", f"The store is not responding to this process ({error.code}); {advice}")
         if "quota" in status.alarms and needs_writes:
-            return full_store(
+            return store_full_problem(
                 "The store has reached its quota and rejects new permanent records: delete some and run `kvstore "
                 "compact`, or raise the quota"
             )
         if not self._state.migrated.is_set():
             return Problem("store_unavailable", _NOT_MIGRATED)
-        why_not = self._why_not_working() or await self._why_not_warm()
-        return Problem("store_unavailable", why_not) if why_not else None
+        reason = self._readiness_error() or await self._warmup_error()
+        return Problem("store_unavailable", reason) if reason else None
 
-    async def _why_not_warm(self) -> str:
+    async def _warmup_error(self) -> str:
         """Return an error message if warm-up is incomplete. Waits briefly, so that a small shop passes its first probe."""
         if self._state.warmed_up is not None:
             try:

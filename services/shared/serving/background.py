@@ -16,14 +16,17 @@ from services.shared.store.migrations import Migrations
 log = structlog.get_logger("services")
 
 
-async def kept_migrated(store: kvstore.Client, migrations: Migrations, app: web.Application) -> AsyncIterator[None]:
+async def migration_context(store: kvstore.Client, migrations: Migrations, app: web.Application) -> AsyncIterator[None]:
     """Run migrations as a `cleanup_ctx` context. Register it before any `background_task`."""
     async with migrations.running(store, app[STATE].migrated):
         yield
 
 
-def beside(
-    work: Callable[[], Coroutine[Any, Any, None]], *, drains_with: web.Application | None = None, at_once: bool = False
+def background_task(
+    work: Callable[[], Coroutine[Any, Any, None]],
+    *,
+    drains_with: web.Application | None = None,
+    start_immediately: bool = False,
 ) -> Callable[[web.Application], AsyncIterator[None]]:
     """Return a `cleanup_ctx` context that runs `work`, after migrations unless `start_immediately` is set.
 
@@ -36,26 +39,26 @@ def beside(
         if uncancelled:  # a second cancellation would interrupt the draining jobs
             uncancelled.pop().cancel()
 
-    async def when_migrated(app: web.Application) -> None:
-        if not at_once and STATE in app:
+    async def run_after_migrations(app: web.Application) -> None:
+        if not start_immediately and STATE in app:
             await app[STATE].migrated.wait()
         await work()
 
-    async def running(app: web.Application) -> AsyncIterator[None]:
-        working = asyncio.create_task(when_migrated(app))
-        working.add_done_callback(log_failure)
-        uncancelled.append(working)
+    async def context(app: web.Application) -> AsyncIterator[None]:
+        task = asyncio.create_task(run_after_migrations(app))
+        task.add_done_callback(log_failure)
+        uncancelled.append(task)
         yield
         await cancel(app)
-        await asyncio.wait((working,))
+        await asyncio.wait((task,))
 
     if drains_with is not None:
         drains_with.on_shutdown.append(cancel)
-    return running
+    return context
 
 
-def log_failure(working: asyncio.Task[None]) -> None:
+def log_failure(task: asyncio.Task[None]) -> None:
     """Log a task's exception, which would otherwise go unnoticed until shutdown."""
-    error = None if working.cancelled() else working.exception()
+    error = None if task.cancelled() else task.exception()
     if error is not None:
         log.error("background task failed and will not run until the process restarts", error=repr(error))

@@ -35,22 +35,22 @@ class Monitor:
         self._check, self._grace_s = check, grace_s
         self._problem: Problem | None = None
         self._passed_at_s = self._probed_at_s = float("-inf")
-        self._repeating: asyncio.Task[None] | None = None
+        self._loop_task: asyncio.Task[None] | None = None
 
     async def problem(self) -> Problem | None:
         self._probed_at_s = monotonic()
-        if self._repeating is None or self._repeating.done():
+        if self._loop_task is None or self._loop_task.done():
             # An empty context keeps the checks out of this request's trace.
             self._first = asyncio.create_task(self._check_once(), context=contextvars.Context())
-            self._repeating = asyncio.create_task(self._repeat(), context=contextvars.Context())
-            self._repeating.add_done_callback(log_failure)
+            self._loop_task = asyncio.create_task(self._repeat(), context=contextvars.Context())
+            self._loop_task.add_done_callback(log_failure)
         await asyncio.shield(self._first)
         return self._problem
 
     async def stop(self, _: web.Application) -> None:
-        if self._repeating is not None:
-            self._repeating.cancel()
-            await asyncio.wait([self._repeating])
+        if self._loop_task is not None:
+            self._loop_task.cancel()
+            await asyncio.wait([self._loop_task])
 
     async def _repeat(self) -> None:
         await self._first

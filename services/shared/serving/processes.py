@@ -19,11 +19,11 @@ import structlog
 from prometheus_client.multiprocess import mark_process_dead
 
 from services.shared.serving.runner import GRACE_S
-from services.shared.serving.serve import CannotServe, Serving, cannot_listen
+from services.shared.serving.serve import CannotServe, Serving, listen_error
 from services.shared.telemetry.metrics import SHARED_DIRECTORY
 
 # Prevents a tight crash loop.
-_RESTART_S: Final = 1.0
+_RESTART_DELAY_S: Final = 1.0
 _KILL_AFTER_S: Final = GRACE_S + 5.0
 
 log = structlog.get_logger("services")
@@ -37,25 +37,25 @@ def run_workers(count: int, serving: Serving) -> int:
     serving.check()
     if serving.port == 0:
         raise CannotServe("startup_failed", "multiple workers need a fixed port: set --port")
-    _check_free(serving.host, serving.port)
+    _check_port_free(serving.host, serving.port)
     if serving.metrics_port is not None:
-        _check_free(serving.metrics_host, serving.metrics_port)
+        _check_port_free(serving.metrics_host, serving.metrics_port)
     command = [sys.executable, *sys.orig_argv[1:], "--workers=1", "--shared-port"]
     with tempfile.TemporaryDirectory(prefix="services-metrics-") as directory:
-        return asyncio.run(_Workers(command, count, directory).run())
+        return asyncio.run(_Supervisor(command, count, directory).run())
 
 
-def _check_free(host: str, port: int) -> None:
+def _check_port_free(host: str, port: int) -> None:
     """Fail if the port is in use. With SO_REUSEPORT, two services would otherwise silently share connections."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))
         except OSError as error:
-            raise cannot_listen(error, host, port) from None
+            raise listen_error(error, host, port) from None
 
 
-class _Workers:
+class _Supervisor:
     def __init__(self, command: list[str], count: int, directory: str) -> None:
         self._command = command
         self._count = count
@@ -63,32 +63,32 @@ class _Workers:
         self._directory = directory
         self._running: set[asyncio.subprocess.Process] = set()
         self._stopping = asyncio.Event()
-        self._code = 0
+        self._exit_code = 0
 
     async def run(self) -> int:
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._stop)
-        keepers = [asyncio.create_task(self._keep()) for _ in range(self._count)]
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(signum, self._stop)
+        tasks = [asyncio.create_task(self._supervise_worker()) for _ in range(self._count)]
         await self._stopping.wait()
-        _, left = await asyncio.wait(keepers, timeout=_KILL_AFTER_S)
-        if left:
+        _, pending = await asyncio.wait(tasks, timeout=_KILL_AFTER_S)
+        if pending:
             for process in self._running:
                 process.kill()
-            await asyncio.wait(left)
-        for keeper in keepers:
-            keeper.result()
-        return self._code
+            await asyncio.wait(pending)
+        for task in tasks:
+            task.result()
+        return self._exit_code
 
     def _stop(self) -> None:
         self._stopping.set()
         for process in self._running:
             process.send_signal(signal.SIGTERM)
 
-    async def _keep(self) -> None:
+    async def _supervise_worker(self) -> None:
         is_first = True
         while not self._stopping.is_set():
-            began_s = time.monotonic()
+            started_s = time.monotonic()
             # A new session shields the worker from the terminal's Ctrl-C. The stdin pipe lets it detect that the parent
             # has died.
             process = await asyncio.create_subprocess_exec(
@@ -102,14 +102,14 @@ class _Workers:
             mark_process_dead(process.pid, self._directory)  # type: ignore[no-untyped-call]
             if self._stopping.is_set():
                 break
-            if is_first and code == 1 and time.monotonic() - began_s < GRACE_S:
-                self._code = code  # the worker has reported a startup error, and a restart would fail too
+            if is_first and code == 1 and time.monotonic() - started_s < GRACE_S:
+                self._exit_code = code  # the worker has reported a startup error, and a restart would fail too
                 self._stop()
                 break
             is_first = False
             log.error("worker died", pid=process.pid, code=code)
             try:
-                async with asyncio.timeout(_RESTART_S):
+                async with asyncio.timeout(_RESTART_DELAY_S):
                     await self._stopping.wait()
             except TimeoutError:
                 continue

@@ -11,7 +11,7 @@ from typing import Final
 import structlog
 from aiohttp import web
 
-from services.shared.http.connections import BoundedRunner, Connection, Server, why_refused
+from services.shared.http.connections import BoundedRunner, Connection, Server, rejection_reason
 from services.shared.http.responses import NOTES, Notes, add_headers, new_request_id, problem_response
 from services.shared.problems import Problem
 
@@ -34,7 +34,7 @@ class _Connection(Connection):
         code = "malformed_request" if 400 <= status < 500 else "internal"
         detail = "The request line or a header is too long or is not valid HTTP"
         problem = Problem(code, detail if code == "malformed_request" else "The error has been logged")
-        response = _refusal(request, problem)
+        response = _error_response(request, problem)
         if not plain.keep_alive:
             response.force_close()
         return response
@@ -44,17 +44,17 @@ class _Server(Server):
     def connection(self) -> Connection:
         return _Connection(self, loop=self._loop, **self._kwargs)
 
-    def refuse(self, request: web.BaseRequest) -> web.StreamResponse | None:
-        why = why_refused(request)
-        if not why:
+    def check_request(self, request: web.BaseRequest) -> web.StreamResponse | None:
+        reason = rejection_reason(request)
+        if not reason:
             return None
-        response = _refusal(request, Problem("malformed_request", why))
-        log.info("request rejected", why=why, request_id=request[NOTES].request_id)
+        response = _error_response(request, Problem("malformed_request", reason))
+        log.info("request rejected", why=reason, request_id=request[NOTES].request_id)
         response.force_close()  # a proxy may disagree about where this request ends
         return response
 
 
-def _refusal(request: web.BaseRequest, problem: Problem) -> web.Response:
+def _error_response(request: web.BaseRequest, problem: Problem) -> web.Response:
     request[NOTES] = Notes(new_request_id())
     response = problem_response(problem, "", request[NOTES].request_id)
     add_headers(response, request)

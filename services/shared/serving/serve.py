@@ -34,9 +34,9 @@ from services.shared.http.connections import BoundedRunner, raise_descriptor_lim
 from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Limit
 from services.shared.installed import GC_THRESHOLDS
-from services.shared.serving.app import METRICS, NEEDED_STORE, operators_app
+from services.shared.serving.app import METRICS, REQUIRED_STORE, create_monitoring_app
 from services.shared.serving.runner import ServiceRunner
-from services.shared.store.clocks import clock_compared
+from services.shared.store.clocks import monitor_clock_skew
 from services.shared.store.connecting import connect_service
 from services.shared.telemetry.logs import AccessLog
 
@@ -62,12 +62,12 @@ class CannotServe(Exception):
 def load_function(name: str) -> Callable[..., Any]:
     """Import a function given as `module:function`. Raises `CannotServe`."""
     try:
-        found = pkgutil.resolve_name(name)
+        function = pkgutil.resolve_name(name)
     except (ImportError, AttributeError, ValueError) as error:
         raise CannotServe("no_such_function", f"cannot load {name!r} (expected module:function): {error}") from None
-    if not callable(found):
+    if not callable(function):
         raise CannotServe("no_such_function", f"{name!r} is not a function (expected module:function)")
-    return cast(Callable[..., Any], found)
+    return cast(Callable[..., Any], function)
 
 
 class Serving(Struct, frozen=True, kw_only=True):
@@ -111,7 +111,7 @@ def run_service(service: str, build: BuildApp, serving: Serving) -> None:
         runner.run(_serve(service, build, serving))
 
 
-def collect_garbage_seldom() -> None:
+def tune_gc() -> None:
     """Tune the garbage collector for serving requests. Call after startup."""
     gc.set_threshold(*GC_THRESHOLDS)
     gc.freeze()  # scanning long-lived modules and routes took 40 ms per collection
@@ -150,7 +150,7 @@ def is_loopback(host: str) -> bool:
     return False
 
 
-def stopped_by_signal() -> asyncio.Event:
+def install_stop_signals() -> asyncio.Event:
     """Return an event that is set by SIGTERM or SIGINT. A second signal exits immediately."""
     stop = asyncio.Event()
 
@@ -159,24 +159,24 @@ def stopped_by_signal() -> asyncio.Event:
             os._exit(1)
         stop.set()
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, on_signal)
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(signum, on_signal)
     return stop
 
 
 async def _serve(service: str, build: BuildApp, serving: Serving) -> None:
-    stop = stopped_by_signal()
+    stop = install_stop_signals()
     if serving.shared_port:
-        follow_parent(asyncio.get_running_loop(), stop)
-    async with connect_service(serving.endpoints, service) as store, clock_compared(store):
+        stop_with_parent(asyncio.get_running_loop(), stop)
+    async with connect_service(serving.endpoints, service) as store, monitor_clock_skew(store):
         app = build(store, serving.access_log, serving.limit)
         app[PROXIES] = Proxies(serving.trusted_proxies)
-        collect_garbage_seldom()
+        tune_gc()
         try:
             async with contextlib.AsyncExitStack() as stack:
                 listen = partial(listening, serving=serving)
                 if serving.metrics_port is not None:
-                    runner = ServiceRunner(operators_app(app[NEEDED_STORE], app[STATE], app[METRICS]))
+                    runner = ServiceRunner(create_monitoring_app(app[REQUIRED_STORE], app[STATE], app[METRICS]))
                     await stack.enter_async_context(listen(runner, serving.metrics_host, serving.metrics_port))
                 await stack.enter_async_context(listen(ServiceRunner(app), serving.host, serving.port))
                 await stop.wait()
@@ -204,7 +204,7 @@ async def listening(
         if serving is not None and serving.certificate:
             scheme = "https"
             accepts_plain = serving.insecure or is_loopback(host)
-            runner.bounded_server.encrypt(serving.certificate, serving.key, accepts_plain=accepts_plain)
+            runner.bounded_server.enable_tls(serving.certificate, serving.key, accepts_plain=accepts_plain)
         site = web.TCPSite(runner, host, port, backlog=BACKLOG, reuse_port=shared_port or None)
         try:
             await site.start()
@@ -212,14 +212,14 @@ async def listening(
                 for _ in range(ACCEPTS_PER_ITERATION - 1):
                     await web.SockSite(runner, sock.dup(), backlog=BACKLOG).start()
         except OSError as error:
-            raise cannot_listen(error, host, port) from None
-        log.info("listening", url=f"{scheme}://{_bound(runner)}", pid=os.getpid())
+            raise listen_error(error, host, port) from None
+        log.info("listening", url=f"{scheme}://{_bound_address(runner)}", pid=os.getpid())
         yield
     finally:
         await runner.cleanup()
 
 
-def follow_parent(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
+def stop_with_parent(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
     """Set `stop` when the parent exits or is killed, which closes our stdin pipe."""
 
     def on_readable() -> None:
@@ -230,13 +230,13 @@ def follow_parent(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
     loop.add_reader(0, on_readable)
 
 
-def cannot_listen(error: OSError, host: str, port: int) -> CannotServe:
+def listen_error(error: OSError, host: str, port: int) -> CannotServe:
     """Convert a bind error to `CannotServe`."""
     if error.errno == errno.EADDRINUSE:
         return CannotServe("address_in_use", f"{host}:{port} is in use: stop the other process or choose another port")
     return CannotServe("startup_failed", f"cannot listen on {host}:{port}: {error.strerror or error}")
 
 
-def _bound(runner: web.AppRunner) -> str:
+def _bound_address(runner: web.AppRunner) -> str:
     host, port = runner.addresses[0][:2]
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -45,13 +45,13 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode, revision_of
 from services.shared.store.sealing import Personal
-from services.shared.store.sessions import former_admin_key, marks_against, session_ended
+from services.shared.store.sessions import former_admin_key, marker_reads, session_ended
 
-KEPT_S: Final = 180 * 24 * 3600.0  # intrusions are often discovered months later
+RETENTION_S: Final = 180 * 24 * 3600.0  # intrusions are often discovered months later
 # Attempts fail only on a conflict. Sixteen in a row suggest a runaway writer.
 PUT_ATTEMPTS: Final = 16
 TEXT_CHARS_MAX: Final = 200  # enough to recognise the value
-LAST_MS: Final = 253_402_300_799_999  # the end of the year 9999
+TIMESTAMP_MAX_MS: Final = 253_402_300_799_999  # the end of the year 9999
 
 _UserId = Annotated[int, Meta(ge=0, le=ID_MAX)]
 Fields = dict[str, Any]
@@ -76,7 +76,7 @@ class AuditEntry(Struct, frozen=True, tag_field="v", tag=1, omit_defaults=True):
     """
 
     id: str
-    at_ms: Annotated[int, Meta(ge=0, le=LAST_MS)]
+    at_ms: Annotated[int, Meta(ge=0, le=TIMESTAMP_MAX_MS)]
     action: str
     actor: _UserId
     subject: _UserId
@@ -117,25 +117,25 @@ class StaffRequest(Struct, frozen=True):
     grants_access: bool = False
 
     @property
-    def marks(self) -> list[kvstore.Range]:
+    def revocation_reads(self) -> list[kvstore.Range]:
         """Reads of the session's revocation markers. If the transaction fails, pass their results to `check`."""
         former = [kvstore.Range(former_admin_key(self.service, self.user_id))] if self.grants_access else []
-        return marks_against(self.service, self.session_id, self.issued_s) + former
+        return marker_reads(self.service, self.session_id, self.issued_s) + former
 
     @property
-    def signed_in(self) -> list[kvstore.Compare]:
+    def session_guards(self) -> list[kvstore.Compare]:
         """Comparisons that hold until the session is revoked."""
-        return [msgspec.structs.replace(kvstore.absent(read.start), end=read.end) for read in self.marks]
+        return [msgspec.structs.replace(kvstore.absent(read.start), end=read.end) for read in self.revocation_reads]
 
-    def check(self, found: Sequence[kvstore.RangeResult]) -> Sequence[kvstore.RangeResult]:
+    def check(self, results: Sequence[kvstore.RangeResult]) -> Sequence[kvstore.RangeResult]:
         """Consume the results of `revocation_reads` and return the rest.
 
         Raises `Problem` `invalid_token` if the session is revoked.
         """
-        count = len(self.marks)
-        if any(marks.records for marks in found[:count]):
+        count = len(self.revocation_reads)
+        if any(result.records for result in results[:count]):
             raise session_ended()
-        return found[count:]
+        return results[count:]
 
 
 class Change(Struct, frozen=True):
@@ -157,7 +157,7 @@ NO_CHANGE: Final = Change()
 Plan = Callable[[kvstore.Record | None], tuple[Change, Sequence[kvstore.Operation]]]
 
 
-def difference(before: object | None, after: object, names: Collection[str]) -> tuple[Fields, Fields]:
+def diff_fields(before: object | None, after: object, names: Collection[str]) -> tuple[Fields, Fields]:
     """Return the old and new values of the named fields that differ, truncating long strings.
 
     `before` is None for a new resource. Missing attributes are treated as None.
@@ -165,12 +165,12 @@ def difference(before: object | None, after: object, names: Collection[str]) -> 
     changes = [(name, getattr(before, name, None), getattr(after, name, None)) for name in names]
     changes = [(name, old, new) for name, old, new in changes if old != new]
     return (
-        {name: _shortened(old) for name, old, _ in changes if before is not None},
-        {name: _shortened(new) for name, _, new in changes},
+        {name: _truncate(old) for name, old, _ in changes if before is not None},
+        {name: _truncate(new) for name, _, new in changes},
     )
 
 
-def _shortened(value: Any) -> Any:
+def _truncate(value: Any) -> Any:
     return value[:TEXT_CHARS_MAX] if isinstance(value, str) else value
 
 
@@ -201,23 +201,25 @@ class AuditLog:
         entry = self._entry(action, origin, actor, subject, target, details=details or {})
         # Anonymous actions are indexed by subject only. Unknown accounts take the same number of writes.
         users = sorted({subject, actor or subject})
-        indexes = [activity_of(self._service, user_id) for user_id in users]
-        indexes += _about_all(self._service, entry, (subject,)) if target else []
+        indexes = [account_index(self._service, user_id) for user_id in users]
+        indexes += _resource_indexes(self._service, entry, (subject,)) if target else []
         return await self._puts(entry, origin, subject if actor == subject else SHOP, indexes)
 
-    async def puts_by(self, staff: StaffRequest, change: Change = NO_CHANGE, made: str = "") -> list[kvstore.Put]:
+    async def staff_puts(
+        self, staff: StaffRequest, change: Change = NO_CHANGE, location: str = ""
+    ) -> list[kvstore.Put]:
         """Return the writes for a staff entry, to include in the transaction that makes the change.
 
         That transaction must compare `staff.session_guards`. `location` is the path of any newly created resource.
         """
-        target = change.target or staff.target or made.removeprefix("/v1/")
+        target = change.target or staff.target or location.removeprefix("/v1/")
         subject = change.customers[0] if len(change.customers) == 1 else 0
         entry = self._entry(
             staff.action, staff.origin, staff.user_id, subject, target, before=change.before, after=change.after
         )
         if staff.api_key:
             entry = msgspec.structs.replace(entry, details={"api_key": staff.api_key})
-        return await self._puts(entry, staff.origin, SHOP, _about_all(self._service, entry, change.customers))
+        return await self._puts(entry, staff.origin, SHOP, _resource_indexes(self._service, entry, change.customers))
 
     async def commit(
         self,
@@ -232,8 +234,8 @@ class AuditLog:
         """
         if staff is None:
             return await self._store.txn(compare, writes)
-        entry = await self.puts_by(staff, change)
-        result = await self._store.txn([*staff.signed_in, *compare], [*writes, *entry], staff.marks)
+        entry = await self.staff_puts(staff, change)
+        result = await self._store.txn([*staff.session_guards, *compare], [*writes, *entry], staff.revocation_reads)
         if not result.succeeded:
             staff.check(result.ranges)
         return result
@@ -260,65 +262,67 @@ class AuditLog:
 
         Raises `Problem` `invalid_token` if the session is revoked.
         """
-        result = await self._store.txn(staff.signed_in, await self.puts_by(staff, Change(customers)))
+        result = await self._store.txn(staff.session_guards, await self.staff_puts(staff, Change(customers)))
         if not result.succeeded:
             raise session_ended()
 
-    def _entry(self, action: str, origin: Origin, actor: int, subject: int, target: str, **more: Any) -> AuditEntry:
+    def _entry(self, action: str, origin: Origin, actor: int, subject: int, target: str, **fields: Any) -> AuditEntry:
         entry_id = secrets.token_hex(8)
-        return AuditEntry(entry_id, self._clock_ms(), action, actor, subject, origin.request_id, target=target, **more)
+        return AuditEntry(
+            entry_id, self._clock_ms(), action, actor, subject, origin.request_id, target=target, **fields
+        )
 
     async def _puts(self, entry: AuditEntry, origin: Origin, owner: int, indexes: list[bytes]) -> list[kvstore.Put]:
         """Return the writes for an entry, its origin (encrypted for `owner`) and a key under each index prefix."""
-        came_from = EntryOrigin(origin.address, origin.user_agent)
-        sealed = await self._personal.encode(came_from, owner)
-        value = encode(msgspec.structs.replace(entry, origin_hash=hash_of(sealed)))
-        name, lease = name_of(entry), kvstore.lease_for(KEPT_S)
+        entry_origin = EntryOrigin(origin.address, origin.user_agent)
+        sealed = await self._personal.encode(entry_origin, owner)
+        value = encode(msgspec.structs.replace(entry, origin_hash=hash_origin(sealed)))
+        name, lease = entry_name(entry), kvstore.lease_for(RETENTION_S)
         return [
-            kvstore.Put(entries_of(self._service) + name, value, lease=lease),
-            kvstore.Put(origins_of(self._service) + name, sealed, lease=lease),
+            kvstore.Put(entries_prefix(self._service) + name, value, lease=lease),
+            kvstore.Put(origins_prefix(self._service) + name, sealed, lease=lease),
             *(kvstore.Put(index + name, b"", lease=lease) for index in indexes),
         ]
 
 
-def hash_of(stored_origin: bytes) -> str:
+def hash_origin(stored_origin: bytes) -> str:
     """Hash an encrypted `EntryOrigin`. The hash reveals nothing about the address."""
     return hashlib.blake2b(stored_origin, digest_size=16).hexdigest()
 
 
-def log_of(service: Service) -> bytes:
+def audit_prefix(service: Service) -> bytes:
     """Return the append-only prefix that holds the entries and their indexes."""
     return service.prefix + b"audit/"
 
 
-def entries_of(service: Service) -> bytes:
-    return log_of(service) + b"entry/"
+def entries_prefix(service: Service) -> bytes:
+    return audit_prefix(service) + b"entry/"
 
 
-def origins_of(service: Service) -> bytes:
+def origins_prefix(service: Service) -> bytes:
     return service.prefix + b"audit-origin/"
 
 
-def activity_of(service: Service, user_id: int) -> bytes:
+def account_index(service: Service, user_id: int) -> bytes:
     """Return the index prefix for an account's activity."""
-    return b"%baccount/%d/" % (log_of(service), user_id)
+    return b"%baccount/%d/" % (audit_prefix(service), user_id)
 
 
-def about(service: Service, thing: str) -> bytes:
+def resource_index(service: Service, resource: str) -> bytes:
     """Return the index prefix for staff actions on a resource, such as `orders/12`."""
-    return b"%babout/%b/" % (log_of(service), thing.encode())
+    return b"%babout/%b/" % (audit_prefix(service), resource.encode())
 
 
-def _about_all(service: Service, entry: AuditEntry, customers: tuple[int, ...]) -> list[bytes]:
-    things = {f"staff/{entry.actor}", entry.target, *(f"users/{user_id}" for user_id in customers)} - {""}
-    return [about(service, thing) for thing in sorted(things)]
+def _resource_indexes(service: Service, entry: AuditEntry, customers: tuple[int, ...]) -> list[bytes]:
+    resources = {f"staff/{entry.actor}", entry.target, *(f"users/{user_id}" for user_id in customers)} - {""}
+    return [resource_index(service, resource) for resource in sorted(resources)]
 
 
-def after_moment(at_ms: int) -> bytes:
+def time_boundary(at_ms: int) -> bytes:
     """Return a key suffix that sorts after the entries at `at_ms` and before all older ones."""
     return b"%016d0" % (ID_MAX - at_ms)  # "0" sorts just after the "/" that follows the time
 
 
-def name_of(entry: AuditEntry) -> bytes:
+def entry_name(entry: AuditEntry) -> bytes:
     """Return the key suffix shared by an entry, its origin and its index keys. Newer entries sort first."""
     return b"%016d/%b" % (ID_MAX - entry.at_ms, entry.id.encode())

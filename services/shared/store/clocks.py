@@ -20,43 +20,43 @@ import structlog
 import kvstore
 from services.shared.store.ids import now_ms
 
-_EVERY_S: Final = 60.0
-_AGAIN_S: Final = 5.0
-_RESPONSE_S: Final = 1.0  # a slower node is considered down
-_DIFFER_MS: Final = 30_000  # well above response latency, but below what the services tolerate
+_CHECK_EVERY_S: Final = 60.0
+_RETRY_DELAY_S: Final = 5.0
+_STATUS_TIMEOUT_S: Final = 1.0  # a slower node is considered down
+_SKEW_WARNING_MS: Final = 30_000  # well above response latency, but below what the services tolerate
 # More than an unsynchronised clock drifts in years, but well within the 30-minute payment deadline.
-_WRONG_MS: Final = 600_000
+_SKEW_MAX_MS: Final = 600_000
 
 log = structlog.get_logger("services")
 
 
 @contextlib.asynccontextmanager
-async def clock_compared(store: kvstore.Client) -> AsyncIterator[None]:
+async def monitor_clock_skew(store: kvstore.Client) -> AsyncIterator[None]:
     """Check for clock skew periodically for the duration of the block."""
 
-    async def compare_again() -> None:
+    async def check_periodically() -> None:
         while True:
             try:
                 await compare_clocks(store)
             except kvstore.KvError:
-                await asyncio.sleep(_AGAIN_S)
+                await asyncio.sleep(_RETRY_DELAY_S)
             else:
-                await asyncio.sleep(_EVERY_S)
+                await asyncio.sleep(_CHECK_EVERY_S)
 
-    comparing = asyncio.create_task(compare_again())
+    task = asyncio.create_task(check_periodically())
     try:
         yield
     finally:
-        comparing.cancel()
+        task.cancel()
 
 
-async def until_clock_is_right(store: kvstore.Client) -> None:
+async def wait_for_correct_clock(store: kvstore.Client) -> None:
     """Wait until the store is reachable and the skew is below `_SKEW_MAX_MS`."""
     while True:
         with contextlib.suppress(kvstore.KvError):
-            if abs(await compare_clocks(store)) < _WRONG_MS:
+            if abs(await compare_clocks(store)) < _SKEW_MAX_MS:
                 return
-        await asyncio.sleep(_AGAIN_S)
+        await asyncio.sleep(_RETRY_DELAY_S)
 
 
 async def compare_clocks(store: kvstore.Client) -> int:
@@ -64,10 +64,10 @@ async def compare_clocks(store: kvstore.Client) -> int:
     differences = []
     for member in (await store.status()).members:
         with contextlib.suppress(kvstore.KvError):  # the node may be down
-            clock_ms = (await store.status(member.client_address, timeout=_RESPONSE_S)).clock_ms
+            clock_ms = (await store.status(member.client_address, timeout=_STATUS_TIMEOUT_S)).clock_ms
             differences.append(now_ms() - clock_ms)
     ahead_ms = statistics.median_low(differences) if differences else 0
-    if abs(ahead_ms) > _DIFFER_MS:
+    if abs(ahead_ms) > _SKEW_WARNING_MS:
         log.error(
             "clock skew detected: orders may expire early, and valid tokens may be rejected",
             ahead_of_nodes_s=ahead_ms // 1000,

@@ -41,8 +41,8 @@ from services.shared.store.personal_data import PersonalData, personal_data
 from services.shared.store.records import encode
 from services.shared.store.sealing import DataKey
 
-KEPT_S: Final = 24 * 3600.0
-_TTL: Final = kvstore.lease_for(KEPT_S)
+RETENTION_S: Final = 24 * 3600.0
+_TTL: Final = kvstore.lease_for(RETENTION_S)
 # Conflicts are rare, because an attempt touches few records and lasts only milliseconds.
 _ATTEMPTS_MAX: Final = 16
 
@@ -102,7 +102,7 @@ class Attempt(Struct, frozen=True):
 
 
 Prepare = Callable[[Sequence[kvstore.RangeResult]], Awaitable[Attempt]]
-MakeBody = Callable[..., Awaitable[bytes]]
+BuildBody = Callable[..., Awaitable[bytes]]
 
 
 class IdempotentRequest:
@@ -133,7 +133,7 @@ class IdempotentRequest:
         self._personal = personal
         self._request_id = request_id
 
-    async def run(self, store: kvstore.Client, prepare: Prepare, make_body: MakeBody | None = None) -> Response:
+    async def run(self, store: kvstore.Client, prepare: Prepare, build_body: BuildBody | None = None) -> Response:
         """Execute the command at most once and return its response.
 
         `prepare` is called before each attempt, with the results of the previous attempt's reads. `build_body` is
@@ -142,46 +142,46 @@ class IdempotentRequest:
         Raises `Problem`: any raised by `prepare`, `idempotency_key_reused`, `contended`, or `invalid_token` if a staff
         session is revoked.
         """
-        found: Sequence[kvstore.RangeResult] = ()
-        compared, reads, staff = [kvstore.absent(self.key)], [kvstore.Range(self.key)], self.staff
+        results: Sequence[kvstore.RangeResult] = ()
+        guards, reads, staff = [kvstore.absent(self.key)], [kvstore.Range(self.key)], self.staff
         if staff is not None:
-            compared += staff.signed_in
-            reads += staff.marks
+            guards += staff.session_guards
+            reads += staff.revocation_reads
         for _ in range(_ATTEMPTS_MAX):
             try:
-                attempt = await prepare(found)
+                attempt = await prepare(results)
             except Problem as problem:
-                return await self._refuse(store, problem, make_body)
+                return await self._refuse(store, problem, build_body)
             success = [*attempt.success, await self._put(attempt.response)]
             if staff is not None:
-                success += await self._audit.puts_by(staff, attempt.change, attempt.response.location)
+                success += await self._audit.staff_puts(staff, attempt.change, attempt.response.location)
             try:
-                result = await store.txn([*compared, *attempt.compare], success, [*reads, *attempt.reads])
-            except kvstore.Refused as refusal:
+                result = await store.txn([*guards, *attempt.compare], success, [*reads, *attempt.reads])
+            except kvstore.Refused as error:
                 if attempt.refused is None:
                     raise
-                return await self._refuse(store, attempt.refused(refusal), make_body)
+                return await self._refuse(store, attempt.refused(error), build_body)
             if result.succeeded:
                 return replace(attempt.response, revision=result.revision)
             stored, *others = result.ranges
-            found = others if staff is None else staff.check(others)
+            results = others if staff is None else staff.check(others)
             if stored.records:
-                return await self._repeat(stored.records[0], make_body)
+                return await self._replay(stored.records[0], build_body)
         raise Problem("contended", "The request conflicted with concurrent changes and had no effect; try again")
 
     async def shop_key(self) -> DataKey:
         """Return the service's data key, for encrypting free text in the request."""
         return await self._personal.shop_key()
 
-    async def _refuse(self, store: kvstore.Client, problem: Problem, make_body: MakeBody | None) -> Response:
+    async def _refuse(self, store: kvstore.Client, problem: Problem, build_body: BuildBody | None) -> Response:
         """Record and raise a problem, unless a duplicate has already stored a response, which is returned instead."""
-        if problem.retryable or not problem.is_kept:
+        if problem.retryable or not problem.is_stored:
             raise problem
         response = Response(problem.kind.status, problem.body(self._path, self._request_id))
         result = await store.txn([kvstore.absent(self.key)], [await self._put(response)], [kvstore.Range(self.key)])
         if result.succeeded:
             raise problem
-        return await self._repeat(result.ranges[0].records[0], make_body)
+        return await self._replay(result.ranges[0].records[0], build_body)
 
     async def _put(self, response: Response) -> kvstore.Put:
         record: RequestRecord | ShortRecord
@@ -192,13 +192,13 @@ class IdempotentRequest:
             record = RequestRecord(await self._fingerprint(), response.status, response.location, Raw(body), now_ms())
         return kvstore.Put(self.key, encode(record), lease=_TTL)
 
-    async def _repeat(self, record: kvstore.Record, make_body: MakeBody | None) -> Response:
+    async def _replay(self, record: kvstore.Record, build_body: BuildBody | None) -> Response:
         stored = _decode(record.value)
         if stored.fingerprint != await self._fingerprint():
             raise Problem("idempotency_key_reused", "Use a new Idempotency-Key for each distinct request")
         if isinstance(stored, ShortRecord):
-            assert make_body is not None, "an endpoint that stores body_arguments must pass build_body"
-            body = await make_body(*stored.body_arguments)
+            assert build_body is not None, "an endpoint that stores body_arguments must pass build_body"
+            body = await build_body(*stored.body_arguments)
         else:
             body = await self._personal.open_json(bytes(stored.body))
         return Response(stored.status, body, stored.location, is_repeated=True)
@@ -207,7 +207,7 @@ class IdempotentRequest:
         return await self._personal.pseudonym(f"command {self._digest}")
 
 
-def responses_of(service: Service) -> bytes:
+def responses_prefix(service: Service) -> bytes:
     """Return the key prefix of a service's stored responses."""
     return service.prefix + b"idem/"
 
@@ -216,7 +216,7 @@ class Idempotency:
     """Creates commands from requests. One per process."""
 
     def __init__(self, store: kvstore.Client, service: Service) -> None:
-        self._responses = responses_of(service)
+        self._responses = responses_prefix(service)
         self._audit = AuditLog(store, service)
         self._personal = personal_data(store, service)
 

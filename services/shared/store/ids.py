@@ -27,7 +27,7 @@ Id = Annotated[int, Meta(ge=1, le=ID_MAX)]
 # A time in a response, formatted by `timestamp`.
 Timestamp = Annotated[str, Meta(examples=["2026-01-31T12:34:56.789Z"], extra_json_schema={"format": "date-time"})]
 # A time in a request. The pattern accepts dates such as 30 February, which `parse_timestamp` rejects.
-Moment = Annotated[
+TimestampInput = Annotated[
     str,
     Meta(
         max_length=40,
@@ -40,7 +40,7 @@ Moment = Annotated[
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _EPOCH_MS: Final = 1_735_689_600_000  # 2025-01-01T00:00:00Z
 _MILLISECONDS: Final = tuple(f".{number:03d}Z" for number in range(1000))
-_CHANCE_BITS: Final = 12
+_COUNTER_BITS: Final = 12
 _ALPHABET: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _VALUES: Final = {character: value for value, character in enumerate(_ALPHABET)}
 _DIGITS: Final = 11  # 55 bits, enough for a 53-bit id
@@ -56,46 +56,46 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def timestamp(moment_ms: int) -> str:
+def timestamp(time_ms: int) -> str:
     """Format a time as RFC 3339, in UTC with milliseconds."""
-    return _second(moment_ms // 1000) + _MILLISECONDS[moment_ms % 1000]
+    return _format_second(time_ms // 1000) + _MILLISECONDS[time_ms % 1000]
 
 
 @lru_cache(maxsize=64)  # concurrent orders share their creation and expiry seconds
-def _second(moment_s: int) -> str:
-    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(moment_s))
+def _format_second(time_s: int) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(time_s))
 
 
-def parse_moment(text: str) -> int | None:
+def parse_timestamp(text: str) -> int | None:
     """Parse a `TimestampInput` into Unix milliseconds, rounding up. Return None if the date does not exist."""
     try:
-        moment = datetime.fromisoformat(text.upper())
+        parsed = datetime.fromisoformat(text.upper())
     except ValueError:
         return None
-    return -((_UNIX_EPOCH - moment) // timedelta(milliseconds=1))
+    return -((_UNIX_EPOCH - parsed) // timedelta(milliseconds=1))
 
 
-def first_id(moment_ms: int) -> int:
+def first_id(time_ms: int) -> int:
     """Return a lower bound for ids generated at or after a time. It may lie outside the valid id range."""
-    return (moment_ms - _EPOCH_MS) << _CHANCE_BITS
+    return (time_ms - _EPOCH_MS) << _COUNTER_BITS
 
 
 class Ids:
     """An id generator. Use one per process and record type."""
 
-    __slots__ = ("_rng", "_clock_ms", "_last")
+    __slots__ = ("_clock_ms", "_last", "_rng")
 
-    def __init__(self, clock_ms: Callable[[], int] = now_ms, chance: Callable[[int], int] = random_bits) -> None:
+    def __init__(self, clock_ms: Callable[[], int] = now_ms, rng: Callable[[int], int] = random_bits) -> None:
         self._clock_ms = clock_ms
-        self._chance = chance
+        self._rng = rng
         self._last = 0
 
     def next(self) -> int:
         """Return a new id. Ids strictly increase, even if the clock goes backwards."""
-        moment = (self._clock_ms() - _EPOCH_MS) << _CHANCE_BITS
-        if moment > self._last:
+        base = (self._clock_ms() - _EPOCH_MS) << _COUNTER_BITS
+        if base > self._last:
             # Start in the lower half to leave room for counting. An overflow carries into the next millisecond.
-            self._last = moment | self._chance(_CHANCE_BITS - 1)
+            self._last = base | self._rng(_COUNTER_BITS - 1)
         else:
             self._last += 1
         assert 0 < self._last <= ID_MAX, self._last
@@ -114,13 +114,13 @@ def order_number(order_id: int) -> str:
     """Format an order id as an order number."""
     assert 0 < order_id <= ID_MAX, order_id
     high, low = divmod(order_id, 1 << 15)
-    start, interim = _start_of_number(high)
+    start, interim = _number_prefix(high)
     first, second, third = digits = low >> 10, low >> 5 & 31, low & 31
     return f"{start}{_ALPHABET[first]}{_ALPHABET[second]}{_ALPHABET[third]}{_ALPHABET[_check_digit(digits, interim)]}"
 
 
 @lru_cache(maxsize=1)  # constant for 8 ms at a time
-def _start_of_number(high_bits: int) -> tuple[str, int]:
+def _number_prefix(high_bits: int) -> tuple[str, int]:
     """Return the first two groups of an order number, and their interim check digit."""
     digits = [high_bits >> shift & 31 for shift in range(35, -1, -5)]
     text = "".join([_ALPHABET[digit] for digit in digits])
@@ -129,10 +129,10 @@ def _start_of_number(high_bits: int) -> tuple[str, int]:
 
 def parse_order_number(text: str) -> int | None:
     """Parse a user-entered order number into an id, or return None if it is invalid."""
-    plain = text.upper().replace("-", "").replace(" ", "").replace("O", "0").replace("I", "1").replace("L", "1")
-    if len(plain) != _DIGITS + 1 or any(character not in _VALUES for character in plain):
+    normalised = text.upper().replace("-", "").replace(" ", "").replace("O", "0").replace("I", "1").replace("L", "1")
+    if len(normalised) != _DIGITS + 1 or any(character not in _VALUES for character in normalised):
         return None
-    digits = [_VALUES[character] for character in plain]
+    digits = [_VALUES[character] for character in normalised]
     value = 0
     for digit in digits[:-1]:
         value = value << 5 | digit

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final, Protocol, cast
 
 import kvstore
-from services.shared.private_files import replace_file, secret, secret_file, variable
+from services.shared.private_files import load_secret, read_env, replace_file, secret_file
 from services.shared.store.owners import Service
 from services.shared.store.sealing import DataKey, Unreadable
 
@@ -69,19 +69,17 @@ class SecretMasterKey:
         try:
             return self._keys[name].decrypt(wrapped[_NAME_BYTES:])
         except KeyError:
-            here = ", ".join(known.hex() for known in self._keys)
-            why = (
-                f"the personal data needs the master key {name.hex()}, but {MASTER_KEY[self._service]} contains {here}"
-            )
+            available = ", ".join(key_name.hex() for key_name in self._keys)
+            reason = f"the personal data needs the master key {name.hex()}, but {MASTER_KEY[self._service]} contains {available}"
         except Unreadable:
-            why = "the record of the shop's keys is damaged"
-        raise _wrong(self._service, why)
+            reason = "the record of the shop's keys is damaged"
+        raise _master_key_error(self._service, reason)
 
 
-def _wrong(service: Service, why: str) -> kvstore.StartupError:
-    place = secret_file(MASTER_KEY[service])
-    cure = f"copy the master key from a working machine or from your safe copy to {place}"
-    return kvstore.StartupError(f"{why}: {cure}", code="wrong_master_key")
+def _master_key_error(service: Service, reason: str) -> kvstore.StartupError:
+    path = secret_file(MASTER_KEY[service])
+    advice = f"copy the master key from a working machine or from your safe copy to {path}"
+    return kvstore.StartupError(f"{reason}: {advice}", code="wrong_master_key")
 
 
 def add_master_key(service: Service) -> Path | None:
@@ -89,9 +87,9 @@ def add_master_key(service: Service) -> Path | None:
 
     Return None if the key comes from the environment or a KMS, where the operator must rotate it.
     """
-    if variable(KEY_SERVICE[service]) or variable(MASTER_KEY[service]):
+    if read_env(KEY_SERVICE[service]) or read_env(MASTER_KEY[service]):
         return None
-    path, old = secret_file(MASTER_KEY[service]), secret(MASTER_KEY[service])
+    path, old = secret_file(MASTER_KEY[service]), load_secret(MASTER_KEY[service])
     replace_file(path, f"{secrets.token_urlsafe(32)}\n{old}\n".encode())
     return path
 
@@ -99,16 +97,16 @@ def add_master_key(service: Service) -> Path | None:
 def has_master_key(service: Service) -> bool:
     """Return whether a master key is configured, without checking that it is correct."""
     name = MASTER_KEY[service]
-    return bool(variable(KEY_SERVICE[service]) or variable(name)) or secret_file(name).exists()
+    return bool(read_env(KEY_SERVICE[service]) or read_env(name)) or secret_file(name).exists()
 
 
-def open_master_key(service: Service, *, may_make: bool) -> MasterKey:
+def load_master_key(service: Service, *, create: bool) -> MasterKey:
     """Return a service's master key, generating a missing one if `create` is set. Raises `kvstore.StartupError`."""
-    name, function = MASTER_KEY[service], variable(KEY_SERVICE[service])
+    name, function = MASTER_KEY[service], read_env(KEY_SERVICE[service])
     if not function:
-        if not (may_make or has_master_key(service)):
-            raise _wrong(service, f"the personal data needs its master key, but {name} is missing")
-        return SecretMasterKey(service, secret(name))
+        if not (create or has_master_key(service)):
+            raise _master_key_error(service, f"the personal data needs its master key, but {name} is missing")
+        return SecretMasterKey(service, load_secret(name))
     try:
         return cast(MasterKey, pkgutil.resolve_name(function)())
     except (ImportError, AttributeError, ValueError) as error:

@@ -31,15 +31,15 @@ from msgspec import Struct
 
 import kvstore
 from services.shared.problems import Problem
-from services.shared.store.owners import Service, from_reserve
+from services.shared.store.owners import Service, use_reserve
 from services.shared.store.records import encode, revision_of
 
 PAGE_RECORDS: Final = 1000  # per read, up to 1 MiB
 BATCH_OPERATIONS: Final = 250  # a transaction is limited to 1,024 operations and comparisons
 _BATCH_BYTES: Final = 256 * 1024  # a request is limited to 1.5 MiB, and a batch's last record may add 1 MiB
-_START_WITHIN_S: Final = 10.0  # then start listening anyway, so that liveness probes pass
+_STARTUP_WAIT_S: Final = 10.0  # then start listening anyway, so that liveness probes pass
 _RETRY_S: Final = 1.0
-_YIELD_S: Final = 0.2  # lets the competing process make progress
+_CONFLICT_DELAY_S: Final = 0.2  # lets the competing process make progress
 POLL_S: Final = 10.0
 _POLLS_PER_RETRY: Final = 360  # hourly, because every failed retry is logged
 _LOG_EVERY_RECORDS: Final = 20_000
@@ -87,7 +87,7 @@ class Migrations:
         assert [step.number for step in steps] == list(range(1, len(steps) + 1))
         self.service = service
         self.position_key = service.prefix + b"migration/position"
-        self._skipped = service.prefix + b"migration/skipped/"
+        self._skipped_prefix = service.prefix + b"migration/skipped/"
         self._steps = steps
         self._report = report
 
@@ -116,9 +116,9 @@ class Migrations:
             if position.done == len(self._steps):
                 break
             if not await self._migrate_page(store, position, revision):
-                await asyncio.sleep(_YIELD_S)
-        async for mark in store.scan(prefix=self._skipped):
-            await self._retry(store, mark)
+                await asyncio.sleep(_CONFLICT_DELAY_S)
+        async for marker in store.scan(prefix=self._skipped_prefix):
+            await self._retry(store, marker)
 
     @asynccontextmanager
     async def running(self, store: kvstore.Client, migrated: asyncio.Event) -> AsyncIterator[None]:
@@ -128,20 +128,20 @@ class Migrations:
         """
         migrated.clear()
         try:
-            async with asyncio.timeout(_START_WITHIN_S):
+            async with asyncio.timeout(_STARTUP_WAIT_S):
                 await self.run(store)
             migrated.set()
         except kvstore.StartupError:
             raise
         except (kvstore.KvError, Problem, TimeoutError):
             pass  # `_keep_migrated` retries and logs the cause
-        keeping = asyncio.create_task(self._keep_migrated(store, migrated))
+        task = asyncio.create_task(self._keep_migrated(store, migrated))
         try:
             yield
         finally:
-            keeping.cancel()
+            task.cancel()
             with suppress(asyncio.CancelledError):
-                await keeping
+                await task
 
     async def _keep_migrated(self, store: kvstore.Client, migrated: asyncio.Event) -> None:
         for polls in itertools.count(1):
@@ -187,24 +187,24 @@ class Migrations:
         writes: list[kvstore.Operation] = []
         size = 0
 
-        async def commit(to: Position) -> bool:
+        async def commit(new_position: Position) -> bool:
             nonlocal revision, size
             # Use the reserve, so that a full store does not block startup.
-            success = [*writes, kvstore.Put(self.position_key, encode(to)), from_reserve(self.service)]
+            success = [*writes, kvstore.Put(self.position_key, encode(new_position)), use_reserve(self.service)]
             result = await store.txn([kvstore.unchanged(self.position_key, revision), *compare], success)
             revision, size, compare[:], writes[:] = result.revision, 0, [], []
             return result.succeeded
 
         for count, record in enumerate(page.records, position.records + 1):
             if step.is_old(record):
-                skip = kvstore.Put(b"%b%d/%b" % (self._skipped, step.number, record.key), b"")
+                skip = kvstore.Put(b"%b%d/%b" % (self._skipped_prefix, step.number, record.key), b"")
                 change = await self._convert(store, step, record) or Conversion([skip])
                 compare += [kvstore.unchanged(record.key, record.mod_revision), *change.compare]
                 writes += change.writes
                 size += len(record.value)
                 # Commit after a conversion that depends on other records, so that the next one sees its writes.
-                is_last = change.compare or len(compare) + len(writes) >= BATCH_OPERATIONS or size >= _BATCH_BYTES
-                if is_last and not await commit(Position(position.done, record.key, count)):
+                ends_batch = change.compare or len(compare) + len(writes) >= BATCH_OPERATIONS or size >= _BATCH_BYTES
+                if ends_batch and not await commit(Position(position.done, record.key, count)):
                     return False
             if count % _LOG_EVERY_RECORDS == 0:
                 log.info("migrating", migration=step.number, name=step.name, records=count)
@@ -223,21 +223,21 @@ class Migrations:
             if isinstance(error, kvstore.KvError) or (isinstance(error, Problem) and error.retryable):
                 raise
             # The message may contain personal data.
-            key, why = record.key.decode(errors="replace"), type(error).__name__
-            log.error("a record cannot be migrated", migration=step.number, record=key, error=why)
+            key, error_type = record.key.decode(errors="replace"), type(error).__name__
+            log.error("a record cannot be migrated", migration=step.number, record=key, error=error_type)
         if self._report is not None:
             with suppress(kvstore.Refused):  # a full store rejects the alert
                 await self._report(store, record.key)
         return None
 
-    async def _retry(self, store: kvstore.Client, mark: kvstore.Record) -> None:
+    async def _retry(self, store: kvstore.Client, marker: kvstore.Record) -> None:
         """Retry a skipped record, in case it has been repaired."""
-        number, _, key = mark.key.removeprefix(self._skipped).partition(b"/")
+        number, _, key = marker.key.removeprefix(self._skipped_prefix).partition(b"/")
         step = next((step for step in self._steps if b"%d" % step.number == number), None)
         if step is None:
             return
         record = await store.get(key)
         change = await self._convert(store, step, record) if record and step.is_old(record) else Conversion([])
         if change is not None:
-            compare = [kvstore.unchanged(mark.key, mark.mod_revision), kvstore.unchanged(key, revision_of(record))]
-            await store.txn([*compare, *change.compare], [*change.writes, kvstore.Delete(mark.key)])
+            compare = [kvstore.unchanged(marker.key, marker.mod_revision), kvstore.unchanged(key, revision_of(record))]
+            await store.txn([*compare, *change.compare], [*change.writes, kvstore.Delete(marker.key)])

@@ -21,7 +21,7 @@ class Service(StrEnum):
         self.prefix = f"{name}/".encode()
 
 
-def from_reserve(service: Service) -> kvstore.Delete:
+def use_reserve(service: Service) -> kvstore.Delete:
     """Return a no-op delete that lets a transaction use a full store's reserve.
 
     Use only for revoking access, erasing data and migrations.

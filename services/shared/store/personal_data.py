@@ -53,20 +53,20 @@ from msgspec import Struct
 import kvstore
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.master_keys import open_master_key
+from services.shared.store.master_keys import load_master_key
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, record_of
 from services.shared.store.sealing import KEY_BYTES, DataKey, R, is_blank, seal, sealed_part, unseal
 
 SHOP: Final = 0
 POLL_EVERY_S: Final = 60.0
-KEPT_S: Final = 60.0
-_KEPT_MAX: Final = 10_000  # customers; about 4 MB
-_LOCKED: Final = (
+CACHE_TTL_S: Final = 60.0
+_CACHE_SIZE: Final = 10_000  # customers; about 4 MB
+_LOCKED_MESSAGE: Final = (
     "The store was restored from a backup. Accounts are unavailable until the user service has reapplied recent "
     "erasures. Try again in a minute"
 )
-_HIDDEN: Final = "hidden-"
+_ENCRYPTED_PREFIX: Final = "hidden-"
 _PSEUDONYM_BYTES: Final = 16
 # An attempt fails only if another process creates the same key concurrently.
 _ATTEMPTS_MAX: Final = 4
@@ -98,8 +98,8 @@ class _Keys(NamedTuple):
 
     secrets: _Secrets
     shop: DataKey
-    hiding: AESSIV
-    naming: HMAC  # copied for each use, which is much faster than creating one
+    name_cipher: AESSIV
+    name_hmac: HMAC  # copied for each use, which is much faster than creating one
     stored: ShopKeys
     are_locked: bool
 
@@ -109,10 +109,10 @@ _decode_customer_key: Final = msgspec.json.Decoder(CustomerKey).decode
 _decode_secrets: Final = msgspec.msgpack.Decoder(_Secrets).decode
 _encode_secrets: Final = msgspec.msgpack.Encoder().encode
 
-_all: Final = {service: weakref.WeakKeyDictionary[kvstore.Client, "PersonalData"]() for service in Service}
+_instances: Final = {service: weakref.WeakKeyDictionary[kvstore.Client, "PersonalData"]() for service in Service}
 
 
-def keys_key(service: Service) -> bytes:
+def shop_keys_key(service: Service) -> bytes:
     """Return the key of a service's `ShopKeys` record."""
     return service.prefix + b"keys"
 
@@ -123,8 +123,8 @@ def customer_key(service: Service, user_id: int) -> bytes:
 
 def key_reads(service: Service, *user_ids: int) -> list[kvstore.Range]:
     """Return reads for customer keys, preceded by one that detects a restore. Run them in a single transaction."""
-    of_customers = (kvstore.Range(customer_key(service, user_id)) for user_id in user_ids)
-    return [kvstore.Range(keys_key(service), keys_only=True), *of_customers]
+    customer_reads = (kvstore.Range(customer_key(service, user_id)) for user_id in user_ids)
+    return [kvstore.Range(shop_keys_key(service), keys_only=True), *customer_reads]
 
 
 def erased_key(service: Service, user_id: int) -> bytes:
@@ -134,10 +134,10 @@ def erased_key(service: Service, user_id: int) -> bytes:
 
 def personal_data(store: kvstore.Client, service: Service) -> PersonalData:
     """Return the shared `PersonalData` instance for a client and service."""
-    found = _all[service].get(store)
-    if found is None:
-        found = _all[service][store] = PersonalData(store, service)
-    return found
+    instance = _instances[service].get(store)
+    if instance is None:
+        instance = _instances[service][store] = PersonalData(store, service)
+    return instance
 
 
 class PersonalData:
@@ -154,13 +154,13 @@ class PersonalData:
         """`ignores_lock` is for reapplying erasures after a restore."""
         self._store = weakref.proxy(store)  # otherwise `_instances` would keep the client alive
         self._service = service
-        self._keys_key = keys_key(service)
+        self._record_key = shop_keys_key(service)
         self._ignores_lock = ignores_lock
         self._clock_s = clock_s
         self._keys: _Keys | None = None
         self._polled_s = float("-inf")
         self._polling = asyncio.Lock()
-        self._of_customers: TTLCache[int, DataKey] = TTLCache(_KEPT_MAX, KEPT_S, clock_s)
+        self._customer_keys: TTLCache[int, DataKey] = TTLCache(_CACHE_SIZE, CACHE_TTL_S, clock_s)
 
     # --- records and strings ------------------------------------------------------------------------------------------
 
@@ -182,14 +182,14 @@ class PersonalData:
         part = sealed_part(value)
         if part is None:
             return unseal(kind, value, None, None)
-        return unseal(kind, value, part, self._known(part.owner) or (await self._load({part.owner}))[part.owner])
+        return unseal(kind, value, part, self._cached_key(part.owner) or (await self._load({part.owner}))[part.owner])
 
     async def decode_all(self, kind: type[R], values: Sequence[bytes]) -> list[R]:
         """Decode several records, fetching all uncached keys in one request."""
         parts = [sealed_part(value) for value in values]
-        known = await self._load({part.owner for part in parts if part is not None})
-        keys = [known[part.owner] if part is not None else None for part in parts]
-        return [unseal(kind, *one) for one in zip(values, parts, keys, strict=True)]
+        keys_by_owner = await self._load({part.owner for part in parts if part is not None})
+        keys = [keys_by_owner[part.owner] if part is not None else None for part in parts]
+        return [unseal(kind, *args) for args in zip(values, parts, keys, strict=True)]
 
     async def shop_key(self) -> DataKey:
         """Return the shop key, for synchronous code."""
@@ -208,21 +208,21 @@ class PersonalData:
     async def pseudonym(self, text: str) -> str:
         """Return a keyed hash of a string."""
         keys = await self._shop_keys()
-        naming = keys.naming.copy()
-        naming.update(text.encode("utf-8", "replace"))
-        return naming.finalize()[:_PSEUDONYM_BYTES].hex()
+        mac = keys.name_hmac.copy()
+        mac.update(text.encode("utf-8", "replace"))
+        return mac.finalize()[:_PSEUDONYM_BYTES].hex()
 
-    async def hide(self, text: str) -> str:
+    async def encrypt_name(self, text: str) -> str:
         """Encrypt a string deterministically, giving a pseudonym that `decrypt_name` can reverse."""
         keys = await self._shop_keys()
-        return _HIDDEN + keys.hiding.encrypt(text.encode(), None).hex()
+        return _ENCRYPTED_PREFIX + keys.name_cipher.encrypt(text.encode(), None).hex()
 
-    async def show(self, name: str) -> str:
+    async def decrypt_name(self, name: str) -> str:
         """Reverse `encrypt_name`."""
         keys = await self._shop_keys()
-        if not name.startswith(_HIDDEN):
+        if not name.startswith(_ENCRYPTED_PREFIX):
             return name
-        return keys.hiding.decrypt(bytes.fromhex(name.removeprefix(_HIDDEN)), None).decode()
+        return keys.name_cipher.decrypt(bytes.fromhex(name.removeprefix(_ENCRYPTED_PREFIX)), None).decode()
 
     # --- customer keys ------------------------------------------------------------------------------------------------
 
@@ -230,32 +230,32 @@ class PersonalData:
         """Generate a key for a new account, and return the write to include in the transaction that creates it."""
         keys = await self._shop_keys()
         key, put = _new_key(self._service, keys, user_id)
-        self._keep(key)  # safe before the commit, because the user id is not yet known elsewhere
+        self._cache_key(key)  # safe before the commit, because the user id is not yet known elsewhere
         return [put]
 
-    async def learn(self, user_id: int, found: Sequence[kvstore.RangeResult]) -> None:
+    async def prime_cache(self, user_id: int, results: Sequence[kvstore.RangeResult]) -> None:
         """Cache a customer key from the results of `key_reads`, which saves a separate request."""
-        await self._take(await self._shop_keys(), [user_id], found)
+        await self._cache_results(await self._shop_keys(), [user_id], results)
 
     def forget(self, user_id: int) -> None:
         """Evict an erased account's key from the cache. Call after the erasure commits."""
-        self._of_customers.pop(user_id, None)
+        self._customer_keys.pop(user_id, None)
 
     async def _key(self, keys: _Keys, owner: int) -> DataKey | None:
         """Return the owner's key, creating it if needed, or None if the account has been erased."""
         for _ in range(_ATTEMPTS_MAX):
-            known = (await self._load({owner}))[owner]
-            if known is not None:
-                return known
-            made, put = _new_key(self._service, keys, owner)
-            free = [
+            existing = (await self._load({owner}))[owner]
+            if existing is not None:
+                return existing
+            key, put = _new_key(self._service, keys, owner)
+            guards = [
                 kvstore.absent(customer_key(self._service, owner)),
                 kvstore.absent(erased_key(self._service, owner)),
             ]
-            result = await self._store.txn(free, [put], [kvstore.Range(erased_key(self._service, owner))])
+            result = await self._store.txn(guards, [put], [kvstore.Range(erased_key(self._service, owner))])
             if result.succeeded:
-                self._keep(made)
-                return made
+                self._cache_key(key)
+                return key
             if result.ranges[0].records:
                 return None
         raise RuntimeError(f"too many conflicts while creating the key for user {owner}")
@@ -265,51 +265,51 @@ class PersonalData:
 
         Use the result instead of the cache, because entries may be evicted during the read.
         """
-        known = {owner: self._known(owner) for owner in owners}
-        missing = [owner for owner, key in known.items() if key is None]
+        by_owner = {owner: self._cached_key(owner) for owner in owners}
+        missing = [owner for owner, key in by_owner.items() if key is None]
         if not missing:
-            return known
+            return by_owner
         keys = await self._shop_keys()
-        known[SHOP] = keys.shop
+        by_owner[SHOP] = keys.shop
         missing = [owner for owner in missing if owner != SHOP]
         if missing:
-            found = (await self._store.txn(success=key_reads(self._service, *missing))).ranges
-            taken = await self._take(keys, missing, found)
-            if taken is None:
-                raise Problem("store_unavailable", _LOCKED)
-            known |= taken
-        return known
+            results = (await self._store.txn(success=key_reads(self._service, *missing))).ranges
+            loaded = await self._cache_results(keys, missing, results)
+            if loaded is None:
+                raise Problem("store_unavailable", _LOCKED_MESSAGE)
+            by_owner |= loaded
+        return by_owner
 
-    async def _take(
-        self, keys: _Keys, user_ids: Sequence[int], found: Sequence[kvstore.RangeResult]
+    async def _cache_results(
+        self, keys: _Keys, user_ids: Sequence[int], results: Sequence[kvstore.RangeResult]
     ) -> dict[int, DataKey] | None:
         """Unwrap, cache and return the customer keys read by `key_reads`. Return None if they are locked."""
-        shop_keys, *records = found
+        shop_keys, *records = results
         are_locked = _are_locked(shop_keys)
         if not shop_keys.records or are_locked is not keys.are_locked:
             await self.poll()  # the store has just been restored or unlocked
             keys = self._keys or keys
         if are_locked and not self._ignores_lock:
             return None
-        taken: dict[int, DataKey] = {}
+        loaded: dict[int, DataKey] = {}
         for user_id, record in zip(user_ids, map(record_of, records), strict=True):
             if record is None:
                 self.forget(user_id)  # the account was erased, or the store was restored
             else:
-                taken[user_id] = _unwrapped(keys, user_id, record)
-                self._keep(taken[user_id])
-        return taken
+                loaded[user_id] = _unwrap_customer_key(keys, user_id, record)
+                self._cache_key(loaded[user_id])
+        return loaded
 
-    def _known(self, owner: int) -> DataKey | None:
+    def _cached_key(self, owner: int) -> DataKey | None:
         if owner == SHOP:
             return self._keys.shop if self._keys is not None else None
         try:
-            return self._of_customers[owner]  # faster than `get`, which reads the clock more often
+            return self._customer_keys[owner]  # faster than `get`, which reads the clock more often
         except KeyError:
             return None
 
-    def _keep(self, key: DataKey) -> None:
-        self._of_customers[key.owner] = key
+    def _cache_key(self, key: DataKey) -> None:
+        self._customer_keys[key.owner] = key
 
     # --- shop keys ----------------------------------------------------------------------------------------------------
 
@@ -335,10 +335,10 @@ class PersonalData:
         a restored one.
         """
         keys = await self._shop_keys()
-        was = keys.stored.wrapped
-        wrapped = await _wrapped_again(self._service, was) if keys.are_locked else was
+        previous = keys.stored.wrapped
+        wrapped = await _try_rewrap(self._service, previous) if keys.are_locked else previous
         await self._rewrite(
-            lambda stored: msgspec.structs.replace(stored, wrapped=wrapped) if stored.wrapped == was else stored,
+            lambda stored: msgspec.structs.replace(stored, wrapped=wrapped) if stored.wrapped == previous else stored,
             unlocks=True,
         )
 
@@ -346,12 +346,12 @@ class PersonalData:
         """Call `poll`, and raise `Problem` `store_unavailable` if customer keys are locked."""
         await self.poll()
         if self.are_locked:
-            raise Problem("store_unavailable", _LOCKED)
+            raise Problem("store_unavailable", _LOCKED_MESSAGE)
 
-    async def wrap_again(self) -> None:
+    async def rewrap(self) -> None:
         """Rewrap the shop keys with the current master key. Call `check_unlocked` first."""
         assert self._keys is not None
-        wrapped = await open_master_key(self._service, may_make=False).wrap(_encode_secrets(self._keys.secrets))
+        wrapped = await load_master_key(self._service, create=False).wrap(_encode_secrets(self._keys.secrets))
         await self._rewrite(lambda stored: msgspec.structs.replace(stored, wrapped=wrapped))
 
     async def _rewrite(self, change: Callable[[ShopKeys], ShopKeys], *, unlocks: bool = False) -> None:
@@ -362,11 +362,11 @@ class PersonalData:
         """
 
         async def body(txn: kvstore.Transaction) -> None:
-            found = await txn.range(self._keys_key)
-            for record in found.records:
-                if _are_locked(found) and not unlocks:
-                    raise Problem("store_unavailable", _LOCKED)
-                txn.put(self._keys_key, encode(change(decode_shop_keys(record.value))))
+            result = await txn.range(self._record_key)
+            for record in result.records:
+                if _are_locked(result) and not unlocks:
+                    raise Problem("store_unavailable", _LOCKED_MESSAGE)
+                txn.put(self._record_key, encode(change(decode_shop_keys(record.value))))
 
         await self._store.run_transaction(body)
         await self.poll()
@@ -382,50 +382,52 @@ class PersonalData:
         return self._keys
 
     async def _read(self) -> _Keys:
-        self._of_customers.expire()  # drop expired keys from memory, as their owners may have been erased
-        found = await self._store.range(self._keys_key)
-        if not found.records or _are_locked(found):
-            self._of_customers.clear()  # the restored store may not have these keys
-        if not found.records:
-            await self._make_shop_keys()
-            found = await self._store.range(self._keys_key)
-        if not found.records:
+        self._customer_keys.expire()  # drop expired keys from memory, as their owners may have been erased
+        result = await self._store.range(self._record_key)
+        if not result.records or _are_locked(result):
+            self._customer_keys.clear()  # the restored store may not have these keys
+        if not result.records:
+            await self._create_shop_keys()
+            result = await self._store.range(self._record_key)
+        if not result.records:
             raise kvstore.StartupError(
-                f"the store has lost the key record {self._keys_key.decode()}: restore a backup that contains it, or "
+                f"the store has lost the key record {self._record_key.decode()}: restore a backup that contains it, or "
                 "start with an empty store"
             )
-        stored, are_locked = decode_shop_keys(found.records[0].value), _are_locked(found)
+        stored, are_locked = decode_shop_keys(result.records[0].value), _are_locked(result)
         if self._keys is not None:
-            known = self._keys.stored
+            cached = self._keys.stored
             # Rotation changes only `wrapped`, so keep the cached keys. This process may not have the new master key.
-            if known.wrapped == stored.wrapped or known.created_ms == stored.created_ms:
+            if cached.wrapped == stored.wrapped or cached.created_ms == stored.created_ms:
                 return self._keys._replace(stored=stored, are_locked=are_locked)
-        made = _decode_secrets(await open_master_key(self._service, may_make=False).unwrap(stored.wrapped))
-        hiding = AESSIV(hmac.digest(made.names, b"hide", "sha512"))
-        return _Keys(made, DataKey(SHOP, made.shop), hiding, HMAC(made.names, SHA256()), stored, are_locked)
+        material = _decode_secrets(await load_master_key(self._service, create=False).unwrap(stored.wrapped))
+        name_cipher = AESSIV(hmac.digest(material.names, b"hide", "sha512"))
+        return _Keys(
+            material, DataKey(SHOP, material.shop), name_cipher, HMAC(material.names, SHA256()), stored, are_locked
+        )
 
-    async def _make_shop_keys(self) -> None:
+    async def _create_shop_keys(self) -> None:
         """Write the missing key record. Never generate replacements for lost keys, which existing records need."""
-        mark = self._service.prefix + b"first-start"
+        marker_key = self._service.prefix + b"first-start"
         if self._keys is not None:
             # The restored backup predates the cached keys, which new records already depend on.
             wrapped = self._keys.stored.wrapped
-        elif await self._store.get(mark) is None:
-            made = _Secrets(*(secrets.token_bytes(KEY_BYTES) for _ in range(3)))
-            wrapped = await open_master_key(self._service, may_make=True).wrap(_encode_secrets(made))
+        elif await self._store.get(marker_key) is None:
+            material = _Secrets(*(secrets.token_bytes(KEY_BYTES) for _ in range(3)))
+            wrapped = await load_master_key(self._service, create=True).wrap(_encode_secrets(material))
         else:
             return
-        puts = [kvstore.Put(self._keys_key, encode(ShopKeys(wrapped, now_ms()))), kvstore.Put(mark, b"")]
-        await self._store.txn([kvstore.absent(self._keys_key)], puts)
+        puts = [kvstore.Put(self._record_key, encode(ShopKeys(wrapped, now_ms()))), kvstore.Put(marker_key, b"")]
+        await self._store.txn([kvstore.absent(self._record_key)], puts)
 
 
-async def _wrapped_again(service: Service, wrapped: bytes) -> bytes:
+async def _try_rewrap(service: Service, wrapped: bytes) -> bytes:
     """Rewrap the shop keys with the current master key.
 
     If unwrapping fails, return them unchanged, because this process's master key may be the older one.
     """
     try:
-        master_key = open_master_key(service, may_make=False)
+        master_key = load_master_key(service, create=False)
         return await master_key.wrap(await master_key.unwrap(wrapped))
     except Exception as error:  # a KMS may raise anything, and customers must not stay locked out
         log.warning("cannot rewrap the shop's keys; they still need the backup's master key", error=str(error))
@@ -443,6 +445,6 @@ def _new_key(service: Service, keys: _Keys, user_id: int) -> tuple[DataKey, kvst
     return DataKey(user_id, secret), kvstore.Put(customer_key(service, user_id), encode(CustomerKey(wrapped)))
 
 
-def _unwrapped(keys: _Keys, user_id: int, found: kvstore.Record) -> DataKey:
-    wrapped = _decode_customer_key(found.value).wrapped
+def _unwrap_customer_key(keys: _Keys, user_id: int, record: kvstore.Record) -> DataKey:
+    wrapped = _decode_customer_key(record.value).wrapped
     return DataKey(user_id, DataKey(user_id, keys.secrets.customers).decrypt(wrapped))

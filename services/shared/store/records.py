@@ -37,12 +37,12 @@ class StaleReads:
 
     async def get_many(self, keys: Iterable[bytes], *, may_be_stale: bool) -> list[kvstore.Record | None]:
         """Fetch records. Use `may_be_stale` only for display, never for decisions. Raises `KvError`."""
-        began_s = time.monotonic()
-        if may_be_stale and began_s < self._local_until_s:
+        started_s = time.monotonic()
+        if may_be_stale and started_s < self._local_until_s:
             return await self._store.get_many(keys, level="local")
-        if found := await self._store.get_many(keys):  # an empty read does not contact the store
-            self._local_until_s = began_s + STALE_MAX_S
-        return found
+        if records := await self._store.get_many(keys):  # an empty read does not contact the store
+            self._local_until_s = started_s + STALE_MAX_S
+        return records
 
 
 async def read_ranges(store: kvstore.Client, ranges: Sequence[kvstore.Range]) -> list[tuple[kvstore.Record, ...]]:
@@ -55,17 +55,17 @@ async def read_ranges(store: kvstore.Client, ranges: Sequence[kvstore.Range]) ->
         return []
     try:
         results = (await store.txn(success=ranges)).results
-    except kvstore.Refused as refusal:
-        if refusal.code != "result_too_large" or len(ranges) == 1:
+    except kvstore.Refused as error:
+        if error.code != "result_too_large" or len(ranges) == 1:
             raise
         half = len(ranges) // 2
         return [*await read_ranges(store, ranges[:half]), *await read_ranges(store, ranges[half:])]
-    return [one.records for one in results if isinstance(one, kvstore.RangeResult)]
+    return [result.records for result in results if isinstance(result, kvstore.RangeResult)]
 
 
-def record_of(found: kvstore.RangeResult) -> kvstore.Record | None:
+def record_of(result: kvstore.RangeResult) -> kvstore.Record | None:
     """Return the record from a single-key read, or None."""
-    return found.records[0] if found.records else None
+    return result.records[0] if result.records else None
 
 
 def revision_of(record: kvstore.Record | None) -> int:
@@ -87,26 +87,26 @@ def write(txn: kvstore.Transaction, operations: Iterable[kvstore.Put | kvstore.D
             txn.delete(operation.start)
 
 
-def body_of(kind: type[B], record: Struct, **more: Any) -> B:
+def body_of(kind: type[B], record: Struct, **values: Any) -> B:
     """Build a response body from `values`, copying the remaining fields from `record` by name.
 
     A `Timestamp` such as `created_at` is formatted from `created_ms`. In nullable fields, falsy values become None.
     """
-    for name, read in _readers(kind):
-        if name not in more:
-            more[name] = read(record)
-    return kind(**more)
+    for name, read in _field_getters(kind):
+        if name not in values:
+            values[name] = read(record)
+    return kind(**values)
 
 
 @cache
-def _readers(kind: type[Struct]) -> list[tuple[str, Callable[[Struct], Any]]]:
+def _field_getters(kind: type[Struct]) -> list[tuple[str, Callable[[Struct], Any]]]:
     """Return (name, getter) pairs that read a body's fields from a record."""
-    return [(field.name, _reader(field.name, field.type)) for field in msgspec.structs.fields(kind)]
+    return [(field.name, _field_getter(field.name, field.type)) for field in msgspec.structs.fields(kind)]
 
 
-def _reader(name: str, kind: Any) -> Callable[[Struct], Any]:
+def _field_getter(name: str, kind: Any) -> Callable[[Struct], Any]:
     if kind == Timestamp:
-        in_ms = attrgetter(f"{name.removesuffix('_at')}_ms")
-        return lambda record: timestamp(in_ms(record))
-    plain = attrgetter(name)
-    return (lambda record: plain(record) or None) if type(None) in get_args(kind) else plain
+        get_ms = attrgetter(f"{name.removesuffix('_at')}_ms")
+        return lambda record: timestamp(get_ms(record))
+    get_value = attrgetter(name)
+    return (lambda record: get_value(record) or None) if type(None) in get_args(kind) else get_value

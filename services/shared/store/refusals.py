@@ -12,16 +12,16 @@ STORE_FULL: Final = "store_full"
 _FULL_RETRY_AFTER_S: Final = 30
 
 
-def problem_of(refusal: kvstore.Refused) -> Problem | None:
+def transient_problem(error: kvstore.Refused) -> Problem | None:
     """Return a 503 problem if the error is transient. Otherwise return None, which indicates a bug in the service."""
-    if not refusal.is_transient:
+    if not error.is_transient:
         return None
-    if refusal.code in ("quota_exceeded", "too_many_leases"):
-        return full_store("The store is not accepting new records. Nothing has changed; try again later")
-    is_contended = isinstance(refusal, kvstore.Conflict | kvstore.RevisionCompacted)
+    if error.code in ("quota_exceeded", "too_many_leases"):
+        return store_full_problem("The store is not accepting new records. Nothing has changed; try again later")
+    is_contended = isinstance(error, kvstore.Conflict | kvstore.RevisionCompacted)
     detail = "The store cannot process this request right now. Nothing has changed; try again"
     return Problem("contended" if is_contended else "store_unavailable", detail)
 
 
-def full_store(detail: str) -> Problem:
+def store_full_problem(detail: str) -> Problem:
     return Problem(STORE_FULL, detail, headers={"Retry-After": str(_FULL_RETRY_AFTER_S)})

@@ -43,7 +43,7 @@ class Unreadable(ValueError):
     """Encrypted data is damaged, or was encrypted with another key."""
 
 
-DAMAGED: Final = (msgspec.DecodeError, UnicodeDecodeError, Unreadable)  # raised when decoding a damaged record
+DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, Unreadable)  # raised when decoding a damaged record
 
 
 class DataKey:
@@ -99,7 +99,7 @@ def sealed_part(value: bytes) -> Sealed | None:
     return _decode_head(value).sealed
 
 
-def is_clear(kind: type[Struct], value: bytes) -> bool:
+def has_plaintext(kind: type[Struct], value: bytes) -> bool:
     """Return whether a stored record contains unencrypted personal data. Raises `msgspec.DecodeError`."""
     return sealed_part(value) is None and not is_blank(msgspec.json.decode(value, type=kind))
 
@@ -118,7 +118,7 @@ def unseal(kind: type[R], value: bytes, sealed: Sealed | None, key: DataKey | No
     return record
 
 
-def outline(kind: type[R], value: bytes) -> R:
+def decode_redacted(kind: type[R], value: bytes) -> R:
     """Decode a record with its encrypted fields blank. Never write the result back. Raises `msgspec.DecodeError`."""
     return unseal(kind, value, sealed_part(value), None)
 
@@ -127,9 +127,9 @@ def personal_fields(kind: type[Struct]) -> dict[str, Any]:
     """Map each personal field of a record type to its blank value."""
     blanks: dict[str, Any] = {}
     for field in msgspec.structs.fields(kind):
-        plain, *metas = get_args(field.type) or (None,)
+        base_type, *metas = get_args(field.type) or (None,)
         if any(isinstance(meta, Meta) and (meta.extra or {}).get("is_personal") for meta in metas):
-            blanks[field.name] = None if field.default is None else (get_origin(plain) or plain)()
+            blanks[field.name] = None if field.default is None else (get_origin(base_type) or base_type)()
     return blanks
 
 
@@ -164,18 +164,18 @@ def _shape_of(kind: type[Struct]) -> _Shape:
     config = kind.__struct_config__
     return _Shape(
         msgspec.defstruct("Personal", personal, omit_defaults=True),
-        _reader(list(blanks)),
+        _tuple_getter(list(blanks)),
         msgspec.defstruct(
             "Others", [*others, ("sealed", Any, None)], tag_field=config.tag_field, tag=config.tag,
             omit_defaults=config.omit_defaults,
         ),
-        _reader([name for name, *_ in others]),
+        _tuple_getter([name for name, *_ in others]),
         _encode(blanks),
         msgspec.json.Decoder(kind).decode,
     )  # fmt: skip
 
 
-def _reader(names: list[str]) -> Callable[[Struct], tuple[Any, ...]]:
+def _tuple_getter(names: list[str]) -> Callable[[Struct], tuple[Any, ...]]:
     """Return an `attrgetter` equivalent that always returns a tuple."""
     if len(names) > 1:
         return attrgetter(*names)

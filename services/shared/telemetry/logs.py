@@ -47,7 +47,7 @@ def configure_logs(service: str) -> None:
     """
     shared: list[Any] = [
         structlog.contextvars.merge_contextvars,
-        with_trace,
+        add_traceparent,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
@@ -63,12 +63,12 @@ def configure_logs(service: str) -> None:
         )
     structlog.contextvars.bind_contextvars(service=service)
     root = logging.getLogger()
-    root.handlers = [_FromLogging()]
+    root.handlers = [_StructlogHandler()]
     root.setLevel(logging.WARNING)
     start_recording(service)
 
 
-class _FromLogging(logging.Handler):
+class _StructlogHandler(logging.Handler):
     """Forwards standard library logging to structlog. Malformed HTTP is logged briefly, as a client error."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -80,7 +80,7 @@ class _FromLogging(logging.Handler):
             log.log(record.levelno, record.getMessage(), exc_info=error)
 
 
-def with_trace(logger: Any, method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+def add_traceparent(logger: Any, method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
     """Add the current trace to a log event. This is a structlog processor."""
     trace = traceparent()
     if trace:
@@ -115,7 +115,7 @@ class AccessLog:
         """If `stream` is None, the log goes to standard output."""
         self._service = service
         self._stream = LossyStream(sys.stdout.buffer if stream is None else stream)
-        self._for_people = stream is None and sys.stdout.isatty()
+        self._is_terminal = stream is None and sys.stdout.isatty()
         self._encode = msgspec.json.Encoder().encode
         self._lines: list[bytes] = []
         self._timer: asyncio.TimerHandle | None = None
@@ -127,9 +127,9 @@ class AccessLog:
         duration_ms = round((time.perf_counter() - started_s) * 1000, 2)
         now = timestamp(now_ms())
         line = AccessLine(method, path, status, duration_ms, request_id, user, self._service, now, trace)
-        if self._for_people:
-            shown = path if path.isprintable() else ascii(path)  # prevent terminal escape injection
-            self._lines.append(f"{line.timestamp} {status} {method} {shown} {duration_ms} ms {request_id}".encode())
+        if self._is_terminal:
+            safe_path = path if path.isprintable() else ascii(path)  # prevent terminal escape injection
+            self._lines.append(f"{line.timestamp} {status} {method} {safe_path} {duration_ms} ms {request_id}".encode())
         else:
             self._lines.append(self._encode(line))
         if len(self._lines) >= _LINES_MAX:

@@ -21,7 +21,7 @@ from prometheus_client.multiprocess import MultiProcessCollector
 SHARED_DIRECTORY: Final = "PROMETHEUS_MULTIPROC_DIR"
 CONTENT_TYPE: Final = CONTENT_TYPE_LATEST
 # Covers fast reads, a sign-in queued behind two dozen others (0.5 s), and the store's timeout (5 s).
-_BOUNDS_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
+_BUCKETS_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 _UNMATCHED: Final = "(none)"
 _PUBLISH_AFTER_S: Final = 1.0  # Prometheus scrapes every 15 s
 
@@ -32,7 +32,7 @@ class _Durations:
     __slots__ = ("counts", "total_s")
 
     def __init__(self) -> None:
-        self.counts = [0] * (len(_BOUNDS_S) + 1)
+        self.counts = [0] * (len(_BUCKETS_S) + 1)
         self.total_s = 0.0
 
 
@@ -41,12 +41,12 @@ class Metrics:
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
         self.registry = registry or CollectorRegistry()
-        self._seconds = Histogram(
+        self._latency = Histogram(
             "http_request_seconds",
             "Request latency, from receiving the headers to responding.",
             ("method", "path", "status"),
             registry=self.registry,
-            buckets=_BOUNDS_S,
+            buckets=_BUCKETS_S,
         )
         self._in_flight = Gauge(
             "http_requests_in_flight",
@@ -55,24 +55,26 @@ class Metrics:
             multiprocess_mode="livesum",
         )
         self._running = 0
-        self._new: dict[tuple[str, str, int], _Durations] = defaultdict(_Durations)  # by method, path and status
+        self._unpublished: dict[tuple[str, str, int], _Durations] = defaultdict(
+            _Durations
+        )  # by method, path and status
         self._timer: asyncio.TimerHandle | None = None
 
-    def began(self) -> None:
+    def record_start(self) -> None:
         self._running += 1
         if self._timer is None:
             self._publish_later()
 
-    def ended(self, method: str, path: str | None, status: int, began_s: float) -> None:
+    def record_end(self, method: str, path: str | None, status: int, started_s: float) -> None:
         """Record a completed request.
 
         `path` is the route template, or None if no route matched. `started_s` is from `time.perf_counter()`.
         """
         self._running -= 1
-        durations = self._new[method if path is not None else "", path or _UNMATCHED, status]
-        took_s = time.perf_counter() - began_s
-        durations.counts[bisect_left(_BOUNDS_S, took_s)] += 1
-        durations.total_s += took_s
+        durations = self._unpublished[method if path is not None else "", path or _UNMATCHED, status]
+        duration_s = time.perf_counter() - started_s
+        durations.counts[bisect_left(_BUCKETS_S, duration_s)] += 1
+        durations.total_s += duration_s
         if self._timer is None:
             self._publish_later()
 
@@ -85,9 +87,9 @@ class Metrics:
             self._timer.cancel()
             self._timer = None
         self._in_flight.set(self._running)
-        while self._new:
-            labels, durations = self._new.popitem()
-            histogram = self._seconds.labels(*labels)  # there is no public API for bulk observations
+        while self._unpublished:
+            labels, durations = self._unpublished.popitem()
+            histogram = self._latency.labels(*labels)  # there is no public API for bulk observations
             histogram._sum.inc(durations.total_s)
             for bucket, count in zip(histogram._buckets, durations.counts, strict=True):
                 bucket.inc(count)
@@ -96,7 +98,7 @@ class Metrics:
         """Render all metrics in Prometheus text format. Other processes' values may be a second old."""
         self.publish()
         if SHARED_DIRECTORY in os.environ:
-            together = CollectorRegistry()
-            MultiProcessCollector(together)  # type: ignore[no-untyped-call]
-            return generate_latest(together)
+            combined = CollectorRegistry()
+            MultiProcessCollector(combined)  # type: ignore[no-untyped-call]
+            return generate_latest(combined)
         return generate_latest(self.registry)

@@ -26,9 +26,9 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON, Decision, Sampler, SamplingResult
 
 import kvstore
-from services.shared.private_files import variable
+from services.shared.private_files import read_env
 
-_LAST_SPANS_S: Final = 1.0  # at shutdown; the SDK's default is 30 s
+_FLUSH_TIMEOUT_S: Final = 1.0  # at shutdown; the SDK's default is 30 s
 _SECRET_CHARS_MIN: Final = 16
 
 
@@ -36,12 +36,12 @@ class Recorder:
     """Creates a process's spans. Raises `kvstore.StartupError` if the configuration is invalid."""
 
     def __init__(self, service: str, admit_store_span: Callable[[], bool]) -> None:
-        sampler = _KeyedSampler(_ratio(), variable("TRACES_SECRET"))
+        sampler = _KeyedSampler(_sampling_ratio(), read_env("TRACES_SECRET"))
         try:
             processor = BatchSpanProcessor(OTLPSpanExporter())
         except ValueError as error:
             raise kvstore.StartupError(f"invalid OTEL_ variable: {error}") from None
-        resource = Resource.create({"service.name": variable("OTEL_SERVICE_NAME") or service})
+        resource = Resource.create({"service.name": read_env("OTEL_SERVICE_NAME") or service})
         provider = TracerProvider(sampler, resource, shutdown_on_exit=False)
         provider.add_span_processor(processor)
         self.store_provider = TracerProvider(_ConditionalSampler(admit_store_span), resource, shutdown_on_exit=False)
@@ -58,29 +58,31 @@ class Recorder:
         self._closer.start()
         atexit.register(self.close)
 
-    def close(self, wait_s: float = _LAST_SPANS_S) -> None:
+    def close(self, wait_s: float = _FLUSH_TIMEOUT_S) -> None:
         """Flush the remaining spans, waiting at most `wait_s`."""
         atexit.unregister(self.close)
         self._closing.set()
         self._closer.join(wait_s)
 
-    def begin(self, name: str, kind: str, parent: str, attributes: Mapping[str, str | int]) -> Recorded:
+    def start_span(self, name: str, kind: str, parent: str, attributes: Mapping[str, str | int]) -> SpanHandle:
         """Start a span. `kind` names a `SpanKind`. `parent` is a valid `traceparent`, or empty for a new trace."""
         context = Context()
         if parent:
-            of_parent = trace.SpanContext(int(parent[3:35], 16), int(parent[36:52], 16), is_remote=kind != "CLIENT")
-            context = trace.set_span_in_context(trace.NonRecordingSpan(of_parent), context)
+            parent_context = trace.SpanContext(
+                int(parent[3:35], 16), int(parent[36:52], 16), is_remote=kind != "CLIENT"
+            )
+            context = trace.set_span_in_context(trace.NonRecordingSpan(parent_context), context)
         span = self._tracer.start_span(name, context, trace.SpanKind[kind])
         span.set_attributes(attributes)
-        return Recorded(span)
+        return SpanHandle(span)
 
 
-class Recorded:
+class SpanHandle:
     """A started span, which records nothing if its trace is not sampled."""
 
     def __init__(self, span: trace.Span) -> None:
         self._span = span
-        self.note, self.end = span.set_attribute, span.end
+        self.set_attribute, self.end = span.set_attribute, span.end
         ids = span.get_span_context()
         self.traceparent = f"00-{ids.trace_id:032x}-{ids.span_id:016x}-0{ids.trace_flags.sampled:d}"
 
@@ -92,7 +94,7 @@ class Recorded:
         self._span.set_attribute("error.type", code)
         self._span.set_status(trace.StatusCode.ERROR)
 
-    def link(self, other: Recorded) -> None:
+    def link(self, other: SpanHandle) -> None:
         self._span.add_link(other._span.get_span_context())
 
 
@@ -114,23 +116,23 @@ class _KeyedSampler(Sampler):
                 "without a secret, clients could choose which traces are recorded: set TRACES_SECRET to the same "
                 f"value of {_SECRET_CHARS_MIN} or more random characters in all processes"
             )
-        self._below = int(ratio * 2**64)
+        self._threshold = int(ratio * 2**64)
         self._key = secret.encode()
 
-    def should_sample(self, parent_context: Context | None, trace_id: int, *more: Any, **named: Any) -> SamplingResult:
+    def should_sample(self, parent_context: Context | None, trace_id: int, *args: Any, **kwargs: Any) -> SamplingResult:
         hashed = int.from_bytes(hmac.digest(self._key, trace_id.to_bytes(16), "sha256")[:8])
-        return SamplingResult(Decision.RECORD_AND_SAMPLE if hashed < self._below else Decision.DROP)
+        return SamplingResult(Decision.RECORD_AND_SAMPLE if hashed < self._threshold else Decision.DROP)
 
     def get_description(self) -> str:
         return "KeyedTraceIdRatio"
 
 
-def _ratio() -> float:
+def _sampling_ratio() -> float:
     """Return the fraction of traces to record. Raises `kvstore.StartupError`."""
-    sampler = variable("OTEL_TRACES_SAMPLER").lower().removeprefix("parentbased_") or "always_on"
-    given = {"always_on": "1", "always_off": "0", "traceidratio": variable("OTEL_TRACES_SAMPLER_ARG") or "1"}
+    sampler = read_env("OTEL_TRACES_SAMPLER").lower().removeprefix("parentbased_") or "always_on"
+    ratios = {"always_on": "1", "always_off": "0", "traceidratio": read_env("OTEL_TRACES_SAMPLER_ARG") or "1"}
     try:
-        ratio = float(given[sampler])
+        ratio = float(ratios[sampler])
     except (KeyError, ValueError):
         ratio = math.nan
     if not 0 <= ratio <= 1:

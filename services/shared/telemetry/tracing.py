@@ -28,11 +28,11 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 import kvstore
-from services.shared.private_files import variable
+from services.shared.private_files import read_env
 from services.shared.store.ids import random_bits
 
 if TYPE_CHECKING:
-    from services.shared.telemetry.otlp import Recorded, Recorder
+    from services.shared.telemetry.otlp import Recorder, SpanHandle
 
 HEADER: Final = "traceparent"
 PROBES: Final = ("/livez", "/readyz", "/metrics")  # polled every few seconds
@@ -43,13 +43,13 @@ _NO_SPAN: Final = nullcontext()
 Attributes = Mapping[str, str | int]
 
 # Version, trace, parent, flags. A later version may append fields, which are ignored. "ff" is not a valid version.
-_VALID: Final = re.compile(
+_TRACEPARENT: Final = re.compile(
     r"\A(?!ff)([0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?\Z"
 )
 _CHARS_MAX: Final = 256  # version 00 uses 55
 
 _current: ContextVar[str] = ContextVar("traceparent", default="")
-_work: ContextVar[_Work | None] = ContextVar("work", default=None)
+_work: ContextVar[_WorkSpan | None] = ContextVar("work", default=None)
 _recorder: Recorder | None = None
 
 
@@ -58,24 +58,24 @@ def traceparent() -> str:
     return _current.get()
 
 
-def begin(header: str | None) -> str:
+def start_trace(header: str | None) -> str:
     """Continue the trace in `header`, or start a new one if it is missing or invalid. Return the `traceparent`."""
-    taken = _taken(header) if header is not None else None
-    if taken is None:
+    value = _parse_traceparent(header) if header is not None else None
+    if value is None:
         ids = random_bits(192).to_bytes(24).hex()
         # Flags of 00 mean "not sampled".
-        taken = f"00-{ids[:32]}-{ids[32:]}-00"
-    _current.set(taken)
-    return taken
+        value = f"00-{ids[:32]}-{ids[32:]}-00"
+    _current.set(value)
+    return value
 
 
-def resume(remembered: str) -> None:
+def resume(stored: str) -> None:
     """Continue a stored trace, or clear the current one if `stored` is empty."""
-    _current.set(remembered)
+    _current.set(stored)
 
 
-def _taken(header: str) -> str | None:
-    match = _VALID.match(header) if len(header) <= _CHARS_MAX else None
+def _parse_traceparent(header: str) -> str | None:
+    match = _TRACEPARENT.match(header) if len(header) <= _CHARS_MAX else None
     if match is None or (match[1] == "00" and match[5]):
         return None
     # Downgrade later versions to 00.
@@ -91,10 +91,10 @@ def start_recording(service: str) -> None:
     Call before creating any application.
     """
     global _recorder
-    address = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") or variable("OTEL_EXPORTER_OTLP_ENDPOINT")
-    if not address or variable("OTEL_SDK_DISABLED").lower() == "true" or variable("OTEL_TRACES_EXPORTER") == "none":
+    address = read_env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") or read_env("OTEL_EXPORTER_OTLP_ENDPOINT")
+    if not address or read_env("OTEL_SDK_DISABLED").lower() == "true" or read_env("OTEL_TRACES_EXPORTER") == "none":
         return
-    protocol = variable("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or variable("OTEL_EXPORTER_OTLP_PROTOCOL")
+    protocol = read_env("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or read_env("OTEL_EXPORTER_OTLP_PROTOCOL")
     if protocol not in ("", "http/protobuf") or not address.startswith(("http://", "https://")):
         raise kvstore.StartupError(
             "only http/protobuf is supported for traces: set OTEL_EXPORTER_OTLP_ENDPOINT to a URL such as "
@@ -115,7 +115,7 @@ def is_recording() -> bool:
     return _recorder is not None
 
 
-def recorded() -> str:
+def sampled_traceparent() -> str:
     """Return the current `traceparent` if it is being recorded, or an empty string. Store it to `join` later."""
     return _current.get() if _recorder is not None and _current.get().endswith("1") else ""
 
@@ -123,43 +123,43 @@ def recorded() -> str:
 class Span:
     """A context manager that makes a span current, and marks it as failed on an exception."""
 
-    def __init__(self, own: Recorded) -> None:
-        self.own = own
+    def __init__(self, handle: SpanHandle) -> None:
+        self.handle = handle
 
-    def __enter__(self) -> Recorded:
-        self._before = _current.set(self.own.traceparent)
-        self._deactivate = self.own.activate()
-        return self.own
+    def __enter__(self) -> SpanHandle:
+        self._trace_token = _current.set(self.handle.traceparent)
+        self._deactivate = self.handle.activate()
+        return self.handle
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._deactivate()
-        _current.reset(self._before)
+        _current.reset(self._trace_token)
         if isinstance(error, Exception):
-            self.own.fail(error.code if isinstance(error, kvstore.KvError) else type(error).__name__)
-        self.own.end()
+            self.handle.fail(error.code if isinstance(error, kvstore.KvError) else type(error).__name__)
+        self.handle.end()
 
 
-class _Work(Span):
-    def __init__(self, name: str, own: Recorded) -> None:
-        super().__init__(own)
+class _WorkSpan(Span):
+    def __init__(self, name: str, handle: SpanHandle) -> None:
+        super().__init__(handle)
         self.name = name
         self.spans_left = _SPANS_MAX
-        self.joined: Recorded | None = None
+        self.joined: SpanHandle | None = None
         self.has_ended = False
 
-    def __enter__(self) -> Recorded:
-        self._work_before = _work.set(self)
+    def __enter__(self) -> SpanHandle:
+        self._work_token = _work.set(self)
         return super().__enter__()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.leave()
         self.has_ended = True
-        _work.reset(self._work_before)
+        _work.reset(self._work_token)
         super().__exit__(kind, error, trace)
 
     def reserve_span(self) -> bool:
         """Count a child span against the limit. Return False if it must not be recorded."""
-        if self.spans_left <= 0 or not recorded():
+        if self.spans_left <= 0 or not sampled_traceparent():
             return False
         self.spans_left -= 1
         return True
@@ -169,34 +169,36 @@ class _Work(Span):
         if self.joined is not None:
             self.joined.end()
             self.joined = None
-            _current.set(self.own.traceparent)
-            self.own.activate()
+            _current.set(self.handle.traceparent)
+            self.handle.activate()
 
 
-def work(name: str, kind: str, parent: str | None, attributes: Attributes) -> AbstractContextManager[Recorded | None]:
+def work_span(
+    name: str, kind: str, parent: str | None, attributes: Attributes
+) -> AbstractContextManager[SpanHandle | None]:
     """Return a span for a unit of work, starting a new trace unless `parent` is a valid `traceparent`.
 
     `kind` is SERVER, CONSUMER or CLIENT.
     """
     if _recorder is None:
         return _NO_SPAN
-    return _Work(name, _recorder.begin(name, kind, _taken(parent or "") or "", attributes))
+    return _WorkSpan(name, _recorder.start_span(name, kind, _parse_traceparent(parent or "") or "", attributes))
 
 
-def call(name: str, attributes: Attributes) -> AbstractContextManager[Recorded | None]:
+def client_span(name: str, attributes: Attributes) -> AbstractContextManager[SpanHandle | None]:
     """Return a span for an outgoing request in the current unit of work."""
-    present = _work.get()
-    if _recorder is None or present is None or not present.reserve_span():
+    current_work = _work.get()
+    if _recorder is None or current_work is None or not current_work.reserve_span():
         return _NO_SPAN
-    return Span(_recorder.begin(name, "CLIENT", _current.get(), attributes))
+    return Span(_recorder.start_span(name, "CLIENT", _current.get(), attributes))
 
 
-def note(name: str, value: str | int, *, is_failure: bool = False) -> None:
+def set_attribute(name: str, value: str | int, *, is_failure: bool = False) -> None:
     """Set an attribute on the current work span. `is_failure` also records the value as its error code."""
-    present = _work.get()
-    if present is not None and not present.has_ended:
-        span = present.joined or present.own
-        span.note(name, value)
+    current_work = _work.get()
+    if current_work is not None and not current_work.has_ended:
+        span = current_work.joined or current_work.handle
+        span.set_attribute(name, value)
         if is_failure:
             span.fail(str(value))
 
@@ -206,15 +208,15 @@ def join(earlier: str) -> None:
 
     The work gets a second span in the earlier trace, and the two spans link to each other.
     """
-    present = _work.get()
-    if _recorder is None or present is None or present.has_ended or earlier[:35] == _current.get()[:35]:
+    current_work = _work.get()
+    if _recorder is None or current_work is None or current_work.has_ended or earlier[:35] == _current.get()[:35]:
         return
-    present.leave()
-    if earlier and earlier[:35] != present.own.traceparent[:35] and present.spans_left > 0:
-        present.spans_left -= 1
-        joined = present.joined = _recorder.begin(present.name, "INTERNAL", earlier, {})
-        joined.link(present.own)
-        present.own.link(joined)
+    current_work.leave()
+    if earlier and earlier[:35] != current_work.handle.traceparent[:35] and current_work.spans_left > 0:
+        current_work.spans_left -= 1
+        joined = current_work.joined = _recorder.start_span(current_work.name, "INTERNAL", earlier, {})
+        joined.link(current_work.handle)
+        current_work.handle.link(joined)
         _current.set(joined.traceparent)
         joined.activate()  # until the enclosing span ends
 
@@ -224,12 +226,12 @@ def join(earlier: str) -> None:
 
 def server_middlewares() -> list[Middleware]:
     """Return the middlewares that trace incoming requests. They must be installed first."""
-    return [_served] if is_recording() else []
+    return [_server_middleware] if is_recording() else []
 
 
 def client_middlewares() -> list[aiohttp.ClientMiddlewareType]:
     """Return the middlewares that trace outgoing requests and propagate `traceparent`."""
-    return [_sent] if is_recording() else []
+    return [_client_middleware] if is_recording() else []
 
 
 def trace_store(store: kvstore.Client) -> None:
@@ -239,45 +241,45 @@ def trace_store(store: kvstore.Client) -> None:
 
 
 @web.middleware
-async def _served(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _server_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     if request.path in (*PROBES, "/v1/events"):  # subscribers poll every second
-        begin(request.headers.get(HEADER))
+        start_trace(request.headers.get(HEADER))
         return await handler(request)
     method = request.method if request.method in aiohttp.hdrs.METH_ALL else "_OTHER"
     resource = request.match_info.route.resource
     route = "" if resource is None else resource.canonical
     attributes = {"http.request.method": method, "http.route": route}
-    with work(f"{method} {route}".strip(), "SERVER", request.headers.get(HEADER), attributes) as span:
+    with work_span(f"{method} {route}".strip(), "SERVER", request.headers.get(HEADER), attributes) as span:
         try:
             response = await handler(request)
-        except web.HTTPException as raised:
-            _note_status(span, raised.status, 500)
-            redirection = raised
+        except web.HTTPException as error:
+            _record_status(span, error.status, 500)
+            http_exception = error
         else:
-            _note_status(span, response.status, 500)
+            _record_status(span, response.status, 500)
             return response
-    raise redirection
+    raise http_exception
 
 
-async def _sent(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    with call(
+async def _client_middleware(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    with client_span(
         request.method, {"http.request.method": request.method, "server.address": request.url.host or ""}
     ) as span:
         if traceparent():
             request.headers[HEADER] = traceparent()
         response = await send(request)
-        _note_status(span, response.status, 400)
+        _record_status(span, response.status, 400)
         return response
 
 
-def _note_status(span: Recorded | None, status: int, fails_from: int) -> None:
+def _record_status(span: SpanHandle | None, status: int, error_threshold: int) -> None:
     if span is not None:
-        span.note("http.response.status_code", status)
-        if status >= fails_from:
+        span.set_attribute("http.response.status_code", status)
+        if status >= error_threshold:
             span.fail(str(status))
 
 
 def _admit_store_span() -> bool:
-    present = _work.get()
+    current_work = _work.get()
     # A task started by a request may keep polling after the request has ended.
-    return present is not None and not present.has_ended and present.reserve_span()
+    return current_work is not None and not current_work.has_ended and current_work.reserve_span()

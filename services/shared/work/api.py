@@ -19,7 +19,7 @@ from services.shared.store.ids import Timestamp, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import body_of, encode
 from services.shared.work.jobs import queue_of
-from services.shared.work.waiting import due, run_now, waiting
+from services.shared.work.waiting import list_due, list_waiting, run_now
 
 JobKind = Annotated[str, Meta(max_length=40, pattern=r"\A[a-z]+([.-][a-z]+)*\Z")]
 Subject = Annotated[
@@ -76,7 +76,7 @@ class WorkEndpoints:
         """
         queue = queue_of(self._service)
         page = await read_page(self._store, queue.parked_prefix, query)
-        return json_response(encode(page.with_items(_body(queue.read_parked(record)) for record in page.data)))
+        return json_response(encode(page.with_items(_parked_body(queue.read_parked(record)) for record in page.data)))
 
     @post("/v1/parked-jobs/{kind}/{subject}/retry", {200: ParkedJobBody}, access=Access.STAFF, idempotent=True)
     async def retry_parked_job(self, call: Call, kind: JobKind, subject: Subject) -> Response:
@@ -92,7 +92,7 @@ class WorkEndpoints:
             if change is None:
                 raise Problem("not_found", "The parked job does not exist, or this version cannot read it")
             parked, compare, success = change
-            return Attempt(Response(200, encode(_body(parked))), compare, success)
+            return Attempt(Response(200, encode(_parked_body(parked))), compare, success)
 
         return await call.command.run(self._store, prepare)
 
@@ -102,9 +102,9 @@ class WorkEndpoints:
 
         Workers normally pick up jobs immediately. An old `due_since` means that there are too few workers, or none.
         """
-        found, has_more = await due(self._store, self._service)
-        since = timestamp(min(job.due_since_ms for job in found)) if found else None
-        return json_response(encode(DueJobsBody(len(found), has_more, since)))
+        jobs, has_more = await list_due(self._store, self._service)
+        since = timestamp(min(job.due_since_ms for job in jobs)) if jobs else None
+        return json_response(encode(DueJobsBody(len(jobs), has_more, since)))
 
     @get("/v1/waiting-jobs", {200: Page[WaitingJobBody]}, access=Access.STAFF)
     async def list_waiting_jobs(self, call: Call, query: PageQuery) -> web.Response:
@@ -114,9 +114,9 @@ class WorkEndpoints:
         even empty, so check `has_more`.
         """
         after = key_after_cursor(query.starting_after).removesuffix(b"\0")
-        found = await waiting(self._store, self._service, after, query.limit)
-        cursor = encode_cursor(found.last) if found.last else None
-        page = Page([_waiting_body(job) for job in found.jobs], cursor is not None, cursor)
+        result = await list_waiting(self._store, self._service, after, query.limit)
+        cursor = encode_cursor(result.last) if result.last else None
+        page = Page([_waiting_body(job) for job in result.jobs], cursor is not None, cursor)
         return json_response(encode(page))
 
     @post("/v1/waiting-jobs/{kind}/{subject}/run", {200: WaitingJobBody}, access=Access.STAFF, idempotent=True)
@@ -135,20 +135,20 @@ class WorkEndpoints:
         )
 
 
-def _shown(job: Job) -> dict[str, Any]:
+def _visible_arguments(job: Job) -> dict[str, Any]:
     """Return the arguments that staff may see. Names that start with `_` are private to the handler."""
     return {name: value for name, value in job.arguments.items() if not name.startswith("_")}
 
 
 def _waiting_body(job: Job) -> WaitingJobBody:
-    return body_of(WaitingJobBody, job, arguments=_shown(job))
+    return body_of(WaitingJobBody, job, arguments=_visible_arguments(job))
 
 
-def _body(parked: ParkedJob) -> ParkedJobBody:
+def _parked_body(parked: ParkedJob) -> ParkedJobBody:
     return body_of(
         ParkedJobBody,
         parked.job,
-        arguments=_shown(parked.job),
+        arguments=_visible_arguments(parked.job),
         code=parked.code,
         detail=parked.detail,
         attempts=parked.job.attempt + 1,

@@ -47,25 +47,25 @@ class WorkMetrics:
             for code in sorted({*self._codes, _OTHER}):
                 self._ended(kind, AttemptOutcome.PARKED, code)
 
-    def began(self, kind: str) -> None:
+    def record_start(self, kind: str) -> None:
         self._running.inc()
-        self._taken(self._kind(kind)).inc()
+        self._taken(self._kind_label(kind)).inc()
 
-    def ended(self, kind: str, ending: AttemptOutcome, code: str) -> None:
+    def record_end(self, kind: str, ending: AttemptOutcome, code: str) -> None:
         """Record an attempt's outcome. `code` is the failure reason, or empty on success."""
         self._running.dec()
-        known = code if not code or code in self._codes else _OTHER
-        self._ended(self._kind(kind), ending, known).inc()
+        code_label = code if not code or code in self._codes else _OTHER
+        self._ended(self._kind_label(kind), ending, code_label).inc()
 
-    def cut_off(self, kind: str) -> None:
+    def record_interruption(self, kind: str) -> None:
         """Record an attempt with an unknown outcome, instead of calling `record_end`."""
         self._running.dec()
-        self._ended(self._kind(kind), _INTERRUPTED, "").inc()
+        self._ended(self._kind_label(kind), _INTERRUPTED, "").inc()
 
     def lease_lost(self) -> None:
         self._lost.inc()
 
-    def follow(self, worker: unstable.Worker) -> None:
+    def track_lag(self, worker: unstable.Worker) -> None:
         """Report this worker's lag, which keeps growing while it cannot read its jobs."""
 
         def lag_s() -> float:
@@ -74,5 +74,5 @@ class WorkMetrics:
 
         self._lag.set_function(lag_s)
 
-    def _kind(self, kind: str) -> str:
+    def _kind_label(self, kind: str) -> str:
         return kind if kind in self._kinds else _OTHER

@@ -24,7 +24,7 @@ from services.shared.work.jobs import queue_of
 _SCANNED_MAX: Final = 1000
 _DUE_MAX: Final = 100  # enough to show that the workers are behind
 # A lookup is repeated only if a worker runs the job concurrently.
-_RACES_MAX: Final = 8
+_ATTEMPTS_MAX: Final = 8
 
 
 class Found(Struct, frozen=True):
@@ -34,21 +34,21 @@ class Found(Struct, frozen=True):
     last: bytes
 
 
-async def waiting(store: kvstore.Client, service: Service, after: bytes, limit: int) -> Found:
+async def list_waiting(store: kvstore.Client, service: Service, after: bytes, limit: int) -> Found:
     """Return up to `limit` waiting jobs after the cursor `after`. A page may be empty even if more follow."""
     queue = queue_of(service)
-    records, last = await queue.page(store, _until_ms(queue), _SCANNED_MAX, after)
+    records, last = await queue.page(store, _horizon_ms(queue), _SCANNED_MAX, after)
     jobs: list[Job] = []
-    for number, record in enumerate(records):
+    for index, record in enumerate(records):
         job = queue.read(record)
         if job is not None and job.attempt:
             jobs.append(job)
-            if len(jobs) == limit and number + 1 < len(records):
+            if len(jobs) == limit and index + 1 < len(records):
                 return Found(jobs, queue.cursor_of(record))
     return Found(jobs, last)
 
 
-async def due(store: kvstore.Client, service: Service) -> tuple[list[Job], bool]:
+async def list_due(store: kvstore.Client, service: Service) -> tuple[list[Job], bool]:
     """Return the first due jobs, and whether there are more."""
     queue = queue_of(service)
     records, last = await queue.page(store, now_ms(), _DUE_MAX)
@@ -61,7 +61,7 @@ async def run_now(
     command: IdempotentRequest,
     kind: str,
     subject: str,
-    response: Callable[[Job], Response],
+    build_response: Callable[[Job], Response],
 ) -> Response:
     """Make a waiting job due immediately, without resetting its backoff.
 
@@ -71,17 +71,19 @@ async def run_now(
     queue = queue_of(service, kind)
 
     async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-        record, job = await _failed(store, queue, kind, subject)
+        record, job = await _find_waiting_job(store, queue, kind, subject)
         moved, compare, success = queue.move(record, job, min(job.due_ms, now_ms()))
-        return Attempt(response(moved), compare, success)
+        return Attempt(build_response(moved), compare, success)
 
     return await command.run(store, prepare)
 
 
-async def _failed(store: kvstore.Client, queue: unstable.Queue, kind: str, subject: str) -> tuple[kvstore.Record, Job]:
+async def _find_waiting_job(
+    store: kvstore.Client, queue: unstable.Queue, kind: str, subject: str
+) -> tuple[kvstore.Record, Job]:
     """Return a waiting job's record and decoded value. Raises `Problem`: `not_found`, `contended`."""
-    for _ in range(_RACES_MAX):
-        records = [await store.get(key) for key in await queue.find_keys(store, kind, subject, _until_ms(queue))]
+    for _ in range(_ATTEMPTS_MAX):
+        records = [await store.get(key) for key in await queue.find_keys(store, kind, subject, _horizon_ms(queue))]
         if None in records:
             continue
         for record in filter(None, records):
@@ -92,5 +94,5 @@ async def _failed(store: kvstore.Client, queue: unstable.Queue, kind: str, subje
     raise Problem("contended", f"Workers are currently retrying {kind} {subject}. Try again")
 
 
-def _until_ms(queue: unstable.Queue) -> int:
+def _horizon_ms(queue: unstable.Queue) -> int:
     return now_ms() + int(queue.pause_max_s * 1000)

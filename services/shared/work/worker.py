@@ -20,7 +20,7 @@ from services.shared.serving.runner import GRACE_S
 from services.shared.telemetry import tracing
 from services.shared.work.metrics import WorkMetrics
 
-PAUSE_S: Final = 1.0  # after an error in background work
+RESTART_DELAY_S: Final = 1.0  # after an error in background work
 
 Handler = Callable[[JobRun], Awaitable[None]]
 log = structlog.get_logger("services.work")
@@ -45,10 +45,10 @@ class Worker(unstable.Worker):
         super().__init__(store, queue, handlers, **options)
         tracing.trace_store(store)
         self._metrics = metrics or WorkMetrics(CollectorRegistry(), ())
-        self._metrics.follow(self)
+        self._metrics.track_lag(self)
 
     @property
-    def why_not_working(self) -> str:
+    def readiness_error(self) -> str:
         """Why the worker is not taking jobs, or an empty string if it is."""
         return "" if self.is_working else "This worker has no lease or cannot read its jobs. See its log for details"
 
@@ -59,25 +59,25 @@ class Worker(unstable.Worker):
                 await self.run()
             except Exception as error:
                 log.error("worker failed", exc_info=error)
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RESTART_DELAY_S)
 
     async def attempt(self, run: JobRun) -> tuple[AttemptOutcome, str]:
         job = run.job
         tracing.resume(job.traceparent)  # safe, because concurrent jobs run in separate tasks
-        with tracing.work(f"job {job.kind}", "CONSUMER", job.traceparent, {"job.attempt": job.attempt}):
-            self._metrics.began(job.kind)
+        with tracing.work_span(f"job {job.kind}", "CONSUMER", job.traceparent, {"job.attempt": job.attempt}):
+            self._metrics.record_start(job.kind)
             try:
                 ending, code = await super().attempt(run)
             except (unstable.JobLost, kvstore.KvError) as error:
-                self._metrics.cut_off(job.kind)
+                self._metrics.record_interruption(job.kind)
                 interruption = error
             except BaseException:  # lost lease or shutdown
-                self._metrics.cut_off(job.kind)
+                self._metrics.record_interruption(job.kind)
                 raise
             else:
-                self._metrics.ended(job.kind, ending, code)
+                self._metrics.record_end(job.kind, ending, code)
                 is_failure = ending is AttemptOutcome.PARKED or code == self.INTERNAL
-                tracing.note("job.outcome", code or ending.value, is_failure=is_failure)
+                tracing.set_attribute("job.outcome", code or ending.value, is_failure=is_failure)
                 return ending, code
         raise interruption  # outside the span, because the job itself did not fail
 

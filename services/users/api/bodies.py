@@ -75,7 +75,7 @@ class RefreshInput(RequestBody, frozen=True):
 class ProfileInput(RequestBody, frozen=True):
     """Fields that are null or left out do not change."""
 
-    schema_adds: ClassVar[dict[str, Any]] = {
+    schema_extra: ClassVar[dict[str, Any]] = {
         "anyOf": [
             {"required": ["name"], "properties": {"name": {"type": "string"}}},
             {"required": ["age"], "properties": {"age": {"type": "integer"}}},

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 import kvstore
 from services.contracts.email_addresses import index_name, normalise_email
-from services.shared.http.client_addresses import counted_address
+from services.shared.http.client_addresses import address_bucket
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.owners import Service
@@ -56,7 +56,7 @@ class AccountSnapshot(Struct, frozen=True):
         """Make a snapshot from the results of `snapshot_reads`."""
         account, known = map(record_of, found[:2])
         personal = personal_data(store, Service.USERS)
-        await personal.learn(user_id, found[3:])
+        await personal.prime_cache(user_id, found[3:])
         stored = await stored_user(store, account)
         addresses = (await personal.decode(KnownAddresses, known.value)).addresses if known is not None else ()
         return cls(stored, addresses, revision_of(known), found[2])
@@ -198,7 +198,7 @@ async def stored_user(store: kvstore.Client, record: kvstore.Record | None) -> S
 async def learn_address(store: kvstore.Client, txn: kvstore.Transaction, user_id: int, origin: Origin) -> None:
     """Add the request's IP address to the account's known addresses. Call it if the user has proved to own the account:
     by the password, or by a token from an email."""
-    if counted_address(origin.address) is None:
+    if address_bucket(origin.address) is None:
         return
     record = await txn.get(known_key(user_id))
     known = (
@@ -213,7 +213,7 @@ async def known_addresses_puts(
     store: kvstore.Client, user_id: int, known: tuple[str, ...], origin: Origin
 ) -> list[kvstore.Put]:
     """Return the write that adds the request's address to `known`, or none if nothing changes."""
-    address = counted_address(origin.address)
+    address = address_bucket(origin.address)
     if address is None or known[:1] == (address,):
         return []
     others = [one for one in known if one != address]
@@ -226,7 +226,7 @@ async def _counts(store: kvstore.Client, name: str, origin: Origin, known: tuple
     if address is None:
         return [AttemptCounter(SIGN_IN_ACCOUNT, name)]
     counts = [AttemptCounter(SIGN_IN_PAIR, f"{name}/{address}"), AttemptCounter(SIGN_IN_ADDRESS, address)]
-    if counted_address(origin.address) not in known:
+    if address_bucket(origin.address) not in known:
         counts.append(AttemptCounter(SIGN_IN_ACCOUNT, name))
     return counts
 

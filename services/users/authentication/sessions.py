@@ -53,7 +53,7 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import now_ms, parse_id
 from services.shared.store.owners import Service
-from services.shared.store.personal_data import keys_key, personal_data
+from services.shared.store.personal_data import personal_data, shop_keys_key
 from services.shared.store.records import write
 from services.shared.store.sessions import session_ended
 from services.users.audit_log import Action
@@ -288,7 +288,7 @@ class Sessions:
                 return 0
             now = now_ms()  # tokens have the real time
             write(txn, [kvstore.Put(_ALL_ENDED, b""), *self._tokens.ended.revoke_all_writes(now // 1000)])
-            keys = await txn.get(keys_key(Service.USERS))
+            keys = await txn.get(shop_keys_key(Service.USERS))
             known_until_ms = 0 if keys is None else await EVENTS.last_before_restore(self._store, keys)
             data = msgspec.to_builtins(events.AllSessionsEnded(now, known_until_ms))
             EVENTS.emit(txn, events.ALL_SESSIONS_ENDED, events.ALL_ACCOUNTS, data)

@@ -29,7 +29,7 @@ from msgspec import Struct
 
 import kvstore
 from services.contracts.events import ContactCorrected
-from services.shared.private_files import make_private_directory, private, sync_file
+from services.shared.private_files import make_private_directory, private_opener, sync_file
 from services.shared.problems import Problem
 from services.shared.store.ids import Id
 from services.shared.store.owners import Service
@@ -161,7 +161,7 @@ class ErasedList:
 
     def _add(self, lines: list[_Line]) -> None:
         make_private_directory(self._path.parent)
-        with open(self._path, "ab", opener=private) as file:
+        with open(self._path, "ab", opener=private_opener) as file:
             # An interrupted write may have left a line without an end.
             file.write(b"".join(b"\n" + msgspec.json.encode(line) for line in lines) + b"\n")
             file.flush()

@@ -254,7 +254,7 @@ class Erasure:
 
         async def body(txn: kvstore.Transaction) -> None:
             await check(txn)
-            write(txn, await self._audit.puts_by(by, Change(after={"order_ids": ids})))
+            write(txn, await self._audit.staff_puts(by, Change(after={"order_ids": ids})))
             for order_id in ids:
                 await self._announce_guest(txn, order_id)
 

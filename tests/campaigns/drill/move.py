@@ -21,7 +21,7 @@ import pyrage
 from services.admin.own_shop.folder import read_settings
 from services.admin.own_shop.server import environments
 from services.shared.private_files import replace_file
-from services.shared.serving.app import OUTAGE_TOLERATED_S
+from services.shared.serving.app import OUTAGE_GRACE_S
 from tests.campaigns.drill.buyers import Buyers, Customer
 from tests.campaigns.drill.machines import Machine, Program
 from tests.campaigns.drill.servers import PAGE, Server, blocks_of, shell
@@ -184,7 +184,7 @@ class Move:
         first.vanish()
         first.kill_all()
         # An outage would show in the checks only after the time that they tolerate.
-        until_s = monotonic() + 2 * OUTAGE_TOLERATED_S
+        until_s = monotonic() + 2 * OUTAGE_GRACE_S
 
         async def stays_in() -> bool:
             statuses = {(one.name, port): await self._status(one, port) for one in left for port in PORTS}

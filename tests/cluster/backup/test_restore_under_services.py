@@ -13,7 +13,7 @@ import pytest
 
 from services.shared.auth.ended_sessions import ended_prefix
 from services.shared.store.owners import Service
-from services.shared.store.personal_data import keys_key
+from services.shared.store.personal_data import shop_keys_key
 from tests.campaigns.chaos_shop.shop import open_shop
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import run_command, until
@@ -72,7 +72,7 @@ async def test_the_services_go_on_with_a_restored_store(tmp_path: Path) -> None:
 
         async def customers_are_back() -> bool:
             """First, the user service erases again who was erased since the backup."""
-            found = await store.range(keys_key(Service.USERS))
+            found = await store.range(shop_keys_key(Service.USERS))
             return not found.is_from_backup(found.records[0])
 
         async def orders_knows() -> bool:

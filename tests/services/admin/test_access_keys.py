@@ -14,7 +14,7 @@ import kvstore
 from demo.command import seed
 from services.admin.access_keys import provision_access_keys
 from services.admin.command import access, audit
-from services.shared.local_shop import EXAMPLES, FIRST, OF_USERS
+from services.shared.local_shop import EXAMPLES_KEY, MAIN_STORE, SEPARATE_USERS_STORE
 from services.shared.private_files import ADMIN, access_key
 from services.users.command import rotate_master_key
 from tests.kvstore.server.access.test_access import ALL, SECRET, code_of, served
@@ -26,31 +26,39 @@ def test_a_command_finds_the_store_of_make_run(tmp_path: Path, monkeypatch: pyte
         return str(rotate_master_key.make_context("rotate-master-key", list(arguments)).params["endpoints"])
 
     monkeypatch.chdir(tmp_path)
-    assert endpoints() == FIRST.endpoints
-    access_key(FIRST.access, ADMIN)
+    assert endpoints() == MAIN_STORE.endpoints
+    access_key(MAIN_STORE.access, ADMIN)
     found = kvstore.connect(endpoints())._credentials
     assert found is not None
-    assert (found.name, found.secret) == ("users", access_key(FIRST.access, "users"))
+    assert (found.name, found.secret) == ("users", access_key(MAIN_STORE.access, "users"))
     assert endpoints("--endpoints", "127.0.0.1:1") == "127.0.0.1:1"
     monkeypatch.setenv("KVSTORE_URL", "127.0.0.1:2")
     assert endpoints() == "127.0.0.1:2"
-    monkeypatch.setenv("KVSTORE_URL", FIRST.url(EXAMPLES))  # somebody has pasted the line that `make run` prints
-    assert endpoints() == FIRST.url("users")
+    monkeypatch.setenv(
+        "KVSTORE_URL", MAIN_STORE.url(EXAMPLES_KEY)
+    )  # somebody has pasted the line that `make run` prints
+    assert endpoints() == MAIN_STORE.url("users")
 
     def both(command: click.Command, *arguments: str) -> tuple[str, str]:
         params = command.make_context(None, list(arguments)).params
         return params["endpoints"], params["users_endpoints"]
 
-    assert (both(audit), both(seed)) == ((FIRST.url("audit"), ""), (FIRST.url("orders"), FIRST.url("users")))
-    access_key(OF_USERS.access, ADMIN)
-    assert (endpoints(), both(audit)) == (OF_USERS.url("users"), (FIRST.url("audit"), OF_USERS.url("audit")))
+    assert (both(audit), both(seed)) == (
+        (MAIN_STORE.url("audit"), ""),
+        (MAIN_STORE.url("orders"), MAIN_STORE.url("users")),
+    )
+    access_key(SEPARATE_USERS_STORE.access, ADMIN)
+    assert (endpoints(), both(audit)) == (
+        SEPARATE_USERS_STORE.url("users"),
+        (MAIN_STORE.url("audit"), SEPARATE_USERS_STORE.url("audit")),
+    )
     assert both(audit, "--endpoints", "127.0.0.1:1") == ("127.0.0.1:1", "")
 
 
 async def test_the_key_for_the_examples_touches_no_record_of_the_shop(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster:
-        await provision_access_keys(f"kvstore://ops:{SECRET}@{cluster.address}", [EXAMPLES], tmp_path)
-        async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={tmp_path / EXAMPLES}") as mine:
+        await provision_access_keys(f"kvstore://ops:{SECRET}@{cluster.address}", [EXAMPLES_KEY], tmp_path)
+        async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={tmp_path / EXAMPLES_KEY}") as mine:
             readme = (ROOT / "README.md").read_text(encoding="utf-8")
             for key in re.findall(r"kvstore put (\S+)", readme):
                 await mine.put(key.encode(), b"1")

@@ -20,7 +20,7 @@ from services.orders.providers.provider import News, WebhookEvent
 from services.orders.records.orders import UNREPORTED
 from services.orders.records.restores import RESTORE_KEY, read_restore
 from services.shared.auth.tokens import Role
-from services.shared.store.ids import now_ms, parse_moment
+from services.shared.store.ids import now_ms, parse_timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
@@ -79,7 +79,7 @@ async def test_after_a_restore_nothing_ships_or_expires_until_an_admin_has_check
 
     async with shop_from(tmp_path / "first") as paid:
         first = await paid.get("/v1/restore", paid.staff)
-        assert parse_moment(transfer["created_at"]) <= parse_moment(first["orders"]["since"]) <= backed_up_ms  # type: ignore[operator]
+        assert parse_timestamp(transfer["created_at"]) <= parse_timestamp(first["orders"]["since"]) <= backed_up_ms  # type: ignore[operator]
         assert "restored" in str(await paid.get("/v1/shop/alarms", paid.staff))
         await sold(paid, paid.buyer)
         assert await to_pack(paid) == []

@@ -22,7 +22,7 @@ from services.shared.auth.tokens import Caller, Role, Tokens
 from services.shared.http import in_flight, streams
 from services.shared.http.in_flight import STATE, State
 from services.shared.http.responses import NOTES, Notes
-from services.shared.http.streams import HEARTBEAT_S, STREAMS_EACH_MAX, Streams
+from services.shared.http.streams import HEARTBEAT_S, STREAMS_PER_CLIENT_MAX, Streams
 from services.users.authentication.signing_keys import SigningKeys
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -79,7 +79,7 @@ async def test_streams_have_their_own_limit_for_each_caller(paid: PaidShop, monk
     monkeypatch.setattr(in_flight, "IN_FLIGHT_MAX", 2)
     order, orders = await paid.placed(), paid.shop.orders
     async with AsyncExitStack() as stack:
-        for _ in range(STREAMS_EACH_MAX):
+        for _ in range(STREAMS_PER_CLIENT_MAX):
             response = await stack.enter_async_context(orders.get(url_of(order), headers=paid.buyer.headers))
             assert response.status == 200
         refused = await orders.get(url_of(order), headers=paid.buyer.headers)
@@ -107,7 +107,7 @@ async def test_closed_streams_do_not_count_towards_the_limit(paid: PaidShop, mon
     async with AsyncExitStack() as stack:
         mine = [
             await stack.enter_async_context(orders.get(url_of(order), headers=paid.buyer.headers))
-            for _ in range(STREAMS_EACH_MAX)
+            for _ in range(STREAMS_PER_CLIENT_MAX)
         ]
         await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
         for response in mine:  # wait until each stream has begun

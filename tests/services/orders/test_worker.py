@@ -13,7 +13,7 @@ from services.orders import worker
 from services.orders.staff import index
 from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
-from services.shared.store.personal_data import PersonalData, keys_key
+from services.shared.store.personal_data import PersonalData, shop_keys_key
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
 from tests.support.patience import PATIENCE_S
@@ -37,7 +37,7 @@ async def test_a_worker_makes_no_master_key_and_ends_without_the_right_one(
     with capture_logs() as lines:
         working = started(store)
         await until(is_waiting, PATIENCE_S, "a waiting worker", poll_s=0.01)
-    assert await store.get(keys_key(Service.ORDERS)) is None
+    assert await store.get(shop_keys_key(Service.ORDERS)) is None
     working.cancel()
 
     monkeypatch.setenv(MASTER_KEY[Service.ORDERS], "the-key-of-the-order-service-itself")

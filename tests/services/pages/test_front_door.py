@@ -13,7 +13,7 @@ import kvstore
 from services.pages.serving import routing
 from services.shared.http.admission import Gate, Overloaded
 from services.shared.http.client_addresses import PROXIES, Proxies
-from services.shared.http.connections import why_refused
+from services.shared.http.connections import rejection_reason
 from services.shared.http.limits import Limit
 from services.users.app import create_app
 from tests.services.pages.conftest import Pages
@@ -74,4 +74,7 @@ async def test_webhooks_queue_once_their_address_has_sent_too_many_forgeries(
 
 
 def test_a_query_with_too_many_parameters_is_not_parsed() -> None:
-    assert [bool(why_refused(make_mocked_request("GET", "/?" + "a&" * count))) for count in (99, 100)] == [False, True]
+    assert [bool(rejection_reason(make_mocked_request("GET", "/?" + "a&" * count))) for count in (99, 100)] == [
+        False,
+        True,
+    ]

@@ -181,7 +181,7 @@ async def test_the_pages_are_not_ready_without_orders(
     pages: Pages, cable: Cable, failure: str, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     balancer = await pages.guest()
-    monkeypatch.setattr(backend, "OUTAGE_TOLERATED_S", 0.5)
+    monkeypatch.setattr(backend, "OUTAGE_GRACE_S", 0.5)
     await check_becomes(balancer, 200)
     cable.set(failure)
     await check_becomes(balancer, 503)

@@ -156,7 +156,7 @@ def test_a_link_is_named_and_publishes_nothing(tmp_path: Path) -> None:
     for name, target in {"style.css": "secrets/key", "static/b.png": "secrets/key", "static/all": "secrets"}.items():
         (folder / name).symlink_to(tmp_path / target)
     overlay = Overlay(folder)
-    assert (overlay.style, [*overlay.static], len(overlay.mistakes)) == ("", ["a.png"], 3)
+    assert (overlay.style, [*overlay.static], len(overlay.errors)) == ("", ["a.png"], 3)
 
 
 @pytest.mark.parametrize("name", ["static/fonts~", "static/fr.mo", "static/key", "style.css"])
@@ -166,7 +166,7 @@ def test_a_link_is_refused_or_never_used(tmp_path: Path, name: str, plant: Calla
     plant(tmp_path / "key", folder / name)
     overlay = Overlay(folder)
     assert (overlay.style, [*overlay.static]) == ("", ["a.png"])
-    assert bool(overlay.mistakes) == (plant is os.symlink or not name.endswith(("~", ".mo")))
+    assert bool(overlay.errors) == (plant is os.symlink or not name.endswith(("~", ".mo")))
 
 
 def test_a_named_pipe_is_refused(tmp_path: Path) -> None:

@@ -53,7 +53,7 @@ class Collector(NamedTuple):
 
     async def all_arrived(self) -> None:
         """Wait for the spans that have ended so far."""
-        with tracing.work(name := f"mark {len(self.spans)}", "SERVER", None, {}):
+        with tracing.work_span(name := f"mark {len(self.spans)}", "SERVER", None, {}):
             pass
         await self.span(name)
 
@@ -134,13 +134,13 @@ async def test_one_sale_is_one_trace(collector: Collector, store: kvstore.Client
 async def test_the_spans_of_one_request_are_bounded(collector: Collector, store: kvstore.Client) -> None:
     tracing.trace_store(store)
     await store.get(b"a poll")
-    with tracing.work("stream", "SERVER", None, {}):
+    with tracing.work_span("stream", "SERVER", None, {}):
         with pytest.raises(kvstore.Refused):
             await store.add(b"secret", -1, min=0)
         for _ in range(1000):
-            with tracing.call("call", {}):
+            with tracing.client_span("call", {}):
                 pass
-    with tracing.work("request", "SERVER", None, {}):
+    with tracing.work_span("request", "SERVER", None, {}):
         later = asyncio.create_task(store.get(b"after the request"))
     await later
     await collector.all_arrived()
@@ -194,7 +194,7 @@ from services.shared.telemetry import logs, tracing
 
 logs.configure_logs("orders")
 tracing.trace_store(store := kvstore.connect("127.0.0.1:1"))
-assert (len(app.plain_app(store).middlewares), store.around_request, tracing.client_middlewares()) == (1, None, [])
+assert (len(app.create_public_app(store).middlewares), store.around_request, tracing.client_middlewares()) == (1, None, [])
 assert not [name for name in sys.modules if name.startswith(("opentelemetry", "google.protobuf"))]
 
 os.environ.update(OTEL_EXPORTER_OTLP_ENDPOINT=sys.argv[1], OTEL_EXPORTER_OTLP_TIMEOUT="3600")

@@ -12,7 +12,7 @@ from aiohttp import test_utils, web
 
 from kvstore.system.tls.certificates import server_context
 from services.shared.emails.smtp import SmtpMailer
-from services.shared.http.connections import outgoing
+from services.shared.http.connections import create_connector
 from tests.services.shared.emails.test_mail import MAIL, EmailServer, NotSent, with_password
 from tests.support.fakes.pki import Pki
 
@@ -31,6 +31,6 @@ async def test_an_issuing_ca_is_trusted_and_its_sibling_is_not(
             await SmtpMailer(with_password(messages.url, scheme="smtps")).send(MAIL)
     server = test_utils.TestServer(web.Application())
     await server.start_server(ssl=tls)
-    async with server, aiohttp.ClientSession(connector=outgoing()) as session:
+    async with server, aiohttp.ClientSession(connector=create_connector()) as session:
         with nullcontext() if issuer == "issuing" else pytest.raises(ssl.SSLCertVerificationError):
             (await session.get(server.make_url("/"))).release()

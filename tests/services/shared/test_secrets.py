@@ -14,8 +14,8 @@ import pytest
 
 import kvstore
 from services.shared.events.signatures import encode_secret, sign
-from services.shared.local_shop import FIRST
-from services.shared.private_files import SECRETS, access_key, secret
+from services.shared.local_shop import MAIN_STORE
+from services.shared.private_files import SECRETS, access_key, load_secret
 from tests.support.shop.psp import WEBHOOK_SECRET
 from tests.support.shop.shop import Shop, problem
 
@@ -44,7 +44,7 @@ async def test_a_webhook_with_a_published_secret_is_refused(store: kvstore.Clien
 
 
 async def test_processes_that_start_together_make_one_secret(tmp_path: Path) -> None:
-    found = await asyncio.gather(*(asyncio.to_thread(secret, VARIABLES[0]) for _ in range(20)))
+    found = await asyncio.gather(*(asyncio.to_thread(load_secret, VARIABLES[0]) for _ in range(20)))
     assert len(set(found)) == 1
     assert len(found[0]) >= 32
     assert [path.name for path in (tmp_path / SECRETS).iterdir()] == [VARIABLES[0]]
@@ -59,23 +59,23 @@ def test_a_new_secret_survives_a_power_failure(monkeypatch: pytest.MonkeyPatch) 
         synced.append("directory" if is_directory else "file")
 
     monkeypatch.setattr(os, "fsync", sync)
-    secret(VARIABLES[0])
+    load_secret(VARIABLES[0])
     assert synced == ["file", "directory"]
 
 
 def test_the_environment_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(VARIABLES[0], " sk_own\n")
-    assert secret(VARIABLES[0]) == "sk_own"
+    assert load_secret(VARIABLES[0]) == "sk_own"
     assert not SECRETS.exists()
 
 
 def test_a_secret_that_cannot_be_used_is_an_error_with_its_cure(monkeypatch: pytest.MonkeyPatch) -> None:
     def refusal() -> str:
         with pytest.raises(kvstore.StartupError) as caught:
-            secret(VARIABLES[0])
+            load_secret(VARIABLES[0])
         return str(caught.value)
 
-    secret(VARIABLES[0])
+    load_secret(VARIABLES[0])
     path = SECRETS.absolute() / VARIABLES[0]
     path.chmod(0o644)
     assert f"chmod 600 {path}` if nobody has read it [file_not_private]" in refusal()
@@ -94,7 +94,7 @@ def test_a_secret_that_cannot_be_used_is_an_error_with_its_cure(monkeypatch: pyt
 @pytest.mark.parametrize("content", ["", "users:", "orders:SECRET", "SECRET"])
 def test_a_file_without_the_secret_of_its_access_key_is_an_error(content: str) -> None:
     """Without a secret, the key would silently be one that a certificate proves."""
-    access_key(FIRST.access, "users")
-    (FIRST.access / "users").write_text(f"{content}\n")
+    access_key(MAIN_STORE.access, "users")
+    (MAIN_STORE.access / "users").write_text(f"{content}\n")
     with pytest.raises(kvstore.StartupError, match="needs one line, users:SECRET"):
-        access_key(FIRST.access, "users")
+        access_key(MAIN_STORE.access, "users")

@@ -10,7 +10,7 @@ import pytest
 import kvstore
 from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
-from services.shared.store.audit_log import KEPT_S, entries_of
+from services.shared.store.audit_log import RETENTION_S, entries_prefix
 from services.shared.store.owners import Service
 from services.users.records import erased_key, user_key
 from services.users.service import create_staff, rotate_keys
@@ -220,8 +220,8 @@ async def test_the_audit_log_names_person_action_and_address(shop: Shop) -> None
     ):
         page = await read(shop, f"/v1/audit?user={user_id}", admin)
         assert [one["action"] for one in page["data"]] == actions
-    for record in (await shop.store.range(prefix=entries_of(Service.USERS))).records:
-        assert (await shop.store.lease_status(record.lease)).ttl_ms >= KEPT_S * 1000
+    for record in (await shop.store.range(prefix=entries_prefix(Service.USERS))).records:
+        assert (await shop.store.lease_status(record.lease)).ttl_ms >= RETENTION_S * 1000
         assert ada.email.encode() not in record.value
 
 

@@ -11,7 +11,7 @@ from services.contracts.orders import CLAIM_MS
 from services.orders.privacy.erasure import FORGET_CUSTOMER
 from services.shared.api.audit_api import AuditQuery, AuditReader
 from services.shared.auth.tokens import TOKEN_AGE_MAX_S, Role
-from services.shared.store.audit_log import origins_of
+from services.shared.store.audit_log import origins_prefix
 from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, customer_key
@@ -177,7 +177,7 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     entries = (await AuditReader(shop.store, Service.USERS).page(AuditQuery(limit=100))).data
     about = [entry for entry in entries if entry.subject == ada.id]
     assert {"erased", "signed_in", "registered"} <= {entry.action for entry in about}
-    origins = {record.key[-16:].decode() async for record in shop.store.scan(prefix=origins_of(Service.USERS))}
+    origins = {record.key[-16:].decode() async for record in shop.store.scan(prefix=origins_prefix(Service.USERS))}
     assert origins == {entry.id for entry in entries if entry.subject != ada.id}
     assert (await shop.users.get(ME, headers=bob.at_users)).status == 200
 

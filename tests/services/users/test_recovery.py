@@ -11,7 +11,7 @@ import pytest
 
 import kvstore
 from services.shared.emails.mailers import EmailMessage, FileMailer
-from services.shared.store.audit_log import decode_entry, entries_of
+from services.shared.store.audit_log import decode_entry, entries_prefix
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
@@ -309,7 +309,7 @@ async def test_the_audit_log_has_changes_of_emails_and_passwords(shop: Shop) -> 
     token = (await shop.outbox.next("email-change")).token
     assert (await confirm(shop, ada, token)).status == 204
     assert (await complete(shop, await emailed_token(shop, "new@example.com"))).status == 204
-    entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_of(Service.USERS))]
+    entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_prefix(Service.USERS))]
     who = {entry.action: (entry.actor, entry.subject) for entry in entries}
     for action in ("email_change_requested", "email_changed", "password_reset"):
         assert who[action] == (ada.id, ada.id)

@@ -18,7 +18,7 @@ from services.shared.auth.ended_sessions import (
 )
 from services.shared.auth.tokens import Role, Tokens
 from services.shared.problems import Problem
-from services.shared.store.audit_log import decode_entry, entries_of
+from services.shared.store.audit_log import decode_entry, entries_prefix
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.telemetry import tracing
@@ -228,7 +228,7 @@ async def test_the_audit_log_names_each_ended_session(shop: Shop) -> None:
     for token in (stolen["refresh_token"], (await refreshed(shop, stolen["refresh_token"]))["refresh_token"]):
         await refreshed(shop, token)
     await problem(await refresh(shop, stolen["refresh_token"]), 401, "refresh_token_reused")
-    entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_of(Service.USERS))]
+    entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_prefix(Service.USERS))]
     said = {entry.action: (entry.actor, entry.subject, entry.details) for entry in entries}
     assert said["session_ended"] == (ada.id, ada.id, {"session": phone["session_id"]})
     # Nobody knows which of the two people it was.

@@ -186,15 +186,15 @@ async def test_attempts_from_other_addresses_do_not_lock_out_a_known_one(shop: S
 
 
 async def test_one_address_over_many_accounts(shop: Shop) -> None:
-    await fill(shop, SIGN_IN_ADDRESS, await personal_data(shop.store, Service.USERS).hide("203.0.113.66"))
+    await fill(shop, SIGN_IN_ADDRESS, await personal_data(shop.store, Service.USERS).encrypt_name("203.0.113.66"))
     await problem(await sign_in(shop, "a@example.com", "guess", "203.0.113.66"), 429, "sign_in_throttled")
     assert (await sign_in(shop, "a@example.com", "guess", "203.0.113.67")).status == 401
-    await fill(shop, SIGN_IN_ADDRESS, await personal_data(shop.store, Service.USERS).hide("2001:db8:1:200::"))
+    await fill(shop, SIGN_IN_ADDRESS, await personal_data(shop.store, Service.USERS).encrypt_name("2001:db8:1:200::"))
     await problem(await sign_in(shop, "a@example.com", "guess", "2001:db8:1:2ff::99"), 429, "sign_in_throttled")
 
 
 async def test_registrations_from_one_address(shop: Shop) -> None:
-    await fill(shop, REGISTRATION, await personal_data(shop.store, Service.USERS).hide("203.0.113.66"))
+    await fill(shop, REGISTRATION, await personal_data(shop.store, Service.USERS).encrypt_name("203.0.113.66"))
     body = {"email": "a@example.com", "password": PASSWORD, "name": "Ada", "age": 36}
     headers = {"X-Forwarded-For": "203.0.113.66"}
     response = await shop.users.post("/v1/users", json=body, headers=headers)

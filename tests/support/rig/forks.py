@@ -31,7 +31,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
-from services.shared.installed import quick_imports
+from services.shared.installed import fast_imports
 
 _ROOT = Path(__file__).parents[3]
 _COMMANDS = ("nodes.commands", "nodes.serve", "nodes.join", "backup", "cluster")
@@ -198,7 +198,7 @@ def _serve() -> tuple[Any, list[int]]:
 
 
 def main() -> None:
-    with quick_imports():
+    with fast_imports():
         for module in sys.argv[1:]:
             importlib.import_module(module)
     gc.unfreeze()  # `get_objects` omits frozen objects

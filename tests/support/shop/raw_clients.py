@@ -18,7 +18,7 @@ from services.shared.auth.tokens import Tokens
 from services.shared.http.bodies import RequestBody
 from services.shared.http.in_flight import STATE, State
 from services.shared.http.responses import json_response
-from services.shared.serving.app import new_app
+from services.shared.serving.app import create_api_app
 from services.shared.serving.runner import ServiceRunner
 from services.shared.store import owners
 from services.shared.store.idempotency import Idempotency
@@ -103,7 +103,7 @@ async def service() -> AsyncIterator[Service]:
     async with kvstore.connect("127.0.0.1:1") as store, AsyncExitStack() as stack:
         api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, owners.Service.ORDERS))
         api.add(Things(), tag="Things")
-        app = new_app(store, api)
+        app = create_api_app(store, api)
         running = ServiceRunner(app)
         await running.setup()
         stack.push_async_callback(running.cleanup)

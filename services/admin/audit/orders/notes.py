@@ -11,7 +11,7 @@ from services.admin.audit.orders.orders import ORPHAN
 from services.admin.audit.view import KEYS_PER_READ, RECORD_KEY, View, batched
 from services.orders.privacy.erasure import FORGET_CUSTOMER
 from services.orders.records.orders import NOTES, Note, decode_order
-from services.shared.store.sealing import outline
+from services.shared.store.sealing import decode_redacted
 
 ERASED_NOTES: Final = declare(
     "erased_notes", "A job is scheduled to delete any staff notes that remain on an erased customer's orders."
@@ -23,7 +23,7 @@ async def check_notes(view: View, jobs: DurableJobs) -> int:
     count = 0
     async for batch in batched(view.scan(NOTES), KEYS_PER_READ):
         count += len(batch)
-        notes = {record.key: note for record in batch if (note := view.decode(partial(outline, Note), record))}
+        notes = {record.key: note for record in batch if (note := view.decode(partial(decode_redacted, Note), record))}
         orders = await view.get([b"orders/order/%d" % note.order_id for note in notes.values()])
         customers: dict[bytes, int] = {}
         for (key, note), record in zip(notes.items(), orders, strict=True):

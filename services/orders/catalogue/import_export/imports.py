@@ -132,7 +132,7 @@ class Imports:
         for offset in range(0, len(content), _CHUNK_BYTES):
             chunk = await asyncio.to_thread(zlib.compress, content[offset : offset + _CHUNK_BYTES], 1)
             put = kvstore.Put(b"%b%010d" % (prefix, offset), chunk)
-            if not (await self._store.txn([*by.signed_in, unchanged], [put])).succeeded:
+            if not (await self._store.txn([*by.session_guards, unchanged], [put])).succeeded:
                 break  # the write below fails for the same reason and reports it
         if not await self._write(new, revision, by):
             raise busy
@@ -279,7 +279,7 @@ class _Run:
             if not self._import.is_running:
                 raise _Stopped
             new = replace(self._import, looked_ms=now_ms(), **progress)
-            compare = [*self._by.signed_in, kvstore.unchanged(LATEST, self._revision)]
+            compare = [*self._by.session_guards, kvstore.unchanged(LATEST, self._revision)]
             result = await self._store.txn(compare, [kvstore.Put(LATEST, encode(new))])
             if not result.succeeded:
                 raise _Stopped

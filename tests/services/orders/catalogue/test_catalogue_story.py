@@ -11,7 +11,7 @@ from services.orders.catalogue import catalogue, writes
 from services.orders.checkout import placement
 from services.orders.records.products import HANDLES
 from services.shared.store import idempotency
-from services.shared.store.audit_log import decode_entry, entries_of
+from services.shared.store.audit_log import decode_entry, entries_prefix
 from services.shared.store.owners import Service
 from tests.support.shop.shop import Shop
 from tests.support.shop.stories.transcript import Transcript
@@ -69,7 +69,9 @@ async def test_refusals_name_their_field_and_change_no_stock(
         placed = [await order({"tea": 2}), await order({"cup": 3})]
         for sku in ("tea", "cup"):
             await send("GET", f"products/{sku}/stock")
-        targets = {decode_entry(record.value).target async for record in store.scan(prefix=entries_of(Service.ORDERS))}
+        targets = {
+            decode_entry(record.value).target async for record in store.scan(prefix=entries_prefix(Service.ORDERS))
+        }
         products = {f"products/{int(record.value)}" async for record in store.scan(prefix=HANDLES)}
         assert len(products) == 4
         assert targets == products | {f"orders/{one['id']}" for one in placed}

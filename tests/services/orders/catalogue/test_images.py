@@ -23,7 +23,7 @@ from services.orders.catalogue.resizing import FILE_BYTES_MAX, resize_image, res
 from services.orders.records.products import PICTURES
 from services.shared.api import uploads
 from services.shared.problems import Problem
-from services.shared.store.audit_log import decode_entry, entries_of
+from services.shared.store.audit_log import decode_entry, entries_prefix
 from services.shared.store.owners import Service
 from tests.support.shop.shop import Person, Shop, problem
 
@@ -192,7 +192,7 @@ async def test_images_are_added_served_sorted_and_removed(shop: Shop, staff: Per
     await show(shop, staff, [red])  # the variant loses its image with the product
     assert await first() == red
     await problem(await shop.orders.get(f"/v1/pictures/{blue}/small"), 404, "not_found")
-    entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_of(Service.ORDERS))]
+    entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_prefix(Service.ORDERS))]
     assert sorted((one.action, len(one.after["pictures"])) for one in entries if "pictures" in one.after) == [
         ("add_picture", 1), ("add_picture", 2), ("replace_product", 1),
     ]  # fmt: skip

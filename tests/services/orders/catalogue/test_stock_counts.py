@@ -27,7 +27,7 @@ async def sell(paid: PaidShop, cups: int) -> str:
 
 async def racing(request: Awaitable[ClientResponse], other: Callable[[], Awaitable[object]]) -> ClientResponse:
     """Return the response to a command of staff, and run `other` between its first read and its write."""
-    puts_by, others = AuditLog.puts_by, [other]
+    puts_by, others = AuditLog.staff_puts, [other]
 
     async def late(*arguments: Any) -> Any:
         if others:

@@ -22,7 +22,7 @@ from services.orders.records.public_events import EVENT_LOG
 from services.orders.rules.draft import creation
 from services.orders.staff import index
 from services.orders.staff.index import BLOCKS, POSITION_KEY, Block, OrderIndex
-from services.shared.store.audit_log import entries_of
+from services.shared.store.audit_log import entries_prefix
 from services.shared.store.ids import ID_MAX, now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
@@ -130,7 +130,7 @@ async def test_a_restored_index_goes_on(store: kvstore.Client, tmp_path: Path) -
     await write_orders(store, range(1, 3))
     assert await OrderIndex(store).catch_up()
     await write_orders(store, range(3, 5))
-    await personal_data(store, Service.ORDERS).wrap_again()
+    await personal_data(store, Service.ORDERS).rewrap()
     await store.backup(tmp_path / "backup")
     async with kvstore.open_embedded(await restored(tmp_path / "backup")) as again:
         await write_orders(again, range(5, 7))
@@ -160,7 +160,7 @@ async def test_a_call_is_audited_and_erasure_empties_the_index(paid: PaidShop) -
     assert (first["counts"]["shipment"], first["data"][0]["contact"]["ship_to"]["name"]) == (2, "Zoë Quill")
     assert await found(f"waits_for=shipment&oldest_first=true&starting_after={first['next_cursor']}") == both[1:]
     assert await found(f"q=old@example.com&or_user_id={paid.buyer.id}") == both[::-1]
-    entries = b"".join(record.value for record in (await store.range(prefix=entries_of(Service.ORDERS))).records)
+    entries = b"".join(record.value for record in (await store.range(prefix=entries_prefix(Service.ORDERS))).records)
     assert entries.count(b"search_orders") == 4
     assert b"quill" not in entries.lower()
     await problem(await paid.shop.orders.get("/v1/staff-orders", headers=paid.buyer.headers), 403, "forbidden")

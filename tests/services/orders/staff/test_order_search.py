@@ -11,7 +11,7 @@ import kvstore
 from services.contracts.states import OrderState
 from services.orders.records.orders import Order, OrderLine, order_key, order_state_key, user_order_key
 from services.orders.staff.search import SCANNED_MAX
-from services.shared.store.ids import Ids, first_id, order_number, parse_moment, timestamp
+from services.shared.store.ids import Ids, first_id, order_number, parse_timestamp, timestamp
 from services.shared.store.records import encode
 from tests.support.shop.shop import Person, Shop, problem
 
@@ -20,7 +20,7 @@ NOON = "2026-03-01T12:00:00Z"
 
 
 def moment(text: str) -> int:
-    found = parse_moment(text)
+    found = parse_timestamp(text)
     assert found is not None
     return found
 
@@ -184,7 +184,7 @@ async def test_a_search_of_an_old_period_reads_only_that_part_of_the_index(shop:
     ],
 )
 def test_valid_moments(text: str, at_ms: int | None) -> None:
-    assert parse_moment(text) == at_ms
+    assert parse_timestamp(text) == at_ms
 
 
 def test_the_first_id_of_a_moment() -> None:

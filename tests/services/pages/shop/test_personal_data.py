@@ -14,7 +14,7 @@ from services.orders.privacy.erasure import FORGET_CUSTOMER
 from services.orders.records.texts import TYPED, decrypt_strings
 from services.shared.api.endpoints import Endpoint
 from services.shared.auth.tokens import Role
-from services.shared.store.idempotency import responses_of
+from services.shared.store.idempotency import responses_prefix
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
@@ -106,7 +106,7 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
     await send(order, "returns/2/close", "note")  # typed after the erasure
     stored = b"\n".join([one.value async for one in pages.store.scan(prefix=b"")])
     assert MARK.encode() not in await decrypt_strings(pages.store, stored)
-    async for response in pages.store.scan(prefix=responses_of(Service.ORDERS)):
+    async for response in pages.store.scan(prefix=responses_prefix(Service.ORDERS)):
         body = json.dumps(json.loads(response.value).get("body", {})).encode()
         assert MARK.encode() not in await personal_data(pages.store, Service.ORDERS).open_json(body)
     assert MARK not in json.dumps(await paid.get(f"/v1/order-exports?user_id={buyer.id}", await paid.shop.admin()))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from demo.seed.load import load_prices
-from services.shared.store.audit_log import entries_of
+from services.shared.store.audit_log import entries_prefix
 from services.shared.store.owners import Service
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
@@ -78,11 +78,11 @@ async def test_the_export_has_only_what_a_carrier_may_take(pages: Pages, monkeyp
     assert order["quote"]["shipping_surcharge"] == 800
     staff = await (await pages.staff()).open("/staff/packing")
     await staff.waits_for(order["number"])
-    before = (await pages.store.range(prefix=entries_of(Service.ORDERS), count_only=True)).count
+    before = (await pages.store.range(prefix=entries_prefix(Service.ORDERS), count_only=True)).count
     (row,) = csv.DictReader(io.StringIO((await staff.submit("export")).html.removeprefix("\ufeff")))
     assert (row["order"], row["name"], row["line1"]) == (order["number"], "'=1+1", "Weg 1;'@SUM(A1)")
     assert (row["phone"][:4], row["shipping_method"]) == ("0049", "Express")
-    assert (await pages.store.range(prefix=entries_of(Service.ORDERS), count_only=True)).count == before + 1
+    assert (await pages.store.range(prefix=entries_prefix(Service.ORDERS), count_only=True)).count == before + 1
     assert (await paid.shop.orders.get("/v1/shipping-export", headers=paid.buyer.headers)).status == 403
 
     monkeypatch.setattr("services.orders.api.staff.SLIPS_MAX", 1)

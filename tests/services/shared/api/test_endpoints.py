@@ -23,8 +23,8 @@ from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.http.limits import Limit
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem
-from services.shared.serving.app import new_app
-from services.shared.store.idempotency import KEPT_S, Attempt, Idempotency, Response
+from services.shared.serving.app import create_api_app
+from services.shared.store.idempotency import RETENTION_S, Attempt, Idempotency, Response
 from services.shared.store.ids import ID_MAX, Id
 from services.shared.store.owners import Service
 from services.users import app as users_app
@@ -106,7 +106,7 @@ class Setup:
         self.tokens = Tokens(SigningKeys(store))
         self.api = Api("Things", "For tests.", self.tokens, Idempotency(store, Service.ORDERS), limit)
         self.api.add(Things(store), tag="Things")
-        app = new_app(store, self.api)
+        app = create_api_app(store, self.api)
         app[PROXIES] = Proxies(["127.0.0.1"])
         self.client: TestClient[Any, Any] = TestClient(TestServer(app), headers={"X-Forwarded-For": "192.0.2.1"})
 
@@ -197,7 +197,7 @@ async def test_idempotency_records_expire_after_a_day(store: kvstore.Client) -> 
     await command.run(store, prepare)
     record = await store.get(b"orders/idem/7 POST /things k1")
     assert record is not None
-    assert KEPT_S <= (await store.lease_status(record.lease)).ttl_ms / 1000 <= KEPT_S * 1.002
+    assert RETENTION_S <= (await store.lease_status(record.lease)).ttl_ms / 1000 <= RETENTION_S * 1.002
 
 
 async def test_an_undeclared_problem_is_logged(store: kvstore.Client, capsys: pytest.CaptureFixture[str]) -> None:
@@ -437,7 +437,7 @@ async def test_answers_link_to_related_operations(store: kvstore.Client) -> None
 async def test_a_fixed_path_does_not_match_a_path_parameter(store: kvstore.Client) -> None:
     api = Api("Linked", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
     api.add(Linked(), tag="Parts")
-    client: TestClient[Any, Any] = TestClient(TestServer(new_app(store, api)))
+    client: TestClient[Any, Any] = TestClient(TestServer(create_api_app(store, api)))
     async with client:
         response = await client.put("/v1/parts/recent", json={"name": "a"})
         await problem(response, 405, "method_not_allowed")

@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from services.orders.api.admission import OrderAdmission
 from services.shared.http import admission
 from services.shared.http.admission import GATE, Gate, Overloaded, Stage
-from services.shared.http.client_addresses import PROXIES, Proxies, from_pages, limited_client
+from services.shared.http.client_addresses import PROXIES, Proxies, rate_limit_key, storefront_forwarded_for
 from services.shared.http.in_flight import STATE, State, release_slot
 from services.shared.http.responses import NOTES, Notes
 from tests.support.patience import PATIENCE_S
@@ -149,14 +149,14 @@ async def test_a_direct_order_waits_as_long_as_a_new_visitor_of_the_pages(
 
     async def order(key: str, after_s: float, forwarded: str = "192.0.2.1") -> None:
         monkeypatch.setattr(time, "time", lambda: now_s + after_s)
-        await api.enter(process.request(from_pages("192.0.2.9", 8)), Stage.NEW_CART)
+        await api.enter(process.request(storefront_forwarded_for("192.0.2.9", 8)), Stage.NEW_CART)
         await api.enter(process.request(forwarded, "/v1/guest-orders", **{"Idempotency-Key": key}), Stage.ORDER)
 
     with pytest.raises(Overloaded, match="in 8 s"):
         await order("first", 0)
     with pytest.raises(Overloaded, match="in 8 s"):  # the proxy has appended the real address
-        await order("forged", 0, from_pages("192.0.2.9", 0) + ", 192.0.2.1")
-    await order("visitor", 0, from_pages("192.0.2.9", 0))
+        await order("forged", 0, storefront_forwarded_for("192.0.2.9", 0) + ", 192.0.2.1")
+    await order("visitor", 0, storefront_forwarded_for("192.0.2.9", 0))
     await order("first", 8)
     for key in ("second", "first"):  # a position is used only once
         with pytest.raises(Overloaded):
@@ -164,13 +164,16 @@ async def test_a_direct_order_waits_as_long_as_a_new_visitor_of_the_pages(
 
 
 async def test_the_rate_limit_counts_each_request_once_and_spares_this_machine(process: Process) -> None:
-    clients = [limited_client(process.request(one)) for one in ("192.0.2.1", "127.0.0.1", from_pages("::1", 0), "")]
+    clients = [
+        rate_limit_key(process.request(one))
+        for one in ("192.0.2.1", "127.0.0.1", storefront_forwarded_for("::1", 0), "")
+    ]
     assert clients == ["192.0.2.1", "127.0.0.1", None, None]
-    assert limited_client(process.request(), 7) == 7
+    assert rate_limit_key(process.request(), 7) == 7
 
 
 async def test_the_mark_of_the_pages_does_not_pass_a_proxy(process: Process) -> None:
-    api, forged = OrderAdmission(), process.request(from_pages("192.0.2.9", 999) + ", 127.0.0.1")
+    api, forged = OrderAdmission(), process.request(storefront_forwarded_for("192.0.2.9", 999) + ", 127.0.0.1")
     await api.enter(forged, Stage.PAGE)
     await api.enter(process.request(path="/v1/guest-orders"), Stage.ORDER)
-    assert limited_client(forged) == "192.0.2.9"
+    assert rate_limit_key(forged) == "192.0.2.9"

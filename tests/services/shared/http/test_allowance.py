@@ -11,7 +11,7 @@ import kvstore
 from services.orders.app import Settings
 from services.shared.http.limits import Allowance
 from services.shared.problems import Problem
-from services.shared.store.audit_log import entries_of
+from services.shared.store.audit_log import entries_prefix
 from services.shared.store.owners import Service
 from services.users.authentication.credentials import read_user, write_user
 from tests.support.shop.shop import PASSWORD, Shop, problem
@@ -117,5 +117,5 @@ async def test_an_account_cannot_fill_the_audit_log(store: kvstore.Client, metho
         assert [response.ok for response in responses] == [True, True, False, False]
         await problem(responses[-1], 429, "rate_limited")
         assert (
-            await store.range(prefix=entries_of(Service.USERS), count_only=True)
+            await store.range(prefix=entries_prefix(Service.USERS), count_only=True)
         ).count == 4  # with the registration

@@ -14,9 +14,9 @@ from structlog.testing import capture_logs
 from services.shared.http.client_addresses import (
     PROXIES,
     Proxies,
+    address_bucket,
     client_address,
-    counted_address,
-    counted_client,
+    client_bucket,
     user_agent,
 )
 from services.shared.http.responses import NOTES, Notes
@@ -94,10 +94,10 @@ def test_a_proxy_whose_clients_all_count_as_one_is_logged_once(
 
 def test_a_rate_limit_counts_the_network_of_an_ipv6_client() -> None:
     def counted(address: str) -> str:
-        return counted_client(request_from("127.0.0.1", address))
+        return client_bucket(request_from("127.0.0.1", address))
 
     assert counted("2001:db8:1:200::1") == counted("2001:db8:1:2ff:ffff::1") != counted("2001:db8:1:300::1")
-    assert counted_client(request_from("127.0.0.1")) == "127.0.0.1"
+    assert client_bucket(request_from("127.0.0.1")) == "127.0.0.1"
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_a_rate_limit_counts_the_network_of_an_ipv6_client() -> None:
     ],
 )
 def test_the_text_that_stands_for_a_client_address(address: str, counted: str | None) -> None:
-    assert counted_address(address) == counted
+    assert address_bucket(address) == counted
 
 
 def test_the_stored_user_agent_is_short_and_printable() -> None:

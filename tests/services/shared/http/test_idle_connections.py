@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 
 from services.shared.http import connections
-from services.shared.http.connections import BoundedRunner, outgoing
+from services.shared.http.connections import BoundedRunner, create_connector
 from services.shared.serving.serve import listening
 from tests.kvstore.system.test_sockets import keeps_alive
 from tests.support.idle_connections import idle_connections
@@ -68,7 +68,7 @@ async def test_the_longest_idle_connection_makes_room(
     (port,) = free_ports(1)
     await web.TCPSite(runner, "127.0.0.1", port).start()
     try:
-        async with aiohttp.ClientSession(connector=outgoing()) as session, asyncio.timeout(PATIENCE_S):
+        async with aiohttp.ClientSession(connector=create_connector()) as session, asyncio.timeout(PATIENCE_S):
             first = asyncio.ensure_future(session.get(f"http://127.0.0.1:{port}/held"))
             await held.asked.wait()
             idle, writer = await asyncio.open_connection("127.0.0.1", port)

@@ -98,10 +98,10 @@ async def test_a_connection_without_a_request_makes_room_before_one_of_a_custome
         assert await customer.status(asked) == 200
 
 
-@pytest.mark.parametrize("name", ["UNREAD_S", "UNREAD_MAX"])
+@pytest.mark.parametrize("name", ["WRITE_TIMEOUT_S", "UNREAD_MAX"])
 async def test_answers_that_nobody_reads_are_given_up(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """There is a limit on the time, and one on the number of such clients."""
-    monkeypatch.setattr(connections, name, 0.05 if name == "UNREAD_S" else 1)
+    monkeypatch.setattr(connections, name, 0.05 if name == "WRITE_TIMEOUT_S" else 1)
     asked = b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n"
     async with service() as things:
         deaf = await things.client(asked)
@@ -116,12 +116,12 @@ async def test_the_longest_waiting_client_is_given_up_first() -> None:
     given_up: list[str] = []
     clients = SlowClients(2, 60.0)
     for name in ("a", "b", "c"):
-        clients.begin(name, lambda name=name: given_up.append(name))  # type: ignore[misc]
-    clients.end("b")
-    clients.end("a")  # it is gone already
+        clients.add(name, lambda name=name: given_up.append(name))  # type: ignore[misc]
+    clients.discard("b")
+    clients.discard("a")  # it is gone already
     assert (given_up, len(clients)) == (["a"], 1)
-    assert clients.give_up_longest()
-    assert not clients.give_up_longest()
+    assert clients.evict_oldest()
+    assert not clients.evict_oldest()
     assert given_up == ["a", "c"]
 
 

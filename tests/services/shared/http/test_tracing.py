@@ -18,7 +18,7 @@ from kvstore.unstable import JobRun
 from services.shared.api.endpoints import Api, Call, get
 from services.shared.auth.tokens import Tokens
 from services.shared.serving import app as web_app
-from services.shared.serving.app import new_app
+from services.shared.serving.app import create_api_app
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
 from services.shared.telemetry import logs, tracing
@@ -55,11 +55,11 @@ MADE = re.compile(r"00-[0-9a-f]{32}-[0-9a-f]{16}-00\Z")
     ],
 )
 def test_a_valid_trace_context_is_used_and_otherwise_a_new_one(header: str | None, taken: str | None) -> None:
-    trace = tracing.begin(header)
+    trace = tracing.start_trace(header)
     assert tracing.traceparent() == trace
     if taken is None:
         assert MADE.match(trace)
-        assert tracing.begin(header) != trace
+        assert tracing.start_trace(header) != trace
     else:
         assert trace == taken
     tracing.resume("")
@@ -86,7 +86,7 @@ async def test_a_trace_continues_from_a_request_to_its_jobs(store: kvstore.Clien
     access_log = AccessLog("things", stream)
     api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
     api.add(Things(store), tag="Things")
-    client: TestClient[web.Request, web.Application] = TestClient(TestServer(new_app(store, api, access_log)))
+    client: TestClient[web.Request, web.Application] = TestClient(TestServer(create_api_app(store, api, access_log)))
     async with client:
         response = await client.get("/later", headers={"traceparent": THEIRS})
         assert response.status == 204
@@ -130,10 +130,10 @@ async def test_errors_are_logged_with_their_trace(store: kvstore.Client, monkeyp
         written.append(dict(event))
         raise structlog.DropEvent
 
-    monkeypatch.setattr(web_app, "log", structlog.wrap_logger(None, processors=[logs.with_trace, keep]))
+    monkeypatch.setattr(web_app, "log", structlog.wrap_logger(None, processors=[logs.add_traceparent, keep]))
     api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
     api.add(Things(store), tag="Things")
-    client: TestClient[web.Request, web.Application] = TestClient(TestServer(new_app(store, api)))
+    client: TestClient[web.Request, web.Application] = TestClient(TestServer(create_api_app(store, api)))
     async with client:
         await problem(await client.get("/broken", headers={"traceparent": THEIRS}), 500, "internal")
     assert [(line["event"], line["traceparent"]) for line in written] == [("unexpected error", THEIRS)]

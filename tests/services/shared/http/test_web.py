@@ -21,7 +21,7 @@ from services.shared.http import in_flight
 from services.shared.http.in_flight import STATE
 from services.shared.problems import PROBLEMS, Problem
 from services.shared.serving import app as web_app
-from services.shared.serving.app import new_app, operators_app
+from services.shared.serving.app import create_api_app, create_monitoring_app
 from services.shared.serving.runner import ServiceRunner
 from services.shared.serving.serve import CannotServe, check_host
 from services.shared.store.idempotency import Idempotency
@@ -100,7 +100,7 @@ async def test_a_health_check_reports_a_refusal_of_the_store(shop: Shop, monkeyp
     monkeypatch.setattr(kvstore.Client, "get", refuse)
     told = await problem(await shop.orders.get("/readyz"), 503, "store_unavailable")
     assert "wrong_cluster" not in told["detail"]  # anybody may ask, and gets no reason
-    client: TestClient[Any, Any] = TestClient(TestServer(operators_app(shop.store)))
+    client: TestClient[Any, Any] = TestClient(TestServer(create_monitoring_app(shop.store)))
     async with client:
         told = await problem(await client.get("/readyz"), 503, "store_unavailable")
         assert "(wrong_cluster); this is another cluster" in told["detail"]
@@ -120,7 +120,7 @@ async def test_the_store_is_not_asked_for_each_health_check(shop: Shop, monkeypa
         asked += 1
         return await status(store, *more, **options)
 
-    monkeypatch.setattr(web_app, "READY_AGE_S", PATIENCE_S)
+    monkeypatch.setattr(web_app, "READY_CACHE_S", PATIENCE_S)
     monkeypatch.setattr(kvstore.Client, "status", counted)
     responses = await asyncio.gather(*(shop.orders.get("/readyz") for _ in range(20)))
     assert {response.status for response in responses} == {200}
@@ -137,7 +137,7 @@ async def test_the_number_of_requests_in_flight_is_bounded(
         await release.wait()
         return web.Response()
 
-    app = new_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS)))
+    app = create_api_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS)))
     app.add_routes([web.get("/wait", wait)])
     client: TestClient[Any, Any] = TestClient(TestServer(app))
     async with client:
@@ -157,7 +157,7 @@ async def test_an_unexpected_error_reveals_nothing_to_the_client(store: kvstore.
     async def fail(request: web.Request) -> web.Response:
         raise RuntimeError("a secret")
 
-    app = new_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS)))
+    app = create_api_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS)))
     app.add_routes([web.get("/fail", fail)])
     client: TestClient[Any, Any] = TestClient(TestServer(app))
     async with client:
@@ -170,7 +170,7 @@ async def test_an_unknown_outcome_without_a_key_is_not_called_retryable(store: k
     async def fail(request: web.Request) -> web.Response:
         raise kvstore.OutcomeUnknown("lost")
 
-    app = new_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS)))
+    app = create_api_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS)))
     app.add_routes([web.post("/do", fail), web.put("/do", fail)])
     client: TestClient[Any, Any] = TestClient(TestServer(app))
     async with client:

@@ -17,12 +17,12 @@ from services.shared.api.paging import key_after_cursor
 from services.shared.auth.tokens import Role
 from services.shared.store.audit_log import (
     TEXT_CHARS_MAX,
-    about,
     decode_entry,
-    difference,
-    entries_of,
-    hash_of,
-    origins_of,
+    diff_fields,
+    entries_prefix,
+    hash_origin,
+    origins_prefix,
+    resource_index,
 )
 from services.shared.store.owners import Service
 from tests.services.orders.test_delivery_addresses import erased
@@ -105,7 +105,7 @@ async def test_a_look_at_the_log_is_a_look_at_those_whom_it_names(shop: Shop) ->
     for query in looks:
         await log(shop, admin, **query)
     for person, count in ((ada, 3), (bob, 1)):
-        found = await shop.store.range(prefix=about(Service.USERS, f"users/{person.id}"), keys_only=True)
+        found = await shop.store.range(prefix=resource_index(Service.USERS, f"users/{person.id}"), keys_only=True)
         assert len(found.records) == count
 
 
@@ -173,13 +173,13 @@ async def test_nothing_that_a_stolen_key_writes_hides_an_entry(shop: Shop) -> No
     admin, sam, thief = await shop.admin(), await shop.staff(), shop.orders_store
     for price in (1, 2, 3):
         await put_cup(shop, sam, price=price)
-    entries, origins = entries_of(Service.ORDERS), origins_of(Service.ORDERS)
+    entries, origins = entries_prefix(Service.ORDERS), origins_prefix(Service.ORDERS)
     newest, middle, _ = (await shop.store.range(prefix=entries)).records
     name, other = newest.key.removeprefix(entries), middle.key.removeprefix(entries)
-    forged = {**json.loads(newest.value), "after": {}, "origin_hash": hash_of(b"{")}
+    forged = {**json.loads(newest.value), "after": {}, "origin_hash": hash_origin(b"{")}
     values = [b"", b"\xff", b"[" * 9999, b" " * 100_000, json.dumps({**forged, "at_ms": 10**17}).encode(), newest.value]
     cup = f"products/{await shop.product_id('cup')}"
-    for index in (entries, about(Service.ORDERS, cup)):
+    for index in (entries, resource_index(Service.ORDERS, cup)):
         for odd in (b"", b"0", b"\xff" * 40, b"0" * 16 + name[16:], name + b"x" * 3000, other[:-1] + b"\xff" * 40):
             await thief.put(index + odd, newest.value)
     for number, value in enumerate(values):
@@ -203,7 +203,7 @@ async def test_an_entry_is_small_however_long_the_texts_are(shop: Shop) -> None:
     sam = await shop.staff()
     for sign in "ĂŐ":
         await put_cup(shop, sam, name=sign * 200, description=sign * 2000, category="a" * 64)
-    entries = (await shop.store.range(prefix=entries_of(Service.ORDERS))).records
+    entries = (await shop.store.range(prefix=entries_prefix(Service.ORDERS))).records
     assert max(len(record.value) for record in entries) < 4000
     assert decode_entry(entries[0].value).after["description"] == "Ő" * TEXT_CHARS_MAX
 
@@ -211,8 +211,8 @@ async def test_an_entry_is_small_however_long_the_texts_are(shop: Shop) -> None:
 def test_a_difference_has_only_fields_that_changed() -> None:
     cup = Item("cup", 1, "A cup", 1250, "EUR")
     cheap = msgspec.structs.replace(cup, price=0, weight_g=2)
-    assert difference(cup, cheap, ("name", "price", "owner")) == ({"price": 1250}, {"price": 0})
-    assert difference(None, cup, ("name", "price")) == ({}, {"name": "A cup", "price": 1250})
+    assert diff_fields(cup, cheap, ("name", "price", "owner")) == ({"price": 1250}, {"price": 0})
+    assert diff_fields(None, cup, ("name", "price")) == ({}, {"name": "A cup", "price": 1250})
 
 
 def trail_of(*changes: tuple[int | None, int], old: int = 0, unrecorded: int = 0) -> AuditTrail:

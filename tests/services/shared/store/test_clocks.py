@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 import kvstore
 from services.shared.store import clocks
-from services.shared.store.clocks import compare_clocks, until_clock_is_right
+from services.shared.store.clocks import compare_clocks, wait_for_correct_clock
 from services.shared.store.ids import now_ms
 
 
@@ -33,7 +33,7 @@ async def test_a_worker_waits_until_its_clock_is_right(store: kvstore.Client, mo
 
     monkeypatch.setattr(clocks, "now_ms", clock)
     monkeypatch.setattr(clocks, "_AGAIN_S", 0.01)
-    waiting = asyncio.create_task(until_clock_is_right(store))
+    waiting = asyncio.create_task(wait_for_correct_clock(store))
     for _ in range(2):
         looked.clear()
         await looked.wait()

@@ -15,7 +15,7 @@ from aiohttp.test_utils import TestClient, TestServer
 import kvstore
 from kvstore.cli.data.history import compact_all
 from kvstore.unstable import JobRun
-from services.shared.serving.app import operators_app
+from services.shared.serving.app import create_monitoring_app
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
@@ -134,7 +134,7 @@ async def test_load_balancers_keep_the_services_of_a_full_store(shop: Shop, stor
 
 async def test_a_service_is_not_ready_while_the_store_is_full(store: kvstore.Client) -> None:
     """A load balancer asks without the part that concerns writes. Otherwise it had no process left, also for reads."""
-    client: TestClient[Any, Any] = TestClient(TestServer(operators_app(store)))
+    client: TestClient[Any, Any] = TestClient(TestServer(create_monitoring_app(store)))
     async with client:
         assert (await client.get("/readyz")).status == 200
         await fill(store)

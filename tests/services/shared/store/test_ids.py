@@ -14,7 +14,7 @@ NOW_MS = 1_800_000_000_000
 
 def test_ids_grow_and_never_repeat_when_the_clock_stands_or_goes_back() -> None:
     moments = iter([NOW_MS, NOW_MS, NOW_MS, NOW_MS - 5000, NOW_MS + 1, NOW_MS + 1])
-    source = Ids(clock_ms=lambda: next(moments), chance=lambda bits: (1 << bits) - 1)
+    source = Ids(clock_ms=lambda: next(moments), rng=lambda bits: (1 << bits) - 1)
     drawn = [source.next() for _ in range(6)]
     assert drawn == sorted(set(drawn))
     assert all(0 < one <= ID_MAX for one in drawn)
@@ -22,13 +22,13 @@ def test_ids_grow_and_never_repeat_when_the_clock_stands_or_goes_back() -> None:
 
 def test_ids_of_a_later_millisecond_are_larger() -> None:
     for low, high in ((0, 0), (2047, 0)):
-        first = Ids(clock_ms=lambda: NOW_MS, chance=lambda bits, low=low: low).next()  # type: ignore[misc]
-        second = Ids(clock_ms=lambda: NOW_MS + 1, chance=lambda bits, high=high: high).next()  # type: ignore[misc]
+        first = Ids(clock_ms=lambda: NOW_MS, rng=lambda bits, low=low: low).next()  # type: ignore[misc]
+        second = Ids(clock_ms=lambda: NOW_MS + 1, rng=lambda bits, high=high: high).next()  # type: ignore[misc]
         assert first < second
 
 
 def test_ids_last_until_2094() -> None:
-    assert Ids(clock_ms=lambda: 3_900_000_000_000, chance=lambda bits: (1 << bits) - 1).next() <= ID_MAX
+    assert Ids(clock_ms=lambda: 3_900_000_000_000, rng=lambda bits: (1 << bits) - 1).next() <= ID_MAX
 
 
 @given(ids)

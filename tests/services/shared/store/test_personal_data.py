@@ -23,15 +23,15 @@ from services.shared.store import master_keys
 from services.shared.store.master_keys import MASTER_KEY, SecretMasterKey, add_master_key
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import (
-    KEPT_S,
+    CACHE_TTL_S,
     SHOP,
     PersonalData,
     customer_key,
     key_reads,
-    keys_key,
     personal_data,
+    shop_keys_key,
 )
-from services.shared.store.sealing import Personal, Unreadable, outline, personal_fields
+from services.shared.store.sealing import Personal, Unreadable, decode_redacted, personal_fields
 from services.users.app import create_app as create_users
 from services.users.authentication.credentials import stored_user
 from services.users.authentication.passwords import Passwords
@@ -108,14 +108,14 @@ async def test_a_record_is_read_with_its_own_key_only(store: kvstore.Client) -> 
     personal, note = personal_data(store, Service.USERS), Note(1, "for Ada", ("a", "b"))
     mine, ours = await personal.encode(note, 7), await personal.encode(note, SHOP)
     assert await personal.decode_all(Note, [mine, ours, b'{"v":1,"id":1,"text":"old"}']) == [note, note, Note(1, "old")]
-    assert outline(Note, mine) == Note(1, "")
+    assert decode_redacted(Note, mine) == Note(1, "")
     stolen = mine.replace(b'"owner":7', b'"owner":8')
     await personal.encode(note, 8)
     with pytest.raises(Unreadable):
         await personal.decode(Note, stolen)
     await store.delete(customer_key(Service.USERS, 7))
     assert await personal.decode(Note, mine) == note  # this process still knows the key
-    later = PersonalData(store, Service.USERS, lambda: time.monotonic() + KEPT_S + 1)
+    later = PersonalData(store, Service.USERS, lambda: time.monotonic() + CACHE_TTL_S + 1)
     assert await later.decode(Note, mine) == Note(1, "")
 
 
@@ -157,7 +157,7 @@ async def test_a_new_master_key_needs_no_new_records(
     old, elsewhere = path.read_text(), PersonalData(store, Service.USERS)
     await elsewhere.poll()
     assert add_master_key(Service.USERS) is not None
-    await personal_data(store, Service.USERS).wrap_again()
+    await personal_data(store, Service.USERS).rewrap()
     new, *others = path.read_text().splitlines()
     assert [old.strip()] == others
     assert path.stat().st_mode & 0o777 == 0o600
@@ -204,7 +204,7 @@ async def test_after_a_restore_the_order_service_unlocks_its_own_keys(store: kvs
     async with kvstore.open_embedded(directory) as restored, Shop(restored, with_users=False):
 
         async def is_unlocked() -> bool:
-            found = await restored.range(keys_key(Service.ORDERS))
+            found = await restored.range(shop_keys_key(Service.ORDERS))
             return not found.is_from_backup(found.records[0])
 
         await until(is_unlocked, PATIENCE_S, "the keys are written again", poll_s=0.01)
@@ -224,7 +224,7 @@ def test_a_master_key_of_blanks_is_missing(tmp_path: Path, monkeypatch: pytest.M
     for name in (MASTER_KEY[Service.USERS], master_keys.KEY_SERVICE[Service.USERS]):
         monkeypatch.setenv(name, " ")
     with pytest.raises(kvstore.StartupError, match="is missing"):
-        master_keys.open_master_key(Service.USERS, may_make=False)
+        master_keys.load_master_key(Service.USERS, create=False)
     assert not (tmp_path / "data").exists()
 
 
@@ -282,7 +282,7 @@ async def test_a_restored_backup_does_not_bring_an_erased_customer_back(
         await compare(restored)  # without the list, nobody may use an account
         assert personal_data(restored, Service.USERS).are_locked
         with pytest.raises(Problem, match="restored from a backup"):
-            await personal_data(restored, Service.USERS).wrap_again()
+            await personal_data(restored, Service.USERS).rewrap()
         await personal_data(restored, Service.USERS).poll()
         assert personal_data(restored, Service.USERS).are_locked
         (tmp_path / "list").rename(listed)
@@ -307,7 +307,7 @@ async def test_a_running_process_notices_at_once_that_customers_are_locked(
         for note in reversed(notes):
             with pytest.raises(Problem, match="restored from a backup"):
                 await personal.decode(Note, note)
-        await personal.learn(7, (await restored.txn(success=key_reads(Service.USERS, 7))).ranges)
+        await personal.prime_cache(7, (await restored.txn(success=key_reads(Service.USERS, 7))).ranges)
         with pytest.raises(Problem, match="restored from a backup"):
             await personal.decode(Note, notes[0])
         await PersonalData(restored, Service.USERS).unlock()
@@ -348,7 +348,7 @@ def test_every_record_with_personal_data_is_known_to_the_auditor() -> None:
 
 async def test_a_store_that_has_lost_its_keys_is_refused(store: kvstore.Client) -> None:
     await PersonalData(store, Service.USERS).poll()
-    await store.delete(keys_key(Service.USERS))
+    await store.delete(shop_keys_key(Service.USERS))
     with pytest.raises(kvstore.StartupError, match="has lost the record users/keys"):
         await PersonalData(store, Service.USERS).poll()
-    assert await store.get(keys_key(Service.USERS)) is None
+    assert await store.get(shop_keys_key(Service.USERS)) is None

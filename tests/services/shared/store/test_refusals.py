@@ -10,7 +10,7 @@ import pytest
 import kvstore
 from kvstore.client.transport.url import parse_cluster
 from kvstore.embedded import EmbeddedClient, EmbeddedConnector
-from services.shared.store.refusals import problem_of
+from services.shared.store.refusals import transient_problem
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.shop import Shop, problem
@@ -37,7 +37,7 @@ from tests.support.stores import embedded_store
     ],
 )
 def test_only_transient_refusals_are_a_503(code: str, problem_code: str | None) -> None:
-    found = problem_of(kvstore.Refused("no", code=code))
+    found = transient_problem(kvstore.Refused("no", code=code))
     assert (found.code if found is not None else None) == problem_code
     if found is not None:
         assert (found.kind.status, found.retryable) == (503, True)

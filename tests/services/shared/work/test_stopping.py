@@ -12,7 +12,7 @@ from aiohttp import web
 
 import kvstore
 from kvstore import unstable
-from services.shared.serving.background import beside
+from services.shared.serving.background import background_task
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
@@ -29,7 +29,7 @@ async def test_the_jobs_of_a_service_end_while_its_last_requests_do(store: kvsto
         await run.finish(success=[kvstore.Put("done", "")])
 
     app, worker = web.Application(), Worker(store, jobs.queue_of(Service.USERS), {"kind": handler}, stop_s=PATIENCE_S)
-    app.cleanup_ctx.append(beside(worker.keep_running, drains_with=app))
+    app.cleanup_ctx.append(background_task(worker.keep_running, drains_with=app))
     app.freeze()
     await app.startup()
     await store.txn(success=[jobs.put(Service.USERS, "kind", "a")])

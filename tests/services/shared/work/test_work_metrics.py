@@ -18,7 +18,7 @@ from kvstore import Again, Park, unstable
 from kvstore.client.queue.worker import LEASE_S
 from kvstore.unstable import JobRun
 from services.shared.http.in_flight import STATE
-from services.shared.serving.app import operators_app
+from services.shared.serving.app import create_monitoring_app
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.telemetry.metrics import Metrics
@@ -43,8 +43,8 @@ class Told:
         handlers = dict.fromkeys(KINDS, handler)
         self.metrics = WorkMetrics(self.registry, handlers, CODES)
         self.worker = Worker(store, queue_of(Service.ORDERS), handlers, metrics=self.metrics, lease_s=lease_s, stop_s=0)
-        self.app = operators_app(
-            store, metrics=Metrics(self.registry), why_not_ready=lambda: self.worker.why_not_working
+        self.app = create_monitoring_app(
+            store, metrics=Metrics(self.registry), readiness_error=lambda: self.worker.readiness_error
         )
 
     def client(self) -> TestClient[aiohttp.web.Request, aiohttp.web.Application]:
@@ -223,7 +223,7 @@ async def test_a_lost_lease_and_its_interrupted_jobs_are_counted(store: kvstore.
     async with told.working():
         await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
         await began.wait()
-        assert told.worker.why_not_working == ""
+        assert told.worker.readiness_error == ""
         [lease] = {one.lease async for one in store.scan(prefix=jobs.queue_of(Service.ORDERS).workers_prefix)}
         may_end = True
         await store.revoke_lease(lease)

@@ -17,8 +17,8 @@ from services.shared.store.audit_log import (
     EntryOrigin,
     Origin,
     decode_entry,
-    entries_of,
-    origins_of,
+    entries_prefix,
+    origins_prefix,
 )
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
@@ -112,8 +112,10 @@ class AccountStory(Transcript):
         written = [record for record in found.records if record.mod_revision > self._revision]
         self._revision = found.revision
         for record in written:
-            if record.key.startswith(entries_of(Service.USERS)):
-                origin = await self._store.get(record.key.replace(entries_of(Service.USERS), origins_of(Service.USERS)))
+            if record.key.startswith(entries_prefix(Service.USERS)):
+                origin = await self._store.get(
+                    record.key.replace(entries_prefix(Service.USERS), origins_prefix(Service.USERS))
+                )
                 entry = msgspec.structs.asdict(decode_entry(record.value)) | {"id": "", "at_ms": 0, "origin_hash": ""}
                 if origin is not None:
                     personal = personal_data(self._store, Service.USERS)
