@@ -1,8 +1,7 @@
-"""The responses about carts: the lines with the prices and stock of this moment, and what keeps them from being
-ordered.
+"""Cart and quote responses, with current prices, stock levels and any problems that would prevent an order.
 
-They guarantee nothing: the transaction that places the order checks prices and stock again. They therefore come from
-a replica, and may be a second old. Missing goods are confirmed with a quorum: the customer may just have released them.
+Quotes are advisory, because placing an order checks prices and stock again. They are read from a replica and may be a
+second old. A shortage is confirmed with a quorum read, since the customer may have just released that stock.
 """
 
 from __future__ import annotations
@@ -37,8 +36,7 @@ _EMPTY: Final = QuoteBody(None, (), 0, False, None, None)
 
 
 class Choices(NamedTuple):
-    """What the customer has chosen. Empty values mean the shop's own country, no coupon, and the first shipping
-    option."""
+    """The customer's checkout choices. The defaults are the shop's country, no coupon and the first shipping option."""
 
     country: str = ""
     coupon: str = ""
@@ -46,7 +44,7 @@ class Choices(NamedTuple):
 
 
 class _Offer(NamedTuple):
-    """An item, and its units on hand. They are None if its stock is not counted."""
+    """An item and its units on hand (None if its stock is not tracked)."""
 
     product: Item
     available: int | None
@@ -56,12 +54,12 @@ class _Offer(NamedTuple):
 
 
 def cart_item(cart: Cart) -> CartItemBody:
-    """Return the cart as a list shows it."""
+    """Return the summary of a cart shown in list responses."""
     return body_of(CartItemBody, cart, line_count=len(cart.lines))
 
 
 class Quotes:
-    """Prices carts, and goods that are in no cart."""
+    """Prices stored carts and ad hoc lists of lines."""
 
     def __init__(self, store: kvstore.Client, pricing: Pricing, limits: Limits) -> None:
         self._store = store
@@ -69,19 +67,21 @@ class Quotes:
         self._limits = limits
 
     async def of_cart(self, cart: Cart, choices: Choices, shopper: Shopper) -> CartBody:
-        """Return the cart with the prices and the stock of this moment."""
+        """Return the cart with current prices and stock levels."""
         offers = await self._offers(cart.lines)
         return cart_body(cart, await self._quote(cart.lines, offers, cart.currency, choices, shopper))
 
     async def of_goods(self, wanted: Sequence[CartLine], choices: Choices, shopper: Shopper) -> QuoteBody:
-        """Return the prices and the stock of goods that are in no cart. Anybody may ask, so an archived product looks
-        like an unknown one."""
+        """Return prices and stock levels for lines that are not in a stored cart.
+
+        Archived products are reported as unknown, because anonymous clients can request a quote.
+        """
         offers = {sku: offer for sku, offer in (await self._offers(wanted)).items() if offer.product.is_active}
         currency = next((offer.product.currency for offer in offers.values()), "")
         return await self._quote(wanted, offers, currency, choices, shopper)
 
     async def _offers(self, lines: Sequence[CartLine], *, may_be_stale: bool = True) -> dict[str, _Offer]:
-        """Return those products of the lines that exist, by SKU and in their order. This also refreshes the tables."""
+        """Return the offers by SKU, in line order, skipping unknown products. Refreshes the cached price tables."""
         if not lines:
             return {}
         keys = [key_of(line.sku) for line in lines for key_of in (item_key, on_hand_key)]
@@ -106,7 +106,7 @@ class Quotes:
         lines = {line.sku: _line(line, offers.get(line.sku), currency, self._limits) for line in wanted}
         short = {sku: one.quantity for sku, one in lines.items() if one.problem is LineProblem.INSUFFICIENT_STOCK}
         await alert_if_reserved(self._store, short)
-        # An order has its lines in the order of their SKUs, and that decides ties of rounding.
+        # Sort by SKU, as an order does, because line order breaks rounding ties.
         goods = [(offers[sku].product, line.quantity) for sku, line in sorted(lines.items()) if line.total is not None]
         is_too_large = any(line.problem is LineProblem.TOTAL_TOO_LARGE for line in lines.values())
         if is_too_large or not goods:
@@ -114,7 +114,7 @@ class Quotes:
         priced, problem = await self._price(goods, choices, shopper)
         if priced is None or max(priced.total, priced.quote.subtotal) > TOTAL_MAX:
             return QuoteBody(currency, tuple(lines.values()), None, False, None, problem)
-        for (product, quantity), figures in zip(goods, priced.lines, strict=True):  # an export has other unit prices
+        for (product, quantity), figures in zip(goods, priced.lines, strict=True):  # unit prices differ for exports
             price = figures.unit_price
             lines[product.sku] = replace(lines[product.sku], unit_price=price, total=price * quantity)
         can_be_ordered = problem is None and all(line.problem is None for line in lines.values())
@@ -124,10 +124,10 @@ class Quotes:
     async def _price(
         self, goods: Sequence[tuple[Item, int]], choices: Choices, shopper: Shopper
     ) -> tuple[Priced | None, QuoteProblem | None]:
-        """Return the figures, and the problem if there is one. If the coupon fails, the figures are without it."""
+        """Return the prices and the problem, if any. If the coupon is rejected, price the goods without it."""
         country, code, method_id = choices
         try:
-            terms = await self._pricing.terms(code, shopper, may_be_stale=not code)  # `_offers` has read the tables
+            terms = await self._pricing.terms(code, shopper, may_be_stale=not code)  # tables were just refreshed
             return terms.price(goods, country, now_ms(), method_id, has_account=bool(shopper.user_id)), None
         except Problem as refusal:
             problem = QuoteProblem(refusal.code)
@@ -138,7 +138,7 @@ class Quotes:
 
 
 def cart_body(cart: Cart, figures: QuoteBody = _EMPTY) -> CartBody:
-    """Return the cart as its owner sees it. `figures` has its lines with their prices."""
+    """Combine a cart and its quote into a response body."""
     can_be_ordered = figures.can_be_ordered and cart.state is CartState.ACTIVE
     return body_of(CartBody, cart, **asdict(figures) | {"can_be_ordered": can_be_ordered})
 

@@ -1,22 +1,21 @@
-"""Carts: the products that a customer wants to buy. A cart reserves no stock and fixes no price; an order does both.
+"""Cart storage. Unlike an order, a cart neither reserves stock nor locks in prices.
 
 | key, after `orders/` | holds |
 |---|---|
 | `cart/{id}` | `Cart` |
-| `user-carts/{user}/{inverted id}` | nothing: the key lists a cart of the user, newest first |
-| `user-active-carts/{user}/{inverted id}` | nothing: the same for active carts, so that they can be counted |
+| `user-carts/{user}/{inverted id}` | empty: index of a user's carts, newest first |
+| `user-active-carts/{user}/{inverted id}` | empty: index of a user's active carts, used to count them |
 
-Rules
-1. A change compares the revision of the record that it read, so no change is lost. Each one raises `version` by one.
-2. An ordered cart cannot change while its order lives. If the order expires or is cancelled, the cart is active again.
-   Its record still says `ordered` until the next change. So `read_cart` also reads the order.
-3. A cart ends `KEPT_S` after its last change, whether it was ordered or not. The record and its two list entries have
-   the same TTL, and each change writes all of them again.
-4. A line keeps the name that the product had when it was put into the cart. The cart keeps the currency. If the shop
-   has changed either of them, the customer must put the product into the cart again before it can be ordered.
+1. Every update is a compare-and-set on the record's revision, and increments `version`.
+2. An ordered cart is read-only, but becomes active again if its order expires or is cancelled. The stored state remains
+   `ordered` until the next update, so `read_cart` also reads the order.
+3. A cart expires `CART_TTL_S` after its last update, even if it was ordered. Every update rewrites the record and its
+   index entries with the same TTL.
+4. A cart records each product's name and currency when the product is added. If either changes, the customer must add
+   the product again before ordering.
 
-To place an order from a cart, call `read_cart`. In the order's transaction compare `stored.unchanged`, and write
-`cart_operations(ordered(stored, order_id))`.
+To place an order from a cart, call `read_cart`. In the order's transaction, compare `stored.unchanged` and write
+`cart_operations(mark_ordered(stored, order_id))`.
 """
 
 from __future__ import annotations
@@ -40,19 +39,21 @@ from services.shared.store.idempotency import Attempt, IdempotentRequest, Respon
 from services.shared.store.ids import ID_MAX, Ids, now_ms
 from services.shared.store.records import encode, read_values, write
 
-CARTS_MAX: Final = 20  # active carts of a user: one for each device and a few wish lists
+CARTS_MAX: Final = 20  # active carts per user: enough for one per device and a few wish lists
 KEPT_S: Final = 30 * 24 * 3600.0
 
 
 class CartLine(LineItem, frozen=True):
-    """One product in a cart. `name` is the name that the customer saw. The cart of a guest does not have it."""
+    """One product in a cart. `name` is the name that the customer saw, and is empty in guest carts."""
 
     name: str = ""
 
 
 class Cart(Struct, frozen=True, tag_field="v", tag=1):
-    """A cart. `lines` has one line for each product, in the order in which they were added. `currency` is that of all
-    lines, or empty if there are none. `order_id` is 0 if the cart was not ordered."""
+    """A cart, with one line per product in insertion order.
+
+    All lines share `currency`, which is blank in an empty cart. `order_id` is 0 unless the cart has been ordered.
+    """
 
     id: int
     user_id: int
@@ -66,8 +67,10 @@ class Cart(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class StoredCart(Struct, frozen=True):
-    """A cart with the revision of its record. `was_ordered` is true if the record names an order that has expired or
-    was cancelled. Then `cart` is active again."""
+    """A cart and the revision of its record.
+
+    `was_ordered` is true if the cart is active again because its order expired or was cancelled.
+    """
 
     cart: Cart
     revision: int
@@ -75,7 +78,7 @@ class StoredCart(Struct, frozen=True):
 
     @property
     def unchanged(self) -> kvstore.Compare:
-        """A comparison that holds while nobody has changed the cart."""
+        """A comparison that fails if the cart has changed since it was read."""
         return kvstore.unchanged(cart_key(self.cart.id), self.revision)
 
 
@@ -95,14 +98,13 @@ def active_carts_of(user_id: int) -> bytes:
 
 
 def list_keys(cart: Cart) -> tuple[bytes, bytes]:
-    """Return the cart's keys in the list of all carts and in the list of active carts."""
+    """Return the cart's keys in the index of all carts and the index of active carts."""
     end = b"%016d" % (ID_MAX - cart.id)
     return carts_of(cart.user_id) + end, active_carts_of(cart.user_id) + end
 
 
 def cart_operations(cart: Cart) -> list[kvstore.Put | kvstore.Delete]:
-    """Return the writes of a changed cart and its list entries. The transaction must compare the revision of the cart
-    that was read."""
+    """Return the writes that store a cart and its index entries. The caller must compare the cart's revision."""
     own, active = list_keys(cart)
     lease = kvstore.lease_for(KEPT_S)
     return [
@@ -113,8 +115,10 @@ def cart_operations(cart: Cart) -> list[kvstore.Put | kvstore.Delete]:
 
 
 def ordered(stored: StoredCart, order_id: int) -> Cart:
-    """Return the cart as an order leaves it. Ordering it again does not raise `version`: so the version that the
-    customer saw before the first order is still valid."""
+    """Return a copy of the cart in the `ordered` state.
+
+    Reordering does not increment `version`, so the version that the customer saw before the first order stays valid.
+    """
     version = stored.cart.version + (not stored.was_ordered)
     return msgspec.structs.replace(
         stored.cart, state=CartState.ORDERED, order_id=order_id, version=version, updated_ms=now_ms()
@@ -122,13 +126,12 @@ def ordered(stored: StoredCart, order_id: int) -> Cart:
 
 
 async def read_cart(reader: kvstore.Client | kvstore.Transaction, user_id: int | None, cart_id: int) -> StoredCart:
-    """Return a cart of the user, or any cart if `user_id` is None (for staff). Raises `Problem` `not_found`, also if
-    the cart is another user's."""
+    """Return one of the user's carts, or any user's if `user_id` is None (for staff). Raises `Problem` `not_found`."""
     record = await reader.get(cart_key(cart_id))
     cart = decode_cart(record.value) if record is not None else None
-    # The response must not tell whether another user has a cart with this id.
+    # Do not reveal whether the id belongs to another user's cart.
     if record is None or cart is None or user_id not in (None, cart.user_id):
-        raise Problem("not_found", "There is no such cart, or you may not read it")
+        raise Problem("not_found", "The cart does not exist, or you do not have access to it")
     if cart.state is CartState.ACTIVE:
         return StoredCart(cart, record.mod_revision)
     order = await reader.get(order_key(cart.order_id))
@@ -137,28 +140,28 @@ async def read_cart(reader: kvstore.Client | kvstore.Transaction, user_id: int |
 
 
 def _as_of(cart: Cart, order: kvstore.Record | None) -> Cart:
-    """Return an ordered cart with its true state: active again if `order`, the record of its order, has ended early."""
+    """Return the cart, reactivated if its order has expired or been cancelled."""
     if order is None or decode_order(order.value).state not in ENDED_EARLY:
         return cart
     return msgspec.structs.replace(cart, state=CartState.ACTIVE, order_id=0)
 
 
 def check_active(cart: Cart) -> None:
-    """Raises `Problem` `cart_ordered`."""
+    """Raise `Problem` `cart_ordered` unless the cart is active."""
     if cart.state is not CartState.ACTIVE:
-        detail = f"The cart was ordered as order {cart.order_id}. Create a new cart, or cancel that order first"
+        detail = f"This cart was checked out as order {cart.order_id}: create a new cart, or cancel that order first"
         raise Problem("cart_ordered", detail)
 
 
 class Carts:
-    """Reads and changes carts. One per process."""
+    """Reads and updates carts. Use one instance per process."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._ids = Ids()
 
     async def create(self, command: IdempotentRequest, user_id: int, body: Callable[[Cart], bytes]) -> Response:
-        """Create an empty cart. `body` makes the body of the response. Raises `Problem` `too_many_carts`."""
+        """Create an empty cart. `render` builds the response body. Raises `Problem` `too_many_carts`."""
         active = active_carts_of(user_id)
         end = kvstore.prefix_end(active)
 
@@ -180,7 +183,7 @@ class Carts:
         return await command.run(self._store, prepare)
 
     async def page(self, user_id: int, query: PageQuery) -> Page[Cart]:
-        """Return a page of the user's carts, the newest first."""
+        """Return a page of the user's carts, newest first."""
         prefix = carts_of(user_id)
         page = await read_page(self._store, prefix, query)
         ids = [ID_MAX - int(record.key[len(prefix) :]) for record in page.data]
@@ -189,7 +192,7 @@ class Carts:
         return page.with_items(map(_as_of, carts, orders))
 
     async def newest_id(self, user_id: int) -> int:
-        """Return the id of the cart that the user has created last, or 0, which no cart has."""
+        """Return the id of the user's newest cart, or 0 if there is none."""
         listed = (await self._store.range(prefix=carts_of(user_id), limit=1)).records
         return ID_MAX - int(listed[0].key.rpartition(b"/")[2]) if listed else 0
 
@@ -202,10 +205,13 @@ class Carts:
         *,
         skip_refused: bool = False,
     ) -> StoredCart:
-        """Set the quantities of products in the cart, by SKU. 0 removes a product. `check` is called with the cart's
-        revision, and may raise to refuse the change. Raises `Problem`: `not_found` and `cart_ordered` for the cart,
-        `too_many_carts`, and those of `_line_for`. With `skip_refused`, such a line is left as it was instead."""
-        # The products are not compared. If one changes at this moment, the cart shows that as after any later change.
+        """Set quantities by SKU. A quantity of 0 removes the line.
+
+        `check` receives the cart's revision and may raise to reject the update. Raises `Problem`: `not_found`,
+        `cart_ordered`, `too_many_carts`, and those of `_build_line`. With `skip_refused`, lines that `_build_line`
+        rejects are skipped instead.
+        """
+        # Products are read outside the transaction, since a concurrent edit is no different from a later one.
         wanted = [sku for sku, quantity in quantities.items() if quantity]
         products = {one.sku: one for one in await read_values(self._store, map(item_key, wanted), decode_item)}
 
@@ -257,7 +263,7 @@ class Carts:
         check: Callable[[int], None],
         change: Callable[[Cart], Cart],
     ) -> StoredCart:
-        """Change the cart in a transaction. `change` returns the changed cart, or the same object for no change."""
+        """Update the cart in a transaction. `change` returns the new cart, or its argument to skip the write."""
 
         async def body(txn: kvstore.Transaction) -> tuple[StoredCart, kvstore.Transaction]:
             stored = await read_cart(txn, user_id, cart_id)
@@ -281,20 +287,22 @@ def _changed(cart: Cart, **fields: object) -> Cart:
 
 
 def _too_many_carts() -> Problem:
-    return Problem("too_many_carts", f"You have {CARTS_MAX} carts: order or delete one first")
+    return Problem("too_many_carts", f"You already have {CARTS_MAX} carts: check out or delete one first")
 
 
 def _line_for(sku: str, quantity: int, product: Item | None, lines: dict[str, CartLine], currency: str) -> CartLine:
-    """Return the line of a product for a cart that has these lines and this currency. Raises `Problem`: `not_found`,
-    `product_unavailable`, `mixed_currencies`, `too_many_lines`."""
+    """Build a line for a cart with the given `lines` and `currency`.
+
+    Raises `Problem`: `not_found`, `product_unavailable`, `mixed_currencies`, `too_many_lines`.
+    """
     if product is None:
         raise product_not_found(sku)
     if not product.is_active:
-        raise Problem("product_unavailable", f"{sku} is not for sale any more")
+        raise Problem("product_unavailable", f"{sku} is no longer for sale")
     others = len(lines) - (sku in lines)
     if others and product.currency != currency:
-        detail = f"The cart is in {currency}, and {sku} is sold in {product.currency}: use another cart for it"
+        detail = f"The cart is in {currency}, but {sku} is sold in {product.currency}: use a separate cart"
         raise Problem("mixed_currencies", detail)
     if others >= LINES_MAX:
-        raise Problem("too_many_lines", f"A cart may have at most {LINES_MAX} products: use another cart for {sku}")
+        raise Problem("too_many_lines", f"A cart can contain at most {LINES_MAX} products: add {sku} to another cart")
     return CartLine(sku, quantity, product.name)

@@ -1,10 +1,10 @@
-"""A product's `customer_limit`: how many units of it the unpaid orders of one customer may hold together.
+"""Enforces a product's `customer_limit`: the maximum number of units across one customer's unpaid orders.
 
-An order with such a product reads the customer's recent orders. Its transaction checks that their number is unchanged,
-so two concurrent orders cannot both pass. Cash on delivery counts as unpaid, and so does an order that costs nothing.
+Ordering a limited product reads the customer's recent orders. The transaction checks that their count is unchanged, so
+two concurrent orders cannot both pass. Cash-on-delivery orders and free orders count as unpaid.
 
-In a flash sale most customers order only once. So the first order of a customer reads nothing: its transaction compares
-that there are no others.
+Most customers in a flash sale order only once, so the first attempt skips the read and optimistically assumes a count
+of zero.
 """
 
 from __future__ import annotations
@@ -22,21 +22,23 @@ from services.shared.problems import Problem
 from services.shared.store.records import read_values
 
 _DAY_MS: Final = 24 * 3600 * 1000
-_SCANNED_MAX: Final = 100  # orders of a day; a customer with more has paid most of them
-_KNOWN_MAX: Final = 10_000  # customers, some 1 MB; an order of a forgotten customer takes one more round trip
+_SCANNED_MAX: Final = 100  # recent orders; a customer with more has paid for most of them
+_KNOWN_MAX: Final = 10_000  # about 1 MB; an evicted customer's order costs one extra round trip
 
 
 class CustomerLimits:
-    """Checks `customer_limit`. One per process."""
+    """Checks `customer_limit`. Use one instance per process."""
 
     def __init__(self, store: kvstore.Client, methods: PaymentMethods) -> None:
         self._store = store
         self._methods = methods
-        self._known: FIFOCache[int, None] = FIFOCache(_KNOWN_MAX)  # customers who have ordered such a product here
+        self._known: FIFOCache[int, None] = FIFOCache(_KNOWN_MAX)
 
     async def check(self, new: Order, limits: Mapping[str, int]) -> kvstore.Compare:
-        """Return the comparison for the transaction of an order. `limits` has the limits of its products, by SKU.
-        Raises `Problem` `unpaid_limit`."""
+        """Check the order against the per-SKU `limits`, and return the comparison for its transaction.
+
+        Raises `Problem` `unpaid_limit`.
+        """
         own = user_orders_of(new.user_id)
         since_ms = new.created_ms - max(_DAY_MS, new.expires_ms - new.created_ms, self._methods.longest_pay_within_ms)
         end = own + inverted(max(0, since_ms)) + b"0"  # after all ids of that millisecond
@@ -51,7 +53,7 @@ class CustomerLimits:
                 held.update({line.sku: line.quantity for line in order.lines})
         for line in new.lines:
             if line.sku in limits and line.quantity > (left := limits[line.sku] - held[line.sku]):
-                detail = f"Unpaid orders may have {limits[line.sku]} of {line.sku}, and yours have {held[line.sku]}"
+                detail = f"Unpaid orders are limited to {limits[line.sku]} of {line.sku}, and you have {held[line.sku]}"
                 advice = f"order at most {left}" if left > 0 else "pay for those first"
                 raise Problem("unpaid_limit", f"{detail}: {advice}")
         if recent.more:

@@ -7,22 +7,22 @@ The transaction commits only if these conditions hold (its *comparisons*):
   (`fulfilment/blocked_customers.py`);
 - the record of each SKU (its `Item`) is unchanged since its price was read. The cache may be stale: then the
   transaction fails, and the products are read and priced again;
-- the tables of tax and shipping and the coupons are unchanged. They are cached in the same way;
+- the tax tables, shipping tables and coupons are unchanged. They are cached in the same way;
 - the cart is unchanged, if the order is placed from one.
 
 It writes
 - the stock of each product: `Add(on_hand, -quantity, min=0)`. The quantities of one product are summed first. If there
-  is too little stock, the store refuses the whole transaction. Products without stock tracking are skipped;
+  is too little stock, the store rejects the whole transaction. Products without stock tracking are skipped;
 - `Add(reserved, +quantity)` for each product, unless the order is paid immediately (`records/stock.py`);
-- the counts of long reservations. If they exceed their limits, the order is placed again without a reservation: it
+- the long-reservation counters. If they exceed their limits, the order is placed again without a reservation: it
   only checks the stock, and takes neither goods nor coupon (`unpaid_budget.py`);
-- the uses of the coupon, if there is one: `Add(uses, 1, max=limit)`;
-- the order with its prices, its delivery address, its index entries, and the job that lets it expire. If the request
+- the coupon's usage counter, if there is a coupon: `Add(uses, 1, max=limit)`;
+- the order with its prices, its delivery address, its index entries, and its expiry job. If the request
   includes a payment, the payment and its job replace the expiry job;
 - the buyer for its invoices, if invoicing is enabled;
 - the cart as ordered, and the idempotency record. For a retry, the response is rebuilt from the order.
 
-An order that costs nothing is confirmed at once, and its stock is allocated.
+A free order is confirmed immediately, and its stock is allocated.
 
 Stock and coupon uses change by atomic `Add`, and are never compared. Example: two customers order one mug each at the
 same moment. If two mugs are on hand, both transactions commit without a conflict. If one is on hand, the second
@@ -106,19 +106,24 @@ class OrderLineInput(LineItemInput, frozen=True):
         str,
         Meta(
             max_length=ITEM_NAME_CHARS_MAX,
-            description="The product's name, as the customer saw it. If the product has another name now, the order is "
-            "refused.",
+            description="The product name that the customer saw. The order is rejected if the product has since been "
+            "renamed.",
         ),
     ] = ""
 
 
 _Language = Annotated[
-    str, Meta(pattern=r"\A[a-z]{2,3}([-_][A-Za-z0-9]{2,8}){0,2}\Z", description="Default: the shop's.", examples=["en"])
+    str,
+    Meta(
+        pattern=r"\A[a-z]{2,3}([-_][A-Za-z0-9]{2,8}){0,2}\Z",
+        description="Defaults to the shop's language.",
+        examples=["en"],
+    ),
 ]
 
 
 class ContactInput(RequestBody, frozen=True):
-    """Where the emails about an order go, and their language. Staff can find the order by `name`, the buyer's name."""
+    """The recipient and language of the order's emails. `name` is the buyer's name, which staff can search for."""
 
     email: Annotated[
         str, Meta(max_length=EMAIL_BYTES_MAX, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)
@@ -128,16 +133,16 @@ class ContactInput(RequestBody, frozen=True):
 
 
 class OrderInput(RequestBody, frozen=True):
-    """An order to place. Send either `lines` or `cart_id`. If several lines have the same product, the order has one
-    line for it. Send `cart_version`, `expected_total` and `expected_currency` as the customer saw them: if the cart or
-    the total has changed, the order is refused. With `payment`, the order is paid in the same request.
+    """An order to place. Send either `lines` or `cart_id`. Lines for the same product are merged. Send `cart_version`,
+    `expected_total` and `expected_currency` as the customer saw them, so that the order is rejected if the cart or the
+    total has changed. Include `payment` to start paying in the same request.
 
-    Tax and shipping are those for the country of `ship_to`. Without it, they are those for the shop's own country.
-    Without `shipping_method`, the order gets the cheapest delivery, and never a pickup.
-    `contact`, `bill_to` and `set_attribute` need a `ship_to`. Without `contact`, the order gets no emails. `set_attribute` is the
-    customer's note to the shop, which the packing slip shows."""
+    Tax and shipping depend on the country in `ship_to`, which defaults to the shop's country. `shipping_method`
+    defaults to the cheapest delivery option, never a pickup. `contact`, `bill_to` and `note` require `ship_to`. No
+    emails are sent without `contact`. `note` is the customer's note to the shop, and is printed on the packing slip.
+    """
 
-    bytes_max: ClassVar[int] = LINES_MAX * 2048  # a line with the longest SKU and name has 1,640 bytes of UTF-8
+    bytes_max: ClassVar[int] = LINES_MAX * 2048  # a line with the longest SKU and name is 1,640 bytes of UTF-8
     schema_extra: ClassVar[dict[str, Any]] = {
         "oneOf": [{"required": ["lines"]}, {"required": ["cart_id"]}],
         "dependentRequired": {"cart_version": ["cart_id"]}
@@ -161,7 +166,7 @@ class OrderInput(RequestBody, frozen=True):
 
 
 class GuestOrderInput(OrderInput, frozen=True):
-    """An order of a guest. It needs `lines`, `ship_to` and `contact`. A guest has no cart in the shop."""
+    """A guest order. Requires `lines`, `ship_to` and `contact`, and cannot refer to a stored cart."""
 
     schema_extra: ClassVar[dict[str, Any]] = {
         "required": ["lines", "ship_to", "contact"],
@@ -169,27 +174,27 @@ class GuestOrderInput(OrderInput, frozen=True):
     }
 
     def checked_contact(self) -> ContactInput:
-        """Return the contact. Raises `Problem` `invalid_body` if the order lacks something."""
+        """Return the contact. Raises `Problem` `invalid_body` if `lines` or `contact` is missing."""
         if self.lines is UNSET:
-            raise field_problem("/lines", "missing", "A guest has no cart in the shop: send the lines")
+            raise field_problem("/lines", "missing", "Guests have no stored cart: send lines instead")
         if self.contact is UNSET:
-            raise field_problem("/contact", "missing", "A guest needs an email, to get the link to the order")
+            raise field_problem("/contact", "missing", "Guests must provide an email address to receive the order link")
         return self.contact
 
 
 class RequestedLines(Struct, frozen=True):
-    """The lines to order. They come from the request, or from `cart`."""
+    """The lines to order, taken from the request or from `cart`."""
 
     lines: Sequence[OrderLineInput | CartLine]
     cart: StoredCart | None = None
 
     def pointer(self, position: int, field: str) -> str:
-        """Return a JSON pointer to the part of the request that a problem with this line is about."""
+        """Return the JSON pointer for an error in the line at `position`."""
         return "/cart_id" if self.cart is not None else f"/lines/{position}/{field}"
 
 
 class OrderPlacement:
-    """Places orders. One per process."""
+    """Places orders. Use one instance per process."""
 
     def __init__(
         self,
@@ -227,7 +232,7 @@ class OrderPlacement:
         if (given.lines is UNSET) is (given.cart_id is UNSET):
             raise field_problem("", "invalid_value", "Send either lines or a cart_id")
         if given.cart_id is UNSET and given.cart_version is not UNSET:
-            raise field_problem("/cart_version", "invalid_value", "A cart_version needs a cart_id")
+            raise field_problem("/cart_version", "invalid_value", "cart_version requires cart_id")
         personal = _personal_part(given)
         is_proved = not self._has_emails or is_own_mailbox(caller, personal)
         is_first, may_fit, user_id = True, True, buyer.user_id
@@ -237,8 +242,8 @@ class OrderPlacement:
         blocks = await block_keys(self._store, personal, "" if caller is None else caller.mailbox)
 
         async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
-            # `found` is empty at the first attempt. After a failed comparison, it has the read of `erased_key`: if that
-            # finds a record, the account is erased. Otherwise something else has changed, so read it again.
+            # `ranges` is empty on the first attempt. After a failed comparison it contains the read of `erased_key`.
+            # Unless the account was erased, something else changed, so reload the products and terms.
             nonlocal is_first, products, given, terms, wanted
             if found and found[0].records:
                 raise session_ended()
@@ -252,7 +257,7 @@ class OrderPlacement:
             except Problem as problem:
                 if not may_be_stale:
                     raise
-                # The cached products and terms may be stale. Read them again, and decide again.
+                # The cached products and terms may be stale, so reload them and retry.
                 terms = await self._pricing.read(terms.code, user_id)
                 self._catalogue.forget(line.sku for line in requested.lines)
                 if problem.code == "unknown_product" and given.lines is not UNSET:
@@ -261,7 +266,7 @@ class OrderPlacement:
                 products, order, payment = await self._price(given, requested, user_id, terms, is_proved)
             unchanged: list[kvstore.Compare] = []
             if caller is not None and caller.is_staff and (order.quote.coupon or not order.total):
-                order = replace(order, needs_attention=OWN_ORDER)  # staff can make coupons and set prices
+                order = replace(order, needs_attention=OWN_ORDER)  # staff can create coupons and set prices
             if found and any(await self._store.get_many(blocks)):
                 order = replace(order, needs_attention=f"{order.needs_attention} {HoldReason.CUSTOMER_BLOCKED}".strip())
             else:
@@ -276,7 +281,7 @@ class OrderPlacement:
             ship_to = b"" if personal is None else await self._personal.encode(personal, SHOP)
             if payment is not None and buyer.network:
                 payment = replace(payment, network=buyer.network)
-            # The response has the metadata in clear, which saves a read. That response is not stored.
+            # Keep plaintext metadata for the response, which saves a read. The response body is never stored.
             sealed = with_metadata(await self._personal.shop_key(), order, order.metadata) if order.metadata else order
             created = creation(sealed, ship_to, payment, limits)
             if order.reservation is Reservation.LONG or (order.reservation and payment is None):
@@ -293,9 +298,9 @@ class OrderPlacement:
             raise
 
     async def _first_response(self, order_id: int, expires_ms: int) -> bytes:
-        """Return the original response body of a placed order, for a retry."""
+        """Rebuild the original response body for a retried request."""
         record = await self._store.get(order_key(order_id))
-        assert record is not None, "one transaction writes an order and its response, and orders are never deleted"
+        assert record is not None, "orders are written with their idempotency record and never deleted"
         return placed_body(decode_order(record.value), expires_ms)
 
     async def _with_canonical_skus(self, lines: tuple[OrderLineInput, ...]) -> tuple[OrderLineInput, ...]:
@@ -311,29 +316,31 @@ class OrderPlacement:
         stored = await read_cart(self._store, user_id, given.cart_id)
         cart = stored.cart
         check_active(cart)
-        # Ordering the cart raised its version. If that order expired or was cancelled, the previous version is also
-        # valid.
+        # Ordering the cart incremented its version. If that order expired or was cancelled, accept the previous version
+        # too.
         if given.cart_version not in (UNSET, cart.version, cart.version - stored.was_ordered):
-            detail = f"The cart has version {cart.version} now"
+            detail = f"The cart has changed and is now at version {cart.version}"
             raise field_problem("/cart_version", "cart_changed", detail, problem="cart_changed")
         if not cart.lines:
-            raise field_problem("/cart_id", "cart_empty", "Put something into the cart first", problem="cart_empty")
+            raise field_problem("/cart_id", "cart_empty", "Add an item to the cart first", problem="cart_empty")
         return RequestedLines(cart.lines, stored)
 
     async def _load(self, skus: list[str], requested: RequestedLines) -> list[StoredItem]:
-        """Return the products, and read those that are not cached. Raises `Problem` `unknown_product`."""
+        """Return the products, loading any that are not cached. Raises `Problem` `unknown_product`."""
         await self._catalogue.load([sku for sku in skus if self._catalogue.cached(sku) is None])
         products = [stored for sku in skus if (stored := self._catalogue.cached(sku)) is not None]
         if len(products) < len(skus):
             unknown = set(skus) - {stored.item.sku for stored in products}
-            raise _line_problem("unknown_product", "There is no product {}", unknown, requested)
+            raise _line_problem("unknown_product", "Product {} does not exist", unknown, requested)
         return products
 
     async def _price(
         self, given: OrderInput, requested: RequestedLines, user_id: int, terms: Terms, is_proved: bool
     ) -> tuple[list[StoredItem], Order, Payment | None]:
-        """Return the products, the order with their prices, and its payment. Raises `Problem`, also if the provider
-        does not accept this total."""
+        """Return the products, the priced order and its payment, if any.
+
+        Raises `Problem` if the order is invalid or the payment method does not accept its total.
+        """
         demand: dict[str, int] = {}
         for line in requested.lines:
             demand[line.sku] = demand.get(line.sku, 0) + line.quantity
@@ -345,7 +352,7 @@ class OrderPlacement:
         country = "" if given.ship_to is UNSET else given.ship_to.country
         order = self._order(products, demand, user_id, requested, terms, country, given.shipping_method or "")
         if order.quote.is_pickup and given.shipping_method is UNSET:
-            detail = "These goods can only be picked up: send the shipping_method if the customer agrees"
+            detail = "These items are pickup only: send shipping_method if the customer agrees"
             raise field_problem("/shipping_method", "no_shipping_rate", detail, problem="no_shipping_rate")
         if given.metadata is not UNSET:
             order = replace(order, metadata=merged_metadata({}, given.metadata))
@@ -372,20 +379,22 @@ class OrderPlacement:
         country: str,
         method_id: str,
     ) -> Order:
-        """Return the new order. `demand` is the quantity of each SKU. Raises `Problem`: `mixed_currencies`,
-        `too_many_pieces`, `total_too_large`, and those of `Terms.price`."""
+        """Build an order for the given quantities by SKU.
+
+        Raises `Problem`: `mixed_currencies`, `too_many_pieces`, `total_too_large`, and those of `Terms.price`.
+        """
         cart = requested.cart
         currency = products[0].item.currency if cart is None else cart.cart.currency
         goods: list[tuple[Item, int]] = []
         for stored in products:
             product = stored.item
             if product.currency != currency:
-                detail = f"The order is in {currency}, and {product.sku} is sold in {product.currency}"
-                raise Problem("mixed_currencies", detail if cart is None else f"{detail} now: use another cart for it")
+                detail = f"The order is in {currency}, but {product.sku} is sold in {product.currency}"
+                raise Problem("mixed_currencies", detail if cart is None else f"{detail} now: use a separate cart")
             quantity = demand[product.sku]
             limit = self._limits.max_quantity(product.customer_limit)
             if quantity > limit:
-                detail = f"An order may have at most {limit} units of {{}}"
+                detail = f"An order can contain at most {limit} units of {{}}"
                 raise _line_problem("too_many_pieces", detail, {product.sku}, requested, "quantity")
             goods.append((product, quantity))
         now = now_ms()
@@ -407,7 +416,7 @@ class OrderPlacement:
             for (product, quantity), line in zip(goods, priced.lines, strict=True)
         ]
         if total > TOTAL_MAX or priced.quote.subtotal > TOTAL_MAX:
-            raise Problem("total_too_large", f"An order's total is at most {TOTAL_MAX} minor units")
+            raise Problem("total_too_large", f"The order total cannot exceed {TOTAL_MAX} minor units")
         order_id, trace = self._ids.next(), tracing.sampled_traceparent()
         if trace:
             tracing.set_attribute("order.id", order_id)
@@ -442,8 +451,10 @@ class OrderPlacement:
         terms: Terms,
         limits: Mapping[bytes, int],
     ) -> Attempt:
-        """Return the transaction that places the order with the writes `created`. It fails if a product, the terms or
-        the cart have changed, if another order has the same id, or if the account is erased."""
+        """Build the transaction that places the order.
+
+        It fails if a product, the terms or the cart have changed, the order id is taken, or the account is erased.
+        """
         erased = erased_key(Service.ORDERS, order.user_id)
         compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased), terms.tables.unchanged, *unchanged]
         compare += [stored.unchanged for stored in products]
@@ -477,12 +488,11 @@ class OrderPlacement:
 
 
 def _personal_part(given: OrderInput) -> ShipTo | None:
-    """Return the checked addresses and contact of an order, if it has any. Raises `Problem`: `invalid_body`,
-    `unusable_value`."""
+    """Validate and return the addresses and contact, if any. Raises `Problem`: `invalid_body`, `unusable_value`."""
     contact, bill_to = given.contact, None
     if given.ship_to is UNSET:
         if contact is not UNSET or given.bill_to is not UNSET or given.note is not UNSET:
-            raise field_problem("/ship_to", "missing", "An order with a contact, a bill_to or a note needs a ship_to")
+            raise field_problem("/ship_to", "missing", "ship_to is required with contact, bill_to or note")
         return None
     ship_to = asdict(checked_address(given.ship_to, "/ship_to"))
     if given.note is not UNSET:
@@ -497,27 +507,26 @@ def _personal_part(given: OrderInput) -> ShipTo | None:
 
 
 def _check_for_sale(products: Sequence[StoredItem], requested: RequestedLines) -> None:
-    """Raise `Problem` if a product is no longer for sale, or has changed since the customer saw it:
-    `product_unavailable`, `product_changed`."""
+    """Raise `Problem` `product_unavailable` for an archived product, or `product_changed` for a renamed one."""
     names: dict[str, str] = {}
     for stored in products:
         if stored.item.is_active:
             names[stored.item.sku] = stored.item.name
     if len(names) < len(products):
         archived = {stored.item.sku for stored in products} - names.keys()
-        raise _line_problem("product_unavailable", "{} is not for sale any more", archived, requested)
+        raise _line_problem("product_unavailable", "{} is no longer for sale", archived, requested)
     changed = {line.sku for line in requested.lines if line.name and line.name != names[line.sku]}
     if changed:
-        raise _line_problem("product_changed", "{} has another name now: show it again", changed, requested)
+        raise _line_problem("product_changed", "{} has been renamed: ask the customer to review it", changed, requested)
 
 
 def _total_changed(order: Order, field: str) -> Problem:
-    detail = f"The total is {amount_text(order.total, order.currency)} now"
+    detail = f"The total is now {amount_text(order.total, order.currency)}"
     return field_problem(f"/{field}", "total_changed", detail, problem="total_changed")
 
 
 def _line_problem(code: str, detail: str, skus: set[str], requested: RequestedLines, field: str = "sku") -> Problem:
-    """Return a problem with pointers to the lines of `skus`. `detail` has `{}` in the place of the SKU."""
+    """Return a problem that points to the lines of `skus`. `{}` in `detail` is replaced by the SKU."""
     return Problem(
         code,
         detail.format(min(skus)),
@@ -530,5 +539,5 @@ def _line_problem(code: str, detail: str, skus: set[str], requested: RequestedLi
 
 
 def _insufficient(short: OrderLine, requested: RequestedLines) -> Problem:
-    detail = f"There are fewer than {short.quantity} units of {{}}"
+    detail = f"Not enough stock of {{}}: {short.quantity} requested"
     return _line_problem("insufficient_stock", detail, {short.sku}, requested, "quantity")

@@ -1,12 +1,12 @@
-"""Limits what unpaid orders reserve. It does not limit who may order, because accounts and addresses cost nothing.
+"""Limits the stock reserved by unpaid orders. Limits are per product, because new accounts and addresses are free.
 
-An order that has no payment yet, or one at a provider, always reserves its goods for minutes (`paying`). Transfers and
-cash on delivery reserve them for days (`long`), as far as they stay within `Budget.stock_percent` of each product.
-Otherwise the order is accepted without a reservation (`Order.is_unreserved`), and takes its goods and its coupon when
+An order with an online payment, or no payment yet, always gets a reservation that lasts minutes (`paying`). Bank
+transfers and cash on delivery get one that lasts days (`long`), up to `Budget.stock_percent` of each product's stock.
+Beyond that, the order is accepted without a reservation (`Order.is_unreserved`), and claims its stock and coupon when
 staff mark it as paid or accept it.
 
-The limits of long reservations are bounds on `Add`, so the store checks them in the order's transaction
-(`records/unpaid_counts.py`). `emails/budget.py` has the limit on emails.
+The limits are bounds on `Add` operations, so the store enforces them in the order's transaction
+(`records/unpaid_counts.py`). For the limit on emails, see `emails/budget.py`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from services.orders.records.products import on_hand_key, reserved_key
 from services.orders.records.stock import read_numbers, units_in_flight
 
 BUDGET_KEY: Final = b"orders/budget/settings"
-FEW_UNITS: Final = 5  # of one product fit into any share. Otherwise nobody could reserve the last glasses of a set
+FEW_UNITS: Final = 5  # floor of the per-product limit, so that the last few units can be reserved
 
 
 class StoredBudget(Budget, frozen=True, tag_field="v", tag=1):
@@ -37,12 +37,12 @@ def budget_in(record: kvstore.Record | None) -> Budget:
 
 
 def reservation_for(flow: PaymentFlow | None) -> Reservation:
-    """Return the reservation that an order with this payment, or without one, asks for."""
+    """Return the kind of reservation that a payment flow needs. `flow` is None if there is no payment yet."""
     return Reservation.LONG if flow is not None and flow.is_by_hand else Reservation.PAYING
 
 
 async def reservation_limits(store: kvstore.Client, order: Order, flow: PaymentFlow | None) -> dict[bytes, int] | None:
-    """Return the bounds under which an order gets its reservation, by key, or None if it gets none."""
+    """Return the upper bound of each reservation counter, by key, or None if the order is too large to reserve."""
     if reservation_for(flow) is Reservation.PAYING:
         return {}
     if len(order.units) > counts.LONG_LINES_MAX:

@@ -1,11 +1,10 @@
-"""Puts the orders of a blocked customer on hold, also those that they place as a guest or with another account.
+"""Puts a blocked customer's orders on hold, including those placed as a guest or from another account.
 
-`orders/blocked/{pseudonym of a mailbox}` lists who has blocked this mailbox: the ids of blocked accounts, and 0 for an
-admin who has blocked the email of an order. It survives an erasure, so that a fraudster cannot lift a block that way.
+The marker `orders/blocked/{pseudonym of a mailbox}` lists the sources of a block: the ids of blocked accounts, and 0 if
+an admin blocked the email address directly. Markers survive erasure, so that a fraudster cannot lift a block that way.
 
-The transaction that places an order checks these markers, and places it on hold if there is one. It is not refused: the
-fraudster would learn of the block, and use another email. The transaction that writes a marker also enqueues a job,
-which puts the earlier orders on hold.
+A new order that matches a marker is held rather than rejected, because a rejection would prompt the fraudster to use
+another address. Writing a marker also enqueues a job that holds existing orders.
 """
 
 from __future__ import annotations
@@ -35,32 +34,33 @@ from services.shared.work import jobs
 
 HOLD_BLOCKED_JOB: Final = "hold-blocked"
 BLOCKED: Final = b"orders/blocked/"
-_PAGE: Final = 200  # orders in one run of the job. Their addresses fit into one result of the store
+_PAGE: Final = 200  # orders per job run; their addresses fit in one store response
 decode_block: Final = msgspec.json.Decoder(frozenset[int]).decode
 
 
 async def block_keys(store: kvstore.Client, contact: ShipTo | ContactBody | None, of_account: str = "") -> list[bytes]:
-    """Return the keys of the block markers that would hold an order. `of_account` is the `mailbox_hash` of its
-    account."""
+    """Return the marker keys for an order's contact and account. `account_hash` is the account's `mailbox_hash`."""
     of_contact = mailbox_hash(inbox_of(contact.email)) if contact is not None and contact.email else ""
     personal = personal_data(store, Service.ORDERS)
     return [BLOCKED + (await personal.pseudonym(f"blocked {one}")).encode() for one in {of_contact, of_account} if one]
 
 
 async def is_customer_blocked(store: kvstore.Client, user_id: int, contact: ShipTo | None) -> bool:
-    """Return whether the account or the contact of an order is blocked. This reads all block markers, because an order
-    does not know the mailbox of its account. So use it only for rare commands of staff."""
+    """Return whether an order's account or contact is blocked.
+
+    This scans all markers, because orders do not store the account's mailbox. Use it only for rare staff commands.
+    """
     keys = await block_keys(store, contact)
     return any([one.key in keys or user_id in _ids_in(one) async for one in store.scan(prefix=BLOCKED)])
 
 
 def block(key: bytes, stored: kvstore.Record | None, user_id: int = 0) -> list[kvstore.Put]:
-    """Return the writes that block a mailbox for an account, or with 0 for an admin. `stored` is its current marker."""
+    """Return the writes that add a block to a mailbox's marker. `user_id` is 0 for a direct block by an admin."""
     return [kvstore.Put(key, encode(sorted(_ids_in(stored) | {user_id}))), _job(key.decode(), user_id)]
 
 
 async def follow_account(store: kvstore.Client, txn: kvstore.Transaction, event: events.AccountBlocked) -> None:
-    """Record within `txn` that an account was blocked or unblocked. Holds stay until a person releases them."""
+    """Record in `txn` that an account was blocked or unblocked. Existing holds must be released manually."""
     for key in await block_keys(store, None, event.mailbox):
         stored = await txn.get(key)
         if not isinstance(event, events.AccountUnblocked):
@@ -72,13 +72,13 @@ async def follow_account(store: kvstore.Client, txn: kvstore.Transaction, event:
 
 
 async def hold_orders_of_blocked(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
-    """The handler of `HOLD_BLOCKED_JOB`. It reads a page of the account's orders, or of all open ones."""
+    """Handle `HOLD_BLOCKED_JOB`. Each run scans one page: first the account's orders, then all open orders."""
     arguments = run.job.arguments
     key, user_id, step = str(arguments["key"]), int(arguments["user_id"]), int(arguments["step"])
-    # Unpaid orders come before confirmed ones. Otherwise an order that is paid meanwhile could be missed.
+    # Scan unpaid orders before confirmed ones, so that an order paid during the scan is not missed.
     states = (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED)
     indexes = [user_orders_of(user_id), *(b"%b%b/" % (STATE_INDEX, state.encode()) for state in states)]
-    if user_id not in _ids_in(await store.get(key.encode())):  # the block has ended
+    if user_id not in _ids_in(await store.get(key.encode())):  # the block was lifted
         await run.finish()
         return
     start = str(arguments["after"]).encode() or indexes[step]
@@ -90,7 +90,7 @@ async def hold_orders_of_blocked(store: kvstore.Client, orders: OrderStore, run:
     for order_id in ids:
         try:
             await orders.apply(order_id, _hold)
-        except DECODE_ERRORS:  # such an order cannot be shipped either
+        except DECODE_ERRORS:  # a damaged order cannot be shipped anyway
             await report_damage(store, order_key(order_id))
     if page.more:
         await run.finish(success=[_job(key, user_id, step, kvstore.key_after(page.records[-1].key).decode())])
@@ -99,7 +99,7 @@ async def hold_orders_of_blocked(store: kvstore.Client, orders: OrderStore, run:
 
 
 def _hold(draft: Draft) -> None:
-    if draft.order.is_under_way:  # also if all is shipped: a parcel that is lost or comes back would be packed again
+    if draft.order.is_under_way:  # even if fully shipped, since a lost or returned parcel would be resent
         draft.hold(HoldReason.CUSTOMER_BLOCKED)
 
 

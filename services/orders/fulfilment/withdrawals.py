@@ -1,4 +1,4 @@
-"""The job that adds a withdrawal to the order that it names (`records/withdrawals.py`)."""
+"""The job that matches an unauthenticated withdrawal to its order (see `records/withdrawals.py`)."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ from services.shared.store.personal_data import personal_data
 
 
 async def match_withdrawal(store: kvstore.Client, orders: OrderStore, run: unstable.JobRun) -> None:
-    """Move a declaration into its order. Leave it to staff, with an alert, if the order is unknown, has no email to
-    acknowledge it to, or has reached its limit."""
+    """Attach a withdrawal declaration to its order.
+
+    Alert staff instead if the order is unknown, has no email address, or has reached its withdrawal limit.
+    """
     key, personal = declaration_key(int(run.job.subject)), personal_data(store, Service.ORDERS)
     if (record := await store.get(key)) is None:
         await run.finish()

@@ -1,18 +1,14 @@
-"""Reads and changes orders with their parts: payments, grants, refunds, shipments and returns.
+"""Reads and updates orders and their parts: payments, grants, refunds, shipments and returns.
 
-A change reads the order, applies a rule to a draft (`rules/draft.py`), and commits the draft in one transaction. If the
-order was changed concurrently, the commit fails and the change is retried (compare-and-set).
+An update reads the order, applies a rule to a draft (`rules/draft.py`) and commits it with compare-and-set, retrying on
+conflict. There are three entry points, all of which join the order's original trace:
 
-- `change` is for users' requests with an idempotency key (commands). The transaction also writes the command's
-  idempotency record and, for commands of staff, an entry in the audit log.
+- `change` is for commands. The transaction also writes the idempotency record and, for staff, an audit log entry.
 - `finish` is for durable jobs. The transaction also deletes the job.
-- `apply` is for other changes.
+- `apply` is for everything else.
 
-Each of them joins the trace of the sale, with the jobs and events that it writes.
-
-An order with at most one payment and no other part is read in one request, by key. Other parts are read after that, at
-the same revision, and in pages if they are larger than one response of the store (1 MiB). So even the largest order can
-be read and changed.
+An order with at most one payment and no other parts is read in one request. Further parts are then read at the same
+revision, and paginated if they exceed the store's response limit (1 MiB).
 """
 
 from __future__ import annotations
@@ -56,10 +52,10 @@ from services.shared.store.records import encode
 from services.shared.store.sealing import DataKey
 from services.shared.telemetry import tracing
 
-# An attempt fails only if somebody else changed the same order in between: its customer, staff, or a worker.
+# Conflicts are limited to concurrent updates of the same order by its customer, staff or a worker.
 ATTEMPTS_MAX: Final = 8
 _PAUSE_S: Final = 0.1
-# The fields of orders and their parts whose changes are in the audit log. The texts in them are codes and states.
+# Fields whose changes appear in the audit log. None contains free text.
 _RECORDED: Final = ("state", "stock", "owed", "authorised", "captured", "refunded", "return_status", "needs_attention")
 _RECORDED_OF_PARTS: Final = ("state", "amount", "authorised", "captured", "refunded", "is_goodwill", "to_credit")
 
@@ -68,11 +64,11 @@ Write = Callable[[list[kvstore.Compare], list[kvstore.Operation]], Awaitable[boo
 
 
 class _Outbid(Exception):
-    """Another order has taken the goods or the coupon of an unreserved order since they were read."""
+    """Another order claimed the stock or coupon that an unreserved order needs, after availability was checked."""
 
 
 class OrderStore:
-    """Reads and changes orders. One per process."""
+    """Reads and updates orders. Use one instance per process."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
@@ -91,7 +87,7 @@ class OrderStore:
         return await self._with_supply(full) if order.waits_unreserved else full
 
     async def _with_supply(self, found: FullOrder) -> FullOrder:
-        """Return an unreserved order with the present state of its goods and its coupon."""
+        """Add the current stock and coupon availability to the snapshot of an unreserved order."""
         order, code = found.order, found.order.quote.coupon
         keys = [key_of(line.sku) for line in order.lines for key_of in (item_key, on_hand_key)]
         keys += [coupon_key(code), uses_key(code), customer_uses_key(code, order.user_id)] if code else []
@@ -117,16 +113,17 @@ class OrderStore:
         return [[record async for record in self._store.scan(prefix=one, revision=revision)] for one in prefixes]
 
     async def read_for(self, caller: Caller, order_id: int) -> FullOrder:
-        """Return the order if the caller is its owner or staff. Otherwise raises `Problem` `not_found`, as for an order
-        that does not exist."""
+        """Return an order. Raises `Problem` `not_found` if it does not exist or the caller may not see it."""
         found = await self.read(order_id)
         if found is None or not may_see(caller, found.order):
             raise no_order()
         return found
 
     async def read_part_for(self, caller: Caller, order_id: int, kind: type[Part], number: int) -> tuple[bytes, int]:
-        """Return the body of one grant, refund, shipment or return of an order that the caller may read, and its
-        revision. Raises `Problem` `not_found`."""
+        """Return the body and revision of a grant, refund, shipment or return.
+
+        Raises `Problem` `not_found` if it does not exist or the caller may not see it.
+        """
         keys = (order_key(order_id), part_key(kind.machine.noun, order_id, number))
         order, part = await self._store.get_many(keys)
         if order is None or not may_see(caller, decode_order(order.value)):
@@ -137,8 +134,7 @@ class OrderStore:
         return encode(part_body(visible(found, is_staff=caller.is_staff))), part.mod_revision
 
     async def is_own(self, caller: Caller, found: FullOrder) -> bool:
-        """Return whether the order belongs to the caller's account, or has the caller's email address as its
-        contact."""
+        """Return whether the order belongs to the caller's account or uses the caller's email address."""
         if found.order.user_id == caller.user_id:
             return True
         ship_to = await read_ship_to(self._store, found.order.id) if caller.mailbox else None
@@ -153,11 +149,13 @@ class OrderStore:
         *arguments: Arguments.args,
         **options: Arguments.kwargs,
     ) -> Response:
-        """Change an order as a command of `caller`. `decide` is called with a draft and the arguments. It changes the
-        draft, or refuses with `Problem`. If it returns a part of the order, that is the response, otherwise the order.
-        Raises `Problem`, also `not_found` as `read_for` does, `forbidden` by `staff_rights.py`, and
-        `precondition_failed` if the request's `If-Match` names an older version of the order. Raises `DoesNotFit` if
-        the store refuses `Draft.limits`."""
+        """Run a command that applies `rule(draft, *arguments, **options)` to an order.
+
+        The rule may return a response, or the part to respond with. Otherwise the response contains the order.
+
+        Raises any `Problem` from the rule, as well as `not_found`, `forbidden` (see `staff_permissions.py`) and
+        `precondition_failed` for a stale `If-Match`. Raises `ReservationLimitExceeded` if `Draft.limits` are exceeded.
+        """
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             found = await self.read_for(caller, order_id)
@@ -170,7 +168,7 @@ class OrderStore:
             if caller.is_staff:
                 is_flagged = staff_rights.check(found, draft, caller.role, is_own=await self.is_own(caller, found))
             if isinstance(changed, Shipment) and caller.api_key and Scope.READ_ORDERS not in caller.scopes:
-                changed = replace(changed, carrier="", tracking="", reason="")  # free texts are personal data
+                changed = replace(changed, carrier="", tracking="", reason="")  # free text is personal data
             response = changed if isinstance(changed, Response) else _response(found, draft.order, changed)
             operations = draft.operations()
 
@@ -186,7 +184,7 @@ class OrderStore:
         for _ in range(ATTEMPTS_MAX):
             with suppress(_Outbid):
                 return await command.run(self._store, prepare)
-        raise Problem("contended", "Other orders kept changing the stock. This request changed nothing: try again")
+        raise Problem("contended", "Concurrent orders kept changing the stock, so nothing was saved: try again")
 
     async def apply(
         self,
@@ -196,9 +194,11 @@ class OrderStore:
         known: FullOrder | None = None,
         shop_key: DataKey | None = None,
     ) -> bool:
-        """Change an order without a command. `decide` changes the draft. `write` commits the transaction, and may add
-        to it. `known` is the order as the caller has seen it: it is read only if it has changed since. Free texts
-        need `shop_key`. Return False if there is no such order. Raises `Again` if others kept changing it."""
+        """Apply `rule` to an order outside a command, and return False if the order does not exist.
+
+        `write` commits the transaction and may extend it. `known` is a snapshot to use for the first attempt, which
+        saves a read. `shop_key` is required to store free text. Raises `Again` after repeated conflicts.
+        """
         for _ in range(ATTEMPTS_MAX):
             found, known = known or await self.read(order_id), None
             if found is None:
@@ -213,8 +213,7 @@ class OrderStore:
     async def finish(
         self, run: JobRun, order_id: int, decide: Callable[[Draft], object], known: FullOrder | None = None
     ) -> None:
-        """Change an order and complete a job, in one transaction. The arguments are those of `apply`. Raises `Again`
-        and `JobLost`."""
+        """Update an order as `apply` does, and complete a job in the same transaction. Raises `Again` and `JobLost`."""
         if not await self.apply(order_id, decide, run.finish, known):
             await run.finish()
 
@@ -223,7 +222,7 @@ class OrderStore:
 
 
 async def commit(write: Write, found: FullOrder, draft: Draft) -> bool:
-    """Write a draft of `found`. Return False if the order has changed, or was unreserved and has lost a race."""
+    """Commit a draft. Return False if the order has changed, or is unreserved and lost a race for stock or a coupon."""
     try:
         return await write([draft.unchanged], draft.operations())
     except kvstore.Refused as refusal:
@@ -233,8 +232,7 @@ async def commit(write: Write, found: FullOrder, draft: Draft) -> bool:
 
 
 def _response(before: FullOrder, order: Order, part: Part | None) -> Response:
-    """Return the response to a change of `part`, or of the order itself. For a new part, it includes the part's
-    path."""
+    """Build the response for an updated part, or for the order if `part` is None."""
     if part is None:
         return Response(200, order_body(order))
     if part.number in parts_of(before, type(part)):
@@ -243,7 +241,7 @@ def _response(before: FullOrder, order: Order, part: Part | None) -> Response:
 
 
 def _change_of(found: FullOrder, draft: Draft, *, is_flagged: bool) -> Change:
-    """Return the change of an order for the audit log."""
+    """Return the difference between the snapshot and the draft, for the audit log."""
     before, after = diff_fields(found.order, draft.order, _RECORDED)
     for kind in DECODERS:
         known = parts_of(found, kind)
@@ -257,17 +255,19 @@ def _change_of(found: FullOrder, draft: Draft, *, is_flagged: bool) -> Change:
 
 
 def _short_of(refusal: kvstore.Refused, operations: list[kvstore.Operation], draft: Draft) -> Problem:
-    """Return the `Problem` for a transaction that the store refused for lack of stock or of a coupon. Raises
-    `DoesNotFit`, or `refusal` if the reason is another one."""
+    """Convert a store error caused by insufficient stock or an exhausted coupon into a `Problem`.
+
+    Raises `ReservationLimitExceeded` for a reservation counter, and re-raises any other error.
+    """
     if refusal.code == "out_of_range":
         refused = operations[refusal.operation[0]]
         if isinstance(refused, kvstore.Add) and refused.key in draft.limits:
             raise DoesNotFit
         if isinstance(refused, kvstore.Add) and refused.key.startswith(USES):
-            return Problem("coupon_used_up", "The order's coupon is used up: raise its limit, or send the money back")
+            return Problem("coupon_used_up", "The order's coupon is used up: raise its limit, or refund the payment")
         for line in draft.order.lines:
             if isinstance(refused, kvstore.Add) and refused.key == on_hand_key(line.sku):
-                detail = f"There are fewer than {-refused.delta} units of {line.sku} on hand: restock, or refund them"
+                detail = f"Fewer than {-refused.delta} units of {line.sku} are on hand: restock or refund them"
                 return Problem("insufficient_stock", detail)
     raise refusal
 
@@ -279,4 +279,4 @@ def may_see(caller: Caller, record: Order | Payment) -> bool:
 
 
 def no_order() -> Problem:
-    return Problem("not_found", "There is no such order, or you may not read it", is_stored=False)
+    return Problem("not_found", "The order does not exist, or you do not have access to it", is_stored=False)

@@ -1,3 +1,5 @@
-"""Prices, tax, shipping costs and coupons. Begin with `calculation.py`, which is pure. `tables_and_coupons.py` applies
-the shop's tables and a coupon to it, and `pricing.py` reads and caches them.
+"""Prices, tax, shipping costs and coupons.
+
+Start with `calculation.py`, which does the arithmetic. `tables_and_coupons.py` applies the shop's tables and coupons,
+and `pricing.py` reads and caches them.
 """

@@ -1,5 +1,4 @@
-"""The only code that calculates prices. It is pure, and uses only integers. The numbers are the rules of
-docs/shop/prices.md."""
+"""Price calculation, in pure integer arithmetic. Rule numbers refer to docs/shop/prices.md."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ _WHOLE: Final = 100 * PERCENT
 
 
 class Item(Struct, frozen=True, gc=False):
-    """A quantity of one product. `price` is that of the catalogue. For an export, `rate` is the rate at home."""
+    """A quantity of one product at its catalogue `price`. For exports, `rate` is the domestic tax rate."""
 
     price: int
     quantity: int
@@ -24,7 +23,7 @@ class Item(Struct, frozen=True, gc=False):
 
 
 class Discount(Struct, frozen=True, gc=False):
-    """The discount of a coupon: `percent` of the goods, or `amount` minor units."""
+    """A coupon's discount: either `percent` of the subtotal or a fixed `amount` in minor units."""
 
     code: str = ""
     percent: int = 0
@@ -32,7 +31,7 @@ class Discount(Struct, frozen=True, gc=False):
 
 
 class LinePrice(Struct, gc=False):
-    """The figures of an `Item`. `total` is what the customer pays: after the `discount`, and with the `tax`."""
+    """The price of an `Item`. `total` is what the customer pays, after `discount` and including `tax`."""
 
     unit_price: int
     rate: int
@@ -42,7 +41,7 @@ class LinePrice(Struct, gc=False):
 
 
 class Priced(Struct, frozen=True, gc=False):
-    """The result: a line for each item, the sums, and what the customer pays."""
+    """The result of a calculation: one line per item, the price breakdown, and the total to pay."""
 
     lines: list[LinePrice]
     quote: Quote
@@ -65,8 +64,7 @@ def calculate(
     country: str = "",
     is_export: bool = False,
 ) -> Priced:
-    """Return the figures of one or more items. `shipping_for` gets the price of the goods after the discount, and
-    returns the shipping costs."""
+    """Price one or more items. `shipping_for` maps the discounted subtotal to the shipping cost."""
     is_gross = prices is PriceMode.GROSS
     lines: list[LinePrice] = []
     groups: dict[int, list[LinePrice]] = {}
@@ -122,8 +120,11 @@ def _taxed(rate: int, amount: int, tax: int, is_gross: bool) -> Taxed:
 
 
 def _weights(items: Sequence[Item], lines: Sequence[LinePrice], rates: Sequence[int]) -> list[int]:
-    """Return the part of the shipped goods that each rate has, after the discount. If nothing is left of them, it is
-    their part before the discount. If they cost nothing at all, it is their number of units."""
+    """Return the weights used to split the shipping cost across tax rates.
+
+    Each weight is the discounted value of the shippable goods at that rate. If all are zero, fall back to the
+    undiscounted value, and then to the number of units.
+    """
     lines = [line for item, line in zip(items, lines, strict=True) if item.needs_shipping]
     amounts = [line.total for line in lines]
     if not any(amounts):

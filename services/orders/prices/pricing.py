@@ -1,7 +1,7 @@
-"""Reads the tables and the coupons, caches them for placing orders, and rate-limits the guessing of coupon codes.
+"""Reads and caches price tables and coupons, and rate-limits coupon guessing.
 
-The cache may be stale, and that does no harm: the transaction of an order compares `Tables.unchanged`. A code that does
-not exist is never cached. So a new coupon works at once, and need not empty the caches.
+A stale cache is harmless, because an order's transaction compares `Tables.unchanged`. Unknown codes are never cached,
+so a new coupon works immediately without invalidation.
 """
 
 from __future__ import annotations
@@ -36,8 +36,7 @@ Code = Annotated[
     str,
     Meta(
         pattern=rf"\A{ONE_CODE}\Z",
-        description="The code of a coupon: up to 40 letters (A to Z), digits, hyphens and underscores. Capitals and "
-        "small letters are the same.",
+        description="A case-insensitive coupon code: up to 40 letters (A to Z), digits, hyphens and underscores.",
         examples=["WELCOME10"],
     ),
 ]
@@ -46,16 +45,19 @@ MethodId = Annotated[
     Meta(pattern=rf"\A{METHOD_ID}\Z", description="The `id` of one of the `shipping_options` of a quote or a cart."),
 ]
 
-_CACHED_MAX: Final = 10_000  # some 5 MB. A coupon that is not cached costs one read
-# Wrong codes in an hour, in one process. A person mistypes a few times, and many people may share an address.
+_CACHED_MAX: Final = 10_000  # about 5 MB; a cache miss costs one read
+# Invalid codes allowed per hour and process. Customers make typos, and many may share an IP address.
 GUESSES_OF_CUSTOMER: Final = 20
 GUESSES_OF_ADDRESS: Final = 100
 _HOUR_S: Final = 3600.0
 
 
 class Shopper(NamedTuple):
-    """The person who wants a price. `user_id` is 0 for a guest who does not order yet. `address` is the IP
-    address, or empty. `network` is its number, if the person pays by card."""
+    """The client requesting a price.
+
+    `user_id` is 0 for a guest who is only browsing. `address` is the IP address, if known, and `network` is its
+    `network_number`, set for card payments.
+    """
 
     user_id: int
     address: str
@@ -66,7 +68,7 @@ NOBODY: Final = Shopper(0, "")
 
 
 class Pricing:
-    """One per process."""
+    """A cache of price tables and coupons. Use one instance per process."""
 
     def __init__(self, store: kvstore.Client, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._store = store
@@ -77,8 +79,11 @@ class Pricing:
         self._of_address = Limit("coupons", GUESSES_OF_ADDRESS, _HOUR_S, clock_s)
 
     async def terms(self, code: str, shopper: Shopper, *, may_be_stale: bool = False) -> Terms:
-        """Return the terms with a code that a customer has typed. It may be empty. Raises `Problem` `coupon_throttled`
-        after too many wrong codes, also for a right one: otherwise the response would still tell them apart."""
+        """Return the terms for the coupon code that a customer entered, which may be empty.
+
+        After too many invalid codes, raises `Problem` `coupon_throttled` even for a valid one, so that the response
+        does not reveal which codes exist.
+        """
         if not code:
             return self._plain if may_be_stale else await self.read()
         code = code.upper()
@@ -86,13 +91,15 @@ class Pricing:
         if terms is None:
             self._count(shopper, is_wrong=False)
             terms = await self.read(code, shopper.user_id)
-        # This counts after the read. Otherwise guesses at the same moment would bypass the limit.
+        # Check the limit after the read too, or concurrent guesses would bypass it.
         self._count(shopper, is_wrong=terms.offer is None or not terms.offer.is_published(now_ms()))
         return terms
 
     async def read(self, code: str = "", user_id: int = 0) -> Terms:
-        """Return the terms as they are now, with the uses of the coupon. `code` is in capitals. It is one read of the
-        store, and another one if the tables or a coupon have changed."""
+        """Return the current terms, including the coupon's usage counts. `code` must be upper case.
+
+        This costs one store read, or two if the tables or a coupon have changed.
+        """
         keys = [coupon_key(code), uses_key(code), customer_uses_key(code, user_id)] if code else []
         tables, found = await self.tables_with(keys)
         if not found or found[0] is None:
@@ -104,12 +111,12 @@ class Pricing:
     async def tables_with(
         self, others: Sequence[bytes], *, may_be_stale: bool = False
     ) -> tuple[Tables, list[kvstore.Record | None]]:
-        """Return the tables, and the records of other keys from the same read. See `StaleReads` for `may_be_stale`."""
+        """Return the tables and the records of `extra_keys` from the same read. See `StaleReads` for `may_be_stale`."""
         keys = [VERSION_KEY, *others]
         version, *found = await self._reads.get_many(keys, may_be_stale=may_be_stale)
         if revision_of(version) != self._plain.tables.version:
             stored, invoicing, version, *found = await self._store.get_many([TABLES_KEY, SETTINGS_KEY, *keys])
-            if revision_of(version) != self._plain.tables.version:  # many requests may have read it at once
+            if revision_of(version) != self._plain.tables.version:  # unless a concurrent request refreshed the cache
                 given = PriceTables() if stored is None else decode_tables(stored.value)
                 is_invoicing = invoicing is not None and decode_settings(invoicing.value).is_on
                 self._plain = Terms(Tables(given, revision_of(version), is_invoicing=is_invoicing))
@@ -117,7 +124,7 @@ class Pricing:
         return self._plain.tables, found
 
     def _count(self, shopper: Shopper, *, is_wrong: bool) -> None:
-        """Count a wrong code. Raises `Problem` `coupon_throttled` if there were too many."""
+        """Count the guess if it was wrong. Raises `Problem` `coupon_throttled` if the limit was already reached."""
         for limit, client in (
             (self._of_customer, shopper.user_id),
             (self._of_address, address_bucket(shopper.address)),

@@ -1,5 +1,4 @@
-"""Applies the shop's tables and a coupon to some goods. Carts, quotes and orders all get their figures here. It is
-pure: the caller gives the time."""
+"""Prices carts, quotes and orders from the shop's tables and a coupon. Pure: the caller supplies the time."""
 
 from __future__ import annotations
 
@@ -28,8 +27,11 @@ from services.shared.store.ids import parse_timestamp
 
 
 class Tables:
-    """The tables, arranged for looking up. `version` is the revision of `VERSION_KEY` at which they were read, and
-    `unchanged` holds until the tables, a coupon or the settings of invoices change."""
+    """The price tables, indexed for lookup.
+
+    `version` is the revision of `VERSION_KEY` when they were read. The comparison `unchanged` fails once the tables, a
+    coupon or the invoice settings change.
+    """
 
     def __init__(self, given: PriceTables, version: int, *, is_invoicing: bool = False) -> None:
         self.given = given
@@ -37,7 +39,7 @@ class Tables:
         self.is_invoicing = is_invoicing
         self.unchanged = kvstore.unchanged(VERSION_KEY, version)
         self._prices, self._home, self._exports = given.prices, given.home or "", frozenset(given.export_countries)
-        self._tax: dict[tuple[str, str], list[tuple[int, int]]] = {}  # start and rate, the latest start first
+        self._tax: dict[tuple[str, str], list[tuple[int, int]]] = {}  # (start, rate) pairs, latest first
         for start_ms, row in sorted(((_ms(row.starts_at), row) for row in given.tax_rates), key=lambda one: -one[0]):
             for country in row.countries:
                 self._tax.setdefault((country, row.tax_class), []).append((start_ms, row.rate))
@@ -47,7 +49,7 @@ class Tables:
                 self._shipping.setdefault(country, []).append(rate)
         taxed = self._exports | {country for country, _ in self._tax}
         self._served = frozenset(self._shipping) or taxed
-        self._served_without_shipping = taxed and taxed | self._served  # empty for all
+        self._served_without_shipping = taxed and taxed | self._served  # empty means all countries
         served, without_shipping = tuple(sorted(self._served)), tuple(sorted(self._served_without_shipping))
         main = self._home if self._home in served or not served else served[0]
         rates = tuple(replace(row, countries=(main,)) for row in self.shipping_rates(main))
@@ -56,9 +58,11 @@ class Tables:
     def price(
         self, goods: Sequence[tuple[catalogue.Item, int]], country: str, off: Discount, at_ms: int, method_id: str = ""
     ) -> Priced:
-        """Return the figures of products of one currency, each with its quantity. An empty `country` is the shop's own.
-        Without `method_id`, the first shipping option applies. Raises `Problem`: `country_not_served`, `no_tax_rate`,
-        `no_shipping_rate`, `shipping_method_unavailable`."""
+        """Price (product, quantity) pairs that share a currency.
+
+        `country` defaults to the shop's country and `method_id` to the first shipping option. Raises `Problem`:
+        `country_not_served`, `no_tax_rate`, `no_shipping_rate`, `shipping_method_unavailable`.
+        """
         if method_id and not self._shipping:
             raise _method_unavailable()
         if not self._served:
@@ -83,8 +87,10 @@ class Tables:
         return replace(priced, quote=quote, shipping_options=options)
 
     def own_rate(self, country: str, tax_class: str, at_ms: int) -> int | None:
-        """Return the rate of a class for a sale to a country, or None if the table lacks it. For an export it is the
-        rate that a gross price includes."""
+        """Return the rate for a country and tax class, or None if none is configured.
+
+        For exports, this is the domestic rate included in gross prices.
+        """
         is_export = country in self._exports
         if not self._tax or (is_export and self._prices is PriceMode.NET):
             return 0
@@ -97,29 +103,32 @@ class Tables:
         return self._shipping.get(country, ())
 
     def _rate(self, country: str, product: catalogue.Item, at_ms: int) -> int:
-        """A class without a rate pays the standard one. That is seldom too little, and Setup tells the owner."""
+        """Return a product's tax rate, falling back to the standard rate.
+
+        The fallback rarely undercharges, and the Setup page warns the owner about it.
+        """
         for tax_class in (product.tax_class, STANDARD_CLASS):
             if (rate := self.own_rate(country, tax_class, at_ms)) is not None:
                 return rate
-        detail = f"The shop has no tax rate of the class {product.tax_class} for {country}"
-        raise _refusal("no_tax_rate", f"{detail}: leave out {product.sku}, or tell the shop")
+        detail = f"No {product.tax_class} tax rate is configured for {country}"
+        raise _refusal("no_tax_rate", f"{detail}: remove {product.sku}, or contact the shop")
 
     def _options(
         self, country: str, currency: str, weight_g: int, method_id: str, goods: int
     ) -> tuple[ShippingOption, tuple[ShippingOption, ...]]:
-        """Return the chosen shipping option, and all of them."""
+        """Return the chosen shipping option and all available options."""
         options = shipping_options(self._shipping[country], currency, weight_g, goods, method_id)
         for one in options:
             if one.is_chosen:
                 return one, options
         if options:
             raise _method_unavailable()
-        detail = f"The shop does not ship {weight_g} g for {amount_text(goods, currency)} to {country}"
-        raise _refusal("no_shipping_rate", f"{detail}: change the order, or ask the shop")
+        detail = f"No shipping rate covers {weight_g} g worth {amount_text(goods, currency)} to {country}"
+        raise _refusal("no_shipping_rate", f"{detail}: change the order, or contact the shop")
 
 
 class Offer(Struct, frozen=True):
-    """A coupon, arranged for use. `ends_ms` is 0 if it has no end."""
+    """A coupon with its dates parsed. `ends_ms` is 0 if it never expires."""
 
     coupon: Coupon
     off: Discount
@@ -137,8 +146,11 @@ class Offer(Struct, frozen=True):
 
 
 class Terms(Struct, frozen=True):
-    """The tables and a coupon, of one version. `code` is what the customer has typed, in capitals, or empty. `offer` is
-    None if there is no such coupon. `uses` and `customer_uses` are 0 if they were not read."""
+    """A consistent snapshot of the tables and one coupon.
+
+    `code` is the customer's input in upper case, or empty. `offer` is None if the coupon does not exist. `uses` and
+    `customer_uses` are 0 if they were not read.
+    """
 
     tables: Tables
     code: str = ""
@@ -155,8 +167,11 @@ class Terms(Struct, frozen=True):
         *,
         has_account: bool,
     ) -> Priced:
-        """Return the figures with the coupon. Raises `Problem`: those of `Tables.price`, `coupon_unknown`,
-        `coupon_expired`, `coupon_used_up`, `coupon_needs_account`, `coupon_not_applicable`."""
+        """Price the goods with the coupon applied.
+
+        Raises `Problem`: `coupon_unknown`, `coupon_expired`, `coupon_used_up`, `coupon_needs_account`,
+        `coupon_not_applicable`, and those of `Tables.price`.
+        """
         if not self.code:
             return self.tables.price(goods, country, NO_DISCOUNT, at_ms, method_id)
         offer, currency = self.offer, goods[0][0].currency
@@ -164,16 +179,16 @@ class Terms(Struct, frozen=True):
             raise coupon_problem("coupon_unknown", "There is no such coupon: check the code")
         coupon = offer.coupon
         if 0 < offer.ends_ms <= at_ms:
-            raise coupon_problem("coupon_expired", f"The coupon ended at {coupon.ends_at}: order without it")
+            raise coupon_problem("coupon_expired", f"The coupon expired at {coupon.ends_at}: order without it")
         if 0 < coupon.limit <= self.uses or 0 < coupon.customer_limit <= self.customer_uses:
             raise used_up(by_customer=not 0 < coupon.limit <= self.uses)
         if coupon.customer_limit and not has_account:  # a guest could order again under another name
-            raise coupon_problem("coupon_needs_account", "This coupon has a limit for each customer: sign in to use it")
+            raise coupon_problem("coupon_needs_account", "This coupon has a per-customer limit: sign in to use it")
         if coupon.currency not in (None, currency):
             raise coupon_problem("coupon_not_applicable", f"This coupon is for orders in {coupon.currency}")
         priced = self.tables.price(goods, country, offer.off, at_ms, method_id)
         if priced.quote.subtotal < coupon.goods_min:
-            detail = f"This coupon needs goods for at least {amount_text(coupon.goods_min, currency)}"
+            detail = f"This coupon requires a subtotal of at least {amount_text(coupon.goods_min, currency)}"
             raise coupon_problem("coupon_not_applicable", detail)
         return priced
 
@@ -183,14 +198,14 @@ def coupon_problem(code: str, detail: str) -> Problem:
 
 
 def used_up(*, by_customer: bool) -> Problem:
-    detail = "You have used this coupon as often as it allows" if by_customer else "The coupon is used up"
+    detail = "You have reached your limit for this coupon" if by_customer else "The coupon is used up"
     return coupon_problem("coupon_used_up", f"{detail}: order without it")
 
 
 def _method_unavailable() -> Problem:
     code, detail = (
         "shipping_method_unavailable",
-        "It was changed or removed, or does not fit this order: get a new quote",
+        "This shipping method has changed or does not apply to this order: request a new quote",
     )
     return field_problem("/shipping_method", code, detail, problem=code)
 

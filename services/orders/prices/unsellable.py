@@ -1,4 +1,4 @@
-"""Finds out which variants cannot be bought, and why. It asks `Tables.price`, as an order does."""
+"""Reports which variants cannot be bought and why, using the same pricing code as an order."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from services.orders.records.products import ITEMS, Item, decode_item, item_key,
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 
-_OBSTACLES_MAX: Final = 50  # a file may give each row a tax class of its own. Further ones are counted without a value
-_LISTED_MAX: Final = 50  # untaxed SKUs. The export shows the tax class of all others
-_PAGE_ITEMS: Final = 500  # a process that serves customers pauses for no more than these
-_SAMPLE_PAGES: Final = 4  # under 0.2 s of CPU time, which each view of the back office's first page costs
+_OBSTACLES_MAX: Final = 50  # an import may use a different tax class in every row; any excess is grouped by code
+_LISTED_MAX: Final = 50  # untaxed SKUs; the rest can be found in the product export
+_PAGE_ITEMS: Final = 500  # bounds how long the event loop is blocked
+_SAMPLE_PAGES: Final = 4  # under 0.2 s of CPU, spent on every view of the back office home page
 
 
 class Surveyor:
-    """Counts variants into `survey`. `can_pay` gets an amount and its currency."""
+    """Accumulates variant statistics in `survey`. `can_pay` receives an amount and a currency."""
 
     def __init__(self, tables: Tables, survey: Survey, can_pay: Callable[[int, str], bool] | None = None) -> None:
         self.survey = replace(survey, obstacles=[replace(one) for one in survey.obstacles])
@@ -85,8 +85,11 @@ class Surveyor:
 
 
 class ShopSurvey:
-    """Surveys the catalogue. In a large one it takes the first `_SAMPLE_PAGES` pages of items, and those that
-    `extreme_items` returns, which are the most likely to lack a tax rate, a shipping rate or a way to pay."""
+    """Surveys the catalogue.
+
+    A large catalogue is sampled: the first `_SAMPLE_PAGES` pages, plus the `extreme_items`, which are the most likely
+    to lack a tax rate, a shipping rate or a payment method.
+    """
 
     def __init__(
         self, store: kvstore.Client, pricing: Pricing, extreme_items: Callable[[], Awaitable[list[Item]]]

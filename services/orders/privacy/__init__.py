@@ -1,1 +1,1 @@
-"""A customer's personal data in the order service: its export (`export.py`) and its erasure (`erasure.py`)."""
+"""Export and erasure of the personal data held by the order service."""

@@ -1,29 +1,22 @@
-"""Erasure: removes a person's data from the orders when their account is erased. The event of the user service starts
-this job (`user_events.py`). If an admin erases a guest, a job does the same for each of the guest's orders.
+"""Jobs that erase personal data from orders when an account or a guest is erased (see `user_events.py`).
 
-The orders stay. Their delivery addresses and the notes of staff are deleted, and so are the person's carts. If the
-person was staff, the audit log keeps their work, but not their IP addresses.
+Orders are kept, including the now anonymous user id. Addresses, staff notes and carts are deleted, and free text
+becomes unreadable along with the address (`records/texts.py`). For a staff member, the audit log keeps their actions
+but drops their IP addresses. Each erased address is reported to the user service, which replays the erasure after a
+restore (`erasure_reports.py`).
 
-An order that is under way still needs its address. So does one that owes a refund, because staff may have to ask where
-the money should go. Such an order gets a deadline (`forget_by_ms`). The change after which the address is no longer
-needed also deletes the address, in the same transaction (`draft.py`). The user was told a last date for this
-(`Retention` in the user service). On that date the same job runs again, and deletes the remaining addresses. Staff have
-to look at such an order: it cannot be shipped.
+Some data is retained for longer:
 
-A customer can dispute a payment after the erasure. So a paid order does not delete its address and tracking numbers at
-once, but moves them into a `Proof`, which only admins can read. `FORGET_ORDER` deletes that when the chargeback period
-is over.
+- An order keeps its address while it is in progress or a refund is due. The update that ends this need also deletes the
+  address (`draft.py`). At the deadline promised to the user (`forget_by_ms`), the job runs again, deletes any remaining
+  addresses and flags those orders for staff. Finished orders get the deadline too, so that text added later is not
+  retained.
+- A customer can still dispute a payment, so a paid order's address and tracking numbers are kept as a `Proof` that only
+  admins can read. `FORGET_ORDER` deletes it when the chargeback period ends.
+- Invoices keep the buyer's name and billing address for their retention period (`invoices/issuing.py`).
 
-Each order that loses its address is reported to the user service, which tells us again after a restore
-(`erasure_reports.py`).
-
-Invoices keep the buyer's name and billing address, for as long as the shop must keep them (`invoices/issuing.py`).
-
-An order keeps the user's id, which names nobody any more. The texts that people typed about it become unreadable when
-its address goes (`records/texts.py`). An order that has ended gets the deadline too, so that a later text is not kept.
-
-An account's order with a damaged record loses its address at once. The job does all its other work, and then
-fails, so that staff see it and can retry it after the repair.
+If one of an account's orders is damaged, its address is deleted immediately. The job finishes its other work and then
+fails, so that staff notice and can retry it after the repair.
 """
 
 from __future__ import annotations
@@ -52,22 +45,21 @@ from services.shared.store.owners import Service
 from services.shared.store.records import read_values
 from services.shared.work import jobs
 
-# The subject of this job is the id of the user. An order that is still under way keeps its address until it ends, or
-# until the moment `by_ms` (an argument) at the latest. The job runs again at `tokens_gone_ms`, because until then an
-# access token may still store a cart.
+# The subject is the user id. The argument `by_ms` is the deadline for erasing the addresses of open orders. The job
+# runs again at `tokens_gone_ms`, because an access token can still create a cart until then.
 FORGET_CUSTOMER: Final = "forget-customer"
 
-# Each order or cart needs at most three writes, so this is well within the 1,024 operations of a transaction. The
-# largest orders have some 270 KB, so a batch takes at most 27 MB of memory.
+# At three writes per order or cart, this is well within a transaction's limit of 1,024 operations. The largest orders
+# are about 270 KB, so a batch uses at most 27 MB of memory.
 _BATCH: Final = 100
 _ENDED: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
 
-# A code for which staff have to look at an order. docs/shop/orders.md says what they can do.
+# An attention code; see docs/shop/orders.md.
 ADDRESS_ERASED: Final = "address_erased"
 
 
 async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
-    """The handler of `FORGET_CUSTOMER`. It is idempotent."""
+    """Handle `FORGET_CUSTOMER`. Idempotent."""
     user_id = int(run.job.subject)
     by_ms = int(run.job.arguments["by_ms"])
     is_last = now_ms() >= by_ms
@@ -80,11 +72,12 @@ async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun
 
 
 async def forget_order(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
-    """The handler of `FORGET_ORDER`, whose subject is the id of an order. It is idempotent.
+    """Handle `FORGET_ORDER`, whose subject is an order id. Idempotent.
 
-    With the argument `by_ms`, an admin has erased a guest. Then it does nothing to the order of an account, because the
-    user service cannot check the ids that it is given. Without it, the order has lost its address before. If a restore
-    has brought that back, it goes at once, even if the order seems to be under way."""
+    The argument `by_ms` means that an admin erased a guest. Orders that belong to an account are then skipped, because
+    the user service cannot validate the ids it receives. Without `by_ms`, the address was erased earlier. If a restore
+    brought it back, it is deleted immediately, even if the order appears to be in progress.
+    """
     by_ms = int(run.job.arguments.get("by_ms", now_ms()))
     is_last = now_ms() >= by_ms
     found = await read_values(store, [order_key(int(run.job.subject))], decode_order)
@@ -99,7 +92,7 @@ async def forget_order(store: kvstore.Client, orders: OrderStore, run: JobRun) -
 
 
 def forget(draft: Draft, by_ms: int, *, is_last: bool) -> None:
-    """The rule for each order of the customer. `is_last`: the last date has come."""
+    """Set the order's erasure deadline, and erase its contact if it is no longer needed or the deadline has passed."""
     if not 0 < draft.order.forget_by_ms <= by_ms:
         draft.set(forget_by_ms=by_ms)
     if is_last and draft.needs_contact and draft.has_address:
@@ -109,21 +102,23 @@ def forget(draft: Draft, by_ms: int, *, is_last: bool) -> None:
 
 
 def forget_guest(draft: Draft) -> None:
-    """Erase the contact, the addresses and the free texts of a guest's order. Raises `Problem` `order_state`."""
+    """Erase the contact, addresses and free text of a guest order. Raises `Problem` `order_state`."""
     if not is_guest(draft.order.user_id):
-        raise Problem("order_state", "This order belongs to an account: erase the account")
+        raise Problem("order_state", "This order belongs to an account: erase the account instead")
     if draft.order.state not in _ENDED:
-        raise Problem("order_state", "The order still needs its address: cancel it, or wait until it has arrived")
+        raise Problem("order_state", "The address is still needed: cancel the order, or wait until it is delivered")
     if draft.needs_contact:
-        raise Problem("order_state", "The shop still owes a refund: wait until staff have dealt with it")
+        raise Problem("order_state", "A refund is still due: wait until it has been processed")
     if draft.order.is_invoiced and draft.has_address:
         draft.schedule(FORGET_BUYER, str(draft.order.id))
     forget(draft, draft.now_ms, is_last=True)
 
 
 async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int, by_ms: int, *, is_last: bool) -> bool:
-    """Delete the notes on all orders of the user, and mark the orders. That deletes the personal data of those that
-    no longer need them. Return whether some are still open. Raises `DecodeError` at the end if one is damaged."""
+    """Delete staff notes from all of a user's orders and mark the orders for erasure.
+
+    Return whether any are still open. If an order is damaged, raise `DecodeError` after processing the rest.
+    """
     some_left = False
     damage: msgspec.DecodeError | None = None
     index, after = user_orders_of(user_id), b""
@@ -149,7 +144,7 @@ async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int
 
 
 async def _forget_damaged(store: kvstore.Client, order_id: int, user_id: int) -> None:
-    """Delete the address of an order that no rule can change. The event takes the person out of the index for staff."""
+    """Delete a damaged order's address directly, and emit the event that removes the customer from the staff index."""
     if (await summaries_of(store, [order_id]))[order_id]:
         await keep_buyer(store, order_id)
     key = address_key(order_id)
@@ -158,19 +153,19 @@ async def _forget_damaged(store: kvstore.Client, order_id: int, user_id: int) ->
 
 
 async def _mark(store: kvstore.Client, orders: OrderStore, order: Order, by_ms: int, *, is_last: bool) -> bool:
-    """Apply `forget` to an order, and plan the end of its invoices' buyer. Return whether it is still open."""
+    """Apply `forget` to an order and schedule the `FORGET_BUYER` job. Return whether the order is still open."""
 
     def mark(draft: Draft) -> None:
         nonlocal order
         forget(draft, by_ms, is_last=is_last)
-        order = draft.order  # a refund may have begun since the order was read
+        order = draft.order  # a refund may have started since the order was read
 
     if order.is_invoiced:
         await keep_buyer(store, order.id)
     if _is_open(order) or order.proof_until_ms or not order.forget_by_ms:
         await orders.apply(order.id, mark)
     is_left = _is_open(order)
-    if order.is_invoiced:  # an order that has not ended may still get its first invoice
+    if order.is_invoiced:  # an open order may still receive its first invoice
         due_ms = by_ms if is_left else now_ms()
         await store.txn(success=[jobs.put(Service.ORDERS, FORGET_BUYER, str(order.id), due_ms=due_ms)])
     return is_left

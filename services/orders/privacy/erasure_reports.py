@@ -1,11 +1,11 @@
-"""Reports each order whose contact data was erased to the user service, so that a restore cannot undo the erasure.
+"""Reports erased order contacts to the user service, so that a restore cannot undo an erasure.
 
 1. The transaction that removes the contact also writes `orders/unreported-erasure/{order}` (`Draft.forget_contact`).
-2. Each process sends these ids to the user service, and then deletes the keys. An id may be sent twice.
-3. The user service adds them to its list outside of the store (`services/users/erasure/erased_list.py`), and writes the
-   event `contact.erased`. After a restore of either store, or of both, we get this event again (`user_events.py`).
+2. Every process sends these ids to the user service and then deletes the keys. Delivery is at least once.
+3. The user service records them outside the store (`services/users/erasure/erased_list.py`) and emits `contact.erased`.
+   The event is replayed after either store is restored (`user_events.py`).
 
-The time of each correction of a guest's email address takes the same route, and returns as `contact.corrected`.
+Corrections to a guest's email address are reported the same way, by timestamp, and replayed as `contact.corrected`.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from services.orders.records.orders import UNREPORTED
 from services.shared.events.signatures import sign
 from services.shared.store.records import encode
 
-EVERY_S: Final = 10.0  # for the erasures that a job makes, and after a failure. A guest's request reports at once
-_TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)  # a guest waits for it. The pages wait longer for a response
+EVERY_S: Final = 10.0  # for retries and erasures by jobs; guest requests report immediately
+_TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)  # a guest is waiting; must be below the storefront's timeout
 
 log = structlog.get_logger("services.orders")
 
 
 class ErasureReports:
-    """Sends the reports. Without a `users_url`, they wait in the store."""
+    """Sends erasure reports. If `users_url` is empty, they remain queued in the store."""
 
     def __init__(self, store: kvstore.Client, users_url: str, secrets: Callable[[], Sequence[str]]) -> None:
         self._store = store
@@ -41,7 +41,7 @@ class ErasureReports:
         self._secrets = secrets
 
     async def run(self) -> None:
-        """Send the waiting reports, until the task is cancelled."""
+        """Send queued reports until cancelled."""
         while self._url:
             await asyncio.sleep(EVERY_S)
             try:
@@ -49,10 +49,10 @@ class ErasureReports:
                     if not await self.send([record.key for record in found]):
                         break
             except kvstore.KvError as error:
-                log.warning("cannot read the unreported erasures now", code=error.code)
+                log.warning("failed to read unreported erasures", code=error.code)
 
     async def send(self, keys: list[bytes]) -> bool:
-        """Send the reports with these keys now, and return whether that has worked. If not, `run` tries again."""
+        """Send the reports stored at `keys` and return whether that succeeded. `run` retries failures."""
         if not self._url:
             return False
         reports = [key.removeprefix(UNREPORTED).partition(b"/") for key in keys]
@@ -67,6 +67,6 @@ class ErasureReports:
                     raise aiohttp.ClientError(f"the user service responded with {response.status}")
             await self._store.txn(success=[kvstore.Delete(key) for key in keys])
         except (aiohttp.ClientError, TimeoutError, kvstore.KvError) as error:
-            log.warning("erasures wait for the user service, and a restore would undo them", error=repr(error))
+            log.warning("failed to report erasures to the user service; a restore would undo them", error=repr(error))
             return False
         return True

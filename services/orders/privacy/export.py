@@ -1,10 +1,10 @@
-"""The export of a customer's data: everything that this service has about their orders and carts.
+"""Export of a customer's orders and carts.
 
-Customers export their own. Admins export those of anybody who asks, and the audit log records that.
+Customers can export their own data. Admins can export anyone's, which is recorded in the audit log.
 
-A guest has no account, and is known only by the email of each order. These are encrypted. So the search for a guest
-reads the addresses of all orders, `_SCANNED` for each page. That is slow, but it misses nothing, and it is rare.
-Customers cannot ask for it, because this service does not know whether an email is theirs.
+Guests are identified only by the encrypted email address on each order, so finding them requires a scan of all
+addresses. This is slow, but complete and rarely needed. It is restricted to admins, because this service cannot verify
+who owns an email address.
 """
 
 from __future__ import annotations
@@ -60,29 +60,29 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import body_of, encode, read_values
 
-_SCANNED: Final = 2000  # their addresses fill about one result of the store
-_PAGE_BYTES: Final = 1024 * 1024  # a page ends with the order that makes it larger
+_SCANNED: Final = 2000  # addresses per page; roughly fills one store response
+_PAGE_BYTES: Final = 1024 * 1024  # soft limit: the order that exceeds it is still included
 
 
 class ExportQuery(PageQuery, frozen=True):
-    user_id: Annotated[Id, Meta(description="Only for admins: the account whose data is exported.")] | None = None
+    user_id: Annotated[Id, Meta(description="Admins only: the account to export.")] | None = None
 
 
 class OrderExportQuery(ExportQuery, frozen=True):
     guest_email: (
-        Annotated[str, Meta(min_length=1, max_length=254, description="Only for admins: the email of a guest.")] | None
+        Annotated[str, Meta(min_length=1, max_length=254, description="Admins only: a guest's email address.")] | None
     ) = None
 
 
 class NoteExport(Struct, frozen=True):
-    """A note of staff, without its author."""
+    """A staff note, without its author."""
 
     text: str
     created_at: Timestamp
 
 
 class OrderExport(Struct, frozen=True):
-    """All data of an order. `contact` is null if the order has no address, or if it was erased."""
+    """Everything stored about an order. `contact` is null if the address is missing or erased."""
 
     order: OrderBody
     contact: ContactBody | None
@@ -116,9 +116,9 @@ class ExportEndpoints:
     async def export_orders(self, call: Call, query: OrderExportQuery) -> web.Response:
         """Export orders with all their data
 
-        These are your own orders, with their addresses, payments, refunds, parcels, returns, notes of staff, invoices
-        and history. An admin may name an account or a guest. A page may have fewer orders than `limit`, or none,
-        though more follow. Continue while there is a `next_cursor`.
+        Returns your own orders with their addresses, payments, refunds, shipments, returns, staff notes, invoices and
+        history. Admins may specify an account or a guest. A page may be short or even empty, so continue for as long as
+        there is a `next_cursor`.
         """
         if query.guest_email is None:
             prefix = user_orders_of(await self._whose(call, query))
@@ -126,7 +126,7 @@ class ExportEndpoints:
         else:
             _check_admin(call)
             if query.user_id is not None:
-                raise parameter_problem("user_id", "not_combinable", "Name an account or a guest, not both")
+                raise parameter_problem("user_id", "not_combinable", "Specify user_id or guest_email, not both")
             prefix, page = ADDRESSES, await self._addresses_with(query.guest_email, query)
         exported: list[Raw] = []
         size, cursor, guests = 0, page.next_cursor, set()
@@ -148,7 +148,7 @@ class ExportEndpoints:
     async def export_carts(self, call: Call, query: ExportQuery) -> web.Response:
         """Export carts with their lines
 
-        These are your own carts. An admin may name an account.
+        Returns your own carts. Admins may specify an account.
         """
         page = await read_page(self._store, carts_of(await self._whose(call, query)), query)
         keys = [cart_key(ID_MAX - int(record.key.rpartition(b"/")[2])) for record in page.data]
@@ -165,7 +165,7 @@ class ExportEndpoints:
         return query.user_id
 
     async def _addresses_with(self, email: str, query: PageQuery) -> Page[kvstore.Record]:
-        """Return those of the next `_SCANNED` addresses that have this email."""
+        """Scan the next page of addresses and return those that match `email`."""
         start = ADDRESSES + key_after_cursor(query.starting_after)
         found = await self._store.range(start, kvstore.prefix_end(ADDRESSES), limit=_SCANNED)
         contacts = await self._personal.decode_all(ShipTo, [record.value for record in found.records])
@@ -208,4 +208,4 @@ class ExportEndpoints:
 
 def _check_admin(call: Call) -> None:
     if call.caller.role is not Role.ADMIN:
-        raise Problem("forbidden", "Only an admin may export the data of somebody else")
+        raise Problem("forbidden", "Only an admin can export another person's data")

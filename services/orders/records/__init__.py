@@ -1,3 +1,4 @@
-"""The order service's records, keys and indexes. Begin with `orders.py` and `products.py`, which list their keys. This
-is the lowest layer: it imports nothing else from `orders/`.
+"""The order service's records, keys and indexes.
+
+Start with `orders.py` and `products.py`. This is the lowest layer and imports nothing else from `orders/`.
 """

@@ -1,12 +1,12 @@
-"""Alerts: problems of the whole shop that its owner must know about.
+"""Alerts that notify the owner of shop-wide problems.
 
     await raise_alert(store, Alarm.UNPAID_ORDERS)
 
-The back office shows an alert for `SHOWN_MS`. The owner gets an email, at most once a day for each kind
-(`emails/owner.py`). `raise_alert` also writes a log line, and `put_alert` does not.
+The back office shows an alert for `ALERT_VISIBLE_MS`, and the owner is emailed at most once a day per kind
+(`emails/owner.py`). Unlike `put_alert`, `raise_alert` also logs it.
 
-A new kind needs words in `ALERTS` of `services/pages/presentation/wording.py`. The email has a general sentence for it,
-unless the template `owner-summary` has a better one.
+A new kind needs a message in `ALERTS` (`services/pages/presentation/wording.py`). The email uses a generic sentence
+unless the `owner-summary` template defines a specific one.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from services.shared.store.records import encode
 
 __all__ = ["Alarm", "put_alert", "raise_alert", "recent_alerts"]
 
-SHOWN_MS: Final = 3 * 24 * 3600_000  # an alert of Friday evening is still there on Monday
+SHOWN_MS: Final = 3 * 24 * 3600_000  # long enough to span a weekend
 _AGAIN_AFTER_S: Final = 60.0  # a flood of requests must not become a flood of writes
 
 _raised_s: Final[WeakKeyDictionary[kvstore.Client, dict[Alarm, float]]] = WeakKeyDictionary()
@@ -34,7 +34,7 @@ log = structlog.get_logger("services.orders")
 
 
 def put_alert(alarm: Alarm) -> kvstore.Put:
-    """Return the write that records an alert, for the transaction that causes it."""
+    """Return the write that records an alert, for use in the caller's transaction."""
     return kvstore.Put(alert_key(alarm), encode(StoredAlert(now_ms())))
 
 
@@ -54,7 +54,7 @@ async def raise_alert(store: kvstore.Client, alarm: Alarm) -> None:
 
 
 async def recent_alerts(store: kvstore.Client) -> dict[Alarm, int]:
-    """Return the alerts of the last `SHOWN_MS`, each with its newest time in milliseconds. Raises `KvError`."""
+    """Return when each visible alert was last raised, in milliseconds. Raises `KvError`."""
     records = zip(Alarm, await store.get_many(map(alert_key, Alarm)), strict=True)
     raised = {alarm: decode_alert(record.value).raised_ms for alarm, record in records if record is not None}
     return {alarm: at_ms for alarm, at_ms in raised.items() if now_ms() - at_ms < SHOWN_MS}

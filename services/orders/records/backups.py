@@ -1,7 +1,8 @@
-"""The state of the backups and the disks, for the back office and for alerts.
+"""Backup and disk status, for the back office and for alerts.
 
-The store knows the age of each kind of backup. On one machine, the backup process (`services/admin/own_shop/backup.py`)
-also writes the record `orders/shop/backup`. The order service does the watching, so a dead backup process is noticed.
+The store reports the age of each kind of backup. In a single-machine shop, the backup process
+(`services/admin/own_shop/backup.py`) also writes `orders/shop/backup`. Monitoring runs in the order service so that it
+can detect a dead backup process.
 """
 
 from __future__ import annotations
@@ -20,14 +21,17 @@ from services.orders.records.alerts import raise_alert
 from services.orders.records.damage import readable
 
 BACKUP_KEY: Final = b"orders/shop/backup"
-_LATE_S: Final = 120  # as for the store's alarm `backup_late`, which misses a follower that has never reported
-_LOOK_EVERY_S: Final = 60.0  # a problem counts if two looks see it, so a restart raises no alert
+_LATE_S: Final = 120  # matches the store's `backup_late` alarm, which misses a follower that never reported
+_LOOK_EVERY_S: Final = 60.0  # a problem must persist for two checks, so restarts do not alert
 
 log = structlog.get_logger("services.orders")
 
 
 class StoredBackup(Struct, frozen=True, tag_field="v", tag=1):
-    """`has_directory`: the owner has set BACKUP_DIRECTORY. `is_disk_full` is about the disk of the backups."""
+    """Status reported by the backup process.
+
+    `has_directory` is true if BACKUP_DIRECTORY is set. `is_disk_full` refers to the backup disk.
+    """
 
     has_failed: bool = False
     is_on_same_disk: bool = False
@@ -39,12 +43,12 @@ decode_backup: Final = msgspec.json.Decoder(StoredBackup).decode
 
 
 def is_nearly_full(free_bytes: float, total_bytes: float) -> bool:
-    """Return whether less than a tenth of a disk is free. On a large disk, 10 GiB leave enough time to act."""
+    """Return whether free space is below both 10% and 10 GiB, which leaves enough time to act on a large disk."""
     return free_bytes < min(total_bytes / 10, 10 * 2**30)
 
 
 async def read_backup(store: kvstore.Client) -> tuple[BackupBody, set[Alarm]]:
-    """Return the state of the backups, and the present problems. Raises `KvError`."""
+    """Return the backup status and the active alarms. Raises `KvError`."""
     record, numbers, node = await store.get(BACKUP_KEY), (await store.report()).statistics, await store.status()
     (stored,) = await readable(store, [record] if record else [], decode_backup) or [StoredBackup()]
     is_late = record is not None and numbers.get("backup_follower_age_seconds", math.inf) > _LATE_S
@@ -59,7 +63,7 @@ async def read_backup(store: kvstore.Client) -> tuple[BackupBody, set[Alarm]]:
 
 
 async def watch_backups(store: kvstore.Client) -> None:
-    """Raise the alerts about backups and disks, until the task is cancelled."""
+    """Raise backup and disk alerts until cancelled."""
     before: set[Alarm] = set()
     while True:
         await asyncio.sleep(_LOOK_EVERY_S)
@@ -69,4 +73,4 @@ async def watch_backups(store: kvstore.Client) -> None:
                 await raise_alert(store, alarm)
             before = problems
         except kvstore.KvError as error:
-            log.warning("cannot look at the backups now", code=error.code)
+            log.warning("failed to check backup status", code=error.code)

@@ -1,4 +1,4 @@
-"""The store's records of manufacturers and of the notice of the legal guarantee.
+"""Manufacturer details and the legal guarantee notice.
 
 | key, after `orders/shop/` | holds |
 |---|---|
@@ -28,7 +28,7 @@ decode_manufacturer = msgspec.json.Decoder(StoredManufacturer).decode
 
 
 def brand_code(brand: str) -> str:
-    """Return the spelling by which brands are compared."""
+    """Normalise a brand name for comparison."""
     return " ".join(brand.lower().split())
 
 

@@ -1,9 +1,9 @@
-"""One damaged record must not stop the work on all others.
+"""Skips damaged records, so that one of them cannot block work on all the others.
 
-    orders = await readable(store, records, decode_order)
+    orders = await decode_intact(store, records, decode_order)
 
-Code that reads the records of many orders leaves a damaged one out. The log names its key, and the owner gets an alert.
-Code that works on one order fails instead, because it must not decide without a part of that order.
+Bulk reads skip a damaged record, log its key and alert the owner. Operations on a single order fail instead, because
+they must not act on incomplete data.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ log = structlog.get_logger("services.orders")
 
 
 async def report_damage(store: kvstore.Client, key: bytes) -> None:
-    """Log the key of a damaged record, and raise the alert. Raises `KvError`."""
-    log.error("a damaged record is left out", record=key.decode(errors="replace"))
+    """Log the key of a damaged record and alert the owner. Raises `KvError`."""
+    log.error("skipping a damaged record", record=key.decode(errors="replace"))
     await raise_alert(store, Alarm.DAMAGED_RECORD)
 
 
 async def readable(
     store: kvstore.Client, records: Iterable[kvstore.Record | None], decode: Callable[[bytes], T]
 ) -> list[T]:
-    """Return the values of the records that exist and are not damaged. Raises `KvError`."""
+    """Decode the records, skipping missing ones and reporting damaged ones. Raises `KvError`."""
     values = []
     for record in records:
         if record is not None:

@@ -1,7 +1,7 @@
-"""The store's list of the declined cards of the last hour. `payments/declines.py` has the limit that counts them.
+"""A log of the past hour's card declines, used by the rate limit in `payments/declines.py`.
 
-The transaction that ends a payment as declined adds an entry, and deletes those that are too old. So a sale without a
-decline writes nothing here. An entry has no value: its key has the time, the payment, and who has sent it.
+The transaction that records a decline adds an entry and deletes expired ones, so successful sales write nothing here.
+Values are empty: the key encodes the time, the payment and the payer.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from services.orders.records.orders import Payment
 
 DECLINED: Final = b"orders/payment-declined/"
 COUNTED_MS: Final = 3_600_000
-OPEN: Final = frozenset({*IN_FLIGHT, PaymentState.CREATED})  # a payment without a result
+OPEN: Final = frozenset({*IN_FLIGHT, PaymentState.CREATED})  # payment states without an outcome yet
 
 
 def declined_since(now_ms: int) -> bytes:
-    """Return the first key that still counts."""
+    """Return the first key within the current window."""
     return b"%b%016d" % (DECLINED, max(0, now_ms - COUNTED_MS))
 
 
 def record_decline(payment: Payment) -> tuple[kvstore.Delete, kvstore.Put]:
-    """Return the writes for a payment that was declined by its last change."""
+    """Return the writes that log a newly declined payment and prune expired entries."""
     names = (payment.updated_ms, payment.order_id, payment.attempt, payment.user_id, payment.network)
     old = kvstore.Delete(DECLINED, declined_since(payment.updated_ms))
     return old, kvstore.Put(DECLINED + b"%016d/%d/%d/%d/%d" % names, b"")
@@ -35,6 +35,6 @@ def declined_ms(key: bytes) -> int:
 
 
 def sender_of(key: bytes) -> tuple[int, int]:
-    """Return the customer and the number of the IP address of an entry."""
+    """Return the user id and network number in an entry's key."""
     *_, user_id, network = key.split(b"/")
     return int(user_id), int(network)

@@ -1,4 +1,4 @@
-"""The store's records of the home page: its settings, and the WebP file of its banner. They change together."""
+"""The home page settings and its WebP banner, which are updated together."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Reads the indexes whose keys end with an inverted order id: by state, of attention, and of open returns.
+"""Reads the state, attention and open-return indexes, whose keys end in an inverted order id.
 
-The newest order comes first in them. A *place* is a key without the prefix of its index.
+Entries sort newest first. A *position* is a key without its index prefix.
 """
 
 from __future__ import annotations
@@ -16,19 +16,20 @@ from services.orders.records.orders import STATE_INDEX, inverted
 from services.shared.store.ids import ID_MAX, first_id
 from services.shared.store.records import read_ranges
 
-# An id has a time, but a period is about `created_ms`. The two are taken one after the other, so they differ by a pause
-# of the process, or by a step of its clock. This is more than both together.
+# Upper bound on the gap between the timestamp in an order's id and its `created_ms`. They are separate clock readings,
+# so a process stall or a clock step can come between them.
 _ID_AND_TIME_APART_MS: Final = 5_000
 
 
 def indexes_of(states: Iterable[OrderState]) -> list[bytes]:
-    """Return the prefixes of the index by state for these states."""
     return [b"%b%b/" % (STATE_INDEX, state.encode()) for state in states]
 
 
 def span_of(oldest_ms: int | None, too_new_ms: int | None) -> tuple[bytes, bytes]:
-    """Return the places at which the orders of a period begin and end. An empty end is the end of the index. The span
-    is some seconds too long, so check the `created_ms` of each order."""
+    """Return the start and end positions for orders created in a period. An empty position is unbounded.
+
+    The range is padded by a few seconds, so callers must check each order's `created_ms`.
+    """
     begin = end = b""
     if too_new_ms is not None:
         begin = inverted(min(max(first_id(too_new_ms + _ID_AND_TIME_APART_MS), 0), ID_MAX))
@@ -40,7 +41,7 @@ def span_of(oldest_ms: int | None, too_new_ms: int | None) -> tuple[bytes, bytes
 async def read_places(
     store: kvstore.Client, prefixes: list[bytes], begin: bytes, end: bytes, limit: int, revision: int = 0
 ) -> list[bytes]:
-    """Return the first `limit` places from `begin` to `end` in several indexes, merged."""
+    """Merge several indexes and return the first `limit` positions from `start` to `end`."""
     if end and begin >= end:
         return []
     ranges = [
@@ -53,5 +54,4 @@ async def read_places(
 
 
 def id_at(place: bytes) -> int:
-    """Return the id of the order at a place."""
     return ID_MAX - int(place)

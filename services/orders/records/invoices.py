@@ -1,15 +1,15 @@
-"""The store's records of invoices and their keys, and the writes with which a change of an order asks for a document.
+"""Invoice records and keys, and the logic that derives accounting documents from an order update.
 
 | key, after `orders/` | holds |
 |---|---|
-| `invoicing` | `StoredInvoicing`. It is never deleted. A change also writes the version of the price tables |
-| `document-waiting/{revision}-{n}` | `Cause`: a document that has no number yet. The keys are in the order of commits |
-| `document-failed/{order}/{revision}-{n}` | `Cause`: its document could not be made. The order is 0 if it is unknown |
-| `document-counter` | `Counter`: the last number |
+| `invoicing` | `StoredInvoicing`. Never deleted. Updating it also bumps the price tables' version |
+| `document-waiting/{revision}-{n}` | `Cause`: a document awaiting its number, in commit order |
+| `document-failed/{order}/{revision}-{n}` | `Cause`: a document that could not be built. The order is 0 if unknown |
+| `document-counter` | `Counter`: the last number issued |
 | `document/{number}` | `StoredSummary` |
 | `order-document/{order}/{number}` | `StoredDocument` |
-| `document-buyer/{order}` | `Buyer`. It is written before the order's address is changed or erased (`buyers.py`) |
-| `document-buyer/{order}/{edition}` | `Buyer` of an invoice that was issued again, and of the documents after it |
+| `document-buyer/{order}` | `Buyer`, written before the order's address is changed or erased (`buyers.py`) |
+| `document-buyer/{order}/{edition}` | `Buyer` for a reissued invoice and subsequent documents |
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ DOCUMENTS: Final = b"orders/order-document/"
 BUYERS: Final = b"orders/document-buyer/"
 
 ISSUE_JOB: Final = "issue-documents"
-# Each time takes new numbers, and writes all credit notes again. Nobody misspells a name more often.
+# Each reissue consumes new numbers and rewrites every credit note. Five is ample for correcting a name.
 REISSUES_MAX: Final = 5
-OUTSIDE: Final = "outside"  # in the place of a provider
-# All causes within this time share one job, which is due at the end of it. So a busy shop numbers many at once.
-# Nobody waits for the job, because reading or exporting documents issues them immediately.
+OUTSIDE: Final = "outside"  # provider name for money paid outside the shop
+# Documents requested within one window are numbered by a single job at its end. The delay is invisible, because reading
+# or exporting documents issues them immediately.
 _SHARED_MS: Final = 1000
 
 
@@ -64,8 +64,10 @@ class StoredDocument(Document, frozen=True, tag_field="v", tag=1):
 
 
 class Buyer(PostalAddress, frozen=True, tag_field="v", tag=1):
-    """The address on an order's documents, encrypted with the shop's key. It outlives an erasure, so it has only what
-    an invoice needs: no email, no phone, and no second address."""
+    """The address on an order's documents, encrypted with the shop's key.
+
+    It survives erasure, so it contains only what an invoice requires: no email, phone number or second address.
+    """
 
     @classmethod
     def of(cls, ship_to: ShipTo) -> Buyer:
@@ -73,16 +75,20 @@ class Buyer(PostalAddress, frozen=True, tag_field="v", tag=1):
 
 
 class Counter(Struct, frozen=True, tag_field="v", tag=1):
-    """The number and the time of the newest document."""
+    """The number and issue time of the latest document."""
 
     number: int = 0
     issued_ms: int = 0
 
 
 class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
-    """Money of an order that has moved. `place` counts the order's documents, from 1. `cancelled` and `uncharged` have
-    these fields of each line at that moment, or are empty without cancelled units. `refund` is the number of a
-    grant, and `by_rate` its split. `edition` is the order's."""
+    """A movement of money that requires a document.
+
+    - `place`: the 1-based position among the order's documents.
+    - `cancelled`, `uncharged`: a snapshot of these fields for each line, or empty if no units are cancelled.
+    - `refund`, `by_rate`: the grant's number and its split by tax rate.
+    - `edition`: see `Order.edition`.
+    """
 
     kind: DocumentKind
     order_id: int
@@ -126,13 +132,13 @@ def buyer_key(order_id: int, edition: int = 0) -> bytes:
 
 
 def issue_job(now_ms: int) -> kvstore.Put:
-    """Return the write of the job that numbers all waiting documents."""
+    """Return the write that enqueues the job to number all pending documents."""
     due_ms = (now_ms // _SHARED_MS + 1) * _SHARED_MS
     return jobs.put(Service.ORDERS, ISSUE_JOB, "all", due_ms=due_ms, traceparent="")
 
 
 class Books(Protocol):
-    """An order with its money, before or after a change."""
+    """An order and its financial records, before or after an update."""
 
     @property
     def order(self) -> Order: ...
@@ -145,7 +151,7 @@ class Books(Protocol):
 
 
 def causes(old: Books, new: Books) -> Iterator[Cause]:
-    """Yield the documents that a change of an order needs. This compares records, so no rule can forget one."""
+    """Yield the documents that an update requires. They are derived from a diff, so no rule can omit one."""
     edition = old.order.edition
     for cause in _moved(old, new):
         yield replace(cause, edition=edition) if edition else cause
@@ -155,9 +161,11 @@ def causes(old: Books, new: Books) -> Iterator[Cause]:
 
 
 def _issued_again(books: Books, payment: Payment, invoiced: int, old: int = 0, new: int = 0) -> Iterator[Cause]:
-    """Yield the documents that replace the invoices so far, which are for `invoiced` minor units, by one for all money
-    of the payment. The credit notes in `books` are replaced too, so that they refer to the new invoice and have its tax
-    rates. `old` and `new` are the editions."""
+    """Yield the documents that replace the existing invoices with one for the full captured amount.
+
+    `invoiced` is their total in minor units. Credit notes are replaced too, so that they refer to the new invoice and
+    use its tax rates.
+    """
     given = [one for one in books.grants.values() if one.is_valid]
     where = payment.provider, payment.charge
     yield from (_of_grant(DocumentKind.CORRECTION, one, books, old) for one in given)
@@ -170,7 +178,8 @@ def _moved(old: Books, new: Books) -> Iterator[Cause]:
     for attempt, payment in new.payments.items():
         was = old.payments.get(attempt)
         where, invoiced = (payment.provider, payment.charge), was.captured if was else 0
-        # The tax of a part payment is a guess: goods may be cancelled after it. So the end replaces all parts.
+        # Tax on a partial payment is an estimate, since goods may still be cancelled. Once the order is fully paid, one
+        # invoice replaces the partial ones.
         if invoiced and payment.captured == new.order.captured and _is_paid(new.order) and not _is_paid(old.order):
             yield from _issued_again(old, payment, invoiced)
         elif payment.captured > invoiced:
@@ -202,8 +211,11 @@ def _of_grant(kind: DocumentKind, grant: Grant, books: Books, edition: int = 0) 
 
 
 def _adjustments(books: Books) -> defaultdict[tuple[str, str], int]:
-    """Return the sum of the adjustments for each provider and charge. A credit note is booked on the payment's charge,
-    but its money may be paid elsewhere, or may have been booked already as a dispute."""
+    """Return the total adjustment for each (provider, charge) pair.
+
+    A credit note is booked against the payment's charge, but it may be paid out elsewhere or already be booked as a
+    dispute.
+    """
     sums: defaultdict[tuple[str, str], int] = defaultdict(int)
     if books.grants:
         payment = books.payments[books.order.live_payment]

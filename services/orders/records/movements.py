@@ -1,8 +1,8 @@
-"""A time-ordered log of the changes of orders and their money, from which the statistics are computed.
+"""A time-ordered log of order outcomes and cash flow, used to compute statistics.
 
-A change that pays or ends an order, or moves its money, writes a `Movement` at `orders/movement/{ms}/{order}/{n}`. That
-record never changes, so a later refund cannot change the day of its sale. A typical sale needs no record, because its
-movement can be derived from the order: see `first_movement`.
+An update that confirms or ends an order, or moves money, writes a `Movement` at `orders/movement/{ms}/{order}/{n}`.
+Records are immutable, so a refund never alters the figures for the day of the sale. A typical sale needs no record,
+because its movement can be derived from the order (see `first_movement`).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from services.orders.records.orders import Order
 from services.shared.store.records import encode
 
 MOVEMENTS: Final = b"orders/movement/"
-# A sale that is paid this soon has no record. So the statistics also read the orders of this time before their period.
+# A sale paid within this time has no record, so statistics also read orders placed up to this long before their period.
 SOON_MS: Final = 60_000
 
 _PAID: Final = frozenset({OrderState.CONFIRMED, OrderState.COMPLETED})
@@ -26,9 +26,12 @@ _LOST: Final = frozenset({OrderState.CANCELLING, OrderState.CANCELLED, OrderStat
 
 
 class Movement(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
-    """`amount` came to the shop, in minor units. It is negative if it went back. `paid` is 1 if the order was
-    confirmed, and -1 if it waits for payment again. `lost` is 1 if it was cancelled or has expired, and -1 if it was
-    reopened."""
+    """One update's contribution to the statistics.
+
+    - `amount`: money received, in minor units. Negative for money returned.
+    - `paid`: 1 if the order was confirmed, -1 if it reverted to awaiting payment.
+    - `lost`: 1 if the order was cancelled or expired, -1 if it was reopened.
+    """
 
     at_ms: int
     currency: str
@@ -41,13 +44,12 @@ decode_movement = msgspec.json.Decoder(Movement).decode
 
 
 def movements_from(at_ms: int) -> bytes:
-    """Return the first possible key of a movement at this moment."""
+    """Return the lowest possible key for a movement at `at_ms`."""
     return b"%b%016d" % (MOVEMENTS, at_ms)
 
 
 def first_movement(order: Order) -> Movement | None:
-    """Return the movement that has no record: the order cost nothing, or was paid soon by the payment that came with
-    it."""
+    """Return the implicit movement of an order that was free or promptly paid by its initial payment."""
     if not order.total:
         return Movement(order.created_ms, order.currency, paid=1)
     if order.paid_ms and 0 <= order.paid_ms - order.created_ms < SOON_MS:
@@ -56,8 +58,10 @@ def first_movement(order: Order) -> Movement | None:
 
 
 def record_movement(before: Order, after: Order, given_twice: int, revision: int) -> list[kvstore.Put]:
-    """Return the write of the movement of a change, if it needs one. `given_twice` is the further money that went back
-    twice. `revision` is that of `before`."""
+    """Return the write that records an update's movement, if it needs one.
+
+    `refunded_twice` is the change in the amount refunded twice, and `revision` is the revision of `before`.
+    """
     amount = _kept(after) - _kept(before) - given_twice
     paid = lost = 0
     if after.state is not before.state:

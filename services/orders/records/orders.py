@@ -1,37 +1,34 @@
-"""The store's records of orders, and their keys. A record is JSON, with its format version in `v`.
+"""Order records and their keys. Records are JSON, with the format version in `v`.
 
 | key, after `orders/` | holds |
 |---|---|
 | `order/{id}` | `Order` |
-| `user-orders/{user}/{inverted time}/{order}` | nothing: the index of a user's orders, newest first |
-| `order-state/{state}/{inverted id}` | the index by state, newest first. Nothing, or units in flight: see `stock.py` |
-| `order-attention/{inverted id}` | `Order.needs_attention`: the index of orders that staff have to look at |
-| `open-return/{decision or goods}/{inverted id}` | nothing: the index of orders with a return that waits for this |
-| `order-index/…`, `order-index-position` | the index for staff: see `staff/index.py` |
+| `user-orders/{user}/{inverted time}/{order}` | empty: index of a user's orders, newest first |
+| `order-state/{state}/{inverted id}` | index by state, newest first. Empty, or the units in flight: see `stock.py` |
+| `order-attention/{inverted id}` | `Order.needs_attention`: index of orders flagged for staff |
+| `open-return/{decision or goods}/{inverted id}` | empty: index of orders by what their open returns await |
+| `order-index/…`, `order-index-position` | the staff index: see `staff/index.py` |
 | `order-address/{order}` | `ShipTo` |
 | `order-proof/{order}` | `Proof` |
-| `unreported-erasure/{order}`, `unreported-erasure/{order}/{ms}` | nothing: see `erasure_reports.py` |
+| `unreported-erasure/{order}`, `unreported-erasure/{order}/{ms}` | empty: see `erasure_reports.py` |
 | `order-note/{order}/{n}` | `Note` |
-| `order-event/{order}/{seq}` | `EventRecord`, without those that are derived from the order: see `first_events` |
+| `order-event/{order}/{seq}` | `EventRecord`, except for events derived from the order: see `first_events` |
 | `payment/{order}/{attempt}` | `Payment` |
-| `payment-declined/{time}/…` | nothing: see `declined_cards.py` |
+| `payment-declined/{time}/…` | empty: see `declined_cards.py` |
 | `grant/{order}/{n}`, `refund/{order}/{n}` | `Grant`, `Refund` |
 | `shipment/{order}/{n}`, `return/{order}/{n}` | `Shipment`, `Return` |
-| `movement/{time}/{order}/{n}` | `Movement`, for the statistics: see `movements.py` |
+| `movement/{time}/{order}/{n}` | `Movement`, for statistics: see `movements.py` |
 | `budget/…`, `unpaid/…` | the budget for unpaid orders: see `unpaid_counts.py` and `checkout/unpaid_budget.py` |
 | `withdrawal/{id}` | `Declaration`: see `withdrawals.py` |
 | `migration/…` | see `services.shared.store.migrations` |
 | `inbox/{provider}/{event}` | `InboxMark`, with a TTL |
-| `job/…`, `worker/…`, `begun/…` | jobs about orders: see `services.shared.work.jobs` and `jobs.py` |
+| `job/…`, `worker/…`, `begun/…` | order jobs: see `services.shared.work.jobs` and `jobs.py` |
 
-The *parts* of an order are its payments, grants, refunds, shipments and returns. Their numbers begin with 1, and have
-six digits in keys, so that they sort. The `machine` of a part is its state machine. Its noun, such as `payment`, begins
-the part's key.
+An order's *parts* are its payments, grants, refunds, shipments and returns. They are numbered from 1, and padded to six
+digits in keys so that they sort. A part's key starts with the noun of its state machine, such as `payment`.
 
-Some records leave out the fields that have their default value. So a default must never change.
-
-Money is an integer of minor units (cents), with a currency. There are no floats. `services/orders/records/products.py`
-has the records of products and stock.
+Some records omit fields that equal their default, so defaults must never change. Amounts are integers in minor units
+(cents). For products and stock, see `products.py`.
 """
 
 from __future__ import annotations
@@ -74,8 +71,8 @@ from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.shared.store.ids import ID_MAX
 from services.shared.store.sealing import Personal
 
-TOTAL_MAX: Final = 2**53 - 1  # exact in JavaScript
-NOW_A_GRANT: Final = "now_a_grant"  # the `failure` of a refund of 2.0.0 that waited for staff
+TOTAL_MAX: Final = 2**53 - 1  # JavaScript's largest safe integer
+NOW_A_GRANT: Final = "now_a_grant"  # the `failure` of a 2.0.0 refund that was awaiting staff action
 PAID_WITHOUT_STOCK: Final = "paid_without_stock"  # an attention code
 _HOLD_REASONS: Final = frozenset(HoldReason)
 
@@ -83,7 +80,7 @@ _HOLD_REASONS: Final = frozenset(HoldReason)
 
 
 class StockHeld(StrEnum):
-    """The figure of the stock in which an order's unshipped units count: reserved, allocated, or neither."""
+    """How stock is held for an order's unshipped units."""
 
     RESERVED = "reserved"
     ALLOCATED = "allocated"
@@ -98,22 +95,21 @@ class Reservation(StrEnum):
 
 
 class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
-    """One product in an order, as it was when the order was placed, and the progress of its units.
+    """One product in an order, as it was at placement, and the fulfilment state of its units.
 
-    - `total`: what the customer pays for the line: after its `discount`, and with its `tax` at `rate`.
-      `contracts/prices.py` says what some of its units are worth. That is not `unit_price` × units.
-    - `shipped`: units that are on their way or delivered.
-    - `delivered`: units that arrived.
-    - `returning`: units in an open return. `returned`: units that came back.
-    - `unheld`: units that are still to be shipped, but have no stock, because their parcel was lost, or because they
-      were written off when the whole order was cancelled.
-    - `missed`: units whose parcel was lost or came back, and that are neither shipped again nor cancelled yet.
-    - `written_off`: units that broke or went missing in the shop, and were cancelled. They have left the stock.
-    - `uncharged`: the part of `total` that was never captured, because units were cancelled before.
-    - `deducted`: the part of the price of cancelled or returned units that staff have decided not to refund.
-    - `is_counted`: whether the variant's stock was counted when the order was placed. If not, nothing that happens to
-      this line changes the stock, even if it is counted later.
-    - `needs_shipping`: false if the line has no part in the shipping costs.
+    - `total`: what the customer pays, after `discount` and including `tax` at `rate`. To price part of a line, use
+      `contracts/prices.py` rather than multiplying `unit_price`.
+    - `shipped`: units in transit or delivered.
+    - `returning`, `returned`: units in an open return, and units received back.
+    - `unheld`: unshipped units with no stock behind them, because their parcel was lost or they were written off when
+      the whole order was cancelled.
+    - `missed`: units from a lost or undeliverable parcel that have not been reshipped or cancelled.
+    - `written_off`: cancelled units that were broken or missing in the warehouse, and were removed from stock.
+    - `uncharged`: the part of `total` that was never captured, because units were cancelled first.
+    - `deducted`: the amount that staff chose not to refund for cancelled or returned units.
+    - `is_counted`: whether stock was tracked at placement. If not, this line never affects stock, even if tracking is
+      enabled later.
+    - `needs_shipping`: false if the line does not contribute to the shipping cost.
     """
 
     sku: str
@@ -144,24 +140,24 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def gone(self) -> int:
-        """The number of units that are cancelled or returned."""
         return self.cancelled + self.returned
 
     @property
     def returnable(self) -> int:
-        """The number of units for which the customer can still request a return. Nobody has to mark them as
-        delivered first."""
+        """The number of units eligible for a return, whether or not they are marked as delivered."""
         return self.shipped - self.returning - self.returned
 
     @property
     def held(self) -> int:
-        """The number of open units that have stock. It is reserved or allocated, as the order's `stock` says."""
+        """The number of open units backed by reserved or allocated stock."""
         return self.open - self.unheld
 
 
 class Withdrawal(Struct, frozen=True, omit_defaults=True):
-    """A withdrawal from the contract. `WithdrawalBody` describes the fields, and the texts are encrypted (`texts.py`).
-    `quantities` has a number for each line of the order, which is far smaller than their SKUs, or is empty."""
+    """A withdrawal from the contract. See `WithdrawalBody` for the fields. Free text is encrypted (`texts.py`).
+
+    `quantities` is either empty or parallel to the order's lines, which is far more compact than listing SKUs.
+    """
 
     number: int
     state: WithdrawalState
@@ -175,47 +171,51 @@ class Withdrawal(Struct, frozen=True, omit_defaults=True):
 
 
 class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
-    """An order. Every change of an order or of one of its parts also writes this record, and compares its revision. So
-    changes of one order follow each other.
+    """An order. Every update to it or its parts does a compare-and-set on this record, which serialises updates.
 
-    - `user_id`: the account, or the number of a guest (`contacts.py`).
-    - `quote`: how `total` came about. It never changes.
-    - `coupon_limit`: the coupon's `customer_limit` when the order was placed. If it is not 0, the order counts for it.
-    - `coupon_max`: the coupon's `limit` at that time, or when the order took the coupon later, or 0.
-    - `is_written_off`: staff cancelled it, though the customer keeps goods whose cash never came.
-    - `is_cancelled_by_shop`: staff have cancelled it, and not its customer. Version 1.0.0 did not record this.
-    - `is_handed_over`: the warehouse has been told to ship the open units, so they may have left.
-    - `is_handover_unknown`: it was open at a restore, or at the upgrade from 3.0.0, so a handover may be unrecorded.
+    Customer and contact:
+
+    - `user_id`: the account id or guest number (`contacts.py`).
+    - `is_mailed`: updates trigger emails, because it has a contact and email was enabled at placement.
+    - `is_proved`: the contact's email address is verified. True by default, and if the shop sends no emails.
     - `email_changed_ms`: when staff last corrected the email address, or 0.
-    - `is_email_wrong`: a restore has undone such a correction, so no emails are sent until staff repeat it.
-    - `was_released`: staff have released a hold, so a new address or another payment holds the order again.
-    - `withdrawn_links`: the links of a guest that have a lower number are revoked (`contacts.py`).
-    - `is_invoiced`: invoices were on when it was placed. `documents` counts its invoices and credit notes.
-    - `edition`: how often staff have issued its invoice again.
-    - `changes`: counts the changes that staff must have seen before they act: each command of a person, and each change
-      of the refunded money or of the attention codes. The expected response to a capture or refund does not count.
-    - `stock`: the figure of the stock in which the unshipped units count.
-    - `live_payment`: the attempt of the live payment, or 0.
-    - `payments`, `grants`, `refunds`, `shipments`, `returns`, `events`: how many there are.
-    - `refunded`: includes the pending refunds, whose amount is `refunds_pending`.
-    - `outstanding`: the money that the shop has granted, and for which no refund is pending or paid.
-    - `shipping_deducted`: like `OrderLine.deducted`, for the shipping costs.
-    - `disputes`: the chargebacks of its live payment. They are not refunds, and do not count in `refunded`.
-    - `needs_attention`: the codes for which staff have to look at the order, the oldest first, with spaces between
-      them. The reasons of a hold are among them.
-    - `forget_by_ms`: 0, unless the customer is erased. Then the address is deleted as soon as the order is no
-      longer under way and owes no refund, and at this moment at the latest (`erasure.py`).
-    - `proof_until_ms`: 0, unless the order has a `Proof`. That is deleted at this moment, or when its dispute ends.
-    - `text_key`: encrypts what people have typed about the order (`texts.py`). It goes with the address.
-    - `metadata`: of other programs (`contracts/metadata.py`). `text_key` encrypts it too.
-    - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
-    - `is_mailed`: it has a contact, and the shop sent emails when it was placed. So its changes cause emails.
-    - `reservation`: None once the order is paid or has a shipment. Orders of 1.0.0 have none.
-    - `is_unreserved`: it holds neither goods nor its coupon until it is paid or accepted, even if it has ended.
-    - `is_proved`: the contact's email address is verified. Also true if the shop sends no emails, and by default.
-    - `with_payment`: the transaction that placed the order also stored its first payment.
-    - `is_due_on_delivery`: the customer pays when the goods arrive, and staff have not marked that as paid yet.
-    - `paid_ms`: when that payment paid the order, if this was the next thing that happened. Otherwise 0.
+    - `is_email_wrong`: a restore undid that correction, so emails are suspended until staff repeat it.
+    - `withdrawn_links`: guest links with a lower number are revoked (`contacts.py`).
+    - `forget_by_ms`: the deadline for deleting an erased customer's address, or 0 (`erasure.py`).
+    - `proof_until_ms`: when the `Proof` expires, or 0 if there is none. An open dispute postpones its deletion.
+    - `text_key`: encrypts free text and `metadata` (`texts.py`). Erased together with the address.
+
+    Money:
+
+    - `quote`: the immutable breakdown of `total`.
+    - `coupon_limit`: the coupon's `customer_limit` at placement. If non-zero, the order counts towards it.
+    - `coupon_max`: the coupon's `limit` at placement or when the order later claimed the coupon, or 0.
+    - `live_payment`: the attempt number of the live payment, or 0.
+    - `with_payment`: the first payment was created in the same transaction as the order.
+    - `paid_ms`: when that payment was captured, provided nothing else happened first. Otherwise 0.
+    - `is_due_on_delivery`: cash on delivery that staff have not yet marked as paid.
+    - `is_written_off`: cancelled by staff although the customer kept goods without paying.
+    - `refunded`: includes `refunds_pending`, but not the live payment's chargebacks, which are in `disputes`.
+    - `outstanding`: the amount granted for which no refund is pending or paid.
+    - `shipping_deducted`: like `OrderLine.deducted`, for the shipping cost.
+    - `is_invoiced`: invoicing was enabled at placement. `edition` is the number of times the invoice was reissued.
+
+    Fulfilment:
+
+    - `reservation`: None once the order is paid or has a shipment, and for orders from 1.0.0.
+    - `is_unreserved`: it claims no stock or coupon until it is paid or accepted. Remains set if it ends first.
+    - `is_handed_over`: the warehouse was instructed to ship the open units, so they may already have left.
+    - `is_handover_unknown`: it was open during a restore or the upgrade from 3.0.0, so a handover may be unrecorded.
+    - `needs_attention`: space-separated attention codes, oldest first, including hold reasons.
+    - `was_released`: staff released a hold, so a new address or payment puts the order on hold again.
+    - `is_cancelled_by_shop`: cancelled by the shop rather than the customer. Not recorded by 1.0.0.
+
+    Bookkeeping:
+
+    - `payments`, `grants`, `refunds`, `shipments`, `returns`, `events`, `documents`: the number of each.
+    - `changes`: counts the updates that staff must see before acting: user commands, and changes to refunded amounts or
+      attention codes. A provider's expected response to a capture or refund does not count.
+    - `trace`: the trace of the request that placed the order, if sampled. Later updates join it.
     """
 
     id: int
@@ -278,84 +278,85 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def may_have_left(self) -> bool:
-        """Whether units that are not recorded as shipped may be in a parcel, so that only staff can cancel them."""
+        """Whether unshipped units may already be packed, in which case only staff can cancel them."""
         is_in_doubt = self.is_handover_unknown and self.state is OrderState.CONFIRMED
         return self.is_handed_over or (is_in_doubt and any(line.open for line in self.lines))
 
     @property
     def version(self) -> str:
-        """The value for `If-Match` that allows a command only until the next of these `changes`."""
+        """An `If-Match` value that stays valid until `changes` is incremented."""
         return f'"v{self.changes}"'
 
     @property
     def is_first_paying(self) -> bool:
-        """Whether the order was placed with its payment, and nothing has happened since. Such an order cannot expire,
-        so it has no job for that yet. Most orders never need one."""
+        """Whether the order was placed with a payment and nothing has happened since.
+
+        It cannot expire in this state, so its expiry job is deferred. Most orders never need one.
+        """
         return self.with_payment and self.events == 2
 
     @property
     def is_in_flight(self) -> bool:
-        """Whether it `is_first_paying` with an immediate payment. Its units are reserved, but are not in the counters
-        `reserved` yet (`stock.py`)."""
+        """Whether an initial online payment is pending, so the `reserved` counters omit its units (`stock.py`)."""
         return self.reservation is Reservation.PAYING and self.is_first_paying
 
     @property
     def is_unpaid(self) -> bool:
-        """Whether the order is open, and its goods are not paid yet."""
+        """Whether the order is open and not yet paid."""
         return self.state is OrderState.PENDING_PAYMENT or self.is_due_on_delivery
 
     @property
     def waits_unreserved(self) -> bool:
-        """Whether the order waits for its payment, or for staff to accept it, without a reservation."""
+        """Whether the order is awaiting payment or staff acceptance without a reservation."""
         return self.is_unreserved and self.state in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED)
 
     @property
     def waits_for_stock(self) -> bool:
-        """Whether its transfer has arrived while the goods were gone, and staff chose to wait. It cannot expire."""
+        """Whether a transfer arrived after the goods sold out and staff chose to wait. Such an order cannot expire."""
         return self.state is OrderState.PENDING_PAYMENT and PAID_WITHOUT_STOCK in self.attention_codes
 
     @property
     def units(self) -> dict[str, int]:
-        """The units of counted stock that the order needs until they are delivered, by SKU."""
+        """The stock-tracked units that are neither cancelled nor delivered, by SKU."""
         return {one.sku: one.quantity - one.cancelled - one.delivered for one in self.lines if one.is_counted}
 
     @property
     def is_under_way(self) -> bool:
-        """Whether goods may still have to be shipped or to arrive. Only a late transfer can make it true again."""
+        """Whether goods remain to be shipped or delivered. Once false, only a late transfer can make it true again."""
         if self.state is OrderState.CONFIRMED:
             return any(line.delivered + line.cancelled < line.quantity for line in self.lines)
         return self.state is OrderState.PENDING_PAYMENT
 
     @property
     def has_open_dispute(self) -> bool:
-        """Whether the customer has disputed the payment, and their bank has not decided yet."""
+        """Whether a payment dispute is awaiting the bank's decision."""
         return self.disputes.open > 0
 
     @property
     def has_open_withdrawal(self) -> bool:
-        """Whether the customer has withdrawn, and staff have not decided yet."""
+        """Whether a withdrawal is awaiting a staff decision."""
         return any(one.state is WithdrawalState.OPEN for one in self.withdrawals)
 
     @property
     def withdrawn_units(self) -> dict[str, int]:
-        """The units that the applied withdrawals name, by SKU."""
+        """The units covered by applied withdrawals, by SKU."""
         applied = [one.quantities for one in self.withdrawals if one.state is WithdrawalState.APPLIED]
         lines = enumerate(self.lines)
         return {line.sku: sum(counts[at] if counts else line.quantity for counts in applied) for at, line in lines}
 
     @property
     def refundable(self) -> int:
-        """The money that the shop has and can still give back, in minor units."""
+        """The captured amount that has not been refunded or charged back, in minor units."""
         return max(0, self.captured - self.refunded - self.disputes.taken)
 
     @property
     def owes_refund(self) -> bool:
-        """Whether the shop may still have to reach the customer about money."""
+        """Whether a refund may still be due, in which case staff may need to contact the customer."""
         return bool(self.outstanding or self.refunds_pending or self.is_unmigrated)
 
     @property
     def is_unmigrated(self) -> bool:
-        """Whether an earlier release has refunded it, and `old_refunds.py` has not recorded its grants yet."""
+        """Whether it has refunds from an earlier release that `old_refunds.py` has not yet converted to grants."""
         return bool(self.refunds and not self.grants)
 
     @property
@@ -365,12 +366,12 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def attention_codes(self) -> tuple[str, ...]:
-        """The codes for which staff have to look at the order, the oldest first. Each comes once."""
+        """The distinct reasons for which staff must review the order, oldest first."""
         return tuple(self.needs_attention.split())
 
     @property
     def holds(self) -> tuple[str, ...]:
-        """The reasons for which the order is on hold. It is empty if the order is not held."""
+        """The reasons for which the order is on hold, if any."""
         return tuple(code for code in self.attention_codes if code in _HOLD_REASONS)
 
     @property
@@ -380,12 +381,14 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
 
 class ShipTo(PostalAddress, frozen=True, tag_field="v", tag=1):
-    """The delivery address of an order: a copy of the address that the customer gave. It is encrypted with the shop's
-    key, and not with the customer's: an order that is under way needs its address, also if the account is erased.
+    """An order's delivery address and other personal data, combined so that a sale writes a single record.
 
-    It also has the rest of the order's personal data, so that a sale needs one record for it. `email` and `language`
-    are for the order's emails, and empty if it gets none. `bill_to` is None if the invoice has the delivery address.
-    `buyer_name` is the name of the person who ordered, if it was given. `note` is their note to the shop."""
+    It is encrypted with the shop's key rather than the customer's, because an order in progress needs its address even
+    after the account is erased.
+
+    `email` and `language` are empty if the order receives no emails. `bill_to` is None if the billing and delivery
+    addresses are the same. `note` is the buyer's note to the shop.
+    """
 
     email: Personal[str] = ""
     language: str = ""
@@ -395,15 +398,17 @@ class ShipTo(PostalAddress, frozen=True, tag_field="v", tag=1):
 
 
 class Proof(Struct, frozen=True, tag_field="v", tag=1):
-    """The data that an erasure has taken out of a paid order: its `ShipTo` as it was stored, and its `text_key`. Both
-    are encrypted. Only `GET /v1/orders/{id}/proof` reads this record, so the data is hidden everywhere else."""
+    """Chargeback evidence retained when a paid order is erased: its encrypted `ShipTo` and `text_key`.
+
+    Only `GET /v1/orders/{id}/proof` exposes this record.
+    """
 
     ship_to: bytes
     text_key: bytes
 
 
 class Note(Struct, frozen=True, tag_field="v", tag=1):
-    """A note of staff on an order (`notes.py`). `user_id` is its author. The text is encrypted with the shop's key."""
+    """A staff note on an order (`notes.py`). `user_id` is the author. The text is encrypted with the shop's key."""
 
     order_id: int
     number: int
@@ -413,24 +418,22 @@ class Note(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
-    """One attempt to pay an order. Amounts are in minor units.
+    """One attempt to pay for an order. Amounts are in minor units.
 
-    - `user_id`: the owner of the order.
-    - `request_key`: the idempotency key of the current or last request to the provider. It is stored before the
-      provider is called.
-    - `requested_ms`: when that key was stored, or 0 for the authorisation, whose time is `created_ms`.
-    - `provider`, `flow`: the provider's name, and what the customer does to pay.
-    - `expires_ms`: the end of the time to pay, as the provider is told it. 0 if the flow is `token`.
-    - `reference`: the proof with which staff marked it as paid, such as the number of a bank statement.
-    - `network`: the number of the IP address from which a card came, or 0 (`declines.py`).
-    - `charge`: the provider's id of the charge.
-    - `captures`, `capture_amount`: how often the shop has asked for a capture, and for how much the last time.
-    - `is_unwanted`: the order has ended, or another card is tried. So this payment is voided or refunded. But if it has
-      taken the money before the other card was sent, it pays the order.
+    - `user_id`: the order's owner.
+    - `request_key`: the idempotency key of the latest provider request, stored before the request is sent.
+    - `requested_ms`: when that key was stored, or 0 for the authorisation, which uses `created_ms`.
+    - `expires_ms`: the payment deadline sent to the provider, or 0 for the `token` flow.
+    - `reference`: the evidence that staff entered when marking it as paid, such as a bank statement number.
+    - `network`: the `network_number` of the IP address that submitted the card, or 0 (`declines.py`).
+    - `charge`: the provider's charge id.
+    - `captures`, `capture_amount`: the number of capture requests, and the amount of the latest.
+    - `is_unwanted`: to be voided or refunded, because the order ended or the customer switched cards. If it is captured
+      before the other card is charged, it pays for the order after all.
     - `failure`, `detail`: why the payment failed.
-    - `poll_ms`: when the provider is asked again whether the customer has confirmed the payment.
-    - `given_twice`: money that was refunded twice: by the shop in another way, and then by somebody at the provider.
-      It does not count in `refunded`, which is never more than `captured`.
+    - `poll_ms`: when to next poll the provider for the customer's confirmation.
+    - `given_twice`: the amount refunded both by the shop through another channel and directly at the provider. It is
+      excluded from `refunded`, which never exceeds `captured`.
     """
 
     machine: ClassVar[StateMachine[Any, Any]] = PAYMENT
@@ -470,13 +473,15 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def number(self) -> int:
-        """The attempt, under the name that the number of any other part has."""
+        """An alias of `attempt`, for consistency with the other parts."""
         return self.attempt
 
 
 class Grant(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
-    """An amount that the shop owes the customer (`refund_rules.py`). `GrantBody` describes the fields. `is_migrated`:
-    `old_refunds.py` made it, so its history does not begin with `approved`."""
+    """An amount that the shop owes the customer (`refund_rules.py`). See `GrantBody` for the fields.
+
+    `is_migrated` marks grants created by `old_refunds.py`, whose history does not start with `approved`.
+    """
 
     machine: ClassVar[StateMachine[Any, Any]] = GRANT
 
@@ -513,8 +518,10 @@ class Grant(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
 
 class Refund(Struct, frozen=True, tag_field="v", tag=1):
-    """Money that goes back to the customer. `RefundBody` describes the fields. `request_key` was never sent if the
-    refund was made at the provider, or outside the shop."""
+    """A payout to the customer. See `RefundBody` for the fields.
+
+    `request_key` is unused if the refund was issued directly at the provider or outside the shop.
+    """
 
     machine: ClassVar[StateMachine[Any, Any]] = REFUND
 
@@ -537,14 +544,16 @@ class Refund(Struct, frozen=True, tag_field="v", tag=1):
 
     @property
     def is_for_customer(self) -> bool:
-        """Whether customers see it. They do not see a refund that `old_refunds.py` has replaced."""
+        """Whether customers can see this refund. Refunds superseded by `old_refunds.py` are hidden."""
         return self.origin is not RefundOrigin.CHARGEBACK and self.failure != NOW_A_GRANT
 
 
 class Shipment(Struct, frozen=True, tag_field="v", tag=1):
-    """A parcel. `lines` are the units that were sent, and `missing` those that got lost. `reason` says why goods did
-    not arrive. `restocked` are the units that came back and can be sold again. A parcel of free `replacements` has no
-    `lines`, because it does not fulfil any."""
+    """A parcel.
+
+    `lines` are the units sent, `missing` those lost, and `restocked` those that came back in sellable condition.
+    `reason` explains a failed delivery. A parcel of free `replacements` has no `lines`.
+    """
 
     machine: ClassVar[StateMachine[Any, Any]] = SHIPMENT
 
@@ -567,12 +576,12 @@ class Shipment(Struct, frozen=True, tag_field="v", tag=1):
 
     @property
     def goods(self) -> tuple[LineItem, ...]:
-        """The units that were sent, without the missing ones."""
+        """The units sent, excluding missing ones."""
         return without(self.lines, self.missing)
 
 
 class ReturnWait(StrEnum):
-    """The thing that an open return waits for: a decision of staff, or the goods."""
+    """What an open return is waiting for."""
 
     DECISION = "decision"
     GOODS = "goods"
@@ -586,9 +595,11 @@ _RETURN_WAITS: Final = {
 
 
 class Return(Struct, frozen=True, tag_field="v", tag=1):
-    """Goods that a customer sends back, perhaps in several parcels. `lines` are the units that the customer announced.
-    `received` are those that arrived. `restocked` are those that can be sold again; the others were
-    scrapped. `grant_number` is the newest grant for the return: each parcel has at most one."""
+    """Goods that a customer sends back, possibly in several parcels.
+
+    `lines` are the units requested, `received` those that arrived, and `restocked` those that were not scrapped. Each
+    parcel creates at most one grant, and `grant_number` is the latest.
+    """
 
     machine: ClassVar[StateMachine[Any, Any]] = RETURN
 
@@ -606,12 +617,12 @@ class Return(Struct, frozen=True, tag_field="v", tag=1):
 
     @property
     def to_come(self) -> tuple[LineItem, ...]:
-        """The announced units that have not arrived."""
+        """The units that have not arrived yet."""
         return without(self.lines, self.received)
 
     @property
     def waits_for(self) -> ReturnWait | None:
-        """The thing that the return waits for, or None if it has ended."""
+        """What the return is waiting for, or None if it has ended."""
         return _RETURN_WAITS.get(self.state)
 
 
@@ -620,9 +631,11 @@ P = TypeVar("P", bound=Part)
 
 
 class EventRecord(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
-    """Something that happened to an order, for its owner and for staff. `type` names the thing and its new state:
-    `order.confirmed`, `payment.failed`. `actor` is the user who gave the command, or 0 for a worker. Only staff see
-    it."""
+    """An entry in an order's history, visible to its owner and to staff.
+
+    `type` combines an object and its new state, as in `payment.failed`. `actor` is the user who issued the command, or
+    0 for a worker, and is shown only to staff.
+    """
 
     order_id: int
     seq: int
@@ -633,7 +646,7 @@ class EventRecord(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1)
 
 
 def paid_events(order_id: int, at_ms: int) -> list[EventRecord]:
-    """Return the events with which a typical sale ends: the payment that came with the order has paid it."""
+    """Return the events for a successful initial payment, which conclude a typical sale."""
     return [
         EventRecord(order_id, 3, "payment.captured", at_ms, {"attempt": 1}),
         EventRecord(order_id, 4, "order.confirmed", at_ms),
@@ -641,8 +654,7 @@ def paid_events(order_id: int, at_ms: int) -> list[EventRecord]:
 
 
 def first_events(order: Order) -> list[EventRecord]:
-    """Return the events of the order's placement, and of the end of a typical sale. They have no records, because the
-    order says the same."""
+    """Return the placement and initial payment events, which are derived from the order rather than stored."""
     events = [EventRecord(order.id, 1, f"order.{order.first_state}", order.created_ms)]
     if order.with_payment:
         events.append(EventRecord(order.id, 2, "payment.authorising", order.created_ms, {"attempt": 1}, order.user_id))
@@ -681,7 +693,7 @@ def order_key(order_id: int) -> bytes:
 
 
 def user_order_key(user_id: int, order_id: int, created_ms: int) -> bytes:
-    """Return the key of an order in the index of its user's orders. The time is inverted, so the newest comes first."""
+    """Return an order's key in its user's index. The time is inverted so that the newest sorts first."""
     return b"%b%016d/%d" % (user_orders_of(user_id), ID_MAX - created_ms, order_id)
 
 
@@ -701,7 +713,7 @@ NOTES: Final = b"orders/order-note/"
 
 
 def inverted(number: int) -> bytes:
-    """Return 16 digits that sort in the reverse order of the numbers."""
+    """Encode a number as 16 digits that sort in descending numeric order."""
     return b"%016d" % (ID_MAX - number)
 
 

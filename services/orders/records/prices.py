@@ -1,12 +1,12 @@
-"""The store's records of tables and coupons, and their keys. A record is JSON, with its format version in `v`.
+"""Price table and coupon records and their keys. Records are JSON, with the format version in `v`.
 
 | key, after `orders/` | holds |
 |---|---|
 | `prices/tables` | `StoredTables` |
-| `prices/coupon/{CODE}` | `StoredCoupon`. It is never deleted, because orders name it |
-| `prices/version` | nothing. Each change of the tables or of a coupon writes it, so an order compares only this key |
-| `coupon-uses/{CODE}` | an integer: the orders that have the coupon, without those that gave it back |
-| `coupon-uses/{CODE}/{user}` | the same for one customer. Only a coupon with a `customer_limit` counts here |
+| `prices/coupon/{CODE}` | `StoredCoupon`. Never deleted, because orders refer to it |
+| `prices/version` | empty. Rewritten whenever the tables or a coupon change, so orders compare only this key |
+| `coupon-uses/{CODE}` | the number of orders that have redeemed the coupon and not released it |
+| `coupon-uses/{CODE}/{user}` | the same per customer, only for coupons with a `customer_limit` |
 """
 
 from __future__ import annotations
@@ -51,8 +51,11 @@ def customer_uses_key(code: str, user_id: int) -> bytes:
 
 
 def take_coupon(order: Order, limit: int) -> list[kvstore.Operation]:
-    """Return the writes that count the coupon of a new order: in all, and then for its customer. The store refuses them
-    with `out_of_range` above a limit. Nothing is compared, so buyers of one coupon never conflict."""
+    """Return the writes that increment the coupon's total and per-customer counters, in that order.
+
+    The store rejects them with `out_of_range` if a limit is exceeded. Nothing is compared, so concurrent redemptions
+    never conflict.
+    """
     code = order.quote.coupon
     writes: list[kvstore.Operation] = [kvstore.Add(uses_key(code), 1, max=limit or None)]
     if order.coupon_limit:

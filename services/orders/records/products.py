@@ -1,22 +1,21 @@
-"""The store's records of products and their stock, and their keys. A record is JSON, with its format version in `v`.
+"""Product and stock records and their keys. Records are JSON, with the format version in `v`.
 
 | key, after `orders/` | holds |
 |---|---|
 | `product/{id}` | `Product`, with its variants |
-| `product-changed` | nothing. Each write of a product writes it, so that the search knows whether it is fresh |
+| `product-changed` | empty. Rewritten with every product, so that the search index can check its freshness |
 | `handle/{handle}` | the id of the product with this handle |
-| `former-handle/{handle}` | the id of the product that had this handle last, here or before its import |
-| `item/{sku in lower case}/{sku}` | `Item`: all that a sale needs to know of a variant |
+| `former-handle/{handle}` | the id of the product that last used this handle, here or before it was imported |
+| `item/{sku in lower case}/{sku}` | `Item`: everything a sale needs to know about a variant |
 | `category/{id}` | `Category` |
 | `picture/{hash}/small`, `picture/{hash}/large` | a WebP file |
-| `picture/{hash}/of/{id}` | nothing: the products that show this image |
-| `units/{sku}/on_hand`, `…/reserved`, `…/total` | integers: the counters of the stock. See `stock.py` |
-| `units/{sku}/shrinkage` | an integer: the units that stock counts have removed. Each of their corrections writes it |
-| `stock/{sku}/adjustment/{inverted id}` | `Adjustment`: a change of `on_hand` that staff made; the newest comes first |
+| `picture/{hash}/of/{id}` | empty: index of the products that use this image |
+| `units/{sku}/on_hand`, `…/reserved`, `…/total` | the stock counters: see `stock.py` |
+| `units/{sku}/shrinkage` | the number of units removed by stock counts. Written by every such correction |
+| `stock/{sku}/adjustment/{inverted id}` | `Adjustment`: a manual change to `on_hand`, newest first |
 
-In a key, a SKU has `%2F` for a slash and `%25` for a percent sign. Products and items are never deleted.
-
-A price is an integer of minor units (cents), with a currency. There are no floats.
+In keys, slashes and percent signs in a SKU are escaped as `%2F` and `%25`. Products and items are never deleted. Prices
+are integers in minor units (cents).
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ TaxClass = Annotated[
     Meta(
         max_length=32,
         pattern=r"\A[a-z0-9]+(-[a-z0-9]+)*\Z",
-        description="A name that the shop chooses. Its table has a tax rate for each country and class.",
+        description="A name chosen by the shop. The tax table defines a rate for each country and class.",
         examples=["standard", "reduced"],
     ),
 ]
@@ -50,7 +49,7 @@ Currency = Annotated[str, Meta(pattern=r"\A[A-Z]{3}\Z", description="ISO 4217, t
 Price = Annotated[int, Meta(ge=0, le=PRICE_MAX)]
 
 PRODUCTS: Final = b"orders/product/"
-PRODUCTS_CHANGED: Final = b"orders/product-changed"  # it comes just before `PRODUCTS`, so one watch has both
+PRODUCTS_CHANGED: Final = b"orders/product-changed"  # sorts just before `PRODUCTS`, so one watch covers both
 HANDLES: Final = b"orders/handle/"
 FORMER_HANDLES: Final = b"orders/former-handle/"
 ITEMS: Final = b"orders/item/"
@@ -59,16 +58,16 @@ PICTURES: Final = b"orders/picture/"
 STOCK: Final = b"orders/stock/"
 UNITS: Final = b"orders/units/"
 
-_OPTIONS_CHARS_MAX: Final = 200  # in the name of an item. The rest is left for the product's name
+_OPTIONS_CHARS_MAX: Final = 200  # within an item name; the rest is for the product name
 
 
 class PriceHistory(Struct, frozen=True, omit_defaults=True):
-    """What the shop knows about the earlier prices of a variant. `catalogue/prior_prices.py` has the rules.
+    """A variant's known price history. See `catalogue/prior_prices.py` for the rules.
 
-    - `since_ms`: when the present price began. `known_from_ms`: prices before this moment are unknown.
-    - `past`: prices with the moment at which each ended, ascending in both.
-    - `lowest`: the lowest known price of the 30 days before the last change, or before a progressive reduction began.
-    - `is_complete`: all prices of those 30 days are known. Otherwise `confirmed` is what staff have confirmed, or 0.
+    - `since_ms`: when the current price took effect. Prices before `known_from_ms` are unknown.
+    - `past`: earlier prices with their end times, ascending in both.
+    - `lowest`: the lowest known price in the 30 days before the last change, or before a progressive reduction began.
+    - `is_complete`: all prices in those 30 days are known. Otherwise `confirmed` is the price confirmed by staff, or 0.
     """
 
     since_ms: int
@@ -80,17 +79,17 @@ class PriceHistory(Struct, frozen=True, omit_defaults=True):
 
 
 class Variant(Struct, frozen=True, omit_defaults=True):
-    """A form in which a product is sold, such as one size of it.
+    """A purchasable version of a product, such as one size.
 
-    - `options`: a value for each option of the product. It is empty if the option does not apply.
-    - `former_price`: the price to show crossed out, or 0. A shop in the EU shows `prior_price` in its place.
-    - `tax_class`: which of a country's tax rates applies. `weight_g`: the weight of one unit, in grams.
-    - `customer_limit`: how many units a customer may have in one order, and in all unpaid orders together. With 0 the
-      shop's general limits apply (`limits.py`).
-    - `is_counted`: false if the variant is never sold out. Then orders leave its stock alone.
+    - `options`: one value per product option, empty where the option does not apply.
+    - `former_price`: the price to show crossed out, or 0. EU shops show `prior_price` instead.
+    - `customer_limit`: the maximum units per order, and across a customer's unpaid orders. If 0, the shop's general
+      limits apply (`limits.py`).
+    - `is_counted`: whether stock is tracked. An untracked variant never sells out.
     - `picture`: the hash of one of the product's images, or empty.
-    - `needs_shipping`: false for a service or a download. Then it adds nothing to the shipping costs.
-    - `net_quantity`: such as "750 ml", or empty. `history`: None if no earlier price is known.
+    - `needs_shipping`: false for services and downloads, which add nothing to the shipping cost.
+    - `net_quantity`: for example "750 ml", or empty.
+    - `history`: None if no earlier price is known.
     """
 
     sku: str
@@ -114,7 +113,7 @@ class Variant(Struct, frozen=True, omit_defaults=True):
 
     @property
     def prior_price(self) -> int:
-        """The lowest price of the 30 days before the reduction, or 0 if it is unknown or not above the price."""
+        """The lowest price in the 30 days before the reduction, or 0 if unknown or not above the current price."""
         if self.history is None or not self.is_reduced:
             return 0
         prior = (self.history.lowest or 0) if self.history.is_complete else self.history.confirmed
@@ -122,14 +121,14 @@ class Variant(Struct, frozen=True, omit_defaults=True):
 
     @property
     def price_to_confirm(self) -> int:
-        """The `prior_price` after a confirmation by staff, or 0 if there is nothing to confirm."""
+        """The `prior_price` that staff would confirm, or 0 if there is nothing to confirm."""
         history = self.history or PriceHistory(0)
         claimed = self.former_price if history.lowest is None else min(self.former_price, history.lowest)
         return claimed if claimed > self.price and not (history.is_complete or history.confirmed) else 0
 
 
 class ProductImage(Struct, frozen=True, omit_defaults=True):
-    """An image of a product. `source` is the address or the name of the file that it was imported from, or empty."""
+    """A product image. `source` is the URL or file name that it was imported from, if any."""
 
     hash: str
     alt: str = ""
@@ -137,15 +136,14 @@ class ProductImage(Struct, frozen=True, omit_defaults=True):
 
 
 class Product(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
-    """A product: what has a page.
+    """A product and its variants.
 
-    - `handle`: its name in addresses, and in the files of an import. No other product has it.
-    - `description`: clean HTML (`descriptions.py`).
-    - `category_ids`: may name categories that were deleted since. Readers ignore those.
-    - `options`: the names of that in which the variants differ. Without options there is one variant.
-    - `is_active`: false for a draft or an archived product. Then only staff see it, and nobody can order it.
-    - `changed_by`: the member of staff who wrote the record. It is 0 if a command of the operator did.
-      Only changes of staff are in the audit log.
+    - `handle`: the unique slug used in URLs and import files.
+    - `description`: sanitised HTML (`descriptions.py`).
+    - `category_ids`: may include deleted categories, which readers ignore.
+    - `options`: the attributes that distinguish variants, such as size. Without options there is a single variant.
+    - `is_active`: false for drafts and archived products, which only staff can see and nobody can order.
+    - `changed_by`: the staff member who last saved it, or 0 for an operator command, which is not audited.
     """
 
     id: int
@@ -168,10 +166,11 @@ class Product(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
 
 class Item(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
-    """The one record that a sale reads and compares for a SKU. `item_of` makes it from the product.
+    """The only record that a sale reads and compares for a SKU. `build_item` derives it from the product.
 
-    If the product no longer has the variant, the item stays with `is_removed`, because orders and stock still name the
-    SKU. Any product may then take the SKU, and gets its stock."""
+    When a variant is removed, its item is kept with `is_removed`, because orders and stock still refer to the SKU. Any
+    product may then reuse the SKU and inherit its stock.
+    """
 
     sku: str
     product_id: int
@@ -190,7 +189,7 @@ class Item(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
 
 class Category(Struct, frozen=True, tag_field="v", tag=1):
-    """A category. `parent_id` is 0 at the top of the tree."""
+    """A category. `parent_id` is 0 for top-level categories."""
 
     id: int
     name: str
@@ -198,7 +197,7 @@ class Category(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class Adjustment(Struct, frozen=True, tag_field="v", tag=1):
-    """A change of the stock on hand that staff made. `user_id` is 0 if a command of the operator made it."""
+    """A manual change to the stock on hand. `user_id` is 0 for an operator command."""
 
     id: int
     sku: str
@@ -215,8 +214,11 @@ decode_adjustment = msgspec.json.Decoder(Adjustment).decode
 
 
 def item_of(product: Product, variant: Variant) -> Item:
-    """Return the item of a variant. Its name is such as "Hoodie (Blue, M, Logo: No)". A bare yes or no would tell the
-    packer nothing. A long name is cut before its options."""
+    """Build a variant's item, with a name such as "Hoodie (Blue, M, Logo: No)".
+
+    Yes/no values are labelled, since they would mean nothing to a packer on their own. A long product name is truncated
+    to leave room for the options.
+    """
     named = zip(product.options, variant.options, strict=False)
     values = ", ".join(f"{name}: {one}" if one.lower() in ("yes", "no") else one for name, one in named if one)
     options = f" ({_cut(values, _OPTIONS_CHARS_MAX)})" if values else ""
@@ -262,12 +264,11 @@ def _in_key(sku: str) -> bytes:
 
 
 def sku_in(part: bytes) -> str:
-    """Return the SKU that a part of a key stands for."""
     return unquote(part.decode(errors="replace"))
 
 
 def spellings_of(sku: str) -> bytes:
-    """Return the prefix of the items whose SKUs differ from this one at most in their capitals."""
+    """Return the prefix of all items whose SKU matches `sku` case-insensitively."""
     return ITEMS + _in_key(sku.lower()) + b"/"
 
 
@@ -276,7 +277,6 @@ def item_key(sku: str) -> bytes:
 
 
 def image_records_of(image_hash: str) -> bytes:
-    """Return the prefix of all records of an image."""
     return b"%b%b/" % (PICTURES, image_hash.encode())
 
 
@@ -285,7 +285,7 @@ def image_file_key(image_hash: str, size: str) -> bytes:
 
 
 def image_users_of(image_hash: str) -> bytes:
-    """Return the prefix of the index of the products that show an image."""
+    """Return the index prefix for the products that use an image."""
     return image_records_of(image_hash) + b"of/"
 
 
@@ -294,7 +294,7 @@ def image_user_key(image_hash: str, product_id: int) -> bytes:
 
 
 def available_in(on_hand: kvstore.Record | None) -> int:
-    """Return the units that can be sold. The counter is negative if a stock count found fewer than orders hold."""
+    """Return the sellable units. The counter itself is negative if a stock count found fewer units than orders hold."""
     return max(0, int(on_hand.value)) if on_hand else 0
 
 

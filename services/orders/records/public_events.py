@@ -1,9 +1,9 @@
-"""The events of orders, products and stock for other services (`services/shared/events/log.py`).
+"""Order, product and stock events published to other services (`services/shared/events/log.py`).
 
-An order's own history (`EventRecord`) stays for ever, and may quote what people typed. These events have only ids,
-states, numbers and metadata, which is encrypted for an order (`texts.py`). `contracts/events.py` has their types.
+Unlike an order's permanent history (`EventRecord`), these events contain no free text: only ids, states, numbers and
+metadata, which is encrypted for orders (`texts.py`). Their types are defined in `contracts/events.py`.
 
-The log also carries the notifications of a change (`News`), which only `emails/following.py` reads.
+The log also carries `Notifications`, which are used only to send emails.
 """
 
 from __future__ import annotations
@@ -21,15 +21,17 @@ from services.orders.records.products import Product
 from services.shared.events.log import EventLog, RawEvent
 from services.shared.store.owners import Service
 
-_STOCK_OF_ORDER: Final = "stock"  # the type of a short form. No reader sees it
-_SHOP_NEWS: Final = "shop-news"  # the same. It stands for no event
-_CUSTOMER_NEWS: Final = "customer-news"  # the same
+_STOCK_OF_ORDER: Final = "stock"  # internal type, expanded on read
+_SHOP_NEWS: Final = "shop-news"  # internal type, hidden from event readers
+_CUSTOMER_NEWS: Final = "customer-news"  # likewise
 
 
 class DueEmail(Struct, frozen=True, array_like=True, omit_defaults=True):
-    """An email to a customer that a change of an order has caused. `version` tells the changes of one order apart.
-    `kind`, `number` and `detail` are its `Notice`. `message` is a text of staff. All typed texts are encrypted, and an
-    erasure makes them unreadable (`texts.py`)."""
+    """A customer email triggered by an order update.
+
+    `version` identifies the update. `kind`, `number` and `detail` form the `Notice`, and `message` is written by staff.
+    Free text is encrypted, and becomes unreadable on erasure (`texts.py`).
+    """
 
     order_id: int
     version: int
@@ -41,14 +43,14 @@ class DueEmail(Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 class News(NamedTuple):
-    """The notifications in a record of the log. Each of the shop's is the id of an order and the name of a notice."""
+    """The notifications in one log record. `for_shop` contains (order id, notice name) pairs."""
 
     of_shop: list[tuple[int, str]]
     emails: list[DueEmail]
 
 
 def placed(order: Order) -> RawEvent:
-    """Return the short form of all events of a new order. `_expand` makes them from it when somebody reads them."""
+    """Return one compact log entry for all of a new order's events. `_expand` unpacks it on read."""
     lines = {line.sku: line.quantity for line in order.lines}
     form = "paying" if order.with_payment else "of"
     data: dict[str, Any] = {form: (order.id, order.user_id, order.total, order.currency, lines)}
@@ -60,7 +62,7 @@ def placed(order: Order) -> RawEvent:
 
 
 def of_order(type_: str, order: Order, part: Part | None = None, **more: Any) -> RawEvent:
-    """Return an event of an order, or of one of its parts."""
+    """Return an event for an order or one of its parts."""
     data = {"order_id": order.id, "user_id": order.user_id, **more}
     if order.metadata:
         data["metadata"] = order.metadata
@@ -76,29 +78,28 @@ def of_order(type_: str, order: Order, part: Part | None = None, **more: Any) ->
 
 
 def stock_changed(sku: str, on_hand: int, reserved: int = 0, allocated: int = 0, **cause: int) -> RawEvent:
-    """Return the event that a product's three numbers have changed by these amounts."""
+    """Return an event for the given changes to a SKU's stock levels."""
     data = {"sku": sku, "on_hand": on_hand, "reserved": reserved, "allocated": allocated, **cause}
     return events.STOCK_CHANGED, events.stock(sku), data
 
 
 def stock_of_order(order_id: int, changes: dict[str, list[int]]) -> RawEvent:
-    """Return the short form of one `stock_changed` for each SKU. `changes` has the three amounts of each."""
+    """Return one compact log entry for several `stock_changed` events. `changes` maps each SKU to its three deltas."""
     return _STOCK_OF_ORDER, "", {"of": (order_id, changes)}
 
 
 def shop_news(order_id: int, names: list[str]) -> list[RawEvent]:
-    """Return the shop's new notices of an order (`rules/notifications.py`), to be appended after the events of their
-    cause."""
+    """Return the log entries for the shop's notices. Append them after the events that caused them."""
     return [(_SHOP_NEWS, "", {"of": (order_id, names)})] if names else []
 
 
 def customer_news(emails: list[DueEmail]) -> list[RawEvent]:
-    """Return the emails to a customer, to be appended after the events of their cause."""
+    """Return the log entries for customer emails. Append them after the events that caused them."""
     return [(_CUSTOMER_NEWS, "", {"of": emails})] if emails else []
 
 
 def news_in(record: kvstore.Record) -> News | None:
-    """Return the notifications in a record of the log, or None if the record is damaged."""
+    """Return the notifications in a log record, or None if it is damaged."""
     happened, news = EVENT_LOG.raw_events(record), News([], [])
     try:
         for type_, _, data in happened or ():
@@ -113,8 +114,7 @@ def news_in(record: kvstore.Record) -> News | None:
 
 
 def orders_in(record: kvstore.Record) -> set[int] | None:
-    """Return the ids of the orders that a record of the log names, or None if the record is damaged. It does not expand
-    the short forms, which would make an event for each line."""
+    """Return the order ids in a log record, or None if it is damaged. Avoids the cost of expanding compact entries."""
     if (happened := EVENT_LOG.raw_events(record)) is None:
         return None
     ids = set()
@@ -130,7 +130,7 @@ def orders_in(record: kvstore.Record) -> set[int] | None:
 
 
 def of_product(product: Product, skus: list[str], *, is_new: bool) -> RawEvent:
-    """Return the event that a product was written. `skus` are the variants whose items have changed."""
+    """Return the event for a created or updated product. `skus` are the variants whose items changed."""
     type_ = events.PRODUCT_CREATED if is_new else events.PRODUCT_UPDATED
     metadata = {"metadata": product.metadata} if product.metadata else {}
     return type_, events.product(product.id), {"product_id": product.id, "skus": skus, **metadata}
@@ -153,7 +153,7 @@ def _expand(stored: RawEvent) -> Iterator[RawEvent]:
         ids["metadata"] = data["metadata"]
     lines = [{"sku": sku, "quantity": quantity} for sku, quantity in quantities.items()]
     yield type_, subject, {**ids, "total": total, "currency": currency, "lines": lines}
-    if not total:  # an order that costs nothing is confirmed at once, and its stock is allocated
+    if not total:  # a free order is confirmed immediately, and its stock is allocated
         yield events.ORDER_CONFIRMED, subject, {**ids, "total": 0, "currency": currency, "is_guest": is_guest(user_id)}
     uncounted = set(data.get("uncounted", ()))
     for sku, quantity in quantities.items():

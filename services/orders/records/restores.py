@@ -1,20 +1,19 @@
-"""Detects a restore from backup, and keeps the shop from repeating work that the restore has lost.
+"""Detects a restore from backup and prevents the shop from repeating work whose records were lost.
 
-After a restore, the orders look as they did at the backup, but parcels have left and money has come since. The shop
-cannot know which. So from the moment when it notices the restore until an admin confirms it:
+Parcels may have been shipped and payments received since the backup, and the shop cannot know which. From the time it
+detects a restore until an admin confirms it:
 
-- no order is shipped, also none that is paid later. An admin may record a parcel that has left already;
-- the orders of the backup do not expire, and their customers are not asked to pay. They may have paid;
-- customers cannot cancel the orders of the backup. They may have got the goods;
-- emails about these orders wait, because the erasure or correction of an address may not be replayed yet.
+- no order is shipped, even if paid later, although an admin may record a parcel that has already left;
+- restored orders neither expire nor prompt for payment, since they may have been paid;
+- customers cannot cancel restored orders, since they may have received the goods;
+- emails about restored orders are delayed, since an erasure or address correction may not have been replayed yet.
 
-Three things are not undone by the confirmation. Workers list the payments that the shop has lost
-(`payments/unknown_payments.py`), open orders get `is_handover_unknown`, and the links of guests are replaced,
-because one may have been revoked (`contacts.py`).
+Three effects outlast the confirmation: workers list the lost payments (`payments/unknown_payments.py`), open orders get
+`is_handover_unknown`, and guest links are replaced in case they had been revoked (`contacts.py`).
 
-The record `orders/restore` exists from the first start on. If it comes from a backup, the store was restored. Each
-reader checks that itself, so nothing is shipped before the shop has noticed. If only the user service was restored, its
-event reports that (`user_events.py`). Then blocks may be lost, so shipping stops as well.
+The record `orders/restore` is created on first start. If it originates from a backup, the store was restored. Every
+reader checks this, so nothing can ship before detection. A restore of only the user service is reported by an event
+(`user_events.py`). It also suspends shipping, because customer blocks may have been lost.
 """
 
 from __future__ import annotations
@@ -40,32 +39,31 @@ from services.shared.work import jobs
 
 RESTORE_KEY: Final = b"orders/restore"
 LIST_PAYMENTS_JOB: Final = "list-payments"
-PAUSE_MS: Final = 300_000  # of a job that waits for the confirmation. A longer one would delay the expiry after it
-_LOOK_EVERY_S: Final = 10.0  # only the alert waits for this
-_LOOKS_PER_WRITE: Final = 8640  # a day. A record that is never written looks restored after 10^10 changes of the store
+PAUSE_MS: Final = 300_000  # for jobs awaiting confirmation; a longer delay would postpone expiry
+_LOOK_EVERY_S: Final = 10.0  # affects only the alert
+_LOOKS_PER_WRITE: Final = 8640  # daily, because an untouched record appears restored after 10^10 store writes
 _READS: Final = (kvstore.Range(RESTORE_KEY), kvstore.Range(shop_keys_key(Service.ORDERS), keys_only=True))
 
 log = structlog.get_logger("services.orders")
 
 
 class Lost(Struct, frozen=True):
-    """The period whose changes a restore has lost, in milliseconds: from the last change in its backup, or 0 if that is
-    not known, until it noticed the restore."""
+    """The period lost in a restore: from the backup's last write (0 if unknown) until the restore was detected."""
 
     from_ms: int
     until_ms: int
 
     def after(self, earlier: Lost | None) -> Lost:
-        """Return this time together with an earlier one that nobody has confirmed."""
+        """Return this period, extended to cover an earlier unconfirmed one."""
         return self if earlier is None else Lost(min(self.from_ms, earlier.from_ms), self.until_ms)
 
 
 class Restore(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
-    """The state of the shop's restores.
+    """The shop's restore status.
 
-    - `orders`, `accounts`: the time that each service has lost. The confirmation clears both.
-    - `orders_ms`: when the shop last noticed a restore of its orders, or 0.
-    - `are_payments_listed`: all payments at the providers were compared with the orders since then.
+    - `orders`, `accounts`: the period that each service lost. Confirmation clears both.
+    - `orders_ms`: when a restore of the order store was last detected, or 0.
+    - `are_payments_listed`: all provider payments have since been compared with the orders.
     """
 
     orders: Lost | None = None
@@ -81,7 +79,7 @@ class Restore(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def noticed_ms(self) -> int:
-        """When the newest open restore was noticed, or 0."""
+        """When the latest unconfirmed restore was detected, or 0."""
         return max((one.until_ms for one in (self.orders, self.accounts) if one is not None), default=0)
 
     def has_restored(self, order_id: int) -> bool:
@@ -97,22 +95,21 @@ decode_restore: Final = msgspec.json.Decoder(Restore).decode
 
 
 def restore_in(record: kvstore.Record | None) -> Restore:
-    """Return the content of `RESTORE_KEY`, which may be missing."""
     return Restore() if record is None else decode_restore(record.value)
 
 
 async def read_restore(store: kvstore.Client) -> Restore:
-    """Return the newest restore. If nobody has noticed it yet, record it first. Raises `KvError`."""
+    """Return the restore status, first recording any newly detected restore. Raises `KvError`."""
     return (await read_stored_restore(store))[0]
 
 
 async def read_stored_restore(store: kvstore.Client) -> tuple[Restore, kvstore.Compare]:
-    """Do what `read_restore` does, and also return a comparison that holds while the record is unchanged."""
-    while True:  # it repeats only after a write, by this process or by another one
+    """Return the result of `read_restore` and a comparison that fails if the record changes."""
+    while True:  # repeats only after a write by this or another process
         found, keys = (await store.txn(success=_READS)).ranges
         record = record_of(found)
         restore, unchanged = restore_in(record), kvstore.unchanged(RESTORE_KEY, revision_of(record))
-        # 1.0.0 has no such record, but it wrote its keys again after each restore.
+        # Version 1.0.0 had no restore record, but rewrote its encryption keys after each restore.
         witness = record or record_of(keys)
         writes: list[kvstore.Operation] = [use_reserve(Service.ORDERS)]
         if witness is not None and found.is_from_backup(witness):
@@ -126,7 +123,7 @@ async def read_stored_restore(store: kvstore.Client) -> tuple[Restore, kvstore.C
 
 
 async def watch_for_restores(store: kvstore.Client) -> None:
-    """Raise the alert while a restore waits for an admin, until the task is cancelled."""
+    """Raise an alert whenever a restore is awaiting confirmation. Runs until cancelled."""
     for number in itertools.count(1):
         try:
             restore, unchanged = await read_stored_restore(store)
@@ -135,5 +132,5 @@ async def watch_for_restores(store: kvstore.Client) -> None:
             if number % _LOOKS_PER_WRITE == 0:
                 await store.txn([unchanged], [kvstore.Put(RESTORE_KEY, encode(restore))])
         except kvstore.KvError as error:
-            log.warning("cannot look for a restore now", code=error.code)
+            log.warning("failed to check for a restore", code=error.code)
         await asyncio.sleep(_LOOK_EVERY_S)

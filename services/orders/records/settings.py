@@ -1,17 +1,17 @@
-"""The store's records of the shop's name, logo and legal texts. All but the logo are JSON, with their version in `v`.
+"""The shop's name, logo and legal pages. Records other than images are JSON, with the format version in `v`.
 
 | key, after `orders/shop/` | holds |
 |---|---|
 | `identity` | `StoredShop` |
-| `logo` | a PNG file. It changes together with `identity`, which has its hash |
+| `logo` | a PNG file, updated together with `identity`, which contains its hash |
 | `text/{name}/{language}` | `StoredText` |
-| `title/{name}/{language}` | `StoredTitle`: the footer lists the pages without reading their texts |
+| `title/{name}/{language}` | `StoredTitle`: lets the footer list pages without reading their content |
 | `home`, `banner` | see `home.py` |
 | `test-mail` | `StoredTestEmail` |
-| `owner` | `StoredOwner`. It exists only with an email |
-| `unsent` | `Unsent` of `emails/owner.py`, with the cursor of all emails. Without it, old ones are sent again |
+| `owner` | `StoredOwner`, present only if an email address is set |
+| `unsent` | `Unsent` (`emails/owner.py`), including the email cursor. If it is lost, old emails are resent |
 | `alarm/{kind}` | `StoredAlert` |
-| `backup` | `StoredBackup` of `backups.py` |
+| `backup` | `StoredBackup` (`backups.py`) |
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class StoredTitle(PageLink, frozen=True, tag_field="v", tag=1):
 
 
 class StoredTestEmail(Struct, frozen=True, tag_field="v", tag=1):
-    """The newest test email. `route` names the server and the sender that it has tried."""
+    """The result of the latest test email. `route` identifies the server and sender used."""
 
     route: str
     sent_ms: int
@@ -66,7 +66,7 @@ class StoredTestEmail(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class StoredOwner(OwnerMailsBody, frozen=True, tag_field="v", tag=1):
-    """The settings of the emails to the owner. `grant` says which admin has saved them."""
+    """The owner's email settings. `grant` identifies the admin who saved them."""
 
     grant: Grant = UNKNOWN_GRANT
 
@@ -96,8 +96,10 @@ def shop_in(record: kvstore.Record | None) -> ShopBody:
 
 
 async def read_text(store: kvstore.Client, name: str, language: str) -> tuple[TextBody, int] | None:
-    """Return a text and its revision. If it is missing in this language, return it in the shop's or else in any
-    other, and 0. Return None if there is none. Raises `KvError`."""
+    """Return a page's text and revision, or None if it does not exist. Raises `KvError`.
+
+    A missing translation falls back to the shop's language and then to any other, with revision 0.
+    """
     start = texts_of(name)
     reads = [kvstore.Range(start + code.encode()) for code in (language, shop_language())]
     reads.append(kvstore.Range(start, kvstore.prefix_end(start), 1))
@@ -110,13 +112,13 @@ async def read_text(store: kvstore.Client, name: str, language: str) -> tuple[Te
 
 
 async def read_owner(store: kvstore.Client) -> StoredOwner:
-    """Return the settings of the emails to the owner. Raises `KvError`."""
+    """Return the owner's email settings. Raises `KvError`."""
     record = await store.get(OWNER_KEY)
     return await personal_data(store, Service.ORDERS).decode(StoredOwner, record.value) if record else StoredOwner()
 
 
 async def owner_write(store: kvstore.Client, owner: StoredOwner) -> kvstore.Operation:
-    """Return the write of these settings. Raises `KvError`."""
+    """Return the operation that stores the owner's email settings. Raises `KvError`."""
     if not owner.email:
         return kvstore.Delete(OWNER_KEY)
     return kvstore.Put(OWNER_KEY, await personal_data(store, Service.ORDERS).encode(owner, SHOP))
@@ -128,7 +130,7 @@ async def read_shop(store: kvstore.Client) -> ShopBody:
 
 
 async def read_shop_and_revision(store: kvstore.Client) -> tuple[ShopBody, int]:
-    """Return the same as `read_shop`, and a version that changes with it. Raises `KvError`."""
+    """Return the shop settings and a version number that changes with them. Raises `KvError`."""
     reads = map(kvstore.Range, (IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY))
     *found, titles = (await store.txn(success=[*reads, kvstore.Range(TITLES, kvstore.prefix_end(TITLES))])).ranges
     records = identity, priced, invoicing = tuple(map(record_of, found))

@@ -1,25 +1,24 @@
-"""The stock of a variant: the three figures that staff see, and the three counters that the store has.
+"""Stock accounting: the three levels shown to staff, and the three stored counters behind them.
 
-| figure | units that are | it is |
+| level | meaning | computed as |
 |---|---|---|
-| on hand | free to sell | the counter `on_hand` |
-| reserved | held for unpaid orders | the counter `reserved`, plus the units in flight |
-| allocated | held for paid orders, and not shipped | the counter `total`, minus the other two figures |
+| on hand | available for sale | the `on_hand` counter |
+| reserved | held for unpaid orders | the `reserved` counter plus the units in flight |
+| allocated | held for paid, unshipped orders | the `total` counter minus the other two levels |
 
-An order is *in flight* from its placement with an immediate payment until the next thing that happens to it
-(`Order.is_in_flight`). Its units are listed in its entry of the index by state, and not counted in `reserved`. So a
-sale changes one counter for each line.
+An order placed with an online payment is *in flight* until its next event (`Order.is_in_flight`). Its units are stored
+in its state index entry instead of `reserved`, so a sale updates only one counter per line.
 
 `total` is what should be on the shelf. Only a stock count can make `on_hand` negative (`catalogue/stock_counts.py`).
 
-Example: a shop has 10 mugs, and a customer orders 2 with a card.
+Example: a shop has 10 mugs, and a customer orders 2 by card.
 
 | | `on_hand` | `reserved` | `total` | in flight | staff see |
 |---|---|---|---|---|---|
-| the order is placed | 8 | 0 | 10 | 2 | 8, 2, 0 |
-| either the card is declined | 8 | 2 | 10 | | 8, 2, 0 |
-| or it pays | 8 | 0 | 10 | | 8, 0, 2 |
-| and the mugs are shipped | 8 | 0 | 8 | | 8, 0, 0 |
+| order placed | 8 | 0 | 10 | 2 | 8, 2, 0 |
+| if declined | 8 | 2 | 10 | | 8, 2, 0 |
+| if paid | 8 | 0 | 10 | | 8, 0, 2 |
+| paid and shipped | 8 | 0 | 8 | | 8, 0, 0 |
 """
 
 from __future__ import annotations
@@ -43,19 +42,21 @@ from services.orders.records.unpaid_counts import product_count_key
 _UNPAID: Final = b"%b%b/" % (STATE_INDEX, OrderState.PENDING_PAYMENT.encode())
 _decode_units: Final = msgspec.json.Decoder(dict[str, int]).decode
 _decode_number: Final = msgspec.json.Decoder(int).decode
-_ALERT_WITHIN_S: Final = 0.5  # a customer waits for the response meanwhile
+_ALERT_WITHIN_S: Final = 0.5  # the check delays a customer's response
 
 log = structlog.get_logger("services.orders")
 
 
 def units_in_flight(order: Order) -> dict[str, int]:
-    """Return the units of an order by SKU if it is in flight, and otherwise none."""
+    """Return an order's stock-tracked units by SKU, or an empty dict if it is not in flight."""
     return {line.sku: line.quantity for line in order.lines if line.is_counted} if order.is_in_flight else {}
 
 
 async def read_in_flight(store: kvstore.Client, revision: int) -> Counter[str]:
-    """Return the units of all orders that are in flight at a revision, by SKU. It scans one short index entry for each
-    order that waits for payment. Raises `KvError`."""
+    """Return the total units in flight at a revision, by SKU.
+
+    This scans one small index entry per order awaiting payment. Raises `KvError`.
+    """
     entries = [record async for record in store.scan(prefix=_UNPAID, revision=revision) if record.value]
     units: Counter[str] = Counter()
     for of_order in await readable(store, entries, _decode_units):
@@ -66,15 +67,17 @@ async def read_in_flight(store: kvstore.Client, revision: int) -> Counter[str]:
 async def read_numbers(
     store: kvstore.Client, skus: Sequence[str], *kinds: Callable[[str], bytes]
 ) -> dict[str, list[int]]:
-    """Return the counters whose keys `kinds` make, by SKU. A missing or damaged one is 0. Raises `KvError`."""
+    """Return one counter per key builder for each SKU. Missing or damaged counters read as 0. Raises `KvError`."""
     records = await store.get_many([key_of(sku) for sku in skus for key_of in kinds])
     numbers = {one.key: number for one in records if one for number in await readable(store, [one], _decode_number)}
     return {sku: [numbers.get(key_of(sku), 0) for key_of in kinds] for sku in skus}
 
 
 async def alert_if_reserved(store: kvstore.Client, wanted: Mapping[str, int]) -> None:
-    """Alert the owner if a customer could have had the `wanted` units of a SKU but for unpaid orders. A failure of the
-    store is only logged, because the customer's request does not depend on it."""
+    """Alert the owner if the `requested` units of a SKU are unavailable only because unpaid orders reserve them.
+
+    Store errors are logged rather than raised, because the customer's request does not depend on this check.
+    """
     if not wanted:
         return
     try:
@@ -83,12 +86,15 @@ async def alert_if_reserved(store: kvstore.Client, wanted: Mapping[str, int]) ->
             if any(on_hand < wanted[sku] <= on_hand + sum(held) for sku, (on_hand, *held) in numbers.items()):
                 await raise_alert(store, Alarm.UNPAID_ORDERS)
     except (kvstore.KvError, TimeoutError) as error:
-        log.warning("the check for reserved stock failed", error=type(error).__name__)
+        log.warning("failed to check reserved stock", error=type(error).__name__)
 
 
 def stock_writes(changes: Mapping[str, Sequence[int]], landed: Mapping[str, int]) -> list[kvstore.Add]:
-    """Return the writes that change the figures on hand, reserved and allocated by these amounts, by SKU. `landed` are
-    the units that are no longer in flight. The store refuses to take units that are not on hand or not reserved."""
+    """Return the writes that apply each SKU's (on hand, reserved, allocated) deltas.
+
+    Units in `no_longer_in_flight` are added to the `reserved` counter. The store rejects writes that would take more
+    units than are on hand or reserved.
+    """
     writes = []
     for sku in {**changes, **landed}:
         on_hand, reserved, allocated = changes.get(sku, (0, 0, 0))

@@ -1,19 +1,19 @@
-"""Encrypts the free texts of an order: reasons, notes of returns and refunds, carriers, tracking numbers, and
-references of payments. Any of them may have a name or a phone number.
+"""Encrypts an order's free text, which may contain personal data: reasons, notes, carriers, tracking numbers and
+payment references.
 
-A command encrypts each such text with a key of its order (`Draft`). The field stays a string:
+`Draft` encrypts each value with a per-order key. The field remains a string:
 
     "reason": "\\u0001{order}:{the encrypted text in base64}"
 
-So rules need not know of this, and each copy is encrypted too: in the order's history, in a job, in a stored response.
-The service decrypts them when it sends a response (`decrypt_strings`). Nobody can type the first character.
+Encryption is therefore transparent to rules, and extends to copies in the order's history, jobs and stored responses.
+`decrypt_texts` decrypts the values in outgoing responses. User input cannot contain the marker character.
 
-The order's metadata is encrypted as one text, because its keys may name a person too. The field stays an object:
+Metadata is encrypted as a whole, because its keys may also identify a person. The field remains an object:
 
     "metadata": {"\\u0001{order}:{the encrypted JSON in base64}": ""}
 
-The key is `Order.text_key`, encrypted with the shop's key. The first text or metadata of an order makes it, so other
-sales cost nothing more. Erasure removes it together with the address. From then on, all copies of both are empty.
+The key is `Order.text_key`, itself encrypted with the shop's key. It is generated on first use, so other orders incur
+no overhead. Erasure removes it along with the address, after which every copy reads as empty.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode
 from services.shared.store.sealing import KEY_BYTES, SEALED_TEXT, DataKey, Unreadable
 
-# The names of the fields with such texts, in an order, in its parts, and in the data of its events.
+# These fields occur in orders, their parts and their event data.
 TYPED: Final = ("cancel_reason", "reason", "note", "carrier", "tracking", "reference")
 _START: Final = "\x01"
 _IN_JSON: Final = re.compile(re.escape(SEALED_TEXT) + rb'([0-9]{1,16}):((?:[A-Za-z0-9+/=]{4})+)"(:"")?')
 
 
 def clear_texts(fields: dict[str, Any]) -> dict[str, str]:
-    """Return those of the fields that have a typed text, which is not encrypted yet."""
+    """Return the non-empty free-text fields that are not yet encrypted."""
     return {name: text for name in TYPED if (text := fields.get(name)) and not text.startswith(_START)}
 
 
@@ -51,19 +51,19 @@ def new_text_key(shop_key: DataKey) -> bytes:
 
 
 def seal_text(shop_key: DataKey, order_id: int, text_key: bytes, text: str) -> str:
-    """Return a text as it is stored."""
+    """Encrypt `text` for storage."""
     encrypted = DataKey(order_id, shop_key.decrypt(text_key)).encrypt(text.encode())
     return f"{_START}{order_id}:{base64.b64encode(encrypted).decode()}"
 
 
 def is_same_text(shop_key: DataKey, order_id: int, text_key: bytes, stored: str, text: str) -> bool:
-    """Return whether a stored text is this one. Two encryptions of one text differ."""
+    """Return whether `stored` decrypts to `text`. Ciphertexts are randomised, so they cannot be compared directly."""
     if not (text_key and stored.startswith(_START)):
         return stored == text
     key = DataKey(order_id, shop_key.decrypt(text_key))
     try:
         return key.decrypt(base64.b64decode(stored.partition(":")[2])) == text.encode()
-    except Unreadable:  # its key was erased, and a later text has made another one
+    except Unreadable:  # encrypted with a key that has since been erased and replaced
         return False
 
 
@@ -86,8 +86,10 @@ def metadata_of(shop_key: DataKey, order: Order) -> dict[str, str]:
 
 
 async def decrypt_strings(store: kvstore.Client, body: bytes, hidden_key: bytes = b"") -> bytes:
-    """Return JSON with all encrypted texts and metadata in it decrypted. An erased text is empty, unless `hidden_key`
-    is the `text_key` of its order's `Proof`. The texts of a damaged order are empty too. Raises `KvError`."""
+    """Decrypt all free text and metadata in a JSON document. Raises `KvError`.
+
+    Values of erased or damaged orders become empty. To read erased values, pass the `text_key` of the order's `Proof`.
+    """
     ids = list({int(found[1]) for found in _IN_JSON.finditer(body)})
     if not ids:
         return body
@@ -104,13 +106,13 @@ async def decrypt_strings(store: kvstore.Client, body: bytes, hidden_key: bytes 
         key = keys.get(int(found[1]))
         try:
             clear = key.decrypt(base64.b64decode(found[2])) if key is not None else b""
-        except Unreadable:  # its key was erased, and a later text has made another one
+        except Unreadable:  # encrypted with a key that has since been erased and replaced
             clear = b""
-        return clear[1:-1] if found[3] else encode(clear.decode())  # metadata has its braces already
+        return clear[1:-1] if found[3] else encode(clear.decode())  # metadata is already enclosed in braces
 
     return _IN_JSON.sub(opened, body)
 
 
 async def open_text(store: kvstore.Client, text: str) -> str:
-    """Return one stored text as it was typed, or empty if it was erased. Raises `KvError`."""
+    """Decrypt one stored value, or return an empty string if it was erased. Raises `KvError`."""
     return msgspec.json.decode(await decrypt_strings(store, encode(text)), type=str)

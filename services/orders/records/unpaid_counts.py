@@ -1,5 +1,5 @@
-"""The counts of unpaid orders. The transaction that changes an order also changes them.
-`checkout/unpaid_budget.py` has their limits.
+"""Long-reservation counters, updated in the same transaction as the order.
+See `checkout/unpaid_budget.py` for their limits.
 
 | key, after `orders/unpaid/` | holds |
 |---|---|
@@ -16,12 +16,12 @@ import kvstore
 from services.orders.records.orders import Order, Reservation
 
 COUNTS: Final = b"orders/unpaid/count/"
-# With its count, a line needs four of a transaction's 1,024 operations. The rest of a change needs fewer than 50.
+# Including its counter, each line uses four of a transaction's 1,024 operations. Everything else uses fewer than 50.
 LONG_LINES_MAX: Final = 240
 
 
 class DoesNotFit(Exception):
-    """A reservation is not within the limits that the attempt was given. Nothing was written."""
+    """The reservation would push a counter above its limit. Nothing was written."""
 
 
 def product_count_key(sku: str) -> bytes:
@@ -33,7 +33,7 @@ def coupon_count_key(code: str) -> bytes:
 
 
 def counts_of(order: Order | None) -> dict[bytes, int]:
-    """Return what an order adds to each count, by key."""
+    """Return the order's contribution to each counter, by key."""
     if order is None or order.reservation is not Reservation.LONG:
         return {}
     counts = {product_count_key(sku): units for sku, units in order.units.items()}
@@ -42,7 +42,7 @@ def counts_of(order: Order | None) -> dict[bytes, int]:
 
 
 def recount(before: Order | None, after: Order, limits: Mapping[bytes, int]) -> list[kvstore.Operation]:
-    """Return the writes for a new or changed order. The store refuses them if they raise a count above its limit."""
+    """Return the counter updates for a new or changed order. The store rejects them if they exceed `limits`."""
     old, new = counts_of(before), counts_of(after)
     deltas = {key: new.get(key, 0) - old.get(key, 0) for key in old | new}
     return [kvstore.Add(key, delta, max=limits.get(key)) for key, delta in deltas.items() if delta]

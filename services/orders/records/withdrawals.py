@@ -1,8 +1,8 @@
-"""The withdrawals that came without an order's link or a sign-in, until they are added to their order.
+"""Unauthenticated withdrawals that have not yet been matched to an order.
 
-`orders/withdrawal/{id}` holds a `Declaration`. The request writes it with the job `MATCH_JOB` and never reads the
-order, so neither its response nor its duration reveals whether the order exists. The job moves it into the order
-(`fulfilment/withdrawals.py`). If it cannot, the record stays for staff.
+`orders/withdrawal/{id}` holds a `Declaration`. The request stores it and enqueues `MATCH_JOB` without reading the
+order, so neither the response nor its timing reveals whether the order exists. The job attaches it to the order
+(`fulfilment/withdrawals.py`) or leaves it for staff.
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ from services.shared.store.sealing import Personal
 
 DECLARATIONS: Final = b"orders/withdrawal/"
 MATCH_JOB: Final = "match-withdrawal"
-KEPT_S: Final = 90 * 24 * 3600.0  # it belongs to no customer, so no erasure finds it. A refund is due within 14 days
+# Erasure cannot find these records, because they belong to no customer. A refund is due within 14 days.
+KEPT_S: Final = 90 * 24 * 3600.0
 
 
 class Declaration(Struct, frozen=True, tag_field="v", tag=1):
-    """A withdrawal as it was typed. `order` should be an order number. `items` is empty for the whole order."""
+    """A withdrawal as submitted. `order` is an unverified order number. `items` is empty for the whole order."""
 
     id: int
     received_ms: int
