@@ -44,7 +44,7 @@ from services.orders.records.home import HOME_KEY, StoredHome
 from services.orders.records.invoices import SETTINGS_KEY
 from services.orders.records.prices import NEW_VERSION, TABLES_KEY, StoredTables, coupon_key
 from services.orders.records.products import Adjustment, decode_item, decode_product, item_key, product_key
-from services.orders.records.settings import IDENTITY_KEY, StoredShop, StoredText, texts_of
+from services.orders.records.settings import IDENTITY_KEY, StoredShop, StoredText, texts_prefix
 from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
 from services.shared.store.audit_log import OPERATOR, AuditLog
@@ -123,7 +123,7 @@ async def load_texts(store: kvstore.Client) -> None:
     home = StoredHome("Good things for every day", "For the kitchen, the desk and the great outdoors.")
     for key, record in ((IDENTITY_KEY, StoredShop("Linden & Lark")), (HOME_KEY, home)):
         await store.txn([kvstore.absent(key)], [kvstore.Put(key, encode(record))])
-    texts = {texts_of(name) + b"en": StoredText(f"{text}\n\n{_EXAMPLE}") for name, text in _TEXTS.items()}
+    texts = {texts_prefix(name) + b"en": StoredText(f"{text}\n\n{_EXAMPLE}") for name, text in _TEXTS.items()}
     await store.txn([kvstore.absent(key) for key in texts], [kvstore.Put(key, encode(texts[key])) for key in texts])
 
 

@@ -9,7 +9,7 @@ from typing import Final
 import kvstore
 from kvstore import unstable
 from services.orders.catalogue.import_export.imports import IMPORT_JOB, Imports
-from services.orders.fulfilment.blocked_customers import HOLD_BLOCKED_JOB, hold_orders_of_blocked
+from services.orders.fulfilment.blocked_customers import HOLD_BLOCKED_JOB, hold_blocked_orders
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, deliver_old_parcels
 from services.orders.fulfilment.withdrawals import match_withdrawal
 from services.orders.invoices.issuing import (
@@ -75,7 +75,7 @@ class OrderJobs:
         self.on_dead_letter: Final = payments.on_dead_letter
         self.handlers: Final[dict[str, Handler]] = {
             **payments.handlers,
-            HOLD_BLOCKED_JOB: partial(hold_orders_of_blocked, store, orders),
+            HOLD_BLOCKED_JOB: partial(hold_blocked_orders, store, orders),
             OLD_PARCELS_JOB: partial(deliver_old_parcels, orders),
             MATCH_JOB: partial(match_withdrawal, store, orders),
             ISSUE_JOB: partial(issue_documents, store),

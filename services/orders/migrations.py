@@ -16,8 +16,15 @@ from services.orders.order.order_store import OrderStore
 from services.orders.payments import old_refunds
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import EVENTS, Reservation, decode_event, decode_order, order_key
-from services.orders.records.products import STOCK, adjustments_of, on_hand_key, reserved_key, sku_in, total_key
-from services.orders.records.unpaid_counts import LONG_LINES_MAX, counts_of
+from services.orders.records.products import (
+    STOCK,
+    adjustments_prefix,
+    on_hand_key,
+    reserved_key,
+    total_key,
+    unescape_sku,
+)
+from services.orders.records.unpaid_counts import LONG_LINES_MAX, reservation_counts
 from services.orders.rules import refund_rules
 from services.orders.rules.draft import Draft
 from services.shared.store.ids import now_ms
@@ -51,8 +58,8 @@ async def _convert_stock(store: kvstore.Client, record: kvstore.Record) -> Conve
     between a restore and this migration therefore sees no stock, and any units that it adds are preserved.
     """
     prefix = record.key.removesuffix(b"on_hand")
-    sku, keys = sku_in(prefix[len(STOCK) : -1]), (prefix + b"reserved", prefix + b"allocated")
-    adjustments = adjustments_of(sku)
+    sku, keys = unescape_sku(prefix[len(STOCK) : -1]), (prefix + b"reserved", prefix + b"allocated")
+    adjustments = adjustments_prefix(sku)
     reads = [*map(kvstore.Range, keys), kvstore.Range(adjustments, kvstore.prefix_end(adjustments), limit=1)]
     *counters, newest = await read_ranges(store, reads)
     on_hand, reserved, allocated = (int(records[0].value) if records else 0 for records in ((record,), *counters))
@@ -109,7 +116,7 @@ async def _convert_reservation(store: kvstore.Client, record: kvstore.Record) ->
     order = decode_order(_OLD_RESERVATION.sub(b'"reservation":null', record.value, count=1))
     if match[1] == b"days" and len(order.units) <= LONG_LINES_MAX:
         order = replace(order, reservation=Reservation.LONG)
-    increments = [kvstore.Add(key, units) for key, units in counts_of(order).items()]
+    increments = [kvstore.Add(key, units) for key, units in reservation_counts(order).items()]
     # Adding a comparison ends the batch, which is necessary because a transaction may write each counter only once.
     compare = [kvstore.unchanged(record.key, record.mod_revision)] if increments else []
     return Conversion([kvstore.Put(record.key, encode(order)), *increments], compare)

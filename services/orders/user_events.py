@@ -37,10 +37,10 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts import events
 from services.contracts.api_keys import ApiKeyState
-from services.orders.fulfilment.blocked_customers import follow_account
+from services.orders.fulfilment.blocked_customers import apply_block_event
 from services.orders.privacy.erasure import FORGET_CUSTOMER
 from services.orders.records.alerts import Alarm, put_alert
-from services.orders.records.restores import RESTORE_KEY, Lost, read_restore, restore_in
+from services.orders.records.restores import RESTORE_KEY, LostInterval, read_restore, restore_from_record
 from services.orders.records.settings import OWNER_KEY, StoredOwner
 from services.orders.rules.contact_rules import CHECK_CORRECTION_JOB
 from services.orders.rules.draft import FORGET_ORDER
@@ -120,7 +120,7 @@ class UserEventEndpoints:
             stored = record.value.decode(errors="replace") if record is not None else ""
             position = stored if is_event_id(stored) else NO_EVENT
             if isinstance(data, events.AccountBlocked) and not _has(position, event.id):
-                await follow_account(self._store, txn, data)
+                await apply_block_event(self._store, txn, data)
             if isinstance(data, events.RoleChanged) and not _has(position, event.id):
                 await self._follow_role(txn, data)
             if isinstance(data, events.EmailSurge) and not _has(position, event.id):
@@ -164,13 +164,13 @@ class UserEventEndpoints:
                 write(txn, self._ended.revoke_writes([data.session_id]))
         elif isinstance(data, events.AllSessionsEnded):
             write(txn, self._ended.revoke_all_writes(_issued_before_s(data)))
-            restore = restore_in(await txn.get(RESTORE_KEY))
+            restore = restore_from_record(await txn.get(RESTORE_KEY))
             is_new = data.ended_ms > (restore.accounts.until_ms if restore.accounts else restore.confirmed_ms)
             # An admin of the lost period may be none any more, and we have accepted their tokens until this event came.
             period = range(data.known_until_ms, sys.maxsize if is_new else data.ended_ms)
             await self._revoke(txn, ApiKeyState.RESTORED, lambda grant: grant.at_ms in period)
             if is_new:
-                lost = Lost(data.known_until_ms, data.ended_ms).after(restore.accounts)
+                lost = LostInterval(data.known_until_ms, data.ended_ms).after(restore.accounts)
                 txn.put(RESTORE_KEY, encode(replace(restore, accounts=lost)))
         elif isinstance(data, events.AccountErased):
             mark = erased_key(Service.ORDERS, data.user_id)

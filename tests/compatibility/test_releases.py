@@ -29,7 +29,7 @@ from services.orders.jobs import OrderJobs
 from services.orders.migrations import MIGRATIONS
 from services.orders.payments.payment_jobs import PROVIDER_MISSING
 from services.orders.records.orders import decode_order
-from services.orders.records.products import adjustments_of, on_hand_key
+from services.orders.records.products import adjustments_prefix, on_hand_key
 from services.shared.store.owners import Service
 from services.shared.store.records import revision_of
 from services.shared.work.jobs import queue_of
@@ -105,7 +105,7 @@ async def test_the_shop_of_a_release_goes_on(
                 listed = await paid.shop.orders.get("/v1/orders", headers={"Authorization": f"Bearer {facts.api_key}"})
                 assert listed.status == (401 if source == "backup" else 200)
             # An import has set this stock, and nothing has changed it. A later import sees that from the revisions.
-            (imported,) = (await store.range(prefix=adjustments_of("bowl"))).records
+            (imported,) = (await store.range(prefix=adjustments_prefix("bowl"))).records
             assert revision_of(await store.get(on_hand_key("bowl"))) == imported.mod_revision
             await paid.shop.told_orders()
             restored = await paid.get("/v1/restore", paid.staff)

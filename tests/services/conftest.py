@@ -27,7 +27,7 @@ def attacked(request: pytest.FixtureRequest) -> Cluster | None:
 @pytest.fixture(autouse=True)
 def _prompt_invoices(monkeypatch: pytest.MonkeyPatch) -> None:
     """Unlike customers, many tests wait until no job is left."""
-    monkeypatch.setattr("services.orders.records.invoices._SHARED_MS", 250)
+    monkeypatch.setattr("services.orders.records.invoices._BATCH_WINDOW_MS", 250)
 
 
 @pytest.fixture

@@ -15,9 +15,9 @@ from services.contracts.order_inputs import LineItemInput
 from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, added
 from services.orders.api.prices_and_coupons import Country
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.checkout.cart_bodies import Choices, Quotes, cart_body, cart_item
+from services.orders.checkout.cart_bodies import Choices, Quotes, cart_body, cart_summary
 from services.orders.checkout.carts import CartLine, Carts, StoredCart, read_cart
-from services.orders.prices.pricing import NOBODY, Code, MethodId, Shopper
+from services.orders.prices.pricing import ANONYMOUS_SHOPPER, Code, MethodId, Shopper
 from services.shared.api.endpoints import Access, Call, Condition, Query, delete, get, patch, post, put
 from services.shared.api.etags import check_match, etag
 from services.shared.api.paging import Page, PageQuery
@@ -87,7 +87,7 @@ class CartApi:
         items = added(tuple(LineItem(line.sku, line.quantity) for line in body.lines))
         lines = [CartLine(item.sku, item.quantity) for item in items]
         guest = Shopper(0, client_address(call.request))
-        return json_response(encode(await self._quotes.of_goods(lines, _choices(body), guest)))
+        return json_response(encode(await self._quotes.quote_lines(lines, _choices(body), guest)))
 
     @post(
         "/v1/carts", {201: CartBody}, access=Access.SIGNED_IN, idempotent=True, problems=("too_many_carts",)
@@ -107,7 +107,7 @@ class CartApi:
         Newest first. Carts that have been ordered are included until 30 days after their last change.
         """
         page = await self._carts.page(call.caller.user_id, query)
-        return json_response(encode(page.with_items(map(cart_item, page.data))))
+        return json_response(encode(page.with_items(map(cart_summary, page.data))))
 
     @get("/v1/carts/newest", {200: CartBody}, access=Access.SIGNED_IN, problems=("not_found",))
     async def read_newest_cart(self, call: Call, query: CartQuery) -> web.Response:
@@ -192,7 +192,7 @@ class CartApi:
         return web.Response(status=204)
 
     async def _response(
-        self, stored: StoredCart, choices: Choices | None = None, shopper: Shopper = NOBODY
+        self, stored: StoredCart, choices: Choices | None = None, shopper: Shopper = ANONYMOUS_SHOPPER
     ) -> web.Response:
-        body = encode(await self._quotes.of_cart(stored.cart, choices or Choices(), shopper))
+        body = encode(await self._quotes.quote_cart(stored.cart, choices or Choices(), shopper))
         return json_response(body, headers={"ETag": etag(stored.revision)})

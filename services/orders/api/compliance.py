@@ -36,11 +36,11 @@ from services.orders.records.compliance import (
     GUARANTEE_NOTICES,
     MANUFACTURERS,
     StoredManufacturer,
-    manufacturer_in,
+    manufacturer_from_record,
     manufacturer_key,
 )
 from services.orders.records.prices import TABLES_KEY, decode_tables
-from services.orders.records.products import PRODUCTS_CHANGED, item_of
+from services.orders.records.products import PRODUCTS_CHANGED, build_item
 from services.orders.records.settings import read_shop
 from services.shared.api.endpoints import Access, Call, Query, delete, get, post, put
 from services.shared.api.uploads import Media, Upload
@@ -134,7 +134,7 @@ class ComplianceApi:
     @get("/v1/catalogue/manufacturer", {200: Manufacturer}, reads_token=False, problems=("not_found",))
     async def read_manufacturer(self, call: Call, query: BrandQuery) -> web.Response:
         """Read the manufacturer of a brand"""
-        manufacturer = manufacturer_in(await self._store.get(manufacturer_key(query.brand)))
+        manufacturer = manufacturer_from_record(await self._store.get(manufacturer_key(query.brand)))
         if manufacturer is None:
             raise Problem("not_found", "This brand has no manufacturer yet")
         return json_response(encode(manufacturer))
@@ -171,7 +171,7 @@ class ComplianceApi:
         stored_products = await asyncio.gather(*map(self._catalogue.product, ids[:_LISTED_PRODUCTS_MAX]))
         prices = [
             UnconfirmedPrice(
-                product.id, item_of(product, variant).name, product.currency, variant.price, variant.price_to_confirm
+                product.id, build_item(product, variant).name, product.currency, variant.price, variant.price_to_confirm
             )
             for product in (stored.product for stored in stored_products if stored)
             for variant in product.variants
@@ -243,7 +243,7 @@ class ComplianceApi:
         key = manufacturer_key(brand)
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
-            before, after = to_builtins(diff_fields(manufacturer_in(old), new, Manufacturer.__struct_fields__))
+            before, after = to_builtins(diff_fields(manufacturer_from_record(old), new, Manufacturer.__struct_fields__))
             change = Change(target="shop/manufacturers", before=before, after={"brand": brand, **after})
             return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new))]
 

@@ -27,8 +27,8 @@ from services.orders.records.orders import (
     decode_event,
     decode_order,
     event_key,
-    events_of,
     first_events,
+    order_events_prefix,
     order_key,
 )
 from services.orders.records.texts import decrypt_strings
@@ -69,10 +69,10 @@ class EventFeed:
                 raise token_problem("invalid_token", "The shop has revoked this link")
             return _frame(event)
 
-        if order.is_first_paying:
+        if order.awaits_initial_payment:
             yield b"".join(map(_frame, first_events(order)[after:]))
             after, order = order.events, await self._wait_for_first_change(order.id)
-        prefix = events_of(order.id)
+        prefix = order_events_prefix(order.id)
         events = first_events(order)[after:]
         while True:
             start = event_key(order.id, after + 1)  # if the replica is behind, the watch delivers the rest
@@ -90,7 +90,7 @@ class EventFeed:
                 yield await decrypt_strings(self._store, checked_frame(decode_event(change.record.value)))
 
     async def _wait_for_first_change(self, order_id: int) -> Order:
-        """Wait until the order is no longer `is_first_paying`, and return it.
+        """Wait until the order is no longer `awaits_initial_payment`, and return it.
 
         This watches the order itself, because its next events may be derived rather than stored (`first_events`).
         """
@@ -98,7 +98,7 @@ class EventFeed:
             record = await self._store.get(order_key(order_id))
             while True:
                 assert record is not None  # orders are never deleted
-                if not (order := decode_order(record.value)).is_first_paying:
+                if not (order := decode_order(record.value)).awaits_initial_payment:
                     return order
                 record = (await anext(changes)).record
 

@@ -13,7 +13,7 @@ from services.contracts.order_inputs import LineItemInput
 from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, OrderBody, ReturnBody, ShipmentBody
 from services.orders.api.orders import LineItems, line_items
 from services.orders.api.payments import Number
-from services.orders.fulfilment.blocked_customers import block, block_keys
+from services.orders.fulfilment.blocked_customers import block_keys, block_writes
 from services.orders.order.contacts import read_ship_to
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.provider import AMOUNT_MAX
@@ -266,7 +266,9 @@ class FulfilmentEndpoints:
             if not keys:
                 raise Problem("order_state", "The order has no email address")
             stored = await self._store.get(keys[0])
-            writes: Sequence[kvstore.Operation] = block(keys[0], stored) if is_blocked else [kvstore.Delete(keys[0])]
+            writes: Sequence[kvstore.Operation] = (
+                block_writes(keys[0], stored) if is_blocked else [kvstore.Delete(keys[0])]
+            )
             unchanged = kvstore.unchanged(keys[0], revision_of(stored))
             return Attempt(Response(200, order_body(order)), [unchanged], writes, change=Change((order.user_id,)))
 

@@ -14,7 +14,7 @@ from services.contracts.home import FEATURED_MAX, HEADLINE_CHARS_MAX, INTRO_CHAR
 from services.contracts.shop import logo_hash
 from services.orders.catalogue.images import Images
 from services.orders.catalogue.search.search import ProductSearch
-from services.orders.records.home import BANNER_KEY, HOME_KEY, StoredHome, home_in
+from services.orders.records.home import BANNER_KEY, HOME_KEY, StoredHome, home_from_record
 from services.shared.api.endpoints import Access, Call, Condition, delete, get, put
 from services.shared.api.etags import check_match, etag
 from services.shared.api.uploads import Media, Upload
@@ -52,7 +52,7 @@ class HomeApi:
         The ETag covers only `settings`.
         """
         record = await self._store.get(HOME_KEY)
-        settings, is_anonymous = home_in(record), hdrs.AUTHORIZATION not in call.request.headers
+        settings, is_anonymous = home_from_record(record), hdrs.AUTHORIZATION not in call.request.headers
         featured = await self._search.featured(settings.product_ids, settings.category_ids, may_be_stale=is_anonymous)
         return json_response(encode(HomeBody(settings, *featured)), headers={"ETag": etag(revision_of(record))})
 
@@ -96,8 +96,8 @@ class HomeApi:
     async def _update(self, call: Call, writes: list[kvstore.Operation], **fields: Any) -> web.Response:
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             check_match(call.request, revision_of(old))
-            new = replace(home_in(old), **fields)
-            before, after = diff_fields(home_in(old), new, fields)
+            new = replace(home_from_record(old), **fields)
+            before, after = diff_fields(home_from_record(old), new, fields)
             put_settings = kvstore.Put(HOME_KEY, encode(StoredHome(**asdict(new))))
             return Change(target="shop/home", before=_audit_fields(before), after=_audit_fields(after)), [
                 put_settings,
@@ -105,7 +105,7 @@ class HomeApi:
             ]
 
         old, revision = await self._audit.update(call.staff, HOME_KEY, plan)
-        return json_response(encode(replace(home_in(old), **fields)), headers={"ETag": etag(revision)})
+        return json_response(encode(replace(home_from_record(old), **fields)), headers={"ETag": etag(revision)})
 
 
 def _audit_fields(fields: Fields) -> Fields:

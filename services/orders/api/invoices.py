@@ -21,7 +21,7 @@ from services.orders.invoices.e_invoice import xml_of
 from services.orders.invoices.export import export
 from services.orders.invoices.issuing import issue_all, summaries_of
 from services.orders.order.order_store import OrderStore
-from services.orders.records.damage import readable
+from services.orders.records.damage import decode_intact
 from services.orders.records.invoices import (
     SETTINGS_KEY,
     SUMMARIES,
@@ -123,7 +123,7 @@ class InvoiceApi:
     async def list_documents(self, call: Call, query: PageQuery) -> web.Response:
         """List all invoices and credit notes, newest first"""
         page = await read_page(self._store, SUMMARIES, query, reverse=True)
-        summaries = await readable(self._store, page.data, decode_summary)
+        summaries = await decode_intact(self._store, page.data, decode_summary)
         return json_response(encode(page.with_items(Summary(*astuple(summary)) for summary in summaries)))
 
     @get("/v1/document-export", {200: Media(_CSV)}, access=Access.STAFF, problems=("documents_waiting",))

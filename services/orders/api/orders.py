@@ -42,14 +42,14 @@ from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.invoices.buyers import keep_buyer
 from services.orders.invoices.issuing import summaries_of
 from services.orders.order.contacts import guest_number, network_number, read_ship_to, signed_token
-from services.orders.order.order_store import OrderStore, may_see, no_order
+from services.orders.order.order_store import OrderStore, may_see, order_not_found
 from services.orders.payments.waiting_requests import PaymentResults
 from services.orders.prices.pricing import Shopper
 from services.orders.privacy.erasure import forget_guest
 from services.orders.privacy.erasure_reports import ErasureReports
 from services.orders.providers.methods import PaymentMethods
 from services.orders.providers.provider import AMOUNT_MAX
-from services.orders.records.damage import readable
+from services.orders.records.damage import decode_intact
 from services.orders.records.invoices import Buyer
 from services.orders.records.orders import (
     Order,
@@ -60,8 +60,8 @@ from services.orders.records.orders import (
     decode_order,
     decode_proof,
     event_key,
-    events_of,
     first_events,
+    order_events_prefix,
     order_key,
     part_key,
     proof_key,
@@ -205,7 +205,7 @@ class OrderEndpoints:
         Guests at the same IP address share one customer's limits. Guests cannot use cash on delivery, store credit, or
         coupons with a per-customer limit.
         """
-        email = body.checked_contact().email
+        email = body.require_contact().email
         user_id = await network_number(self._personal, client_address(call.request))
         # Fall back to the mailbox for a loopback address, which may be a proxy shared by all guests.
         user_id = user_id or await guest_number(self._personal, mailbox_of(email))
@@ -302,7 +302,7 @@ class OrderEndpoints:
             summaries_of(self._store, [id] if order.documents else [], "local"),
             self._store.get_many((item_key(line.sku) for line in order.lines), level="local"),
         )
-        items = await readable(self._store, records, decode_item)
+        items = await decode_intact(self._store, records, decode_item)
         has_contact = full_order.address and order.user_id == call.caller.user_id  # a read by staff must be audited
         issued = summaries.get(id, [])
         body = OrderPageBody(
@@ -321,7 +321,7 @@ class OrderEndpoints:
         order, is_staff = full_order.order, call.caller.is_staff
         if order.withdrawals and order.user_id != call.caller.user_id:  # withdrawals contain personal data
             await self._audit.record_view(call.staff, order.user_id)
-        is_unpaid = order.state is OrderState.PENDING_PAYMENT and not order.is_first_paying
+        is_unpaid = order.state is OrderState.PENDING_PAYMENT and not order.awaits_initial_payment
         # Saves a read in a typical sale.
         restore = await read_restore(self._store) if is_staff or is_unpaid else Restore()
         return overview_of(full_order, now_ms(), restore, is_staff=is_staff, needs_colleague=needs_colleague)
@@ -341,7 +341,7 @@ class OrderEndpoints:
         """
         record, address = await self._store.get_many((order_key(id), address_key(id)))
         if record is None:
-            raise no_order()
+            raise order_not_found()
         order = decode_order(record.value)
         ship_to = await self._personal.decode(ShipTo, address.value) if address is not None else None
         codes = order.attention_codes
@@ -376,7 +376,7 @@ class OrderEndpoints:
         """
         if body.written_off and not call.caller.is_staff:
             raise Problem("forbidden", "Only staff may write goods off")
-        is_in_doubt = not call.caller.is_staff and (await read_restore(self._store)).doubts(id)
+        is_in_doubt = not call.caller.is_staff and (await read_restore(self._store)).is_in_doubt(id)
 
         def cancel(draft: Draft) -> Response | None:
             # If the parcel was already dispatched, the customer would keep both the goods and the money.
@@ -645,7 +645,7 @@ class OrderEndpoints:
     async def _events(self, call: Call, order: Order, query: PageQuery) -> Page[EventBody]:
         page = await self._read_event_page(order, query)
         # A stored event means that the order has changed since we read it, so it may have more derived events too.
-        if order.is_first_paying and any(record.mod_revision for record in page.data):
+        if order.awaits_initial_payment and any(record.mod_revision for record in page.data):
             page = await self._read_event_page((await self._order(call, order.id))[0], query)
         return page.with_items(
             event_of(decode_event(record.value), for_staff=call.caller.is_staff) for record in page.data
@@ -673,7 +673,9 @@ class OrderEndpoints:
         derived = [
             kvstore.Record(event_key(order.id, event.seq), encode(event), 0, 0, 0) for event in first_events(order)
         ]
-        return await read_page(self._store, events_of(order.id), query, reverse=True, lowest=derived, level="local")
+        return await read_page(
+            self._store, order_events_prefix(order.id), query, reverse=True, lowest=derived, level="local"
+        )
 
     async def _order(self, call: Call, order_id: int) -> tuple[Order, int]:
         # `verify_guest` has read the order with a quorum during this request.
@@ -682,7 +684,7 @@ class OrderEndpoints:
         order = decode_order(record.value) if record is not None else None
         # Do not reveal whether another user has an order with this id.
         if record is None or order is None or not may_see(call.caller, order):
-            raise no_order()
+            raise order_not_found()
         return order, record.mod_revision
 
 

@@ -49,7 +49,7 @@ from services.orders.providers.provider import AMOUNT_MAX, InvalidWebhook, News,
 from services.orders.records.orders import Grant, Payment, Refund, Reservation, part_key
 from services.orders.records.prices import coupon_key, decode_coupon
 from services.orders.records.products import Currency
-from services.orders.records.unpaid_counts import DoesNotFit
+from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.bodies import part_body, visible
 from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
@@ -249,20 +249,22 @@ class PaymentEndpoints:
                 raise Problem("forbidden", f"Only the customer may pay with {method.name}: use another method")
             if is_email_verified:
                 payment_rules.verify_email(draft)
-            if draft.order.waits_unreserved or (
+            if draft.order.is_waiting_unreserved or (
                 is_long_reservation and draft.order.reservation is not Reservation.LONG
             ):
                 if limits is UNSET:
-                    raise DoesNotFit
+                    raise ReservationLimitExceeded
                 payment_rules.reserve(draft, reservation, limits, self._pay_within_ms)
             payment = payment_rules.pay(draft, method, body.token, body.capture, body.return_url or "")
             return draft.put(payment, network=network)
 
         async def start_payment() -> Response:
-            with suppress(DoesNotFit):  # try without reading the limits, since cards rarely change the reservation
+            with suppress(
+                ReservationLimitExceeded
+            ):  # try without reading the limits, since cards rarely change the reservation
                 return await self._orders.change(call.command, call.caller, id, pay, UNSET)
             order = (await self._orders.read_for(call.caller, id)).order
-            with suppress(DoesNotFit):
+            with suppress(ReservationLimitExceeded):
                 limits = await reservation_limits(self._store, order, flow)
                 return await self._orders.change(call.command, call.caller, id, pay, limits)
             return await self._orders.change(call.command, call.caller, id, pay, None)

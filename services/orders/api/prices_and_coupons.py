@@ -22,7 +22,7 @@ from services.contracts.prices import PERCENT, STANDARD_CLASS, PriceMode, Shippi
 from services.contracts.shipping import ShippingAndPaymentBody
 from services.orders.prices.pricing import Code, Pricing
 from services.orders.providers.methods import PaymentMethods
-from services.orders.records.damage import readable
+from services.orders.records.damage import decode_intact
 from services.orders.records.prices import (
     COUPONS,
     NEW_VERSION,
@@ -136,7 +136,7 @@ class PriceApi:
     async def read_shipping_and_payment(self, call: Call) -> web.Response:
         """Read the shipping rates and payment methods offered to customers"""
         tables = (await self._pricing.read()).tables
-        exports, rates = tables.given.export_countries, tables.given.shipping_rates
+        exports, rates = tables.config.export_countries, tables.config.shipping_rates
         return json_response(encode(ShippingAndPaymentBody(tables.countries, exports, rates, self._methods.offered())))
 
     @get("/v1/price-tables", {200: PriceTables, 304: None}, access=Access.STAFF)
@@ -172,7 +172,7 @@ class PriceApi:
         Ordered by code.
         """
         page = await read_page(self._store, COUPONS, query)
-        coupons = await readable(self._store, page.data, decode_coupon)
+        coupons = await decode_intact(self._store, page.data, decode_coupon)
         uses = await self._store.get_many([uses_key(coupon.code) for coupon in coupons])
         return json_response(encode(page.with_items(map(_coupon_body, coupons, uses))))
 

@@ -45,8 +45,16 @@ from services.orders.catalogue.inputs import (
 from services.orders.catalogue.resizing import Size
 from services.orders.catalogue.search.search import ProductSearch, ProductsQuery
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
-from services.orders.records.compliance import manufacturer_in, manufacturer_key
-from services.orders.records.products import Category, Price, Product, TaxClass, available_in, item_of, on_hand_key
+from services.orders.records.compliance import manufacturer_from_record, manufacturer_key
+from services.orders.records.products import (
+    Category,
+    Price,
+    Product,
+    TaxClass,
+    available_units,
+    build_item,
+    on_hand_key,
+)
 from services.orders.records.stock import alert_if_reserved
 from services.shared.api.endpoints import Access, Call, Condition, delete, get, post, put
 from services.shared.api.etags import check_match, etag, etag_response
@@ -208,11 +216,14 @@ class ProductApi:
             keys, may_be_stale=may_be_stale
         )
         variants = tuple(
-            body_of(VariantBody, variant, available=available_in(level) if variant.is_counted else None)
+            body_of(VariantBody, variant, available=available_units(level) if variant.is_counted else None)
             for variant, level in zip(visible, levels, strict=True)
         )
         images = tuple(body_of(PictureBody, picture) for picture in product.pictures)
-        related = {"categories": tree.bodies(product.category_ids), "manufacturer": manufacturer_in(manufacturer)}
+        related = {
+            "categories": tree.bodies(product.category_ids),
+            "manufacturer": manufacturer_from_record(manufacturer),
+        }
         return body_of(ProductBody, product, pictures=images, variants=variants, **related)
 
 
@@ -314,7 +325,7 @@ class SkuApi:
         return replace(base, variants=(variant,), category_ids=category_ids, **product_fields)
 
     async def _body(self, product: Product, sku: str) -> SkuBody:
-        item = item_of(product, next(variant for variant in product.variants if variant.sku == sku))
+        item = build_item(product, next(variant for variant in product.variants if variant.sku == sku))
         categories = await _product_categories(self._catalogue, product)
         field_names = (
             "sku",

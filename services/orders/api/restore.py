@@ -13,7 +13,7 @@ from services.contracts.shop import LostBody, RestoreBody, UnknownPaymentBody
 from services.contracts.states import OrderState
 from services.orders.payments.unknown_payments import unknown_payments
 from services.orders.records.damage import report_damage
-from services.orders.records.id_indexes import id_at, indexes_of
+from services.orders.records.id_indexes import order_id_at, state_index_prefixes
 from services.orders.records.orders import decode_order, order_key
 from services.orders.records.restores import RESTORE_KEY, Restore, read_restore, read_stored_restore
 from services.shared.api.endpoints import Access, Call, get, post
@@ -57,7 +57,7 @@ class RestoreEndpoints:
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             restore, unchanged = await read_stored_restore(self._store)
-            if not restore.is_open or parse_timestamp(body.noticed_at) != restore.noticed_ms:
+            if not restore.is_open or parse_timestamp(body.noticed_at) != restore.detected_ms:
                 raise Problem("restore_changed", "This restore is already confirmed, or superseded by a newer one")
             await self._mark_handovers_unknown(restore)
             restore = replace(restore, orders=None, accounts=None, confirmed_ms=now_ms())
@@ -76,9 +76,9 @@ class RestoreEndpoints:
                 txn.put(key, encode(replace(order, is_handover_unknown=True)))
 
         # Scan unpaid orders first, so that an order paid during the scan is not missed.
-        for index in indexes_of((OrderState.PENDING_PAYMENT, OrderState.CONFIRMED)):
+        for index in state_index_prefixes((OrderState.PENDING_PAYMENT, OrderState.CONFIRMED)):
             async for entry in self._store.scan(prefix=index):
-                if restore.doubts(order_id := id_at(entry.key.removeprefix(index))):
+                if restore.is_in_doubt(order_id := order_id_at(entry.key.removeprefix(index))):
                     try:
                         await self._store.run_transaction(partial(mark, order_key(order_id)))
                     except DECODE_ERRORS:
@@ -99,5 +99,5 @@ def _body(restore: Restore) -> bytes:
         None if gap is None else LostBody(timestamp(gap.from_ms) if gap.from_ms else None, timestamp(gap.until_ms))
         for gap in (restore.orders, restore.accounts)
     )
-    noticed_at = timestamp(restore.noticed_ms) if restore.is_open else None
+    noticed_at = timestamp(restore.detected_ms) if restore.is_open else None
     return encode(RestoreBody(restore.is_open, noticed_at, orders, accounts, restore.are_payments_listed))

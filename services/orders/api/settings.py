@@ -42,7 +42,7 @@ from services.contracts.shop import (
     logo_hash,
 )
 from services.orders.catalogue.logos import Background, adapt_logo, resize_logo
-from services.orders.checkout.unpaid_budget import BUDGET_KEY, StoredBudget, budget_in
+from services.orders.checkout.unpaid_budget import BUDGET_KEY, StoredBudget, budget_from_record
 from services.orders.emails.template_values import TEST_EMAIL
 from services.orders.prices.unsellable import ShopSurvey
 from services.orders.providers.methods import PaymentMethods
@@ -69,8 +69,8 @@ from services.orders.records.settings import (
     read_shop,
     read_shop_and_revision,
     read_text,
-    shop_in,
-    texts_of,
+    shop_from_record,
+    texts_prefix,
 )
 from services.shared.api.endpoints import Access, Call, Condition, Query, delete, get, post, put
 from services.shared.api.etags import check_match, etag, etag_response
@@ -291,7 +291,7 @@ class ShopApi:
     @get("/v1/shop/unpaid-budget", {200: Budget}, access=Access.STAFF)
     async def read_budget(self, call: Call) -> web.Response:
         """Read the budget for unpaid orders"""
-        return json_response(encode(budget_in(await self._store.get(BUDGET_KEY))))
+        return json_response(encode(budget_from_record(await self._store.get(BUDGET_KEY))))
 
     @put("/v1/shop/unpaid-budget", {200: Budget}, access=Access.ADMIN)
     async def put_budget(self, call: Call, body: BudgetInput) -> web.Response:
@@ -302,7 +302,7 @@ class ShopApi:
         new = Budget(**asdict(body))
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
-            before, after = diff_fields(budget_in(old), new, Budget.__struct_fields__)
+            before, after = diff_fields(budget_from_record(old), new, Budget.__struct_fields__)
             write = kvstore.Put(BUDGET_KEY, encode(StoredBudget(**asdict(new))))
             return Change(target="shop/unpaid-budget", before=before, after=after), [write]
 
@@ -326,7 +326,7 @@ class ShopApi:
         providers = self._methods.providers
         is_taxed = _has_tax_for_all_destinations(tables) and not survey.has(OF_TAX)
         body = SetupBody(
-            has_name=bool(shop_in(identity).name),
+            has_name=bool(shop_from_record(identity).name),
             has_shipping=bool(tables.shipping_rates) and not survey.has(OF_SHIPPING),
             has_delivery_times=bool(tables.shipping_rates) and all(row.days_max for row in tables.shipping_rates),
             has_tax=is_taxed if tables.tax_rates else bool(invoices and invoices.seller.exemption),
@@ -337,7 +337,9 @@ class ShopApi:
             test_mail=_test_email_body(last_test) if last_test and last_test.route == self._route else None,
             has_owner_email=await self._store.get(OWNER_KEY) is not None,
             shop_url=self._templates.shop_url,
-            texts=tuple(name for name in TextName if any(record.key.startswith(texts_of(name)) for record in texts)),
+            texts=tuple(
+                name for name in TextName if any(record.key.startswith(texts_prefix(name)) for record in texts)
+            ),
             survey=survey,
             eu=await self._eu_duties(),
         )
@@ -375,8 +377,8 @@ class ShopApi:
 
     async def _change_shop(self, call: Call, writes: list[kvstore.Operation], **fields: Any) -> web.Response:
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
-            new = replace(shop_in(old), **fields)
-            before, after = diff_fields(shop_in(old), new, fields)
+            new = replace(shop_from_record(old), **fields)
+            before, after = diff_fields(shop_from_record(old), new, fields)
             put_identity = kvstore.Put(IDENTITY_KEY, encode(StoredShop(**asdict(new))))
             return Change(target="shop/identity", before=before, after=after), [put_identity, *writes]
 
@@ -386,7 +388,7 @@ class ShopApi:
         return json_response(encode(shop))
 
     async def _change_text(self, call: Call, name: str, language: str, new: StoredText | None) -> int:
-        key, title_key = texts_of(name) + language.encode(), TITLES + f"{name}/{language}".encode()
+        key, title_key = texts_prefix(name) + language.encode(), TITLES + f"{name}/{language}".encode()
         title_write: kvstore.Operation = kvstore.Delete(title_key)
         if new is not None and new.title:
             title_write = kvstore.Put(title_key, encode(StoredTitle(name, language, new.title)))

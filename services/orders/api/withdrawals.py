@@ -17,7 +17,7 @@ from services.orders.api.payments import Number
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Withdrawal
 from services.orders.records.restores import read_restore
-from services.orders.records.withdrawals import DECLARATIONS, KEPT_S, MATCH_JOB, Declaration, declaration_key
+from services.orders.records.withdrawals import DECLARATION_TTL_S, DECLARATIONS, MATCH_JOB, Declaration, declaration_key
 from services.orders.rules import withdrawal_rules
 from services.orders.rules.bodies import withdrawal_body
 from services.orders.rules.draft import Draft
@@ -101,7 +101,7 @@ class WithdrawalEndpoints:
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             declaration = Declaration(self._ids.next(), now_ms(), body.order, body.name, email, body.items or "")
             key, value = declaration_key(declaration.id), await self._personal.encode(declaration, SHOP)
-            put = kvstore.Put(key, value, lease=kvstore.lease_for(KEPT_S))
+            put = kvstore.Put(key, value, lease=kvstore.lease_for(DECLARATION_TTL_S))
             response = Response(202, encode(WithdrawalReceipt(timestamp(declaration.received_ms))))
             return Attempt(
                 response, [kvstore.absent(key)], [put, jobs.put(Service.ORDERS, MATCH_JOB, str(declaration.id))]
@@ -208,7 +208,7 @@ class WithdrawalEndpoints:
 
         They must if a restore may have lost a shipment, or if the customer is a staff member.
         """
-        return call.caller.role is Role.STAFF or (await read_restore(self._store)).doubts(order_id)
+        return call.caller.role is Role.STAFF or (await read_restore(self._store)).is_in_doubt(order_id)
 
     async def _change(self, call: Call, order_id: int, rule: Callable[[Draft], Withdrawal]) -> Response:
         def change(draft: Draft) -> Response:

@@ -33,7 +33,7 @@ from services.orders.records.products import (
     Item,
     Product,
     adjustment_key,
-    adjustments_of,
+    adjustments_prefix,
     decode_adjustment,
     decode_item,
     decode_product,
@@ -41,12 +41,12 @@ from services.orders.records.products import (
     handle_key,
     image_file_key,
     item_key,
+    item_prefix,
     on_hand_key,
     product_key,
     reserved_key,
-    sku_in,
-    spellings_of,
     total_key,
+    unescape_sku,
 )
 from services.orders.records.stock import read_in_flight
 from services.shared.api.etags import etag
@@ -138,18 +138,20 @@ class Catalogue:
     async def canonical_skus(self, skus: Sequence[str]) -> list[str]:
         """Return the `canonical_sku` for each of up to 1,000 SKUs, in at most one round trip."""
         uncached = [sku for sku in skus if sku not in self._cached]
-        prefixes = map(spellings_of, uncached)
+        prefixes = map(item_prefix, uncached)
         reads = [kvstore.Range(prefix, kvstore.prefix_end(prefix), limit=2, keys_only=True) for prefix in prefixes]
         results = zip(uncached, await read_ranges(self._store, reads), strict=True)
-        canonical = {sku: sku_in(matches[0].key.rpartition(b"/")[2]) for sku, matches in results if len(matches) == 1}
+        canonical = {
+            sku: unescape_sku(matches[0].key.rpartition(b"/")[2]) for sku, matches in results if len(matches) == 1
+        }
         return [canonical.get(sku, sku) for sku in skus]
 
     async def canonical_sku_with_check(self, sku: str) -> tuple[str, kvstore.Compare]:
         """Return the `canonical_sku`, and a comparison that fails if another case variant of it is added."""
-        start = spellings_of(sku)
+        start = item_prefix(sku)
         end = kvstore.prefix_end(start)
         matches = await self._store.range(start, end, limit=2, keys_only=True)
-        canonical = sku_in(matches.records[0].key.removeprefix(start)) if matches.count == 1 else sku
+        canonical = unescape_sku(matches.records[0].key.removeprefix(start)) if matches.count == 1 else sku
         return canonical, kvstore.Compare(start, kvstore.Target.COUNT, kvstore.Relation.EQUAL, matches.count, end)
 
     # --- writing products ---------------------------------------------------------------------------------------------
@@ -350,14 +352,14 @@ class Catalogue:
         if await self._store.get(item_key(sku)) is None:
             return None
 
-        page = await read_page(self._store, adjustments_of(sku), query)
+        page = await read_page(self._store, adjustments_prefix(sku), query)
         return page.with_items(body_of(AdjustmentBody, decode_adjustment(record.value)) for record in page.data)
 
 
 def translate_write_error(write: ProductWrite, error: kvstore.Refused) -> Exception:
     """Return the `Problem` for a rejected write, or `error` itself if the write did not cause it."""
     if error.code == "out_of_range" and isinstance(add := write.operations[error.operation[0]], kvstore.Add):
-        return _out_of_range(sku_in(add.key.split(b"/")[-2]), add.delta)
+        return _out_of_range(unescape_sku(add.key.split(b"/")[-2]), add.delta)
     if error.code in ("request_too_large", "too_many_operations"):
         return Problem("product_too_large", "Too many variant and image changes: split them into two updates")
     return error

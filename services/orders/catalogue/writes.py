@@ -26,19 +26,19 @@ from services.orders.records.products import (
     Item,
     Product,
     adjustment_key,
+    build_item,
     former_handle_key,
     handle_key,
     image_file_key,
-    image_records_of,
+    image_prefix,
     image_user_key,
-    image_users_of,
+    image_users_prefix,
     item_key,
-    item_of,
     on_hand_key,
     product_key,
     total_key,
 )
-from services.orders.records.public_events import EVENT_LOG, of_product, stock_changed
+from services.orders.records.public_events import EVENT_LOG, product_event, stock_changed
 from services.shared.problems import Problem
 from services.shared.store.audit_log import Change, diff_fields
 from services.shared.store.records import encode
@@ -112,7 +112,7 @@ def product_write(
         _write_handle(write, old)
         skus = _write_items(write, old, removed)
         _write_images(write, old, files)
-        write.operations.append(EVENT_LOG.append(of_product(product, skus, is_new=old is None)))
+        write.operations.append(EVENT_LOG.append(product_event(product, skus, is_new=old is None)))
         if len(adjustments) > _ADJUSTMENTS_WITH_PRODUCT_MAX:
             then = partial(product_write, product, adjustments=adjustments, stock_unchanged=stock_unchanged)
             return replace(write, change=_audit_change(old, product, ()), then=then)
@@ -147,7 +147,7 @@ def _write_items(write: ProductWrite, old: Product | None, removed: Mapping[str,
 
 
 def _items(product: Product | None) -> dict[str, Item]:
-    return {variant.sku: item_of(product, variant) for variant in product.variants} if product is not None else {}
+    return {variant.sku: build_item(product, variant) for variant in product.variants} if product is not None else {}
 
 
 def _write_images(write: ProductWrite, old: Product | None, files: Sequence[ResizedImage]) -> None:
@@ -164,7 +164,7 @@ def _write_images(write: ProductWrite, old: Product | None, files: Sequence[Resi
             key = image_file_key(image_hash, "small")
             write.compare.append(kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.GREATER, 0))
     for name in sorted(old_hashes - new_hashes):
-        refs, records = image_users_of(name), image_records_of(name)
+        refs, records = image_users_prefix(name), image_prefix(name)
         is_last = kvstore.Compare(refs, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 1, kvstore.prefix_end(refs))
         delete_all = kvstore.Delete(records, kvstore.prefix_end(records))
         write.operations.append(

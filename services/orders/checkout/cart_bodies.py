@@ -26,7 +26,7 @@ from services.orders.checkout.carts import Cart, CartLine
 from services.orders.prices.calculation import Priced
 from services.orders.prices.pricing import Pricing, Shopper
 from services.orders.records.orders import TOTAL_MAX
-from services.orders.records.products import Item, available_in, decode_item, item_key, on_hand_key
+from services.orders.records.products import Item, available_units, decode_item, item_key, on_hand_key
 from services.orders.records.stock import alert_if_reserved
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
@@ -53,7 +53,7 @@ class _Offer(NamedTuple):
         return self.product.is_active and (self.available is None or quantity <= self.available)
 
 
-def cart_item(cart: Cart) -> CartItemBody:
+def cart_summary(cart: Cart) -> CartItemBody:
     """Return the summary of a cart shown in list responses."""
     return body_of(CartItemBody, cart, line_count=len(cart.lines))
 
@@ -66,46 +66,48 @@ class Quotes:
         self._pricing = pricing
         self._limits = limits
 
-    async def of_cart(self, cart: Cart, choices: Choices, shopper: Shopper) -> CartBody:
+    async def quote_cart(self, cart: Cart, choices: Choices, shopper: Shopper) -> CartBody:
         """Return the cart with current prices and stock levels."""
-        offers = await self._offers(cart.lines)
+        offers = await self._read_offers(cart.lines)
         return cart_body(cart, await self._quote(cart.lines, offers, cart.currency, choices, shopper))
 
-    async def of_goods(self, wanted: Sequence[CartLine], choices: Choices, shopper: Shopper) -> QuoteBody:
+    async def quote_lines(self, lines: Sequence[CartLine], choices: Choices, shopper: Shopper) -> QuoteBody:
         """Return prices and stock levels for lines that are not in a stored cart.
 
         Archived products are reported as unknown, because anonymous clients can request a quote.
         """
-        offers = {sku: offer for sku, offer in (await self._offers(wanted)).items() if offer.product.is_active}
+        offers = {sku: offer for sku, offer in (await self._read_offers(lines)).items() if offer.product.is_active}
         currency = next((offer.product.currency for offer in offers.values()), "")
-        return await self._quote(wanted, offers, currency, choices, shopper)
+        return await self._quote(lines, offers, currency, choices, shopper)
 
-    async def _offers(self, lines: Sequence[CartLine], *, may_be_stale: bool = True) -> dict[str, _Offer]:
+    async def _read_offers(self, lines: Sequence[CartLine], *, may_be_stale: bool = True) -> dict[str, _Offer]:
         """Return the offers by SKU, in line order, skipping unknown products. Refreshes the cached price tables."""
         if not lines:
             return {}
-        keys = [key_of(line.sku) for line in lines for key_of in (item_key, on_hand_key)]
-        _, found = await self._pricing.tables_with(keys, may_be_stale=may_be_stale)
+        keys = [build_key(line.sku) for line in lines for build_key in (item_key, on_hand_key)]
+        _, records = await self._pricing.read_tables(keys, may_be_stale=may_be_stale)
         offers = {}
-        for record, number in zip(found[::2], found[1::2], strict=True):
+        for record, counter in zip(records[::2], records[1::2], strict=True):
             if record is not None:
                 item = decode_item(record.value)
-                offers[item.sku] = _Offer(item, available_in(number) if item.is_counted else None)
+                offers[item.sku] = _Offer(item, available_units(counter) if item.is_counted else None)
         if may_be_stale and not all(line.sku in offers and offers[line.sku].covers(line.quantity) for line in lines):
-            return await self._offers(lines, may_be_stale=False)
+            return await self._read_offers(lines, may_be_stale=False)
         return offers
 
     async def _quote(
         self,
-        wanted: Sequence[CartLine],
+        cart_lines: Sequence[CartLine],
         offers: Mapping[str, _Offer],
         currency: str,
         choices: Choices,
         shopper: Shopper,
     ) -> QuoteBody:
-        lines = {line.sku: _line(line, offers.get(line.sku), currency, self._limits) for line in wanted}
-        short = {sku: one.quantity for sku, one in lines.items() if one.problem is LineProblem.INSUFFICIENT_STOCK}
-        await alert_if_reserved(self._store, short)
+        lines = {line.sku: _line_body(line, offers.get(line.sku), currency, self._limits) for line in cart_lines}
+        shortages = {
+            sku: line.quantity for sku, line in lines.items() if line.problem is LineProblem.INSUFFICIENT_STOCK
+        }
+        await alert_if_reserved(self._store, shortages)
         # Sort by SKU, as an order does, because line order breaks rounding ties.
         goods = [(offers[sku].product, line.quantity) for sku, line in sorted(lines.items()) if line.total is not None]
         is_too_large = any(line.problem is LineProblem.TOTAL_TOO_LARGE for line in lines.values())
@@ -114,12 +116,12 @@ class Quotes:
         priced, problem = await self._price(goods, choices, shopper)
         if priced is None or max(priced.total, priced.quote.subtotal) > TOTAL_MAX:
             return QuoteBody(currency, tuple(lines.values()), None, False, None, problem)
-        for (product, quantity), figures in zip(goods, priced.lines, strict=True):  # unit prices differ for exports
-            price = figures.unit_price
+        for (product, quantity), line_price in zip(goods, priced.lines, strict=True):  # unit prices differ for exports
+            price = line_price.unit_price
             lines[product.sku] = replace(lines[product.sku], unit_price=price, total=price * quantity)
         can_be_ordered = problem is None and all(line.problem is None for line in lines.values())
-        shown = tuple(lines.values())
-        return QuoteBody(currency, shown, priced.total, can_be_ordered, priced.quote, problem, priced.shipping_options)
+        bodies = tuple(lines.values())
+        return QuoteBody(currency, bodies, priced.total, can_be_ordered, priced.quote, problem, priced.shipping_options)
 
     async def _price(
         self, goods: Sequence[tuple[Item, int]], choices: Choices, shopper: Shopper
@@ -129,38 +131,38 @@ class Quotes:
         try:
             terms = await self._pricing.terms(code, shopper, may_be_stale=not code)  # tables were just refreshed
             return terms.price(goods, country, now_ms(), method_id, has_account=bool(shopper.user_id)), None
-        except Problem as refusal:
-            problem = QuoteProblem(refusal.code)
+        except Problem as error:
+            problem = QuoteProblem(error.code)
         if not problem.startswith("coupon_"):
             return None, problem
-        priced, worse = await self._price(goods, choices._replace(coupon=""), shopper)
-        return priced, worse or problem
+        priced, other_problem = await self._price(goods, choices._replace(coupon=""), shopper)
+        return priced, other_problem or problem
 
 
-def cart_body(cart: Cart, figures: QuoteBody = _EMPTY) -> CartBody:
+def cart_body(cart: Cart, quote: QuoteBody = _EMPTY) -> CartBody:
     """Combine a cart and its quote into a response body."""
-    can_be_ordered = figures.can_be_ordered and cart.state is CartState.ACTIVE
-    return body_of(CartBody, cart, **asdict(figures) | {"can_be_ordered": can_be_ordered})
+    can_be_ordered = quote.can_be_ordered and cart.state is CartState.ACTIVE
+    return body_of(CartBody, cart, **asdict(quote) | {"can_be_ordered": can_be_ordered})
 
 
-def _line(line: CartLine, offer: _Offer | None, currency: str, limits: Limits) -> CartLineBody:
+def _line_body(line: CartLine, offer: _Offer | None, currency: str, limits: Limits) -> CartLineBody:
     if offer is None or not offer.product.is_active:  # customers do not see the price of an archived product
         name = line.sku if offer is None else offer.product.name
         return CartLineBody(line.sku, line.quantity, name, None, None, None, 0, LineProblem.PRODUCT_UNAVAILABLE)
     product, available = offer
     total: int | None = line.quantity * product.price
     assert total is not None
-    wrong: LineProblem | None = None
+    problem: LineProblem | None = None
     if product.currency != currency:
-        total, wrong = None, LineProblem.MIXED_CURRENCIES
+        total, problem = None, LineProblem.MIXED_CURRENCIES
     elif total > TOTAL_MAX:
-        total, wrong = None, LineProblem.TOTAL_TOO_LARGE
+        total, problem = None, LineProblem.TOTAL_TOO_LARGE
     elif line.name and line.name != product.name:
-        wrong = LineProblem.PRODUCT_CHANGED
+        problem = LineProblem.PRODUCT_CHANGED
     elif line.quantity > limits.max_quantity(product.customer_limit):
-        wrong = LineProblem.TOO_MANY_PIECES
+        problem = LineProblem.TOO_MANY_PIECES
     elif available is not None and line.quantity > available:
-        wrong = LineProblem.INSUFFICIENT_STOCK
+        problem = LineProblem.INSUFFICIENT_STOCK
     return CartLineBody(
         line.sku,
         line.quantity,
@@ -169,7 +171,7 @@ def _line(line: CartLine, offer: _Offer | None, currency: str, limits: Limits) -
         product.currency,
         total,
         available,
-        wrong,
+        problem,
         product.picture,
         product.product_id,
         product.needs_shipping,

@@ -8,7 +8,7 @@
 
 1. Every update is a compare-and-set on the record's revision, and increments `version`.
 2. An ordered cart is read-only, but becomes active again if its order expires or is cancelled. The stored state remains
-   `ordered` until the next update, so `read_cart` also reads the order.
+   `mark_ordered` until the next update, so `read_cart` also reads the order.
 3. A cart expires `CART_TTL_S` after its last update, even if it was ordered. Every update rewrites the record and its
    index entries with the same TTL.
 4. A cart records each product's name and currency when the product is added. If either changes, the customer must add
@@ -40,7 +40,7 @@ from services.shared.store.ids import ID_MAX, Ids, now_ms
 from services.shared.store.records import encode, read_values, write
 
 CARTS_MAX: Final = 20  # active carts per user: enough for one per device and a few wish lists
-KEPT_S: Final = 30 * 24 * 3600.0
+CART_TTL_S: Final = 30 * 24 * 3600.0
 
 
 class CartLine(LineItem, frozen=True):
@@ -89,33 +89,33 @@ def cart_key(cart_id: int) -> bytes:
     return b"orders/cart/%d" % cart_id
 
 
-def carts_of(user_id: int) -> bytes:
+def user_carts_prefix(user_id: int) -> bytes:
     return b"orders/user-carts/%d/" % user_id
 
 
-def active_carts_of(user_id: int) -> bytes:
+def active_carts_prefix(user_id: int) -> bytes:
     return b"orders/user-active-carts/%d/" % user_id
 
 
-def list_keys(cart: Cart) -> tuple[bytes, bytes]:
+def cart_index_keys(cart: Cart) -> tuple[bytes, bytes]:
     """Return the cart's keys in the index of all carts and the index of active carts."""
-    end = b"%016d" % (ID_MAX - cart.id)
-    return carts_of(cart.user_id) + end, active_carts_of(cart.user_id) + end
+    suffix = b"%016d" % (ID_MAX - cart.id)
+    return user_carts_prefix(cart.user_id) + suffix, active_carts_prefix(cart.user_id) + suffix
 
 
 def cart_operations(cart: Cart) -> list[kvstore.Put | kvstore.Delete]:
     """Return the writes that store a cart and its index entries. The caller must compare the cart's revision."""
-    own, active = list_keys(cart)
-    lease = kvstore.lease_for(KEPT_S)
+    user_key, active_key = cart_index_keys(cart)
+    lease = kvstore.lease_for(CART_TTL_S)
     return [
         kvstore.Put(cart_key(cart.id), encode(cart), lease=lease),
-        kvstore.Put(own, b"", lease=lease),
-        kvstore.Put(active, b"", lease=lease) if cart.state is CartState.ACTIVE else kvstore.Delete(active),
+        kvstore.Put(user_key, b"", lease=lease),
+        kvstore.Put(active_key, b"", lease=lease) if cart.state is CartState.ACTIVE else kvstore.Delete(active_key),
     ]
 
 
-def ordered(stored: StoredCart, order_id: int) -> Cart:
-    """Return a copy of the cart in the `ordered` state.
+def mark_ordered(stored: StoredCart, order_id: int) -> Cart:
+    """Return a copy of the cart in the `mark_ordered` state.
 
     Reordering does not increment `version`, so the version that the customer saw before the first order stays valid.
     """
@@ -135,11 +135,11 @@ async def read_cart(reader: kvstore.Client | kvstore.Transaction, user_id: int |
     if cart.state is CartState.ACTIVE:
         return StoredCart(cart, record.mod_revision)
     order = await reader.get(order_key(cart.order_id))
-    now = _as_of(cart, order)
-    return StoredCart(now, record.mod_revision, was_ordered=now is not cart)
+    current = _with_current_state(cart, order)
+    return StoredCart(current, record.mod_revision, was_ordered=current is not cart)
 
 
-def _as_of(cart: Cart, order: kvstore.Record | None) -> Cart:
+def _with_current_state(cart: Cart, order: kvstore.Record | None) -> Cart:
     """Return the cart, reactivated if its order has expired or been cancelled."""
     if order is None or decode_order(order.value).state not in ENDED_EARLY:
         return cart
@@ -160,41 +160,41 @@ class Carts:
         self._store = store
         self._ids = Ids()
 
-    async def create(self, command: IdempotentRequest, user_id: int, body: Callable[[Cart], bytes]) -> Response:
+    async def create(self, command: IdempotentRequest, user_id: int, render: Callable[[Cart], bytes]) -> Response:
         """Create an empty cart. `render` builds the response body. Raises `Problem` `too_many_carts`."""
-        active = active_carts_of(user_id)
-        end = kvstore.prefix_end(active)
+        prefix = active_carts_prefix(user_id)
+        end = kvstore.prefix_end(prefix)
 
-        async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
-            if found and found[0].count >= CARTS_MAX:
+        async def prepare(ranges: Sequence[kvstore.RangeResult]) -> Attempt:
+            if ranges and ranges[0].count >= CARTS_MAX:
                 raise _too_many_carts()
             now = now_ms()
             cart = Cart(self._ids.next(), user_id, CartState.ACTIVE, 1, (), now, now)
             return Attempt(
-                Response(201, body(cart), f"/v1/carts/{cart.id}"),
+                Response(201, render(cart), f"/v1/carts/{cart.id}"),
                 compare=[
                     kvstore.absent(cart_key(cart.id)),
-                    kvstore.Compare(active, kvstore.Target.COUNT, kvstore.Relation.LESS, CARTS_MAX, end),
+                    kvstore.Compare(prefix, kvstore.Target.COUNT, kvstore.Relation.LESS, CARTS_MAX, end),
                 ],
                 success=cart_operations(cart),
-                reads=[kvstore.Range(active, end, keys_only=True)],
+                reads=[kvstore.Range(prefix, end, keys_only=True)],
             )
 
         return await command.run(self._store, prepare)
 
     async def page(self, user_id: int, query: PageQuery) -> Page[Cart]:
         """Return a page of the user's carts, newest first."""
-        prefix = carts_of(user_id)
+        prefix = user_carts_prefix(user_id)
         page = await read_page(self._store, prefix, query)
         ids = [ID_MAX - int(record.key[len(prefix) :]) for record in page.data]
         carts = await read_values(self._store, map(cart_key, ids), decode_cart)
         orders = await self._store.get_many([order_key(cart.order_id) for cart in carts])
-        return page.with_items(map(_as_of, carts, orders))
+        return page.with_items(map(_with_current_state, carts, orders))
 
     async def newest_id(self, user_id: int) -> int:
         """Return the id of the user's newest cart, or 0 if there is none."""
-        listed = (await self._store.range(prefix=carts_of(user_id), limit=1)).records
-        return ID_MAX - int(listed[0].key.rpartition(b"/")[2]) if listed else 0
+        records = (await self._store.range(prefix=user_carts_prefix(user_id), limit=1)).records
+        return ID_MAX - int(records[0].key.rpartition(b"/")[2]) if records else 0
 
     async def put_lines(
         self,
@@ -212,15 +212,15 @@ class Carts:
         rejects are skipped instead.
         """
         # Products are read outside the transaction, since a concurrent edit is no different from a later one.
-        wanted = [sku for sku, quantity in quantities.items() if quantity]
-        products = {one.sku: one for one in await read_values(self._store, map(item_key, wanted), decode_item)}
+        skus = [sku for sku, quantity in quantities.items() if quantity]
+        products = {item.sku: item for item in await read_values(self._store, map(item_key, skus), decode_item)}
 
         def change(cart: Cart) -> Cart:
             lines = {line.sku: line for line in cart.lines if quantities.get(line.sku) != 0}
             currency = cart.currency if lines else ""
-            for sku in wanted:
+            for sku in skus:
                 try:
-                    lines[sku] = _line_for(sku, quantities[sku], products.get(sku), lines, currency)
+                    lines[sku] = _build_line(sku, quantities[sku], products.get(sku), lines, currency)
                 except Problem:
                     if not skip_refused:
                         raise
@@ -228,7 +228,7 @@ class Carts:
                     currency = products[sku].currency
             if tuple(lines.values()) == cart.lines and currency == cart.currency:
                 return cart
-            return _changed(cart, lines=tuple(lines.values()), currency=currency)
+            return _next_version(cart, lines=tuple(lines.values()), currency=currency)
 
         return await self._change(user_id, cart_id, check, change)
 
@@ -237,10 +237,10 @@ class Carts:
         line), `cart_ordered`, `too_many_carts`."""
 
         def change(cart: Cart) -> Cart:
-            lines = tuple(one for one in cart.lines if one.sku != sku)
+            lines = tuple(line for line in cart.lines if line.sku != sku)
             if len(lines) == len(cart.lines):
                 raise Problem("not_found", f"{sku[:100]} is not in this cart")
-            return _changed(cart, lines=lines, currency=cart.currency if lines else "")
+            return _next_version(cart, lines=lines, currency=cart.currency if lines else "")
 
         return await self._change(user_id, cart_id, check, change)
 
@@ -251,7 +251,7 @@ class Carts:
             stored = await read_cart(txn, user_id, cart_id)
             check(stored.revision)
             check_active(stored.cart)
-            for key in (cart_key(cart_id), *list_keys(stored.cart)):
+            for key in (cart_key(cart_id), *cart_index_keys(stored.cart)):
                 txn.delete(key)
 
         await self._store.run_transaction(body)
@@ -271,8 +271,8 @@ class Carts:
             check_active(stored.cart)
             cart = change(stored.cart)
             if stored.was_ordered:
-                found = await txn.range(prefix=active_carts_of(user_id), keys_only=True)
-                if found.count >= CARTS_MAX:
+                active_carts = await txn.range(prefix=active_carts_prefix(user_id), keys_only=True)
+                if active_carts.count >= CARTS_MAX:
                     raise _too_many_carts()
             if cart is not stored.cart:
                 write(txn, cart_operations(cart))
@@ -282,7 +282,7 @@ class Carts:
         return StoredCart(stored.cart, txn.result.revision if txn.result is not None else stored.revision)
 
 
-def _changed(cart: Cart, **fields: object) -> Cart:
+def _next_version(cart: Cart, **fields: object) -> Cart:
     return msgspec.structs.replace(cart, version=cart.version + 1, updated_ms=now_ms(), **fields)
 
 
@@ -290,7 +290,7 @@ def _too_many_carts() -> Problem:
     return Problem("too_many_carts", f"You already have {CARTS_MAX} carts: check out or delete one first")
 
 
-def _line_for(sku: str, quantity: int, product: Item | None, lines: dict[str, CartLine], currency: str) -> CartLine:
+def _build_line(sku: str, quantity: int, product: Item | None, lines: dict[str, CartLine], currency: str) -> CartLine:
     """Build a line for a cart with the given `lines` and `currency`.
 
     Raises `Problem`: `not_found`, `product_unavailable`, `mixed_currencies`, `too_many_lines`.
@@ -299,10 +299,10 @@ def _line_for(sku: str, quantity: int, product: Item | None, lines: dict[str, Ca
         raise product_not_found(sku)
     if not product.is_active:
         raise Problem("product_unavailable", f"{sku} is no longer for sale")
-    others = len(lines) - (sku in lines)
-    if others and product.currency != currency:
+    other_lines = len(lines) - (sku in lines)
+    if other_lines and product.currency != currency:
         detail = f"The cart is in {currency}, but {sku} is sold in {product.currency}: use a separate cart"
         raise Problem("mixed_currencies", detail)
-    if others >= LINES_MAX:
+    if other_lines >= LINES_MAX:
         raise Problem("too_many_lines", f"A cart can contain at most {LINES_MAX} products: add {sku} to another cart")
     return CartLine(sku, quantity, product.name)

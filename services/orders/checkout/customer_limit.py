@@ -17,13 +17,13 @@ from cachetools import FIFOCache
 
 import kvstore
 from services.orders.providers.methods import PaymentMethods
-from services.orders.records.orders import Order, StockHeld, decode_order, inverted, order_key, user_orders_of
+from services.orders.records.orders import Order, StockHeld, decode_order, inverted, order_key, user_orders_prefix
 from services.shared.problems import Problem
 from services.shared.store.records import read_values
 
 _DAY_MS: Final = 24 * 3600 * 1000
 _SCANNED_MAX: Final = 100  # recent orders; a customer with more has paid for most of them
-_KNOWN_MAX: Final = 10_000  # about 1 MB; an evicted customer's order costs one extra round trip
+_SEEN_USERS_MAX: Final = 10_000  # about 1 MB; an evicted customer's order costs one extra round trip
 
 
 class CustomerLimits:
@@ -32,30 +32,32 @@ class CustomerLimits:
     def __init__(self, store: kvstore.Client, methods: PaymentMethods) -> None:
         self._store = store
         self._methods = methods
-        self._known: FIFOCache[int, None] = FIFOCache(_KNOWN_MAX)
+        self._seen_users: FIFOCache[int, None] = FIFOCache(_SEEN_USERS_MAX)
 
-    async def check(self, new: Order, limits: Mapping[str, int]) -> kvstore.Compare:
+    async def check(self, new_order: Order, limits: Mapping[str, int]) -> kvstore.Compare:
         """Check the order against the per-SKU `limits`, and return the comparison for its transaction.
 
         Raises `Problem` `unpaid_limit`.
         """
-        own = user_orders_of(new.user_id)
-        since_ms = new.created_ms - max(_DAY_MS, new.expires_ms - new.created_ms, self._methods.longest_pay_within_ms)
-        end = own + inverted(max(0, since_ms)) + b"0"  # after all ids of that millisecond
-        if new.user_id not in self._known:
-            self._known[new.user_id] = None
-            return kvstore.Compare(own, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 0, end)
-        recent = await self._store.range(own, end, limit=_SCANNED_MAX, keys_only=True)
+        prefix = user_orders_prefix(new_order.user_id)
+        since_ms = new_order.created_ms - max(
+            _DAY_MS, new_order.expires_ms - new_order.created_ms, self._methods.longest_pay_within_ms
+        )
+        end = prefix + inverted(max(0, since_ms)) + b"0"  # after all ids of that millisecond
+        if new_order.user_id not in self._seen_users:
+            self._seen_users[new_order.user_id] = None
+            return kvstore.Compare(prefix, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 0, end)
+        recent = await self._store.range(prefix, end, limit=_SCANNED_MAX, keys_only=True)
         ids = [int(record.key.rpartition(b"/")[2]) for record in recent.records]
         held: Counter[str] = Counter()
         for order in await read_values(self._store, map(order_key, ids), decode_order):
             if order.is_unpaid or (order.stock is not StockHeld.NONE and not order.total):
                 held.update({line.sku: line.quantity for line in order.lines})
-        for line in new.lines:
-            if line.sku in limits and line.quantity > (left := limits[line.sku] - held[line.sku]):
+        for line in new_order.lines:
+            if line.sku in limits and line.quantity > (remaining := limits[line.sku] - held[line.sku]):
                 detail = f"Unpaid orders are limited to {limits[line.sku]} of {line.sku}, and you have {held[line.sku]}"
-                advice = f"order at most {left}" if left > 0 else "pay for those first"
+                advice = f"order at most {remaining}" if remaining > 0 else "pay for those first"
                 raise Problem("unpaid_limit", f"{detail}: {advice}")
         if recent.more:
             end = recent.records[-1].key + b"\0"
-        return kvstore.Compare(own, kvstore.Target.COUNT, kvstore.Relation.EQUAL, len(ids), end)
+        return kvstore.Compare(prefix, kvstore.Target.COUNT, kvstore.Relation.EQUAL, len(ids), end)

@@ -55,7 +55,7 @@ from services.orders.checkout.carts import (
     StoredCart,
     cart_operations,
     check_active,
-    ordered,
+    mark_ordered,
     read_cart,
 )
 from services.orders.checkout.customer_limit import CustomerLimits
@@ -63,7 +63,7 @@ from services.orders.checkout.unpaid_budget import reservation_for, reservation_
 from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.order.contacts import is_own_mailbox
 from services.orders.prices.pricing import Code, MethodId, Pricing, Shopper
-from services.orders.prices.tables_and_coupons import Terms, used_up
+from services.orders.prices.tables_and_coupons import Terms, coupon_exhausted
 from services.orders.providers.methods import PaymentMethods
 from services.orders.records.orders import (
     TOTAL_MAX,
@@ -76,11 +76,11 @@ from services.orders.records.orders import (
     decode_order,
     order_key,
 )
-from services.orders.records.prices import take_coupon
+from services.orders.records.prices import redeem_coupon
 from services.orders.records.products import Currency, Item, reserved_key
 from services.orders.records.stock import alert_if_reserved
 from services.orders.records.texts import with_metadata
-from services.orders.records.unpaid_counts import DoesNotFit
+from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules.bodies import placed_body
 from services.orders.rules.draft import creation
 from services.orders.rules.payment_rules import new_payment
@@ -146,7 +146,7 @@ class OrderInput(RequestBody, frozen=True):
     schema_extra: ClassVar[dict[str, Any]] = {
         "oneOf": [{"required": ["lines"]}, {"required": ["cart_id"]}],
         "dependentRequired": {"cart_version": ["cart_id"]}
-        | {one: ["ship_to"] for one in ("contact", "bill_to", "note")},
+        | {field: ["ship_to"] for field in ("contact", "bill_to", "note")},
         "examples": [{"lines": [{"sku": "mug-blue", "quantity": 1}]}],
     }
 
@@ -173,7 +173,7 @@ class GuestOrderInput(OrderInput, frozen=True):
         "not": {"anyOf": [{"required": ["cart_id"]}, {"required": ["cart_version"]}]},
     }
 
-    def checked_contact(self) -> ContactInput:
+    def require_contact(self) -> ContactInput:
         """Return the contact. Raises `Problem` `invalid_body` if `lines` or `contact` is missing."""
         if self.lines is UNSET:
             raise field_problem("/lines", "missing", "Guests have no stored cart: send lines instead")
@@ -221,7 +221,7 @@ class OrderPlacement:
         self._ids = Ids()
 
     async def place(
-        self, command: IdempotentRequest, buyer: Shopper, given: OrderInput, caller: Caller | None
+        self, command: IdempotentRequest, buyer: Shopper, body: OrderInput, caller: Caller | None
     ) -> Response:
         """Place an order. `caller` is None for a guest.
 
@@ -229,53 +229,55 @@ class OrderPlacement:
         `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
         `contended`, `invalid_token`, `unusable_value`, and those of `Pricing.terms` and `Terms.price`."""
-        if (given.lines is UNSET) is (given.cart_id is UNSET):
+        if (body.lines is UNSET) is (body.cart_id is UNSET):
             raise field_problem("", "invalid_value", "Send either lines or a cart_id")
-        if given.cart_id is UNSET and given.cart_version is not UNSET:
+        if body.cart_id is UNSET and body.cart_version is not UNSET:
             raise field_problem("/cart_version", "invalid_value", "cart_version requires cart_id")
-        personal = _personal_part(given)
-        is_proved = not self._has_emails or is_own_mailbox(caller, personal)
-        is_first, may_fit, user_id = True, True, buyer.user_id
-        terms = await self._pricing.terms(given.coupon or "", buyer, may_be_stale=True)
+        personal = _build_ship_to(body)
+        is_verified = not self._has_emails or is_own_mailbox(caller, personal)
+        is_first_attempt, try_reserving, user_id = True, True, buyer.user_id
+        terms = await self._pricing.terms(body.coupon or "", buyer, may_be_stale=True)
         products: list[StoredItem] = []
-        wanted: dict[str, int] = {}
+        requested_units: dict[str, int] = {}
         blocks = await block_keys(self._store, personal, "" if caller is None else caller.mailbox)
 
-        async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
+        async def prepare(ranges: Sequence[kvstore.RangeResult]) -> Attempt:
             # `ranges` is empty on the first attempt. After a failed comparison it contains the read of `erased_key`.
             # Unless the account was erased, something else changed, so reload the products and terms.
-            nonlocal is_first, products, given, terms, wanted
-            if found and found[0].records:
+            nonlocal is_first_attempt, products, body, terms, requested_units
+            if ranges and ranges[0].records:
                 raise session_ended()
-            if found:
+            if ranges:
                 await self._catalogue.load([stored.item.sku for stored in products])
                 terms = await self._pricing.read(terms.code, user_id)
-            requested = await self._requested_lines(given, user_id)
-            may_be_stale, is_first = is_first, False
+            requested = await self._requested_lines(body, user_id)
+            may_be_stale, is_first_attempt = is_first_attempt, False
             try:
-                products, order, payment = await self._price(given, requested, user_id, terms, is_proved)
+                products, order, payment = await self._price(body, requested, user_id, terms, is_verified)
             except Problem as problem:
                 if not may_be_stale:
                     raise
                 # The cached products and terms may be stale, so reload them and retry.
                 terms = await self._pricing.read(terms.code, user_id)
                 self._catalogue.forget(line.sku for line in requested.lines)
-                if problem.code == "unknown_product" and given.lines is not UNSET:
-                    requested = RequestedLines(await self._with_canonical_skus(given.lines))
-                    given = replace(given, lines=requested.lines)
-                products, order, payment = await self._price(given, requested, user_id, terms, is_proved)
-            unchanged: list[kvstore.Compare] = []
+                if problem.code == "unknown_product" and body.lines is not UNSET:
+                    requested = RequestedLines(await self._with_canonical_skus(body.lines))
+                    body = replace(body, lines=requested.lines)
+                products, order, payment = await self._price(body, requested, user_id, terms, is_verified)
+            conditions: list[kvstore.Compare] = []
             if caller is not None and caller.is_staff and (order.quote.coupon or not order.total):
                 order = replace(order, needs_attention=OWN_ORDER)  # staff can create coupons and set prices
-            if found and any(await self._store.get_many(blocks)):
+            if ranges and any(await self._store.get_many(blocks)):
                 order = replace(order, needs_attention=f"{order.needs_attention} {HoldReason.CUSTOMER_BLOCKED}".strip())
             else:
-                unchanged += map(kvstore.absent, blocks)
-            if limited := {one.item.sku: one.item.customer_limit for one in products if one.item.customer_limit}:
-                unchanged.append(await self._customer_limits.check(order, limited))
+                conditions += map(kvstore.absent, blocks)
+            if sku_limits := {
+                stored.item.sku: stored.item.customer_limit for stored in products if stored.item.customer_limit
+            }:
+                conditions.append(await self._customer_limits.check(order, sku_limits))
             flow = None if payment is None else payment.flow
-            limits = await reservation_limits(self._store, order, flow) if may_fit else None
-            wanted = order.units
+            limits = await reservation_limits(self._store, order, flow) if try_reserving else None
+            requested_units = order.units
             if limits is None:
                 order = replace(order, reservation=None, is_unreserved=True, stock=StockHeld.NONE)
             ship_to = b"" if personal is None else await self._personal.encode(personal, SHOP)
@@ -283,21 +285,21 @@ class OrderPlacement:
                 payment = replace(payment, network=buyer.network)
             # Keep plaintext metadata for the response, which saves a read. The response body is never stored.
             sealed = with_metadata(await self._personal.shop_key(), order, order.metadata) if order.metadata else order
-            created = creation(sealed, ship_to, payment, limits)
+            writes = creation(sealed, ship_to, payment, limits)
             if order.reservation is Reservation.LONG or (order.reservation and payment is None):
-                created += [kvstore.Add(reserved_key(sku), units) for sku, units in order.units.items()]
-            return self._attempt(created, requested, products, order, unchanged, terms, limits or {})
+                writes += [kvstore.Add(reserved_key(sku), units) for sku, units in order.units.items()]
+            return self._build_attempt(writes, requested, products, order, conditions, terms, limits or {})
 
         try:
-            with suppress(DoesNotFit):
-                return await command.run(self._store, prepare, self._first_response)
-            may_fit = False
-            return await command.run(self._store, prepare, self._first_response)
+            with suppress(ReservationLimitExceeded):
+                return await command.run(self._store, prepare, self._original_response)
+            try_reserving = False
+            return await command.run(self._store, prepare, self._original_response)
         except Problem as problem:
-            await alert_if_reserved(self._store, wanted if problem.code == "insufficient_stock" else {})
+            await alert_if_reserved(self._store, requested_units if problem.code == "insufficient_stock" else {})
             raise
 
-    async def _first_response(self, order_id: int, expires_ms: int) -> bytes:
+    async def _original_response(self, order_id: int, expires_ms: int) -> bytes:
         """Rebuild the original response body for a retried request."""
         record = await self._store.get(order_key(order_id))
         assert record is not None, "orders are written with their idempotency record and never deleted"
@@ -308,17 +310,17 @@ class OrderPlacement:
         skus = await self._catalogue.canonical_skus([line.sku for line in lines])
         return tuple(replace(line, sku=sku) for line, sku in zip(lines, skus, strict=True))
 
-    async def _requested_lines(self, given: OrderInput, user_id: int) -> RequestedLines:
+    async def _requested_lines(self, body: OrderInput, user_id: int) -> RequestedLines:
         """Return the lines to order. Raises `Problem`: `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`."""
-        if given.lines is not UNSET:
-            return RequestedLines(given.lines)
-        assert given.cart_id is not UNSET
-        stored = await read_cart(self._store, user_id, given.cart_id)
+        if body.lines is not UNSET:
+            return RequestedLines(body.lines)
+        assert body.cart_id is not UNSET
+        stored = await read_cart(self._store, user_id, body.cart_id)
         cart = stored.cart
         check_active(cart)
         # Ordering the cart incremented its version. If that order expired or was cancelled, accept the previous version
         # too.
-        if given.cart_version not in (UNSET, cart.version, cart.version - stored.was_ordered):
+        if body.cart_version not in (UNSET, cart.version, cart.version - stored.was_ordered):
             detail = f"The cart has changed and is now at version {cart.version}"
             raise field_problem("/cart_version", "cart_changed", detail, problem="cart_changed")
         if not cart.lines:
@@ -335,44 +337,44 @@ class OrderPlacement:
         return products
 
     async def _price(
-        self, given: OrderInput, requested: RequestedLines, user_id: int, terms: Terms, is_proved: bool
+        self, body: OrderInput, requested: RequestedLines, user_id: int, terms: Terms, is_verified: bool
     ) -> tuple[list[StoredItem], Order, Payment | None]:
         """Return the products, the priced order and its payment, if any.
 
         Raises `Problem` if the order is invalid or the payment method does not accept its total.
         """
-        demand: dict[str, int] = {}
+        quantities: dict[str, int] = {}
         for line in requested.lines:
-            demand[line.sku] = demand.get(line.sku, 0) + line.quantity
-        skus = sorted(demand)
+            quantities[line.sku] = quantities.get(line.sku, 0) + line.quantity
+        skus = sorted(quantities)
         products = list(filter(None, map(self._catalogue.cached, skus)))
         if len(products) < len(skus):
             products = await self._load(skus, requested)
         _check_for_sale(products, requested)
-        country = "" if given.ship_to is UNSET else given.ship_to.country
-        order = self._order(products, demand, user_id, requested, terms, country, given.shipping_method or "")
-        if order.quote.is_pickup and given.shipping_method is UNSET:
+        country = "" if body.ship_to is UNSET else body.ship_to.country
+        order = self._build_order(products, quantities, user_id, requested, terms, country, body.shipping_method or "")
+        if order.quote.is_pickup and body.shipping_method is UNSET:
             detail = "These items are pickup only: send shipping_method if the customer agrees"
             raise field_problem("/shipping_method", "no_shipping_rate", detail, problem="no_shipping_rate")
-        if given.metadata is not UNSET:
-            order = replace(order, metadata=merged_metadata({}, given.metadata))
-        if given.expected_total not in (UNSET, order.total):
+        if body.metadata is not UNSET:
+            order = replace(order, metadata=merged_metadata({}, body.metadata))
+        if body.expected_total not in (UNSET, order.total):
             raise _total_changed(order, "expected_total")
-        if given.expected_currency not in (UNSET, order.currency):
+        if body.expected_currency not in (UNSET, order.currency):
             raise _total_changed(order, "expected_currency")
-        how, is_mailed = given.payment, self._has_emails and given.contact is not UNSET
-        if how is UNSET or not order.total:
+        choice, is_mailed = body.payment, self._has_emails and body.contact is not UNSET
+        if choice is UNSET or not order.total:
             reservation = Reservation.PAYING if order.total else None
-            return products, replace(order, is_mailed=is_mailed, is_proved=is_proved, reservation=reservation), None
-        method = self._methods.chosen(how.provider, how.token, how.capture, how.return_url, "/payment")
-        order = replace(order, is_mailed=is_mailed, is_proved=is_proved, reservation=reservation_for(method.flow))
-        payment = new_payment(order, order.created_ms, method, how.token, how.capture, how.return_url or "")
+            return products, replace(order, is_mailed=is_mailed, is_proved=is_verified, reservation=reservation), None
+        method = self._methods.chosen(choice.provider, choice.token, choice.capture, choice.return_url, "/payment")
+        order = replace(order, is_mailed=is_mailed, is_proved=is_verified, reservation=reservation_for(method.flow))
+        payment = new_payment(order, order.created_ms, method, choice.token, choice.capture, choice.return_url or "")
         return products, order, payment
 
-    def _order(
+    def _build_order(
         self,
         products: Sequence[StoredItem],
-        demand: dict[str, int],
+        quantities: dict[str, int],
         user_id: int,
         requested: RequestedLines,
         terms: Terms,
@@ -391,7 +393,7 @@ class OrderPlacement:
             if product.currency != currency:
                 detail = f"The order is in {currency}, but {product.sku} is sold in {product.currency}"
                 raise Problem("mixed_currencies", detail if cart is None else f"{detail} now: use a separate cart")
-            quantity = demand[product.sku]
+            quantity = quantities[product.sku]
             limit = self._limits.max_quantity(product.customer_limit)
             if quantity > limit:
                 detail = f"An order can contain at most {limit} units of {{}}"
@@ -441,13 +443,13 @@ class OrderPlacement:
             is_invoiced=terms.tables.is_invoicing,
         )
 
-    def _attempt(
+    def _build_attempt(
         self,
-        created: list[kvstore.Operation],
+        writes: list[kvstore.Operation],
         requested: RequestedLines,
         products: Sequence[StoredItem],
         order: Order,
-        unchanged: Sequence[kvstore.Compare],
+        conditions: Sequence[kvstore.Compare],
         terms: Terms,
         limits: Mapping[bytes, int],
     ) -> Attempt:
@@ -456,7 +458,7 @@ class OrderPlacement:
         It fails if a product, the terms or the cart have changed, the order id is taken, or the account is erased.
         """
         erased = erased_key(Service.ORDERS, order.user_id)
-        compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased), terms.tables.unchanged, *unchanged]
+        compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased), terms.tables.unchanged, *conditions]
         compare += [stored.unchanged for stored in products]
         success: list[kvstore.Operation] = [
             kvstore.Add(stored.on_hand_key, 0, line.quantity)
@@ -466,39 +468,39 @@ class OrderPlacement:
             if line.is_counted
         ]
         if terms.offer is not None and not order.is_unreserved:
-            success += take_coupon(order, terms.offer.coupon.limit)
-        success += created
+            success += redeem_coupon(order, terms.offer.coupon.limit)
+        success += writes
         if requested.cart is not None:
             compare.append(requested.cart.unchanged)
-            success += cart_operations(ordered(requested.cart, order.id))
+            success += cart_operations(mark_ordered(requested.cart, order.id))
 
-        def refused(refusal: kvstore.Refused) -> Problem:
-            if refusal.code != "out_of_range":
-                raise refusal
-            if isinstance(add := success[refusal.operation[0]], kvstore.Add) and add.key in limits:
-                raise DoesNotFit
+        def to_problem(error: kvstore.Refused) -> Problem:
+            if error.code != "out_of_range":
+                raise error
+            if isinstance(add := success[error.operation[0]], kvstore.Add) and add.key in limits:
+                raise ReservationLimitExceeded
             counted = [line for line in order.lines if line.is_counted]
-            if (position := refusal.operation[0]) >= len(counted):
-                return used_up(by_customer=position > len(counted))
-            return _insufficient(counted[position], requested)
+            if (position := error.operation[0]) >= len(counted):
+                return coupon_exhausted(by_customer=position > len(counted))
+            return _insufficient_stock(counted[position], requested)
 
         body = placed_body(order, order.expires_ms)
         response = Response(201, body, f"/v1/orders/{order.id}", body_arguments=(order.id, order.expires_ms))
-        return Attempt(response, compare, success, [kvstore.Range(erased)], refused)
+        return Attempt(response, compare, success, [kvstore.Range(erased)], to_problem)
 
 
-def _personal_part(given: OrderInput) -> ShipTo | None:
+def _build_ship_to(body: OrderInput) -> ShipTo | None:
     """Validate and return the addresses and contact, if any. Raises `Problem`: `invalid_body`, `unusable_value`."""
-    contact, bill_to = given.contact, None
-    if given.ship_to is UNSET:
-        if contact is not UNSET or given.bill_to is not UNSET or given.note is not UNSET:
+    contact, bill_to = body.contact, None
+    if body.ship_to is UNSET:
+        if contact is not UNSET or body.bill_to is not UNSET or body.note is not UNSET:
             raise field_problem("/ship_to", "missing", "ship_to is required with contact, bill_to or note")
         return None
-    ship_to = asdict(checked_address(given.ship_to, "/ship_to"))
-    if given.note is not UNSET:
-        ship_to["note"] = given.note.strip()
-    if given.bill_to is not UNSET:
-        bill_to = PostalAddress(**asdict(checked_address(given.bill_to, "/bill_to", is_for_invoice=True)))
+    ship_to = asdict(checked_address(body.ship_to, "/ship_to"))
+    if body.note is not UNSET:
+        ship_to["note"] = body.note.strip()
+    if body.bill_to is not UNSET:
+        bill_to = PostalAddress(**asdict(checked_address(body.bill_to, "/bill_to", is_for_invoice=True)))
     if contact is UNSET:
         return ShipTo(**ship_to, bill_to=bill_to)
     email = checked_email(contact.email, "/contact/email")
@@ -538,6 +540,6 @@ def _line_problem(code: str, detail: str, skus: set[str], requested: RequestedLi
     )
 
 
-def _insufficient(short: OrderLine, requested: RequestedLines) -> Problem:
-    detail = f"Not enough stock of {{}}: {short.quantity} requested"
-    return _line_problem("insufficient_stock", detail, {short.sku}, requested, "quantity")
+def _insufficient_stock(line: OrderLine, requested: RequestedLines) -> Problem:
+    detail = f"Not enough stock of {{}}: {line.quantity} requested"
+    return _line_problem("insufficient_stock", detail, {line.sku}, requested, "quantity")

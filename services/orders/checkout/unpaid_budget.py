@@ -22,17 +22,17 @@ from services.contracts.shop import Budget
 from services.orders.records import unpaid_counts as counts
 from services.orders.records.orders import Order, Reservation
 from services.orders.records.products import on_hand_key, reserved_key
-from services.orders.records.stock import read_numbers, units_in_flight
+from services.orders.records.stock import read_stock_counters, units_in_flight
 
 BUDGET_KEY: Final = b"orders/budget/settings"
-FEW_UNITS: Final = 5  # floor of the per-product limit, so that the last few units can be reserved
+RESERVABLE_UNITS_MIN: Final = 5  # floor of the per-product limit, so that the last few units can be reserved
 
 
 class StoredBudget(Budget, frozen=True, tag_field="v", tag=1):
     pass
 
 
-def budget_in(record: kvstore.Record | None) -> Budget:
+def budget_from_record(record: kvstore.Record | None) -> Budget:
     return Budget() if record is None else Budget(**asdict(msgspec.json.decode(record.value, type=StoredBudget)))
 
 
@@ -47,13 +47,13 @@ async def reservation_limits(store: kvstore.Client, order: Order, flow: PaymentF
         return {}
     if len(order.units) > counts.LONG_LINES_MAX:
         return None
-    if (percent := budget_in(await store.get(BUDGET_KEY)).stock_percent) == 100:
+    if (percent := budget_from_record(await store.get(BUDGET_KEY)).stock_percent) == 100:
         return {}
     limits, in_flight = {}, units_in_flight(order)
-    numbers = await read_numbers(store, list(order.units), on_hand_key, reserved_key, counts.product_count_key)
-    for sku, (on_hand, reserved, long) in numbers.items():
-        unsold = on_hand + max(reserved, long) + in_flight.get(sku, 0)
-        limits[counts.product_count_key(sku)] = max(FEW_UNITS, unsold * percent // 100)
+    counters = await read_stock_counters(store, list(order.units), on_hand_key, reserved_key, counts.product_count_key)
+    for sku, (on_hand, reserved, long_reserved) in counters.items():
+        unsold = on_hand + max(reserved, long_reserved) + in_flight.get(sku, 0)
+        limits[counts.product_count_key(sku)] = max(RESERVABLE_UNITS_MIN, unsold * percent // 100)
     if order.coupon_max:
         half = (order.coupon_max + (flow is PaymentFlow.ON_DELIVERY)) // 2
         limits[counts.coupon_count_key(order.quote.coupon)] = half

@@ -16,7 +16,7 @@ from typing import Final
 
 import kvstore
 from services.contracts.email_addresses import inbox_of
-from services.orders.checkout.unpaid_budget import BUDGET_KEY, budget_in
+from services.orders.checkout.unpaid_budget import BUDGET_KEY, budget_from_record
 from services.orders.records.alerts import Alarm, raise_alert
 from services.orders.records.orders import Order
 from services.orders.rules.draft import FullOrder
@@ -47,7 +47,7 @@ class EmailBudget:
     async def take(self, order: Order, email: str) -> bool:
         """Count an email about an unpaid order, and return whether it may be sent. Raises `KvError`."""
         of_shop = b"orders/budget/emails/%d" % (now_ms() // HOUR_MS)
-        limits = {of_shop: budget_in(await self._store.get(BUDGET_KEY)).emails_per_hour}
+        limits = {of_shop: budget_from_record(await self._store.get(BUDGET_KEY)).emails_per_hour}
         if not order.is_proved:
             mailbox = await personal_data(self._store, Service.ORDERS).pseudonym(f"mailbox {inbox_of(email)}")
             limits[f"orders/mailbox/{mailbox}/{now_ms() // _DAY_MS}".encode()] = UNVERIFIED_MAX

@@ -21,8 +21,8 @@ import kvstore
 from kvstore import unstable
 from services.contracts.shop import OwnerMailKind
 from services.orders.emails.owner import Unsent, collect, decode_unsent, sum_up
-from services.orders.records.damage import readable, report_damage
-from services.orders.records.public_events import EVENT_LOG, DueEmail, news_in
+from services.orders.records.damage import decode_intact, report_damage
+from services.orders.records.public_events import EVENT_LOG, DueEmail, parse_notifications
 from services.orders.records.settings import OWNER_KEY, UNSENT_KEY, StoredOwner
 from services.shared.store.owners import Service, use_reserve
 from services.shared.store.personal_data import personal_data
@@ -89,13 +89,13 @@ class NewsFollower:
         kinds = await self._wanted_kinds(owner)
         emails: list[DueEmail] = []
         for record in page.records:
-            unsent.after, news = record.key.decode(), news_in(record)
+            unsent.after, news = record.key.decode(), parse_notifications(record)
             if news is None:
                 await report_damage(store, record.key)
                 continue
             emails += news.emails
             if owner is not None and record.mod_revision >= owner.create_revision:  # since the owner gave an address
-                collect(unsent, kinds, news.of_shop)
+                collect(unsent, kinds, news.for_shop)
         self._pause_s = min(_GATHER_S * max(1, len(emails)), _GATHER_MAX_S)
         name = unsent.after.rpartition("/")[2]
         writes: list[kvstore.Operation] = [
@@ -118,7 +118,7 @@ class NewsFollower:
         written: from the start of the log, customers would get the emails of weeks again."""
         if stored is None:
             return Unsent()
-        found = await readable(self._store, [stored], decode_unsent)
+        found = await decode_intact(self._store, [stored], decode_unsent)
         return found[0] if found else Unsent(unstable.append_key(EVENT_LOG.prefix, stored.mod_revision).decode())
 
     async def _records_after(self, key: bytes) -> kvstore.RangeResult:

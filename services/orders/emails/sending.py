@@ -39,9 +39,9 @@ from services.orders.order.contacts import confirmation_code, link_number, signe
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order, ShipTo, address_key, decode_order, first_events, order_key
 from services.orders.records.public_events import DueEmail
-from services.orders.records.restores import PAUSE_MS, Restore, read_restore
+from services.orders.records.restores import RESTORE_RETRY_MS, Restore, read_restore
 from services.orders.records.settings import read_owner
-from services.orders.records.texts import open_text
+from services.orders.records.texts import decrypt_text
 from services.orders.rules.draft import full_order
 from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail, is_outdated
 from services.orders.rules.refund_rules import OUR_REASONS
@@ -139,11 +139,13 @@ class OrderEmails:
         order = decode_order(record.value)
         if order.is_email_wrong:
             return []
-        is_usual_sale = order.is_first_paying or (order.paid_ms and order.events == len(first_events(order)))
+        is_usual_sale = order.awaits_initial_payment or (order.paid_ms and order.events == len(first_events(order)))
         restore = Restore() if is_usual_sale and not order.withdrawn_links else await read_restore(self._store)
         # The email may ask for money that has come, or go to a person whose erasure or correction is not replayed yet.
-        if restore.doubts(order_id):
-            return [jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + PAUSE_MS, **job.arguments)]
+        if restore.is_in_doubt(order_id):
+            return [
+                jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + RESTORE_RETRY_MS, **job.arguments)
+            ]
         order = replace(order, withdrawn_links=link_number(order, restore))
         found = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
         found = found or full_order(order, record.mod_revision, {}, address.value)
@@ -161,16 +163,16 @@ class OrderEmails:
         language, link = contact.language.replace("_", "-"), await self._link(order)
         if kind is OrderEmail.SHIPPED:
             parcel = found.shipments[notice.number]
-            carrier, tracking = [await open_text(self._store, text) for text in (parcel.carrier, parcel.tracking)]
+            carrier, tracking = [await decrypt_text(self._store, text) for text in (parcel.carrier, parcel.tracking)]
             found = replace(found, shipments={parcel.number: replace(parcel, carrier=carrier, tracking=tracking)})
         papers = await self._papers.recent(written := self._templates.language_of(language))
         language = language if language.partition("-")[0] == written else written  # for months and countries
         values = values_of(found, notice, language, link, contact, papers, job.arguments.get("message", ""))
         if values.get("message"):
-            message = await open_text(self._store, values["message"])
+            message = await decrypt_text(self._store, values["message"])
             values["message"] = "" if message in OUR_REASONS else message
         if kind is OrderEmail.WITHDRAWAL:
-            values |= {name: await open_text(self._store, values[name]) for name in ("name", "email", "items")}
+            values |= {name: await decrypt_text(self._store, values[name]) for name in ("name", "email", "items")}
             values["email"] = values["email"] or contact.email
         files = papers.attachments if kind in CONFIRMATIONS else ()
         await self._deliver(job.subject, kind, contact.email, language, values, files)

@@ -183,7 +183,7 @@ def values_of(
         case OrderEmail.RETURN:
             one = found.returns[number]
             is_received = one.state in (ReturnState.PARTIALLY_RECEIVED, ReturnState.RECEIVED)
-            values["goods"] = goods(one.received if is_received else one.to_come)
+            values["goods"] = goods(one.received if is_received else one.awaited_lines)
             values |= {"state": one.state.value, "message": one.note}
         case OrderEmail.WITHDRAWAL:
             sent = order.withdrawals[number - 1]

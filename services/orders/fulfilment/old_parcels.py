@@ -36,9 +36,9 @@ def deliver_if_old(draft: Draft, number: int) -> None:
 
 async def deliver_old_parcels(orders: OrderStore, run: JobRun) -> None:
     """Handle `OLD_PARCELS_JOB`, using one transaction per parcel because shipment records can be large."""
-    found = await orders.read(int(run.job.subject))
-    assert found is not None  # orders are never deleted
-    for number, shipment in found.shipments.items():
+    snapshot = await orders.read(int(run.job.subject))
+    assert snapshot is not None  # orders are never deleted
+    for number, shipment in snapshot.shipments.items():
         if shipment.state is ShipmentState.SHIPPED:
-            await orders.apply(found.order.id, partial(deliver_if_old, number=number), known=found)
+            await orders.apply(snapshot.order.id, partial(deliver_if_old, number=number), known=snapshot)
     await run.finish()

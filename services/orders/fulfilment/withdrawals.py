@@ -27,14 +27,16 @@ async def match_withdrawal(store: kvstore.Client, orders: OrderStore, run: unsta
     if (record := await store.get(key)) is None:
         await run.finish()
         return
-    typed = await personal.decode(Declaration, record.value)
-    order_id = parse_order_number(typed.order)
+    declaration = await personal.decode(Declaration, record.value)
+    order_id = parse_order_number(declaration.order)
     if order_id is not None and (contact := await read_ship_to(store, order_id)) is not None and contact.email:
-        is_same = inbox_of(contact.email) == inbox_of(typed.email)
-        source = WithdrawalSource.NUMBER_AND_EMAIL if is_same else WithdrawalSource.NUMBER
+        email_matches = inbox_of(contact.email) == inbox_of(declaration.email)
+        source = WithdrawalSource.NUMBER_AND_EMAIL if email_matches else WithdrawalSource.NUMBER
 
         def add(draft: Draft) -> None:
-            record_unconfirmed(draft, source, typed.received_ms, typed.name, typed.email, typed.items)
+            record_unconfirmed(
+                draft, source, declaration.received_ms, declaration.name, declaration.email, declaration.items
+            )
 
         async def write(compare: list[kvstore.Compare], success: list[kvstore.Operation]) -> bool:
             return await run.finish(compare, [*success, kvstore.Delete(key)])

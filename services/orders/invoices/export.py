@@ -12,7 +12,7 @@ from services.contracts.currencies import decimal_text
 from services.contracts.invoices import Summary, number_text
 from services.contracts.prices import rate_text
 from services.orders.invoices.issuing import issue_all
-from services.orders.records.damage import readable
+from services.orders.records.damage import decode_intact
 from services.orders.records.invoices import (
     COUNTER_KEY,
     SUMMARIES,
@@ -42,7 +42,7 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     if from_ms > to_ms:
         raise parameter_problem("issued_to", "not_combinable", "issued_to is before issued_from")
     waiting = (await store.range(prefix=WAITING, limit=1)).records  # there are many if no worker runs
-    is_due = all(cause.at_ms < to_ms for cause in await readable(store, waiting, decode_cause))
+    is_due = all(cause.at_ms < to_ms for cause in await decode_intact(store, waiting, decode_cause))
     if waiting and is_due and not await issue_all(store):
         raise Problem("documents_waiting", "Check that a worker is running, and try again")
     (counter,) = await read_values(store, [COUNTER_KEY], decode_counter) or [Counter()]
@@ -59,7 +59,7 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
         assert page, "the number before `end` has a document"
         for record in page:
             number = int(record.key.removeprefix(SUMMARIES))
-            rows = [row for summary in await readable(store, [record], decode_summary) for row in _rows(summary)]
+            rows = [row for summary in await decode_intact(store, [record], decode_summary) for row in _rows(summary)]
             writer.writerows(rows or [[number_text(number), "damaged", *[""] * (len(COLUMNS) - 2)]])
             first = number + 1
     return text.getvalue().encode()
@@ -80,7 +80,7 @@ async def _next_readable(store: kvstore.Client, first: int, counter: Counter) ->
     """Return the number and the time of the first document from `first` on that is not damaged, or of the last one."""
     while first < counter.number:
         (record,) = (await store.range(summary_key(first), summary_key(counter.number + 1), limit=1)).records
-        for summary in await readable(store, [record], decode_summary):
+        for summary in await decode_intact(store, [record], decode_summary):
             return summary.number, parse_timestamp(summary.issued_at) or 0
         first = int(record.key.removeprefix(SUMMARIES)) + 1
     return counter.number, counter.issued_ms

@@ -25,7 +25,7 @@ from kvstore.unstable import JobRun
 from services.contracts.invoices import DocumentKind, Summary, before_series
 from services.orders.invoices.contents import document_of
 from services.orders.order.order_store import OrderStore
-from services.orders.records.damage import readable
+from services.orders.records.damage import decode_intact
 from services.orders.records.invoices import (
     COUNTER_KEY,
     REISSUES_MAX,
@@ -42,8 +42,8 @@ from services.orders.records.invoices import (
     decode_settings,
     decode_summary,
     document_key,
-    documents_of,
-    failed_of,
+    documents_prefix,
+    failed_documents_prefix,
     issue_job,
     summary_key,
 )
@@ -82,7 +82,7 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
     counter = decode_counter(counted.records[0].value) if counted.records else Counter()
     if counted.is_from_backup(record_of(counted)):  # customers may have documents with the next numbers
         counter = Counter(max(counter.number, before_series(now_ms())), counter.issued_ms)
-    causes = await readable(store, waiting.records, decode_cause)
+    causes = await decode_intact(store, waiting.records, decode_cause)
     keys = {order_key(cause.order_id) for cause in causes}
     keys.update(part_key("grant", cause.order_id, cause.refund) for cause in causes if cause.refund)
     keys.update(part_key("shipment", cause.order_id, 1) for cause in causes if cause.kind is DocumentKind.INVOICE)
@@ -124,7 +124,7 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
                     break
                 raise Again(DOCUMENT_FAILED) from error
             puts = [
-                kvstore.Put(failed_of(order_id) + record.key.removeprefix(WAITING), record.value),
+                kvstore.Put(failed_documents_prefix(order_id) + record.key.removeprefix(WAITING), record.value),
                 jobs.put(Service.ORDERS, FAILED_JOB, str(order_id), traceparent=""),
             ]
         writes |= {put.key: put for put in puts} | {record.key: kvstore.Delete(record.key)}
@@ -159,7 +159,7 @@ async def issue_failed(store: kvstore.Client, orders: OrderStore, run: JobRun) -
     """The handler of `FAILED_JOB`."""
     order_id = int(run.job.subject)
     try:
-        if not await issue_all(store, failed_of(order_id)):
+        if not await issue_all(store, failed_documents_prefix(order_id)):
             raise Again("contended")
     except Again as again:
         if again.code == DOCUMENT_FAILED:
@@ -172,14 +172,14 @@ async def summaries_of(
     store: kvstore.Client, order_ids: Sequence[int], level: kvstore.Level = "linearizable"
 ) -> dict[int, list[Summary]]:
     """Return the documents of each order, the oldest first. A damaged one is left out."""
-    ranges = [kvstore.Range(one, kvstore.prefix_end(one), keys_only=True) for one in map(documents_of, order_ids)]
+    ranges = [kvstore.Range(one, kvstore.prefix_end(one), keys_only=True) for one in map(documents_prefix, order_ids)]
     if level == "local":  # a transaction always needs a quorum
         found = [(await store.range(one.start, one.end, keys_only=True, level=level)).records for one in ranges]
     else:
         found = await read_ranges(store, ranges)
     keys = [summary_key(int(record.key.rpartition(b"/")[2])) for records in found for record in records]
     summaries: dict[int, list[Summary]] = {order_id: [] for order_id in order_ids}
-    for summary in await readable(store, await store.get_many(keys, level=level), decode_summary):
+    for summary in await decode_intact(store, await store.get_many(keys, level=level), decode_summary):
         summaries[summary.order_id].append(Summary(*astuple(summary)))
     return summaries
 
@@ -190,10 +190,10 @@ async def forget_buyer(store: kvstore.Client, run: JobRun) -> None:
     order_id = int(run.job.subject)
     if not await issue_all(store):  # a waiting document counts too
         raise Again("contended")
-    if (await store.range(prefix=failed_of(order_id), limit=1)).records:  # it will need its buyer
+    if (await store.range(prefix=failed_documents_prefix(order_id), limit=1)).records:  # it will need its buyer
         await run.finish(success=[jobs.put(Service.ORDERS, FORGET_BUYER, run.job.subject, due_ms=now_ms() + _DAY_MS)])
         return
-    newest = await store.range(prefix=documents_of(order_id), limit=1, reverse=True)
+    newest = await store.range(prefix=documents_prefix(order_id), limit=1, reverse=True)
     if newest.records:
         (settings,) = await read_values(store, [SETTINGS_KEY], decode_settings)
         free_on = settings.last_day_kept(decode_document(newest.records[0].value).summary.issued_on) + timedelta(days=1)

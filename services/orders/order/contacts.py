@@ -24,7 +24,7 @@ from services.contracts.email_addresses import inbox_of
 from services.contracts.orders import GUEST_IDS, ContactBody
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import Order, ShipTo, address_key, decode_order, order_key
-from services.orders.records.restores import RESTORE_KEY, Restore, read_restore, restore_in
+from services.orders.records.restores import RESTORE_KEY, Restore, read_restore, restore_from_record
 from services.orders.rules.bodies import contact_body
 from services.orders.rules.draft import Draft
 from services.shared.auth.tokens import GUEST_TOKEN_PREFIX, Caller, Role, token_problem
@@ -35,7 +35,7 @@ from services.shared.store.personal_data import PersonalData, personal_data
 from services.shared.store.records import record_of
 from services.shared.store.sealing import DECODE_ERRORS
 
-TOKEN_LASTS_MS: Final = 731 * 24 * 3600 * 1000  # two years, the EU's legal guarantee period
+GUEST_TOKEN_TTL_MS: Final = 731 * 24 * 3600 * 1000  # two years, the EU's legal guarantee period
 _TOKEN: Final = re.compile(rf"{GUEST_TOKEN_PREFIX}([0-9]{{1,16}})-([0-9]{{1,16}})-([0-9]{{1,16}})-[0-9a-f]{{32}}")
 
 
@@ -76,8 +76,8 @@ async def network_number(personal: PersonalData, address: str) -> int:
 
     About 256 IPv4 addresses map to each id, so even the shop cannot recover the address.
     """
-    counted = address_bucket(address)
-    return 0 if counted is None else await guest_number(personal, counted)
+    network = address_bucket(address)
+    return 0 if network is None else await guest_number(personal, network)
 
 
 async def guest_number(personal: PersonalData, name: str) -> int:
@@ -88,8 +88,8 @@ async def guest_number(personal: PersonalData, name: str) -> int:
 async def signed_token(personal: PersonalData, order_id: int, user_id: int, withdrawn_links: int = 0) -> str:
     """Return a URL-safe access token for a guest order."""
     assert user_id in GUEST_IDS, "an order link must not bypass account sign-in"
-    start = f"{GUEST_TOKEN_PREFIX}{order_id}-{user_id}-{withdrawn_links}"
-    return f"{start}-{await personal.pseudonym(f'order link {start}')}"
+    payload = f"{GUEST_TOKEN_PREFIX}{order_id}-{user_id}-{withdrawn_links}"
+    return f"{payload}-{await personal.pseudonym(f'order link {payload}')}"
 
 
 def link_number(order: Order, restore: Restore) -> int:
@@ -109,19 +109,21 @@ async def verify_guest(
 
     `apply` is `OrderStore.apply`. Raises `Problem`: `invalid_token`, `token_expired`.
     """
-    found = _TOKEN.fullmatch(token)
-    order_id, user_id, withdrawn_links = map(int, found.groups()) if found else (0, 0, 0)
+    match = _TOKEN.fullmatch(token)
+    order_id, user_id, withdrawn_links = map(int, match.groups()) if match else (0, 0, 0)
     personal = personal_data(store, Service.ORDERS)
     if user_id not in GUEST_IDS or not hmac.compare_digest(
         token, await signed_token(personal, order_id, user_id, withdrawn_links)
     ):
         raise token_problem("invalid_token", "Invalid order token: check that the link is complete")
     # The signature is checked first, so that forged tokens put no load on the store.
-    stored, restored = (await store.txn(success=list(map(kvstore.Range, (order_key(order_id), RESTORE_KEY))))).ranges
-    restore = restore_in(record_of(restored))
-    if restored.is_from_backup(record_of(restored)):
+    order_read, restore_read = (
+        await store.txn(success=list(map(kvstore.Range, (order_key(order_id), RESTORE_KEY))))
+    ).ranges
+    restore = restore_from_record(record_of(restore_read))
+    if restore_read.is_from_backup(record_of(restore_read)):
         restore = await read_restore(store)
-    order = decode_order(stored.records[0].value) if stored.records else None
+    order = decode_order(order_read.records[0].value) if order_read.records else None
     if order is not None and (lowest := link_number(order, restore)) > withdrawn_links:
         if lowest > order.withdrawn_links:
             with suppress(kvstore.Again):  # on contention, the next use of the link retries
@@ -129,6 +131,6 @@ async def verify_guest(
         raise token_problem(
             "invalid_token", "This link has been revoked: use the one in a newer email, or contact the shop"
         )
-    if order_id < first_id(now_ms() - TOKEN_LASTS_MS):
+    if order_id < first_id(now_ms() - GUEST_TOKEN_TTL_MS):
         raise token_problem("token_expired", "This order link has expired: contact the shop")
     return Caller(user_id, Role.CUSTOMER, link_number=withdrawn_links), order_id

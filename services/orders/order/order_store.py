@@ -38,7 +38,7 @@ from services.orders.records.orders import (
 from services.orders.records.prices import USES, coupon_key, customer_uses_key, decode_coupon, uses_key
 from services.orders.records.products import decode_item, item_key, on_hand_key
 from services.orders.records.stock import alert_if_reserved
-from services.orders.records.unpaid_counts import DoesNotFit
+from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules import staff_rights
 from services.orders.rules.bodies import order_body, part_body, visible
 from services.orders.rules.draft import Draft, FullOrder, full_order, other_parts, parts_of, usual_keys
@@ -54,16 +54,25 @@ from services.shared.telemetry import tracing
 
 # Conflicts are limited to concurrent updates of the same order by its customer, staff or a worker.
 ATTEMPTS_MAX: Final = 8
-_PAUSE_S: Final = 0.1
+_RETRY_DELAY_S: Final = 0.1
 # Fields whose changes appear in the audit log. None contains free text.
-_RECORDED: Final = ("state", "stock", "owed", "authorised", "captured", "refunded", "return_status", "needs_attention")
-_RECORDED_OF_PARTS: Final = ("state", "amount", "authorised", "captured", "refunded", "is_goodwill", "to_credit")
+_AUDITED_FIELDS: Final = (
+    "state",
+    "stock",
+    "owed",
+    "authorised",
+    "captured",
+    "refunded",
+    "return_status",
+    "needs_attention",
+)
+_AUDITED_PART_FIELDS: Final = ("state", "amount", "authorised", "captured", "refunded", "is_goodwill", "to_credit")
 
 Arguments = ParamSpec("Arguments")
 Write = Callable[[list[kvstore.Compare], list[kvstore.Operation]], Awaitable[bool]]
 
 
-class _Outbid(Exception):
+class _LostStockRace(Exception):
     """Another order claimed the stock or coupon that an unreserved order needs, after availability was checked."""
 
 
@@ -76,48 +85,48 @@ class OrderStore:
     async def read(self, order_id: int) -> FullOrder | None:
         """Return the order with its parts, all at one revision, or None if there is no such order."""
         result = await self._store.txn(success=usual_keys(order_id))
-        found, address, payment = (one.records for one in result.ranges)
-        if not found:
+        records, address, payment = (read.records for read in result.ranges)
+        if not records:
             return None
-        order = decode_order(found[0].value)
+        order = decode_order(records[0].value)
         parts: dict[type[Part], Sequence[kvstore.Record]] = {Payment: payment}
-        if others := other_parts(order):
-            parts.update(zip(others, await self._read_all(list(others.values()), result.revision), strict=True))
-        full = full_order(order, found[0].mod_revision, parts, address[0].value if address else b"")
-        return await self._with_supply(full) if order.waits_unreserved else full
+        if prefixes := other_parts(order):
+            parts.update(zip(prefixes, await self._read_all(list(prefixes.values()), result.revision), strict=True))
+        snapshot = full_order(order, records[0].mod_revision, parts, address[0].value if address else b"")
+        return await self._with_availability(snapshot) if order.is_waiting_unreserved else snapshot
 
-    async def _with_supply(self, found: FullOrder) -> FullOrder:
+    async def _with_availability(self, snapshot: FullOrder) -> FullOrder:
         """Add the current stock and coupon availability to the snapshot of an unreserved order."""
-        order, code = found.order, found.order.quote.coupon
-        keys = [key_of(line.sku) for line in order.lines for key_of in (item_key, on_hand_key)]
+        order, code = snapshot.order, snapshot.order.quote.coupon
+        keys = [build_key(line.sku) for line in order.lines for build_key in (item_key, on_hand_key)]
         keys += [coupon_key(code), uses_key(code), customer_uses_key(code, order.user_id)] if code else []
-        values = {one.key: one.value for one in await self._store.get_many(keys) if one is not None}
+        values = {record.key: record.value for record in await self._store.get_many(keys) if record is not None}
         limit = decode_coupon(values[coupon_key(code)]).limit if code else 0
-        uses = {uses_key(code): limit, customer_uses_key(code, order.user_id): order.coupon_limit}
+        use_limits = {uses_key(code): limit, customer_uses_key(code, order.user_id): order.coupon_limit}
         is_sold_out = (
             any(int(values.get(on_hand_key(sku), 0)) < units for sku, units in order.units.items())
             or any(not decode_item(values[item_key(line.sku)]).is_active for line in order.lines if line.open)
-            or any(0 < most <= int(values.get(key, 0)) for key, most in uses.items())
+            or any(0 < maximum <= int(values.get(key, 0)) for key, maximum in use_limits.items())
         )
         await alert_if_reserved(self._store, order.units if is_sold_out else {})
-        return replace(found, is_sold_out=is_sold_out, coupon_max=limit)
+        return replace(snapshot, is_sold_out=is_sold_out, coupon_max=limit)
 
     async def _read_all(self, prefixes: list[bytes], revision: int) -> list[Sequence[kvstore.Record]]:
         """Return the records under each prefix at a revision."""
-        ranges = [kvstore.Range(one, kvstore.prefix_end(one), revision=revision) for one in prefixes]
+        ranges = [kvstore.Range(prefix, kvstore.prefix_end(prefix), revision=revision) for prefix in prefixes]
         try:
-            return [one.records for one in (await self._store.txn(success=ranges)).ranges]
-        except kvstore.Refused as refused:
-            if refused.code != "result_too_large":
+            return [result.records for result in (await self._store.txn(success=ranges)).ranges]
+        except kvstore.Refused as error:
+            if error.code != "result_too_large":
                 raise
-        return [[record async for record in self._store.scan(prefix=one, revision=revision)] for one in prefixes]
+        return [[record async for record in self._store.scan(prefix=prefix, revision=revision)] for prefix in prefixes]
 
     async def read_for(self, caller: Caller, order_id: int) -> FullOrder:
         """Return an order. Raises `Problem` `not_found` if it does not exist or the caller may not see it."""
-        found = await self.read(order_id)
-        if found is None or not may_see(caller, found.order):
-            raise no_order()
-        return found
+        snapshot = await self.read(order_id)
+        if snapshot is None or not may_see(caller, snapshot.order):
+            raise order_not_found()
+        return snapshot
 
     async def read_part_for(self, caller: Caller, order_id: int, kind: type[Part], number: int) -> tuple[bytes, int]:
         """Return the body and revision of a grant, refund, shipment or return.
@@ -125,19 +134,19 @@ class OrderStore:
         Raises `Problem` `not_found` if it does not exist or the caller may not see it.
         """
         keys = (order_key(order_id), part_key(kind.machine.noun, order_id, number))
-        order, part = await self._store.get_many(keys)
+        order, record = await self._store.get_many(keys)
         if order is None or not may_see(caller, decode_order(order.value)):
-            raise no_order()
-        found = part and DECODERS[kind](part.value)
-        if not (part and found) or (isinstance(found, Refund) and not (found.is_for_customer or caller.is_staff)):
+            raise order_not_found()
+        part = record and DECODERS[kind](record.value)
+        if not (record and part) or (isinstance(part, Refund) and not (part.is_for_customer or caller.is_staff)):
             raise Problem("not_found", f"The order has no such {kind.machine.noun}")
-        return encode(part_body(visible(found, is_staff=caller.is_staff))), part.mod_revision
+        return encode(part_body(visible(part, is_staff=caller.is_staff))), record.mod_revision
 
-    async def is_own(self, caller: Caller, found: FullOrder) -> bool:
+    async def is_own(self, caller: Caller, snapshot: FullOrder) -> bool:
         """Return whether the order belongs to the caller's account or uses the caller's email address."""
-        if found.order.user_id == caller.user_id:
+        if snapshot.order.user_id == caller.user_id:
             return True
-        ship_to = await read_ship_to(self._store, found.order.id) if caller.mailbox else None
+        ship_to = await read_ship_to(self._store, snapshot.order.id) if caller.mailbox else None
         return ship_to is not None and caller.has_mailbox(inbox_of(ship_to.email))
 
     async def change(
@@ -145,7 +154,7 @@ class OrderStore:
         command: IdempotentRequest,
         caller: Caller,
         order_id: int,
-        decide: Callable[Concatenate[Draft, Arguments], Part | Response | None],
+        rule: Callable[Concatenate[Draft, Arguments], Part | Response | None],
         *arguments: Arguments.args,
         **options: Arguments.kwargs,
     ) -> Response:
@@ -158,38 +167,40 @@ class OrderStore:
         """
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-            found = await self.read_for(caller, order_id)
-            tracing.join(found.order.trace)
+            snapshot = await self.read_for(caller, order_id)
+            tracing.join(snapshot.order.trace)
             if command.check_match is not None:
-                command.check_match((etag(found.revision), found.order.version))
-            draft = Draft(found, now_ms(), caller.user_id, await command.shop_key())
-            changed = decide(draft, *arguments, **options)
+                command.check_match((etag(snapshot.revision), snapshot.order.version))
+            draft = Draft(snapshot, now_ms(), caller.user_id, await command.shop_key())
+            result = rule(draft, *arguments, **options)
             is_flagged = False
             if caller.is_staff:
-                is_flagged = staff_rights.check(found, draft, caller.role, is_own=await self.is_own(caller, found))
-            if isinstance(changed, Shipment) and caller.api_key and Scope.READ_ORDERS not in caller.scopes:
-                changed = replace(changed, carrier="", tracking="", reason="")  # free text is personal data
-            response = changed if isinstance(changed, Response) else _response(found, draft.order, changed)
+                is_flagged = staff_rights.check(
+                    snapshot, draft, caller.role, is_own=await self.is_own(caller, snapshot)
+                )
+            if isinstance(result, Shipment) and caller.api_key and Scope.READ_ORDERS not in caller.scopes:
+                result = replace(result, carrier="", tracking="", reason="")  # free text is personal data
+            response = result if isinstance(result, Response) else _response(snapshot, draft.order, result)
             operations = draft.operations()
 
-            def refused(refusal: kvstore.Refused) -> Problem:
-                problem = _short_of(refusal, operations, draft)
-                if found.order.waits_unreserved:
-                    raise _Outbid
+            def to_problem(error: kvstore.Refused) -> Problem:
+                problem = _shortage_problem(error, operations, draft)
+                if snapshot.order.is_waiting_unreserved:
+                    raise _LostStockRace
                 return problem
 
-            change = NO_CHANGE if command.staff is None else _change_of(found, draft, is_flagged=is_flagged)
-            return Attempt(response, [draft.unchanged], operations, refused=refused, change=change)
+            change = NO_CHANGE if command.staff is None else _audit_change(snapshot, draft, is_flagged=is_flagged)
+            return Attempt(response, [draft.unchanged], operations, refused=to_problem, change=change)
 
         for _ in range(ATTEMPTS_MAX):
-            with suppress(_Outbid):
+            with suppress(_LostStockRace):
                 return await command.run(self._store, prepare)
         raise Problem("contended", "Concurrent orders kept changing the stock, so nothing was saved: try again")
 
     async def apply(
         self,
         order_id: int,
-        decide: Callable[[Draft], object],
+        rule: Callable[[Draft], object],
         write: Write | None = None,
         known: FullOrder | None = None,
         shop_key: DataKey | None = None,
@@ -200,33 +211,33 @@ class OrderStore:
         saves a read. `shop_key` is required to store free text. Raises `Again` after repeated conflicts.
         """
         for _ in range(ATTEMPTS_MAX):
-            found, known = known or await self.read(order_id), None
-            if found is None:
+            snapshot, known = known or await self.read(order_id), None
+            if snapshot is None:
                 return False
-            tracing.join(found.order.trace)
-            draft = Draft(found, now_ms(), shop_key=shop_key)
-            decide(draft)
-            if await commit(write or self._write, found, draft):
+            tracing.join(snapshot.order.trace)
+            draft = Draft(snapshot, now_ms(), shop_key=shop_key)
+            rule(draft)
+            if await commit(write or self._write, snapshot, draft):
                 return True
-        raise Again("contended", _PAUSE_S)
+        raise Again("contended", _RETRY_DELAY_S)
 
     async def finish(
-        self, run: JobRun, order_id: int, decide: Callable[[Draft], object], known: FullOrder | None = None
+        self, run: JobRun, order_id: int, rule: Callable[[Draft], object], known: FullOrder | None = None
     ) -> None:
         """Update an order as `apply` does, and complete a job in the same transaction. Raises `Again` and `JobLost`."""
-        if not await self.apply(order_id, decide, run.finish, known):
+        if not await self.apply(order_id, rule, run.finish, known):
             await run.finish()
 
     async def _write(self, compare: list[kvstore.Compare], success: list[kvstore.Operation]) -> bool:
         return (await self._store.txn(compare, success)).succeeded
 
 
-async def commit(write: Write, found: FullOrder, draft: Draft) -> bool:
+async def commit(write: Write, snapshot: FullOrder, draft: Draft) -> bool:
     """Commit a draft. Return False if the order has changed, or is unreserved and lost a race for stock or a coupon."""
     try:
         return await write([draft.unchanged], draft.operations())
-    except kvstore.Refused as refusal:
-        if not (found.order.waits_unreserved and refusal.code == "out_of_range"):
+    except kvstore.Refused as error:
+        if not (snapshot.order.is_waiting_unreserved and error.code == "out_of_range"):
             raise
         return False
 
@@ -240,36 +251,36 @@ def _response(before: FullOrder, order: Order, part: Part | None) -> Response:
     return Response(201, encode(part_body(part)), f"/v1/orders/{order.id}/{part.machine.noun}s/{part.number}")
 
 
-def _change_of(found: FullOrder, draft: Draft, *, is_flagged: bool) -> Change:
+def _audit_change(snapshot: FullOrder, draft: Draft, *, is_flagged: bool) -> Change:
     """Return the difference between the snapshot and the draft, for the audit log."""
-    before, after = diff_fields(found.order, draft.order, _RECORDED)
+    before, after = diff_fields(snapshot.order, draft.order, _AUDITED_FIELDS)
     for kind in DECODERS:
-        known = parts_of(found, kind)
+        old_parts = parts_of(snapshot, kind)
         for number, part in parts_of(draft, kind).items():
-            if part is not known.get(number):
+            if part is not old_parts.get(number):
                 name = f"{kind.machine.noun} {number}"
-                before[name], after[name] = diff_fields(known.get(number), part, _RECORDED_OF_PARTS)
+                before[name], after[name] = diff_fields(old_parts.get(number), part, _AUDITED_PART_FIELDS)
     if is_flagged:
         after[staff_rights.OWN_ORDER] = True
-    return Change((found.order.user_id,), before=before, after=after)
+    return Change((snapshot.order.user_id,), before=before, after=after)
 
 
-def _short_of(refusal: kvstore.Refused, operations: list[kvstore.Operation], draft: Draft) -> Problem:
+def _shortage_problem(error: kvstore.Refused, operations: list[kvstore.Operation], draft: Draft) -> Problem:
     """Convert a store error caused by insufficient stock or an exhausted coupon into a `Problem`.
 
     Raises `ReservationLimitExceeded` for a reservation counter, and re-raises any other error.
     """
-    if refusal.code == "out_of_range":
-        refused = operations[refusal.operation[0]]
-        if isinstance(refused, kvstore.Add) and refused.key in draft.limits:
-            raise DoesNotFit
-        if isinstance(refused, kvstore.Add) and refused.key.startswith(USES):
+    if error.code == "out_of_range":
+        operation = operations[error.operation[0]]
+        if isinstance(operation, kvstore.Add) and operation.key in draft.limits:
+            raise ReservationLimitExceeded
+        if isinstance(operation, kvstore.Add) and operation.key.startswith(USES):
             return Problem("coupon_used_up", "The order's coupon is used up: raise its limit, or refund the payment")
         for line in draft.order.lines:
-            if isinstance(refused, kvstore.Add) and refused.key == on_hand_key(line.sku):
-                detail = f"Fewer than {-refused.delta} units of {line.sku} are on hand: restock or refund them"
+            if isinstance(operation, kvstore.Add) and operation.key == on_hand_key(line.sku):
+                detail = f"Fewer than {-operation.delta} units of {line.sku} are on hand: restock or refund them"
                 return Problem("insufficient_stock", detail)
-    raise refusal
+    raise error
 
 
 def may_see(caller: Caller, record: Order | Payment) -> bool:
@@ -278,5 +289,5 @@ def may_see(caller: Caller, record: Order | Payment) -> bool:
     return caller.is_staff or (record.user_id == caller.user_id and not is_revoked)
 
 
-def no_order() -> Problem:
+def order_not_found() -> Problem:
     return Problem("not_found", "The order does not exist, or you do not have access to it", is_stored=False)

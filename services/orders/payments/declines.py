@@ -32,8 +32,15 @@ from aiohttp import web
 
 import kvstore
 from services.orders.records.alerts import Alarm, raise_alert
-from services.orders.records.damage import readable
-from services.orders.records.declined_cards import COUNTED_MS, DECLINED, OPEN, declined_ms, declined_since, sender_of
+from services.orders.records.damage import decode_intact
+from services.orders.records.declined_cards import (
+    DECLINE_WINDOW_MS,
+    DECLINED,
+    UNRESOLVED,
+    declined_ms,
+    declined_since,
+    parse_payer,
+)
 from services.orders.records.orders import Payment, decode_payment
 from services.orders.rules.draft import WITHDRAWN
 from services.shared.http.limits import Limit
@@ -44,7 +51,7 @@ from services.shared.store.records import revision_of
 
 DECLINED_CARDS: Final = 10  # of a customer in an hour, unless the operator sets another limit
 _CUSTOMERS_AT_AN_ADDRESS: Final = 5  # who pay in the same hour, and have all their cards declined
-_HOUR_S: Final = COUNTED_MS / 1000
+_HOUR_S: Final = DECLINE_WINDOW_MS / 1000
 _OPEN_MAX: Final = 25_000  # cards without a known result, some 25 MB. Past this, the oldest ones are not counted
 # The newest declined cards that are read when the watch begins, some 20 MB. The first card waits for this read.
 _RECALLED_MAX: Final = 100_000
@@ -104,7 +111,7 @@ class Declines:
 
     def learn(self, key: bytes, payment: Payment, revision: int) -> None:
         """Close a card if its payment has a result. A declined card stays open until it counts as declined."""
-        if payment.state in OPEN:
+        if payment.state in UNRESOLVED:
             return
         if payment.authorised and not payment.is_unwanted:
             for who in self.close(key):
@@ -115,7 +122,7 @@ class Declines:
     def declined(self, key: bytes, revision: int) -> None:
         """Count a new entry of the store's list."""
         self._listed_to = revision
-        for who in _senders(*sender_of(key)):
+        for who in _senders(*parse_payer(key)):
             self._limit(who).add(who, 1)
 
     def recall(self, keys: Iterable[bytes], revision: int) -> None:
@@ -126,7 +133,7 @@ class Declines:
         self._of_customer.clear()
         self._of_network.clear()
         for key in keys:
-            for who in _senders(*sender_of(key)):
+            for who in _senders(*parse_payer(key)):
                 if not self._limit(who).wait_s(who):
                     self._limit(who).add(who, 1)
 
@@ -192,7 +199,7 @@ class CardLimit:
         for key, record in zip(keys, await self._store.get_many(keys), strict=True):
             if record is None:  # the order cost nothing, or the store was restored
                 declines.close(key)
-            for payment in await readable(self._store, [record], decode_payment):
+            for payment in await decode_intact(self._store, [record], decode_payment):
                 declines.learn(key, payment, revision_of(record))
 
     async def _begin(self, declines: Declines) -> None:
@@ -218,7 +225,7 @@ class CardLimit:
                 async for change in changes:
                     declines.declined(change.key, change.revision)
                     newest_ms.append(declined_ms(change.key))
-                    if len(newest_ms) == self._alert_at and now_ms() - newest_ms[0] < COUNTED_MS:
+                    if len(newest_ms) == self._alert_at and now_ms() - newest_ms[0] < DECLINE_WINDOW_MS:
                         await raise_alert(self._store, Alarm.DECLINED_CARDS)
         except kvstore.KvError as error:
             log.warning("the watch of declined cards has ended", code=error.code)

@@ -10,7 +10,7 @@ from services.contracts.states import IN_FLIGHT, LIVE, RefundState
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB
 from services.orders.providers.provider import News, Operation, WebhookEvent, parts_of_key, payment_key
-from services.orders.records.damage import readable, report_damage
+from services.orders.records.damage import decode_intact, report_damage
 from services.orders.records.orders import InboxMark, decode_payment, decode_refund, inbox_key, order_key, part_key
 from services.orders.rules.draft import PAYMENT_JOB, REFUND_JOB, payment_subject
 from services.shared.store.ids import now_ms
@@ -42,11 +42,11 @@ class Inbox:
         key = inbox_key(provider, event.id)
         mark, part = await self._store.get_many((key, part_key("refund" if is_refund else "payment", order_id, number)))
         kind, subject, is_stored = PAYMENT_JOB, payment_subject(order_id, attempt), False
-        for refund in await readable(self._store, [part] if is_refund else [], decode_refund):
+        for refund in await decode_intact(self._store, [part] if is_refund else [], decode_refund):
             kind, subject, state = REFUND_JOB, payment_subject(order_id, number), refund.state
             may_fail = state is RefundState.SUCCEEDED and event.news is not News.ANSWER
             is_stored = state is not RefundState.PENDING and not may_fail
-        for payment in await readable(self._store, [] if is_refund else [part], decode_payment):
+        for payment in await decode_intact(self._store, [] if is_refund else [part], decode_payment):
             is_known = name == Operation.AUTHORISE or event.key == payment.request_key
             may_be_late = payment.flow.may_arrive_late and payment.state not in LIVE
             is_stored = is_known and payment.state not in IN_FLIGHT and not may_be_late

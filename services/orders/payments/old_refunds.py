@@ -19,7 +19,7 @@ from services.contracts.prices import Taxed
 from services.contracts.states import GrantEvent, GrantState, OrderState, RefundEvent, RefundState
 from services.orders.records.orders import (
     DECODERS,
-    NOW_A_GRANT,
+    MIGRATED_TO_GRANT,
     Grant,
     Order,
     Refund,
@@ -135,7 +135,7 @@ def _continue(draft: Draft, pending: Refund) -> None:
     """Approve the grant of a pending refund. If the refund only waited for staff, an open grant replaces it."""
     grant = draft.grants[pending.number]
     if draft.payments[pending.attempt].flow.is_by_hand and not pending.to_credit:
-        draft.move(pending, RefundEvent.FAIL, failure=NOW_A_GRANT)
+        draft.move(pending, RefundEvent.FAIL, failure=MIGRATED_TO_GRANT)
         refund_rules.count_refunded(draft, pending.attempt, -pending.amount)
         draft.set(refunds_pending=draft.order.refunds_pending - pending.amount)
         draft.put(grant, state=GrantState.OPEN)

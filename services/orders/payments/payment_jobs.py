@@ -63,7 +63,7 @@ from services.orders.providers.provider import (
 )
 from services.orders.providers.rate_limit import Pace
 from services.orders.records.orders import Payment
-from services.orders.records.restores import LIST_PAYMENTS_JOB, PAUSE_MS, read_restore
+from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_RETRY_MS, read_restore
 from services.orders.rules import cancellation_rules, payment_rules, reconciliation_rules, refund_rules
 from services.orders.rules.draft import (
     EXPIRY_JOB,
@@ -144,9 +144,11 @@ class PaymentJobs:
     async def _waits_for_admin(self, run: JobRun, order_id: int) -> bool:
         """Postpone a job that could expire or cancel an unpaid order, if a restore may have lost its payment. Return
         whether it was postponed."""
-        if not (await read_restore(self._store)).doubts(order_id):
+        if not (await read_restore(self._store)).is_in_doubt(order_id):
             return False
-        await run.finish(success=[jobs.put(Service.ORDERS, run.job.kind, run.job.subject, due_ms=now_ms() + PAUSE_MS)])
+        await run.finish(
+            success=[jobs.put(Service.ORDERS, run.job.kind, run.job.subject, due_ms=now_ms() + RESTORE_RETRY_MS)]
+        )
         return True
 
     async def do_changes(self, run: JobRun) -> None:

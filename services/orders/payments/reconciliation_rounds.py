@@ -23,7 +23,7 @@ import kvstore
 from kvstore.unstable import JobRun
 from services.contracts.states import OrderState
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, may_have_old_parcels
-from services.orders.records.damage import readable
+from services.orders.records.damage import decode_intact
 from services.orders.records.orders import STATE_INDEX, decode_order, order_key
 from services.orders.rules.draft import PAYMENT_JOB, payment_subject
 from services.shared.store.ids import ID_MAX, now_ms
@@ -68,7 +68,7 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
     page = await store.range(orders + after.encode(), kvstore.prefix_end(orders), limit=PAGE, keys_only=True)
     places = [record.key[len(orders) :] for record in page.records]
     records = await store.get_many(order_key(ID_MAX - int(place)) for place in places)
-    read = await readable(store, records, decode_order)
+    read = await decode_intact(store, records, decode_order)
     recent = [one for one in read if state is OrderState.CONFIRMED or one.created_ms > now - ENDED_FOR_MS]
     # `is_regular`: if the provider is unavailable, the payment's job is dropped. Otherwise there would be a waiting job
     # for each order.

@@ -32,7 +32,7 @@ from services.orders.providers.provider import (
 )
 from services.orders.providers.rate_limit import Pace
 from services.orders.records.alerts import raise_alert
-from services.orders.records.damage import readable
+from services.orders.records.damage import decode_intact
 from services.orders.records.orders import decode_payment, part_key
 from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_KEY, read_stored_restore
 from services.orders.rules.draft import PAYMENT_JOB, payment_subject
@@ -131,7 +131,7 @@ class UnknownPayments:
                 body = UnknownPaymentBody(order_id, number, attempt, provider, charge.id, amount, charge.currency)
                 write = kvstore.Put(key, encode(body), lease=kvstore.lease_for(_KEPT_S))
                 await raise_alert(self._store, Alarm.UNKNOWN_PAYMENT)
-            for payment in await readable(self._store, [record], decode_payment):
+            for payment in await decode_intact(self._store, [record], decode_payment):
                 if payment.refunded != charge.refunded + charge.charged_back:
                     write = jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order_id, attempt), once=True)
             writes[order_id, attempt] = write
@@ -147,6 +147,6 @@ def _goes_back_beyond(entries: Sequence[ChargeEntry], moment_ms: int) -> bool:
 async def unknown_payments(store: kvstore.Client, query: PageQuery) -> Page[UnknownPaymentBody]:
     """Return a page of the unknown payments, the newest order first. Raises `Problem` `invalid_parameter`."""
     page = await read_page(store, UNKNOWN_PAYMENTS, query, reverse=True)
-    found = await readable(store, page.data, decode_unknown)
+    found = await decode_intact(store, page.data, decode_unknown)
     known = await store.get_many([part_key("payment", one.order_id, one.attempt) for one in found])
     return page.with_items(one for one, record in zip(found, known, strict=True) if record is None)

@@ -10,7 +10,7 @@ from msgspec import Struct
 from services.contracts.price_tables import ShippingOption
 from services.contracts.prices import PERCENT, PriceMode, Quote, Taxed, half_up, spread
 
-_WHOLE: Final = 100 * PERCENT
+_HUNDRED_PERCENT: Final = 100 * PERCENT
 
 
 class Item(Struct, frozen=True, gc=False):
@@ -52,14 +52,14 @@ class Priced(Struct, frozen=True, gc=False):
 NO_DISCOUNT: Final = Discount()
 
 
-def no_shipping(goods: int) -> int:
+def no_shipping(goods_total: int) -> int:
     return 0
 
 
 def calculate(
     items: Sequence[Item],
     prices: PriceMode = PriceMode.GROSS,
-    off: Discount = NO_DISCOUNT,
+    coupon: Discount = NO_DISCOUNT,
     shipping_for: Callable[[int], int] = no_shipping,
     country: str = "",
     is_export: bool = False,
@@ -78,7 +78,7 @@ def calculate(
         lines.append(line)
         groups.setdefault(rate, []).append(line)
 
-    discount = min(subtotal, half_up(subtotal * off.percent, 100) if off.percent else off.amount)  # rule 2
+    discount = min(subtotal, half_up(subtotal * coupon.percent, 100) if coupon.percent else coupon.amount)  # rule 2
     if discount:
         for line, share in zip(lines, spread(discount, [line.total for line in lines]), strict=True):
             line.discount = share
@@ -86,40 +86,51 @@ def calculate(
 
     rates = sorted(groups, reverse=True)
     shipping_price = shipping_for(subtotal - discount)
-    shares = [shipping_price] if len(rates) == 1 else spread(shipping_price, _weights(items, lines, rates))  # rule 3
+    shares = (
+        [shipping_price] if len(rates) == 1 else spread(shipping_price, _shipping_weights(items, lines, rates))
+    )  # rule 3
 
     shipping: list[Taxed] = []
     by_rate: list[Taxed] = []
-    all_tax = total = 0
+    total_tax = total = 0
     for rate, share in zip(rates, shares, strict=True):  # rule 4
         amounts = [line.total for line in groups[rate]]
         amounts.append(share)
         amount = sum(amounts)
         tax = _tax(amount, rate, is_gross)
         taxes = spread(tax, amounts)
-        for line, its_tax in zip(groups[rate], taxes, strict=False):  # the last one is the tax on shipping
-            line.tax = its_tax
-            line.total += 0 if is_gross else its_tax
+        for line, line_tax in zip(groups[rate], taxes, strict=False):  # the last one is the tax on shipping
+            line.tax = line_tax
+            line.total += 0 if is_gross else line_tax
         if share:
             shipping.append(_taxed(rate, share, taxes[-1], is_gross))
         by_rate.append(_taxed(rate, amount, tax, is_gross))
-        all_tax += tax
+        total_tax += tax
         total += by_rate[-1].gross
     quote = Quote(
-        prices, country, is_export, off.code, subtotal, discount, shipping_price, all_tax, (*shipping,), (*by_rate,)
+        prices,
+        country,
+        is_export,
+        coupon.code,
+        subtotal,
+        discount,
+        shipping_price,
+        total_tax,
+        (*shipping,),
+        (*by_rate,),
     )
     return Priced(lines, quote, total)
 
 
 def _tax(amount: int, rate: int, is_gross: bool) -> int:
-    return half_up(amount * rate, _WHOLE + rate if is_gross else _WHOLE)
+    return half_up(amount * rate, _HUNDRED_PERCENT + rate if is_gross else _HUNDRED_PERCENT)
 
 
 def _taxed(rate: int, amount: int, tax: int, is_gross: bool) -> Taxed:
     return Taxed(rate, amount - tax, tax, amount) if is_gross else Taxed(rate, amount, tax, amount + tax)
 
 
-def _weights(items: Sequence[Item], lines: Sequence[LinePrice], rates: Sequence[int]) -> list[int]:
+def _shipping_weights(items: Sequence[Item], lines: Sequence[LinePrice], rates: Sequence[int]) -> list[int]:
     """Return the weights used to split the shipping cost across tax rates.
 
     Each weight is the discounted value of the shippable goods at that rate. If all are zero, fall back to the

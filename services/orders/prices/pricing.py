@@ -47,8 +47,8 @@ MethodId = Annotated[
 
 _CACHED_MAX: Final = 10_000  # about 5 MB; a cache miss costs one read
 # Invalid codes allowed per hour and process. Customers make typos, and many may share an IP address.
-GUESSES_OF_CUSTOMER: Final = 20
-GUESSES_OF_ADDRESS: Final = 100
+GUESSES_PER_CUSTOMER: Final = 20
+GUESSES_PER_ADDRESS: Final = 100
 _HOUR_S: Final = 3600.0
 
 
@@ -64,7 +64,7 @@ class Shopper(NamedTuple):
     network: int = 0
 
 
-NOBODY: Final = Shopper(0, "")
+ANONYMOUS_SHOPPER: Final = Shopper(0, "")
 
 
 class Pricing:
@@ -73,10 +73,10 @@ class Pricing:
     def __init__(self, store: kvstore.Client, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._store = store
         self._reads = StaleReads(store)
-        self._plain = Terms(Tables(PriceTables(), 0))
+        self._base_terms = Terms(Tables(PriceTables(), 0))
         self._offers: FIFOCache[str, Terms] = FIFOCache(_CACHED_MAX)
-        self._of_customer = Limit("coupons", GUESSES_OF_CUSTOMER, _HOUR_S, clock_s)
-        self._of_address = Limit("coupons", GUESSES_OF_ADDRESS, _HOUR_S, clock_s)
+        self._customer_limit = Limit("coupons", GUESSES_PER_CUSTOMER, _HOUR_S, clock_s)
+        self._address_limit = Limit("coupons", GUESSES_PER_ADDRESS, _HOUR_S, clock_s)
 
     async def terms(self, code: str, shopper: Shopper, *, may_be_stale: bool = False) -> Terms:
         """Return the terms for the coupon code that a customer entered, which may be empty.
@@ -85,14 +85,14 @@ class Pricing:
         does not reveal which codes exist.
         """
         if not code:
-            return self._plain if may_be_stale else await self.read()
+            return self._base_terms if may_be_stale else await self.read()
         code = code.upper()
         terms = self._offers.get(code) if may_be_stale else None
         if terms is None:
-            self._count(shopper, is_wrong=False)
+            self._throttle(shopper, is_wrong=False)
             terms = await self.read(code, shopper.user_id)
         # Check the limit after the read too, or concurrent guesses would bypass it.
-        self._count(shopper, is_wrong=terms.offer is None or not terms.offer.is_published(now_ms()))
+        self._throttle(shopper, is_wrong=terms.offer is None or not terms.offer.is_published(now_ms()))
         return terms
 
     async def read(self, code: str = "", user_id: int = 0) -> Terms:
@@ -101,33 +101,35 @@ class Pricing:
         This costs one store read, or two if the tables or a coupon have changed.
         """
         keys = [coupon_key(code), uses_key(code), customer_uses_key(code, user_id)] if code else []
-        tables, found = await self.tables_with(keys)
-        if not found or found[0] is None:
+        tables, records = await self.read_tables(keys)
+        if not records or records[0] is None:
             return Terms(tables, code)
-        offer = Offer.of(decode_coupon(found[0].value))
+        offer = Offer.from_coupon(decode_coupon(records[0].value))
         self._offers[code] = Terms(tables, code, offer)
-        return Terms(tables, code, offer, *(int(number.value) if number else 0 for number in found[1:]))
+        return Terms(tables, code, offer, *(int(counter.value) if counter else 0 for counter in records[1:]))
 
-    async def tables_with(
-        self, others: Sequence[bytes], *, may_be_stale: bool = False
+    async def read_tables(
+        self, extra_keys: Sequence[bytes], *, may_be_stale: bool = False
     ) -> tuple[Tables, list[kvstore.Record | None]]:
         """Return the tables and the records of `extra_keys` from the same read. See `StaleReads` for `may_be_stale`."""
-        keys = [VERSION_KEY, *others]
-        version, *found = await self._reads.get_many(keys, may_be_stale=may_be_stale)
-        if revision_of(version) != self._plain.tables.version:
-            stored, invoicing, version, *found = await self._store.get_many([TABLES_KEY, SETTINGS_KEY, *keys])
-            if revision_of(version) != self._plain.tables.version:  # unless a concurrent request refreshed the cache
-                given = PriceTables() if stored is None else decode_tables(stored.value)
+        keys = [VERSION_KEY, *extra_keys]
+        version, *records = await self._reads.get_many(keys, may_be_stale=may_be_stale)
+        if revision_of(version) != self._base_terms.tables.version:
+            stored, invoicing, version, *records = await self._store.get_many([TABLES_KEY, SETTINGS_KEY, *keys])
+            if (
+                revision_of(version) != self._base_terms.tables.version
+            ):  # unless a concurrent request refreshed the cache
+                config = PriceTables() if stored is None else decode_tables(stored.value)
                 is_invoicing = invoicing is not None and decode_settings(invoicing.value).is_on
-                self._plain = Terms(Tables(given, revision_of(version), is_invoicing=is_invoicing))
+                self._base_terms = Terms(Tables(config, revision_of(version), is_invoicing=is_invoicing))
                 self._offers = FIFOCache(_CACHED_MAX)
-        return self._plain.tables, found
+        return self._base_terms.tables, records
 
-    def _count(self, shopper: Shopper, *, is_wrong: bool) -> None:
+    def _throttle(self, shopper: Shopper, *, is_wrong: bool) -> None:
         """Count the guess if it was wrong. Raises `Problem` `coupon_throttled` if the limit was already reached."""
         for limit, client in (
-            (self._of_customer, shopper.user_id),
-            (self._of_address, address_bucket(shopper.address)),
+            (self._customer_limit, shopper.user_id),
+            (self._address_limit, address_bucket(shopper.address)),
         ):
             if not client:
                 continue

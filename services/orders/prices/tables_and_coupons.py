@@ -33,18 +33,20 @@ class Tables:
     coupon or the invoice settings change.
     """
 
-    def __init__(self, given: PriceTables, version: int, *, is_invoicing: bool = False) -> None:
-        self.given = given
+    def __init__(self, config: PriceTables, version: int, *, is_invoicing: bool = False) -> None:
+        self.config = config
         self.version = version
         self.is_invoicing = is_invoicing
         self.unchanged = kvstore.unchanged(VERSION_KEY, version)
-        self._prices, self._home, self._exports = given.prices, given.home or "", frozenset(given.export_countries)
+        self._prices, self._home, self._exports = config.prices, config.home or "", frozenset(config.export_countries)
         self._tax: dict[tuple[str, str], list[tuple[int, int]]] = {}  # (start, rate) pairs, latest first
-        for start_ms, row in sorted(((_ms(row.starts_at), row) for row in given.tax_rates), key=lambda one: -one[0]):
+        for start_ms, row in sorted(
+            ((_parse_ms(row.starts_at), row) for row in config.tax_rates), key=lambda pair: -pair[0]
+        ):
             for country in row.countries:
                 self._tax.setdefault((country, row.tax_class), []).append((start_ms, row.rate))
         self._shipping: dict[str, list[ShippingRate]] = {}
-        for rate in given.shipping_rates:
+        for rate in config.shipping_rates:
             for country in rate.countries:
                 self._shipping.setdefault(country, []).append(rate)
         taxed = self._exports | {country for country, _ in self._tax}
@@ -53,10 +55,15 @@ class Tables:
         served, without_shipping = tuple(sorted(self._served)), tuple(sorted(self._served_without_shipping))
         main = self._home if self._home in served or not served else served[0]
         rates = tuple(replace(row, countries=(main,)) for row in self.shipping_rates(main))
-        self.countries = CountriesBody(given.home, served, given.prices, without_shipping, main, rates)
+        self.countries = CountriesBody(config.home, served, config.prices, without_shipping, main, rates)
 
     def price(
-        self, goods: Sequence[tuple[catalogue.Item, int]], country: str, off: Discount, at_ms: int, method_id: str = ""
+        self,
+        goods: Sequence[tuple[catalogue.Item, int]],
+        country: str,
+        discount: Discount,
+        at_ms: int,
+        method_id: str = "",
     ) -> Priced:
         """Price (product, quantity) pairs that share a currency.
 
@@ -66,18 +73,23 @@ class Tables:
         if method_id and not self._shipping:
             raise _method_unavailable()
         if not self._served:
-            return calculate([Item(product.price, quantity, 0) for product, quantity in goods], self._prices, off)
+            return calculate([Item(product.price, quantity, 0) for product, quantity in goods], self._prices, discount)
         country = country or self._home
         weights_g = [product.weight_g * quantity for product, quantity in goods if product.needs_shipping]
         served = self._served if weights_g else self._served_without_shipping
         if served and country not in served:
-            raise _refusal("country_not_served", f"The shop does not deliver to {country}: see GET /v1/countries")
-        items = [Item(one.price, count, self._rate(country, one, at_ms), one.needs_shipping) for one, count in goods]
+            raise _country_problem(
+                "country_not_served", f"The shop does not deliver to {country}: see GET /v1/countries"
+            )
+        items = [
+            Item(product.price, quantity, self._effective_rate(country, product, at_ms), product.needs_shipping)
+            for product, quantity in goods
+        ]
         is_export = country in self._exports
         if not (weights_g and self._shipping):
-            return calculate(items, self._prices, off, country=country, is_export=is_export)
+            return calculate(items, self._prices, discount, country=country, is_export=is_export)
         options_for = partial(self._options, country, goods[0][0].currency, sum(weights_g), method_id)
-        priced = calculate(items, self._prices, off, lambda price: options_for(price)[0].price, country, is_export)
+        priced = calculate(items, self._prices, discount, lambda price: options_for(price)[0].price, country, is_export)
         chosen, options = options_for(priced.quote.subtotal - priced.quote.discount)
         method = None if chosen.method == ShippingMethod() else chosen.method
         standard = min(option.price for option in options if option.is_chosen or not option.method.is_pickup)
@@ -86,7 +98,7 @@ class Tables:
         quote = replace(priced.quote, shipping_method=method, shipping_surcharge=surcharge)
         return replace(priced, quote=quote, shipping_options=options)
 
-    def own_rate(self, country: str, tax_class: str, at_ms: int) -> int | None:
+    def tax_rate(self, country: str, tax_class: str, at_ms: int) -> int | None:
         """Return the rate for a country and tax class, or None if none is configured.
 
         For exports, this is the domestic rate included in gross prices.
@@ -102,29 +114,29 @@ class Tables:
     def shipping_rates(self, country: str) -> Sequence[ShippingRate]:
         return self._shipping.get(country, ())
 
-    def _rate(self, country: str, product: catalogue.Item, at_ms: int) -> int:
+    def _effective_rate(self, country: str, product: catalogue.Item, at_ms: int) -> int:
         """Return a product's tax rate, falling back to the standard rate.
 
         The fallback rarely undercharges, and the Setup page warns the owner about it.
         """
         for tax_class in (product.tax_class, STANDARD_CLASS):
-            if (rate := self.own_rate(country, tax_class, at_ms)) is not None:
+            if (rate := self.tax_rate(country, tax_class, at_ms)) is not None:
                 return rate
         detail = f"No {product.tax_class} tax rate is configured for {country}"
-        raise _refusal("no_tax_rate", f"{detail}: remove {product.sku}, or contact the shop")
+        raise _country_problem("no_tax_rate", f"{detail}: remove {product.sku}, or contact the shop")
 
     def _options(
-        self, country: str, currency: str, weight_g: int, method_id: str, goods: int
+        self, country: str, currency: str, weight_g: int, method_id: str, goods_total: int
     ) -> tuple[ShippingOption, tuple[ShippingOption, ...]]:
         """Return the chosen shipping option and all available options."""
-        options = shipping_options(self._shipping[country], currency, weight_g, goods, method_id)
-        for one in options:
-            if one.is_chosen:
-                return one, options
+        options = shipping_options(self._shipping[country], currency, weight_g, goods_total, method_id)
+        for option in options:
+            if option.is_chosen:
+                return option, options
         if options:
             raise _method_unavailable()
-        detail = f"No shipping rate covers {weight_g} g worth {amount_text(goods, currency)} to {country}"
-        raise _refusal("no_shipping_rate", f"{detail}: change the order, or contact the shop")
+        detail = f"No shipping rate covers {weight_g} g worth {amount_text(goods_total, currency)} to {country}"
+        raise _country_problem("no_shipping_rate", f"{detail}: change the order, or contact the shop")
 
 
 class Offer(Struct, frozen=True):
@@ -136,9 +148,9 @@ class Offer(Struct, frozen=True):
     ends_ms: int
 
     @classmethod
-    def of(cls, coupon: Coupon) -> Offer:
-        off = Discount(coupon.code, coupon.percent, coupon.amount)
-        return cls(coupon, off, _ms(coupon.starts_at), _ms(coupon.ends_at))
+    def from_coupon(cls, coupon: Coupon) -> Offer:
+        discount = Discount(coupon.code, coupon.percent, coupon.amount)
+        return cls(coupon, discount, _parse_ms(coupon.starts_at), _parse_ms(coupon.ends_at))
 
     def is_published(self, at_ms: int) -> bool:
         """Return whether customers may learn that the coupon exists."""
@@ -181,7 +193,7 @@ class Terms(Struct, frozen=True):
         if 0 < offer.ends_ms <= at_ms:
             raise coupon_problem("coupon_expired", f"The coupon expired at {coupon.ends_at}: order without it")
         if 0 < coupon.limit <= self.uses or 0 < coupon.customer_limit <= self.customer_uses:
-            raise used_up(by_customer=not 0 < coupon.limit <= self.uses)
+            raise coupon_exhausted(by_customer=not 0 < coupon.limit <= self.uses)
         if coupon.customer_limit and not has_account:  # a guest could order again under another name
             raise coupon_problem("coupon_needs_account", "This coupon has a per-customer limit: sign in to use it")
         if coupon.currency not in (None, currency):
@@ -197,7 +209,7 @@ def coupon_problem(code: str, detail: str) -> Problem:
     return field_problem("/coupon", code, detail, problem=code)
 
 
-def used_up(*, by_customer: bool) -> Problem:
+def coupon_exhausted(*, by_customer: bool) -> Problem:
     detail = "You have reached your limit for this coupon" if by_customer else "The coupon is used up"
     return coupon_problem("coupon_used_up", f"{detail}: order without it")
 
@@ -210,9 +222,9 @@ def _method_unavailable() -> Problem:
     return field_problem("/shipping_method", code, detail, problem=code)
 
 
-def _refusal(code: str, detail: str) -> Problem:
+def _country_problem(code: str, detail: str) -> Problem:
     return field_problem("/ship_to/country", code, detail, problem=code)
 
 
-def _ms(moment: str | None) -> int:
-    return (moment and parse_timestamp(moment)) or 0
+def _parse_ms(timestamp: str | None) -> int:
+    return (timestamp and parse_timestamp(timestamp)) or 0

@@ -28,10 +28,10 @@ class Surveyor:
     """Accumulates variant statistics in `survey`. `can_pay` receives an amount and a currency."""
 
     def __init__(self, tables: Tables, survey: Survey, can_pay: Callable[[int, str], bool] | None = None) -> None:
-        self.survey = replace(survey, obstacles=[replace(one) for one in survey.obstacles])
+        self.survey = replace(survey, obstacles=[replace(obstacle) for obstacle in survey.obstacles])
         self._tables, self._can_pay, self._at_ms = tables, can_pay, now_ms()
         self._country = tables.countries.main_country
-        self._lacking = cache(self._country_without_rate)
+        self._cached_country_without_rate = cache(self._country_without_rate)
 
     def add(self, item: Item, on_hand: int) -> None:
         self.survey.variants += 1
@@ -40,8 +40,8 @@ class Surveyor:
             return
         if is_sold_out := item.is_counted and on_hand < 1:
             self._count(item, "sold_out")
-        if country := self._lacking(item.tax_class):
-            has_standard = self._tables.own_rate(country, STANDARD_CLASS, self._at_ms) is not None
+        if country := self._cached_country_without_rate(item.tax_class):
+            has_standard = self._tables.tax_rate(country, STANDARD_CLASS, self._at_ms) is not None
             self._count(item, "standard_rate" if has_standard else "no_tax_rate", item.tax_class, country)
         if self._is_untaxed(item.tax_class):
             self._count(item, "untaxed")
@@ -49,7 +49,7 @@ class Surveyor:
             total = self._tables.price([(item, 1)], self._country, NO_DISCOUNT, self._at_ms).total
         except Problem as problem:
             if problem.code == "no_shipping_rate":  # a missing tax rate is counted above
-                self._count(item, self._why_not_shipped(item), item.currency, self._country)
+                self._count(item, self._shipping_obstacle(item), item.currency, self._country)
             return
         if total and self._can_pay is not None and not self._can_pay(total, item.currency):
             self._count(item, "no_payment", item.currency)
@@ -57,31 +57,33 @@ class Surveyor:
             self.survey.buyable += 1
 
     def _is_untaxed(self, tax_class: str) -> bool:
-        if not self._tables.given.tax_rates:  # products are usually imported before the rates are set up
+        if not self._tables.config.tax_rates:  # products are usually imported before the rates are set up
             return tax_class == UNTAXED_CLASS
         rate, standard = (
-            self._tables.own_rate(self._country, name, self._at_ms) for name in (tax_class, STANDARD_CLASS)
+            self._tables.tax_rate(self._country, name, self._at_ms) for name in (tax_class, STANDARD_CLASS)
         )
         return rate == 0 and standard != 0
 
     def _country_without_rate(self, tax_class: str) -> str:
         countries = (self._country, *self._tables.countries.served_without_shipping)
-        return next((one for one in countries if self._tables.own_rate(one, tax_class, self._at_ms) is None), "")
+        return next(
+            (country for country in countries if self._tables.tax_rate(country, tax_class, self._at_ms) is None), ""
+        )
 
-    def _why_not_shipped(self, item: Item) -> ObstacleCode:
+    def _shipping_obstacle(self, item: Item) -> ObstacleCode:
         rows = [row for row in self._tables.shipping_rates(self._country) if row.currency == item.currency]
         if any(item.weight_g <= (row.weight_max_g or item.weight_g) for row in rows):
             return "below_least_price"
         return "too_heavy" if rows else "no_shipping_currency"
 
     def _count(self, item: Item, code: ObstacleCode, value: str = "", country: str = "") -> None:
-        found, listed = self.survey.obstacles, (item.sku,) if code == "untaxed" else ()
-        is_full = len(found) >= _OBSTACLES_MAX
-        for one in found:
-            if one.code == code and (one.value == value or (is_full and not one.value)):
-                one.variants, one.skus = one.variants + 1, (one.skus + listed)[:_LISTED_MAX]
+        obstacles, skus = self.survey.obstacles, (item.sku,) if code == "untaxed" else ()
+        is_full = len(obstacles) >= _OBSTACLES_MAX
+        for obstacle in obstacles:
+            if obstacle.code == code and (obstacle.value == value or (is_full and not obstacle.value)):
+                obstacle.variants, obstacle.skus = obstacle.variants + 1, (obstacle.skus + skus)[:_LISTED_MAX]
                 return
-        found.append(Obstacle(code, "" if is_full else value, country, item.sku, skus=listed))
+        obstacles.append(Obstacle(code, "" if is_full else value, country, item.sku, skus=skus))
 
 
 class ShopSurvey:
@@ -101,12 +103,12 @@ class ShopSurvey:
         surveyor, start = Surveyor((await self._pricing.read()).tables, Survey(), can_pay), ITEMS
         for _ in range(_SAMPLE_PAGES):
             page = await self._store.range(start, kvstore.prefix_end(ITEMS), limit=_PAGE_ITEMS)
-            await self._add(surveyor, [decode_item(one.value) for one in page.records])
+            await self._add(surveyor, [decode_item(record.value) for record in page.records])
             if not page.more:
                 return surveyor.survey
             start = kvstore.key_after(page.records[-1].key)
-        further = {one.sku: one for one in await self._extreme_items() if item_key(one.sku) >= start}
-        await self._add(surveyor, list(further.values()))
+        outliers = {item.sku: item for item in await self._extreme_items() if item_key(item.sku) >= start}
+        await self._add(surveyor, list(outliers.values()))
         return replace(surveyor.survey, is_sample=True)
 
     async def _add(self, surveyor: Surveyor, items: list[Item]) -> None:

@@ -30,11 +30,11 @@ from kvstore.unstable import JobRun
 from services.contracts import events
 from services.contracts.orders import is_guest
 from services.contracts.states import OrderState
-from services.orders.checkout.carts import active_carts_of, cart_key, carts_of
+from services.orders.checkout.carts import active_carts_prefix, cart_key, user_carts_prefix
 from services.orders.invoices.buyers import keep_buyer
 from services.orders.invoices.issuing import FORGET_BUYER, summaries_of
 from services.orders.order.order_store import OrderStore
-from services.orders.records.orders import Order, address_key, decode_order, order_key, user_orders_of
+from services.orders.records.orders import Order, address_key, decode_order, order_key, user_orders_prefix
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.rules.draft import FORGET_ORDER, Draft
 from services.orders.staff.notes import forget_notes
@@ -62,13 +62,13 @@ async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun
     """Handle `FORGET_CUSTOMER`. Idempotent."""
     user_id = int(run.job.subject)
     by_ms = int(run.job.arguments["by_ms"])
-    is_last = now_ms() >= by_ms
+    deadline_passed = now_ms() >= by_ms
     await _forget_carts(store, user_id)
     await AuditReader(store, Service.ORDERS).erase_origins(user_id)
-    some_left = await _forget_orders(store, orders, user_id, by_ms, is_last=is_last)
-    again_ms = int(run.job.arguments.get("tokens_gone_ms", by_ms if some_left and not is_last else 0))
-    again = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(user_id), due_ms=again_ms, by_ms=by_ms)
-    await run.finish(success=[again] if again_ms else [])
+    has_open_orders = await _forget_orders(store, orders, user_id, by_ms, deadline_passed=deadline_passed)
+    next_run_ms = int(run.job.arguments.get("tokens_gone_ms", by_ms if has_open_orders and not deadline_passed else 0))
+    next_job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(user_id), due_ms=next_run_ms, by_ms=by_ms)
+    await run.finish(success=[next_job] if next_run_ms else [])
 
 
 async def forget_order(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
@@ -79,25 +79,25 @@ async def forget_order(store: kvstore.Client, orders: OrderStore, run: JobRun) -
     brought it back, it is deleted immediately, even if the order appears to be in progress.
     """
     by_ms = int(run.job.arguments.get("by_ms", now_ms()))
-    is_last = now_ms() >= by_ms
-    found = await read_values(store, [order_key(int(run.job.subject))], decode_order)
-    if found and (is_guest(found[0].user_id) or "by_ms" not in run.job.arguments):
-        is_left = await _mark(store, orders, found[0], by_ms, is_last=is_last)
-        await forget_notes(store, [found[0].id])
-        if is_left and not is_last:
-            again = jobs.put(Service.ORDERS, FORGET_ORDER, run.job.subject, due_ms=by_ms, by_ms=by_ms)
-            await run.finish(success=[again])
+    deadline_passed = now_ms() >= by_ms
+    matches = await read_values(store, [order_key(int(run.job.subject))], decode_order)
+    if matches and (is_guest(matches[0].user_id) or "by_ms" not in run.job.arguments):
+        is_open = await _mark_for_erasure(store, orders, matches[0], by_ms, deadline_passed=deadline_passed)
+        await forget_notes(store, [matches[0].id])
+        if is_open and not deadline_passed:
+            next_job = jobs.put(Service.ORDERS, FORGET_ORDER, run.job.subject, due_ms=by_ms, by_ms=by_ms)
+            await run.finish(success=[next_job])
             return
     await run.finish()
 
 
-def forget(draft: Draft, by_ms: int, *, is_last: bool) -> None:
+def forget(draft: Draft, by_ms: int, *, deadline_passed: bool) -> None:
     """Set the order's erasure deadline, and erase its contact if it is no longer needed or the deadline has passed."""
     if not 0 < draft.order.forget_by_ms <= by_ms:
         draft.set(forget_by_ms=by_ms)
-    if is_last and draft.needs_contact and draft.has_address:
+    if deadline_passed and draft.needs_contact and draft.has_address:
         draft.want_attention(ADDRESS_ERASED)
-    if is_last or not draft.needs_contact:
+    if deadline_passed or not draft.needs_contact:
         draft.forget_contact()
 
 
@@ -111,17 +111,19 @@ def forget_guest(draft: Draft) -> None:
         raise Problem("order_state", "A refund is still due: wait until it has been processed")
     if draft.order.is_invoiced and draft.has_address:
         draft.schedule(FORGET_BUYER, str(draft.order.id))
-    forget(draft, draft.now_ms, is_last=True)
+    forget(draft, draft.now_ms, deadline_passed=True)
 
 
-async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int, by_ms: int, *, is_last: bool) -> bool:
+async def _forget_orders(
+    store: kvstore.Client, orders: OrderStore, user_id: int, by_ms: int, *, deadline_passed: bool
+) -> bool:
     """Delete staff notes from all of a user's orders and mark the orders for erasure.
 
     Return whether any are still open. If an order is damaged, raise `DecodeError` after processing the rest.
     """
-    some_left = False
-    damage: msgspec.DecodeError | None = None
-    index, after = user_orders_of(user_id), b""
+    has_open_orders = False
+    decode_error: msgspec.DecodeError | None = None
+    index, after = user_orders_prefix(user_id), b""
     while True:
         page = await store.range(index + after, kvstore.prefix_end(index), limit=_BATCH, keys_only=True)
         ids = [int(record.key.rpartition(b"/")[2]) for record in page.records]
@@ -131,16 +133,18 @@ async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int
         for order_id, record in zip(ids, await store.get_many(map(order_key, ids)), strict=True):
             try:
                 if record is not None:
-                    some_left |= await _mark(store, orders, decode_order(record.value), by_ms, is_last=is_last)
+                    has_open_orders |= await _mark_for_erasure(
+                        store, orders, decode_order(record.value), by_ms, deadline_passed=deadline_passed
+                    )
             except msgspec.DecodeError as error:
-                damage = error
+                decode_error = error
                 await _forget_damaged(store, order_id, user_id)
         if len(ids) < _BATCH:
             break
         after = page.records[-1].key[len(index) :] + b"\0"
-    if damage is not None:
-        raise damage
-    return some_left
+    if decode_error is not None:
+        raise decode_error
+    return has_open_orders
 
 
 async def _forget_damaged(store: kvstore.Client, order_id: int, user_id: int) -> None:
@@ -152,23 +156,25 @@ async def _forget_damaged(store: kvstore.Client, order_id: int, user_id: int) ->
     await store.txn([kvstore.absent(key)], failure=[kvstore.Delete(key), event])
 
 
-async def _mark(store: kvstore.Client, orders: OrderStore, order: Order, by_ms: int, *, is_last: bool) -> bool:
+async def _mark_for_erasure(
+    store: kvstore.Client, orders: OrderStore, order: Order, by_ms: int, *, deadline_passed: bool
+) -> bool:
     """Apply `forget` to an order and schedule the `FORGET_BUYER` job. Return whether the order is still open."""
 
     def mark(draft: Draft) -> None:
         nonlocal order
-        forget(draft, by_ms, is_last=is_last)
+        forget(draft, by_ms, deadline_passed=deadline_passed)
         order = draft.order  # a refund may have started since the order was read
 
     if order.is_invoiced:
         await keep_buyer(store, order.id)
     if _is_open(order) or order.proof_until_ms or not order.forget_by_ms:
         await orders.apply(order.id, mark)
-    is_left = _is_open(order)
+    is_open = _is_open(order)
     if order.is_invoiced:  # an open order may still receive its first invoice
-        due_ms = by_ms if is_left else now_ms()
+        due_ms = by_ms if is_open else now_ms()
         await store.txn(success=[jobs.put(Service.ORDERS, FORGET_BUYER, str(order.id), due_ms=due_ms)])
-    return is_left
+    return is_open
 
 
 def _is_open(order: Order) -> bool:
@@ -176,8 +182,11 @@ def _is_open(order: Order) -> bool:
 
 
 async def _forget_carts(store: kvstore.Client, user_id: int) -> None:
-    carts = carts_of(user_id)
-    while (page := await store.range(prefix=carts, limit=_BATCH, keys_only=True)).records:
-        places = [record.key[len(carts) :] for record in page.records]
-        deletes = [(cart_key(ID_MAX - int(place)), carts + place, active_carts_of(user_id) + place) for place in places]
+    prefix = user_carts_prefix(user_id)
+    while (page := await store.range(prefix=prefix, limit=_BATCH, keys_only=True)).records:
+        suffixes = [record.key[len(prefix) :] for record in page.records]
+        deletes = [
+            (cart_key(ID_MAX - int(suffix)), prefix + suffix, active_carts_prefix(user_id) + suffix)
+            for suffix in suffixes
+        ]
         await store.txn(success=[kvstore.Delete(key) for keys in deletes for key in keys])

@@ -26,7 +26,7 @@ from services.orders.records.orders import UNREPORTED
 from services.shared.events.signatures import sign
 from services.shared.store.records import encode
 
-EVERY_S: Final = 10.0  # for retries and erasures by jobs; guest requests report immediately
+REPORT_INTERVAL_S: Final = 10.0  # for retries and erasures by jobs; guest requests report immediately
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)  # a guest is waiting; must be below the storefront's timeout
 
 log = structlog.get_logger("services.orders")
@@ -43,10 +43,10 @@ class ErasureReports:
     async def run(self) -> None:
         """Send queued reports until cancelled."""
         while self._url:
-            await asyncio.sleep(EVERY_S)
+            await asyncio.sleep(REPORT_INTERVAL_S)
             try:
-                while found := (await self._store.range(prefix=UNREPORTED, limit=GUEST_ORDERS_MAX)).records:
-                    if not await self.send([record.key for record in found]):
+                while records := (await self._store.range(prefix=UNREPORTED, limit=GUEST_ORDERS_MAX)).records:
+                    if not await self.send([record.key for record in records]):
                         break
             except kvstore.KvError as error:
                 log.warning("failed to read unreported erasures", code=error.code)

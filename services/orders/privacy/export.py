@@ -32,20 +32,20 @@ from services.contracts.orders import (
     WithdrawalBody,
     is_guest,
 )
-from services.orders.checkout.carts import cart_key, carts_of, decode_cart
+from services.orders.checkout.carts import cart_key, decode_cart, user_carts_prefix
 from services.orders.invoices.buyers import read_buyer
 from services.orders.order.order_store import OrderStore
-from services.orders.records.invoices import decode_document, documents_of
+from services.orders.records.invoices import decode_document, documents_prefix
 from services.orders.records.orders import (
     ADDRESSES,
     Note,
     ShipTo,
     address_key,
     decode_event,
-    events_of,
     first_events,
-    notes_of,
-    user_orders_of,
+    notes_prefix,
+    order_events_prefix,
+    user_orders_prefix,
 )
 from services.orders.rules.bodies import contact_body, event_of, order_of, payment_body, withdrawal_body
 from services.orders.rules.draft import FullOrder
@@ -60,7 +60,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import body_of, encode, read_values
 
-_SCANNED: Final = 2000  # addresses per page; roughly fills one store response
+_ADDRESSES_PER_SCAN: Final = 2000  # addresses per page; roughly fills one store response
 _PAGE_BYTES: Final = 1024 * 1024  # soft limit: the order that exceeds it is still included
 
 
@@ -121,21 +121,21 @@ class ExportEndpoints:
         there is a `next_cursor`.
         """
         if query.guest_email is None:
-            prefix = user_orders_of(await self._whose(call, query))
+            prefix = user_orders_prefix(await self._target_user_id(call, query))
             page = await read_page(self._store, prefix, query)
         else:
             _check_admin(call)
             if query.user_id is not None:
                 raise parameter_problem("user_id", "not_combinable", "Specify user_id or guest_email, not both")
-            prefix, page = ADDRESSES, await self._addresses_with(query.guest_email, query)
+            prefix, page = ADDRESSES, await self._find_addresses(query.guest_email, query)
         exported: list[Raw] = []
         size, cursor, guests = 0, page.next_cursor, set()
         for record in page.data:
-            found = await self._orders.read(int(record.key.rpartition(b"/")[2]))
-            if found is None or (query.guest_email is not None and not is_guest(found.order.user_id)):
+            snapshot = await self._orders.read(int(record.key.rpartition(b"/")[2]))
+            if snapshot is None or (query.guest_email is not None and not is_guest(snapshot.order.user_id)):
                 continue
-            guests.add(found.order.user_id)
-            exported.append(Raw(encode(await self._export(found))))
+            guests.add(snapshot.order.user_id)
+            exported.append(Raw(encode(await self._export(snapshot))))
             size += len(exported[-1])
             if record is not page.data[-1] and (size > _PAGE_BYTES or len(exported) == query.limit):
                 cursor = encode_cursor(record.key.removeprefix(prefix))
@@ -150,13 +150,13 @@ class ExportEndpoints:
 
         Returns your own carts. Admins may specify an account.
         """
-        page = await read_page(self._store, carts_of(await self._whose(call, query)), query)
+        page = await read_page(self._store, user_carts_prefix(await self._target_user_id(call, query)), query)
         keys = [cart_key(ID_MAX - int(record.key.rpartition(b"/")[2])) for record in page.data]
         carts = await read_values(self._store, keys, decode_cart)
-        shown = (body_of(CartExport, one, lines=[body_of(LineItem, line) for line in one.lines]) for one in carts)
-        return json_response(encode(page.with_items(shown)))
+        bodies = (body_of(CartExport, cart, lines=[body_of(LineItem, line) for line in cart.lines]) for cart in carts)
+        return json_response(encode(page.with_items(bodies)))
 
-    async def _whose(self, call: Call, query: ExportQuery) -> int:
+    async def _target_user_id(self, call: Call, query: ExportQuery) -> int:
         """Return the user whose data is exported. Raises `Problem` `forbidden`."""
         if query.user_id is None:
             return call.caller.user_id
@@ -164,42 +164,49 @@ class ExportEndpoints:
         await self._audit.record_view(call.staff, query.user_id)
         return query.user_id
 
-    async def _addresses_with(self, email: str, query: PageQuery) -> Page[kvstore.Record]:
+    async def _find_addresses(self, email: str, query: PageQuery) -> Page[kvstore.Record]:
         """Scan the next page of addresses and return those that match `email`."""
         start = ADDRESSES + key_after_cursor(query.starting_after)
-        found = await self._store.range(start, kvstore.prefix_end(ADDRESSES), limit=_SCANNED)
-        contacts = await self._personal.decode_all(ShipTo, [record.value for record in found.records])
-        wanted = normalise_email(email)
-        pairs = zip(found.records, contacts, strict=True)
-        records = [record for record, one in pairs if one.email and normalise_email(one.email) == wanted]
-        cursor = encode_cursor(found.records[-1].key.removeprefix(ADDRESSES)) if found.more else None
-        return Page(records, found.more, cursor)
+        page = await self._store.range(start, kvstore.prefix_end(ADDRESSES), limit=_ADDRESSES_PER_SCAN)
+        contacts = await self._personal.decode_all(ShipTo, [record.value for record in page.records])
+        normalised = normalise_email(email)
+        pairs = zip(page.records, contacts, strict=True)
+        records = [
+            record for record, contact in pairs if contact.email and normalise_email(contact.email) == normalised
+        ]
+        cursor = encode_cursor(page.records[-1].key.removeprefix(ADDRESSES)) if page.more else None
+        return Page(records, page.more, cursor)
 
-    async def _export(self, found: FullOrder) -> OrderExport:
-        order = found.order
+    async def _export(self, snapshot: FullOrder) -> OrderExport:
+        order = snapshot.order
         address = await self._store.get(address_key(order.id))
-        buyers = [await read_buyer(self._store, order.id, one) for one in range(order.edition + 1) if order.documents]
-        notes = await self._personal.decode_all(Note, await self._values(notes_of(order.id)))
-        documents = map(decode_document, await self._values(documents_of(order.id)) if order.documents else ())
+        buyers = [
+            await read_buyer(self._store, order.id, edition) for edition in range(order.edition + 1) if order.documents
+        ]
+        notes = await self._personal.decode_all(Note, await self._values(notes_prefix(order.id)))
+        documents = map(decode_document, await self._values(documents_prefix(order.id)) if order.documents else ())
         events = first_events(order)
         if len(events) < order.events:
-            events += map(decode_event, await self._values(events_of(order.id)))
+            events += map(decode_event, await self._values(order_events_prefix(order.id)))
         return OrderExport(
             order_of(order),
             contact_body(order.id, await self._personal.decode(ShipTo, address.value)) if address else None,
-            [payment_body(one) for one in found.payments.values()],
-            [body_of(GrantBody, one) for one in found.grants.values()],
-            [body_of(RefundBody, one) for one in found.refunds.values() if one.is_for_customer],
-            [body_of(ShipmentBody, one) for one in found.shipments.values()],
-            [body_of(ReturnBody, one) for one in found.returns.values()],
-            [body_of(NoteExport, one) for one in notes],
+            [payment_body(payment) for payment in snapshot.payments.values()],
+            [body_of(GrantBody, grant) for grant in snapshot.grants.values()],
+            [body_of(RefundBody, refund) for refund in snapshot.refunds.values() if refund.is_for_customer],
+            [body_of(ShipmentBody, shipment) for shipment in snapshot.shipments.values()],
+            [body_of(ReturnBody, return_) for return_ in snapshot.returns.values()],
+            [body_of(NoteExport, note) for note in notes],
             [
-                DocumentBody(**asdict(one), buyer=buyers[one.edition])
-                for one in documents
-                if one.summary.kind.is_for_customer
+                DocumentBody(**asdict(document), buyer=buyers[document.edition])
+                for document in documents
+                if document.summary.kind.is_for_customer
             ],
-            [event_of(one) for one in events],
-            [withdrawal_body(sent, order, is_staff=sent.state != "unconfirmed") for sent in order.withdrawals],
+            [event_of(event) for event in events],
+            [
+                withdrawal_body(withdrawal, order, is_staff=withdrawal.state != "unconfirmed")
+                for withdrawal in order.withdrawals
+            ],
         )
 
     async def _values(self, prefix: bytes) -> list[bytes]:

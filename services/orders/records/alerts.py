@@ -25,10 +25,10 @@ from services.shared.store.records import encode
 
 __all__ = ["Alarm", "put_alert", "raise_alert", "recent_alerts"]
 
-SHOWN_MS: Final = 3 * 24 * 3600_000  # long enough to span a weekend
-_AGAIN_AFTER_S: Final = 60.0  # a flood of requests must not become a flood of writes
+ALERT_VISIBLE_MS: Final = 3 * 24 * 3600_000  # long enough to span a weekend
+_COOLDOWN_S: Final = 60.0  # a flood of requests must not become a flood of writes
 
-_raised_s: Final[WeakKeyDictionary[kvstore.Client, dict[Alarm, float]]] = WeakKeyDictionary()
+_last_raised_s: Final[WeakKeyDictionary[kvstore.Client, dict[Alarm, float]]] = WeakKeyDictionary()
 
 log = structlog.get_logger("services.orders")
 
@@ -40,8 +40,8 @@ def put_alert(alarm: Alarm) -> kvstore.Put:
 
 async def raise_alert(store: kvstore.Client, alarm: Alarm) -> None:
     """Record an alert, unless this process has done so within the last minute. Raises `KvError`."""
-    raised_s = _raised_s.setdefault(store, {})
-    if alarm in raised_s and time.monotonic() - raised_s[alarm] < _AGAIN_AFTER_S:
+    raised_s = _last_raised_s.setdefault(store, {})
+    if alarm in raised_s and time.monotonic() - raised_s[alarm] < _COOLDOWN_S:
         return
     raised_s[alarm] = time.monotonic()
     log.error("alarm", alarm=alarm.value)
@@ -57,4 +57,4 @@ async def recent_alerts(store: kvstore.Client) -> dict[Alarm, int]:
     """Return when each visible alert was last raised, in milliseconds. Raises `KvError`."""
     records = zip(Alarm, await store.get_many(map(alert_key, Alarm)), strict=True)
     raised = {alarm: decode_alert(record.value).raised_ms for alarm, record in records if record is not None}
-    return {alarm: at_ms for alarm, at_ms in raised.items() if now_ms() - at_ms < SHOWN_MS}
+    return {alarm: at_ms for alarm, at_ms in raised.items() if now_ms() - at_ms < ALERT_VISIBLE_MS}

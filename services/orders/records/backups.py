@@ -18,11 +18,11 @@ from msgspec import Struct
 import kvstore
 from services.contracts.shop import Alarm, BackupBody
 from services.orders.records.alerts import raise_alert
-from services.orders.records.damage import readable
+from services.orders.records.damage import decode_intact
 
 BACKUP_KEY: Final = b"orders/shop/backup"
 _LATE_S: Final = 120  # matches the store's `backup_late` alarm, which misses a follower that never reported
-_LOOK_EVERY_S: Final = 60.0  # a problem must persist for two checks, so restarts do not alert
+_CHECK_INTERVAL_S: Final = 60.0  # a problem must persist for two checks, so restarts do not alert
 
 log = structlog.get_logger("services.orders")
 
@@ -49,28 +49,28 @@ def is_nearly_full(free_bytes: float, total_bytes: float) -> bool:
 
 async def read_backup(store: kvstore.Client) -> tuple[BackupBody, set[Alarm]]:
     """Return the backup status and the active alarms. Raises `KvError`."""
-    record, numbers, node = await store.get(BACKUP_KEY), (await store.report()).statistics, await store.status()
-    (stored,) = await readable(store, [record] if record else [], decode_backup) or [StoredBackup()]
-    is_late = record is not None and numbers.get("backup_follower_age_seconds", math.inf) > _LATE_S
-    is_full = is_nearly_full(numbers.get("disk_free_bytes", 0), numbers.get("disk_total_bytes", 0))
+    record, stats, node = await store.get(BACKUP_KEY), (await store.report()).statistics, await store.status()
+    (stored,) = await decode_intact(store, [record] if record else [], decode_backup) or [StoredBackup()]
+    is_late = record is not None and stats.get("backup_follower_age_seconds", math.inf) > _LATE_S
+    is_full = is_nearly_full(stats.get("disk_free_bytes", 0), stats.get("disk_total_bytes", 0))
     problems = {
         Alarm.BACKUP_FAILED: stored.has_failed or is_late or bool({"backup_failed", "backup_late"} & {*node.alarms}),
         Alarm.BACKUP_ON_SAME_DISK: stored.is_on_same_disk and stored.has_directory,
         Alarm.DISK_FULL: stored.is_disk_full or is_full,
     }
-    body = BackupBody(numbers.get("backup_age_seconds"), problems[Alarm.BACKUP_FAILED], stored.is_on_same_disk)
-    return body, {alarm for alarm, is_on in problems.items() if is_on}
+    body = BackupBody(stats.get("backup_age_seconds"), problems[Alarm.BACKUP_FAILED], stored.is_on_same_disk)
+    return body, {alarm for alarm, is_active in problems.items() if is_active}
 
 
 async def watch_backups(store: kvstore.Client) -> None:
     """Raise backup and disk alerts until cancelled."""
-    before: set[Alarm] = set()
+    previous: set[Alarm] = set()
     while True:
-        await asyncio.sleep(_LOOK_EVERY_S)
+        await asyncio.sleep(_CHECK_INTERVAL_S)
         try:
             _, problems = await read_backup(store)
-            for alarm in problems & before:
+            for alarm in problems & previous:
                 await raise_alert(store, alarm)
-            before = problems
+            previous = problems
         except kvstore.KvError as error:
             log.warning("failed to check backup status", code=error.code)

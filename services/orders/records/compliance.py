@@ -36,5 +36,5 @@ def manufacturer_key(brand: str) -> bytes:
     return MANUFACTURERS + brand_code(brand).encode()
 
 
-def manufacturer_in(record: kvstore.Record | None) -> Manufacturer | None:
+def manufacturer_from_record(record: kvstore.Record | None) -> Manufacturer | None:
     return None if record is None else body_of(Manufacturer, decode_manufacturer(record.value))

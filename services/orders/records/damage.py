@@ -28,7 +28,7 @@ async def report_damage(store: kvstore.Client, key: bytes) -> None:
     await raise_alert(store, Alarm.DAMAGED_RECORD)
 
 
-async def readable(
+async def decode_intact(
     store: kvstore.Client, records: Iterable[kvstore.Record | None], decode: Callable[[bytes], T]
 ) -> list[T]:
     """Decode the records, skipping missing ones and reporting damaged ones. Raises `KvError`."""

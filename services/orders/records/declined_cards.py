@@ -13,20 +13,20 @@ from services.contracts.states import IN_FLIGHT, PaymentState
 from services.orders.records.orders import Payment
 
 DECLINED: Final = b"orders/payment-declined/"
-COUNTED_MS: Final = 3_600_000
-OPEN: Final = frozenset({*IN_FLIGHT, PaymentState.CREATED})  # payment states without an outcome yet
+DECLINE_WINDOW_MS: Final = 3_600_000
+UNRESOLVED: Final = frozenset({*IN_FLIGHT, PaymentState.CREATED})  # payment states without an outcome yet
 
 
 def declined_since(now_ms: int) -> bytes:
     """Return the first key within the current window."""
-    return b"%b%016d" % (DECLINED, max(0, now_ms - COUNTED_MS))
+    return b"%b%016d" % (DECLINED, max(0, now_ms - DECLINE_WINDOW_MS))
 
 
 def record_decline(payment: Payment) -> tuple[kvstore.Delete, kvstore.Put]:
     """Return the writes that log a newly declined payment and prune expired entries."""
-    names = (payment.updated_ms, payment.order_id, payment.attempt, payment.user_id, payment.network)
-    old = kvstore.Delete(DECLINED, declined_since(payment.updated_ms))
-    return old, kvstore.Put(DECLINED + b"%016d/%d/%d/%d/%d" % names, b"")
+    fields = (payment.updated_ms, payment.order_id, payment.attempt, payment.user_id, payment.network)
+    prune = kvstore.Delete(DECLINED, declined_since(payment.updated_ms))
+    return prune, kvstore.Put(DECLINED + b"%016d/%d/%d/%d/%d" % fields, b"")
 
 
 def declined_ms(key: bytes) -> int:
@@ -34,7 +34,7 @@ def declined_ms(key: bytes) -> int:
     return int(key.removeprefix(DECLINED).partition(b"/")[0])
 
 
-def sender_of(key: bytes) -> tuple[int, int]:
+def parse_payer(key: bytes) -> tuple[int, int]:
     """Return the user id and network number in an entry's key."""
     *_, user_id, network = key.split(b"/")
     return int(user_id), int(network)

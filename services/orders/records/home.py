@@ -21,5 +21,5 @@ class StoredHome(HomeSettings, frozen=True, tag_field="v", tag=1):
 decode_home = msgspec.json.Decoder(StoredHome).decode
 
 
-def home_in(record: kvstore.Record | None) -> HomeSettings:
+def home_from_record(record: kvstore.Record | None) -> HomeSettings:
     return HomeSettings() if record is None else HomeSettings(**asdict(decode_home(record.value)))

@@ -18,40 +18,44 @@ from services.shared.store.records import read_ranges
 
 # Upper bound on the gap between the timestamp in an order's id and its `created_ms`. They are separate clock readings,
 # so a process stall or a clock step can come between them.
-_ID_AND_TIME_APART_MS: Final = 5_000
+_ID_SKEW_MAX_MS: Final = 5_000
 
 
-def indexes_of(states: Iterable[OrderState]) -> list[bytes]:
+def state_index_prefixes(states: Iterable[OrderState]) -> list[bytes]:
     return [b"%b%b/" % (STATE_INDEX, state.encode()) for state in states]
 
 
-def span_of(oldest_ms: int | None, too_new_ms: int | None) -> tuple[bytes, bytes]:
+def position_range(start_ms: int | None, end_ms: int | None) -> tuple[bytes, bytes]:
     """Return the start and end positions for orders created in a period. An empty position is unbounded.
 
     The range is padded by a few seconds, so callers must check each order's `created_ms`.
     """
-    begin = end = b""
-    if too_new_ms is not None:
-        begin = inverted(min(max(first_id(too_new_ms + _ID_AND_TIME_APART_MS), 0), ID_MAX))
-    if oldest_ms is not None:
-        end = inverted(min(max(first_id(oldest_ms - _ID_AND_TIME_APART_MS), 0), ID_MAX)) + b"\0"
-    return begin, end
+    start = end = b""
+    if end_ms is not None:
+        start = inverted(min(max(first_id(end_ms + _ID_SKEW_MAX_MS), 0), ID_MAX))
+    if start_ms is not None:
+        end = inverted(min(max(first_id(start_ms - _ID_SKEW_MAX_MS), 0), ID_MAX)) + b"\0"
+    return start, end
 
 
-async def read_places(
-    store: kvstore.Client, prefixes: list[bytes], begin: bytes, end: bytes, limit: int, revision: int = 0
+async def read_positions(
+    store: kvstore.Client, prefixes: list[bytes], start: bytes, end: bytes, limit: int, revision: int = 0
 ) -> list[bytes]:
     """Merge several indexes and return the first `limit` positions from `start` to `end`."""
-    if end and begin >= end:
+    if end and start >= end:
         return []
     ranges = [
-        kvstore.Range(one + begin, one + end if end else kvstore.prefix_end(one), limit, revision, keys_only=True)
-        for one in prefixes
+        kvstore.Range(
+            prefix + start, prefix + end if end else kvstore.prefix_end(prefix), limit, revision, keys_only=True
+        )
+        for prefix in prefixes
     ]
-    found = await read_ranges(store, ranges)
-    tails = ([record.key[len(prefix) :] for record in records] for prefix, records in zip(prefixes, found, strict=True))
-    return list(itertools.islice(heapq.merge(*tails), limit))
+    results = await read_ranges(store, ranges)
+    positions = (
+        [record.key[len(prefix) :] for record in records] for prefix, records in zip(prefixes, results, strict=True)
+    )
+    return list(itertools.islice(heapq.merge(*positions), limit))
 
 
-def id_at(place: bytes) -> int:
-    return ID_MAX - int(place)
+def order_id_at(position: bytes) -> int:
+    return ID_MAX - int(position)

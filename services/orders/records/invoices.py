@@ -48,7 +48,7 @@ REISSUES_MAX: Final = 5
 OUTSIDE: Final = "outside"  # provider name for money paid outside the shop
 # Documents requested within one window are numbered by a single job at its end. The delay is invisible, because reading
 # or exporting documents issues them immediately.
-_SHARED_MS: Final = 1000
+_BATCH_WINDOW_MS: Final = 1000
 
 
 class StoredInvoicing(Invoicing, frozen=True, tag_field="v", tag=1):
@@ -115,15 +115,15 @@ def summary_key(number: int) -> bytes:
     return b"%b%016d" % (SUMMARIES, number)
 
 
-def documents_of(order_id: int) -> bytes:
+def documents_prefix(order_id: int) -> bytes:
     return b"%b%d/" % (DOCUMENTS, order_id)
 
 
 def document_key(order_id: int, number: int) -> bytes:
-    return b"%b%016d" % (documents_of(order_id), number)
+    return b"%b%016d" % (documents_prefix(order_id), number)
 
 
-def failed_of(order_id: int) -> bytes:
+def failed_documents_prefix(order_id: int) -> bytes:
     return b"%b%d/" % (FAILED, order_id)
 
 
@@ -133,7 +133,7 @@ def buyer_key(order_id: int, edition: int = 0) -> bytes:
 
 def issue_job(now_ms: int) -> kvstore.Put:
     """Return the write that enqueues the job to number all pending documents."""
-    due_ms = (now_ms // _SHARED_MS + 1) * _SHARED_MS
+    due_ms = (now_ms // _BATCH_WINDOW_MS + 1) * _BATCH_WINDOW_MS
     return jobs.put(Service.ORDERS, ISSUE_JOB, "all", due_ms=due_ms, traceparent="")
 
 
@@ -150,64 +150,72 @@ class Books(Protocol):
     def refunds(self) -> Mapping[int, Refund]: ...
 
 
-def causes(old: Books, new: Books) -> Iterator[Cause]:
+def required_documents(old: Books, new: Books) -> Iterator[Cause]:
     """Yield the documents that an update requires. They are derived from a diff, so no rule can omit one."""
     edition = old.order.edition
-    for cause in _moved(old, new):
+    for cause in _movement_documents(old, new):
         yield replace(cause, edition=edition) if edition else cause
     if new.order.edition != edition:
         payment = new.payments[new.order.live_payment]
-        yield from _issued_again(new, payment, new.order.captured, edition, new.order.edition)
+        yield from _reissue_documents(new, payment, new.order.captured, edition, new.order.edition)
 
 
-def _issued_again(books: Books, payment: Payment, invoiced: int, old: int = 0, new: int = 0) -> Iterator[Cause]:
+def _reissue_documents(
+    books: Books, payment: Payment, invoiced: int, old_edition: int = 0, new_edition: int = 0
+) -> Iterator[Cause]:
     """Yield the documents that replace the existing invoices with one for the full captured amount.
 
     `invoiced` is their total in minor units. Credit notes are replaced too, so that they refer to the new invoice and
     use its tax rates.
     """
-    given = [one for one in books.grants.values() if one.is_valid]
-    where = payment.provider, payment.charge
-    yield from (_of_grant(DocumentKind.CORRECTION, one, books, old) for one in given)
-    yield Cause(DocumentKind.CANCELLATION, payment.order_id, invoiced, *where, edition=old)
-    yield Cause(DocumentKind.INVOICE, payment.order_id, payment.captured, *where, edition=new)
-    yield from (_of_grant(DocumentKind.CREDIT_NOTE, one, books, new) for one in given)
+    grants = [grant for grant in books.grants.values() if grant.is_valid]
+    account = payment.provider, payment.charge
+    yield from (_grant_document(DocumentKind.CORRECTION, grant, books, old_edition) for grant in grants)
+    yield Cause(DocumentKind.CANCELLATION, payment.order_id, invoiced, *account, edition=old_edition)
+    yield Cause(DocumentKind.INVOICE, payment.order_id, payment.captured, *account, edition=new_edition)
+    yield from (_grant_document(DocumentKind.CREDIT_NOTE, grant, books, new_edition) for grant in grants)
 
 
-def _moved(old: Books, new: Books) -> Iterator[Cause]:
+def _movement_documents(old: Books, new: Books) -> Iterator[Cause]:
     for attempt, payment in new.payments.items():
-        was = old.payments.get(attempt)
-        where, invoiced = (payment.provider, payment.charge), was.captured if was else 0
+        previous = old.payments.get(attempt)
+        account, invoiced = (payment.provider, payment.charge), previous.captured if previous else 0
         # Tax on a partial payment is an estimate, since goods may still be cancelled. Once the order is fully paid, one
         # invoice replaces the partial ones.
         if invoiced and payment.captured == new.order.captured and _is_paid(new.order) and not _is_paid(old.order):
-            yield from _issued_again(old, payment, invoiced)
+            yield from _reissue_documents(old, payment, invoiced)
         elif payment.captured > invoiced:
-            yield Cause(DocumentKind.INVOICE, payment.order_id, payment.captured - invoiced, *where)
-        if twice := payment.given_twice - (was.given_twice if was else 0):
-            yield Cause(DocumentKind.LOSS if twice > 0 else DocumentKind.RECOVERY, payment.order_id, abs(twice), *where)
+            yield Cause(DocumentKind.INVOICE, payment.order_id, payment.captured - invoiced, *account)
+        if excess := payment.given_twice - (previous.given_twice if previous else 0):
+            yield Cause(
+                DocumentKind.LOSS if excess > 0 else DocumentKind.RECOVERY, payment.order_id, abs(excess), *account
+            )
     if new.grants:
-        before, after = ({number for number, one in side.grants.items() if one.is_valid} for side in (old, new))
-        yield from (_of_grant(DocumentKind.CORRECTION, new.grants[one], new) for one in sorted(before - after))
-        yield from (_of_grant(DocumentKind.CREDIT_NOTE, new.grants[one], new) for one in sorted(after - before))
-        was_adjusted, adjusted = _adjustments(old), _adjustments(new)
-        for where in adjusted | was_adjusted:
-            if change := adjusted[where] - was_adjusted[where]:
+        before, after = ({number for number, grant in books.grants.items() if grant.is_valid} for books in (old, new))
+        yield from (
+            _grant_document(DocumentKind.CORRECTION, new.grants[number], new) for number in sorted(before - after)
+        )
+        yield from (
+            _grant_document(DocumentKind.CREDIT_NOTE, new.grants[number], new) for number in sorted(after - before)
+        )
+        old_totals, new_totals = _adjustments(old), _adjustments(new)
+        for account in new_totals | old_totals:
+            if change := new_totals[account] - old_totals[account]:
                 kind = DocumentKind.ADJUSTMENT_IN if change > 0 else DocumentKind.ADJUSTMENT_OUT
-                yield Cause(kind, new.order.id, abs(change), *where)
-    for news, amount in new.order.disputes.news_since(old.order.disputes):
+                yield Cause(kind, new.order.id, abs(change), *account)
+    for event, amount in new.order.disputes.news_since(old.order.disputes):
         payment = new.payments[new.order.live_payment]
-        yield Cause(DocumentKind(news), payment.order_id, amount, payment.provider, payment.charge)
+        yield Cause(DocumentKind(event), payment.order_id, amount, payment.provider, payment.charge)
 
 
 def _is_paid(order: Order) -> bool:
     return order.captured + sum(line.uncharged for line in order.lines) >= order.total
 
 
-def _of_grant(kind: DocumentKind, grant: Grant, books: Books, edition: int = 0) -> Cause:
+def _grant_document(kind: DocumentKind, grant: Grant, books: Books, edition: int = 0) -> Cause:
     payment = books.payments[books.order.live_payment]
-    where = payment.provider, payment.charge
-    return Cause(kind, grant.order_id, grant.amount, *where, grant.number, grant.by_rate, edition=edition)
+    account = payment.provider, payment.charge
+    return Cause(kind, grant.order_id, grant.amount, *account, grant.number, grant.by_rate, edition=edition)
 
 
 def _adjustments(books: Books) -> defaultdict[tuple[str, str], int]:
@@ -220,13 +228,13 @@ def _adjustments(books: Books) -> defaultdict[tuple[str, str], int]:
     if books.grants:
         payment = books.payments[books.order.live_payment]
         charge = payment.provider, payment.charge
-        sums[charge] = sum(one.set_off for one in books.grants.values())
-        for one in books.refunds.values():
-            is_void = one.state is RefundState.FAILED or (one.grant and not books.grants[one.grant].is_valid)
-            amount = 0 if is_void else one.amount
-            if one.origin is not RefundOrigin.SHOP:
+        sums[charge] = sum(grant.set_off for grant in books.grants.values())
+        for refund in books.refunds.values():
+            is_void = refund.state is RefundState.FAILED or (refund.grant and not books.grants[refund.grant].is_valid)
+            amount = 0 if is_void else refund.amount
+            if refund.origin is not RefundOrigin.SHOP:
                 sums[charge] -= amount
-            elif one.to_credit or (one.state is RefundState.SETTLED_OUTSIDE and not payment.flow.is_by_hand):
+            elif refund.to_credit or (refund.state is RefundState.SETTLED_OUTSIDE and not payment.flow.is_by_hand):
                 sums[charge] += amount
-                sums[credit.PROVIDER if one.to_credit else OUTSIDE, ""] -= amount
+                sums[credit.PROVIDER if refund.to_credit else OUTSIDE, ""] -= amount
     return sums

@@ -19,7 +19,7 @@ from services.shared.store.records import encode
 
 MOVEMENTS: Final = b"orders/movement/"
 # A sale paid within this time has no record, so statistics also read orders placed up to this long before their period.
-SOON_MS: Final = 60_000
+PROMPT_PAYMENT_MS: Final = 60_000
 
 _PAID: Final = frozenset({OrderState.CONFIRMED, OrderState.COMPLETED})
 _LOST: Final = frozenset({OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED})
@@ -52,17 +52,17 @@ def first_movement(order: Order) -> Movement | None:
     """Return the implicit movement of an order that was free or promptly paid by its initial payment."""
     if not order.total:
         return Movement(order.created_ms, order.currency, paid=1)
-    if order.paid_ms and 0 <= order.paid_ms - order.created_ms < SOON_MS:
+    if order.paid_ms and 0 <= order.paid_ms - order.created_ms < PROMPT_PAYMENT_MS:
         return Movement(order.paid_ms, order.currency, order.total, paid=1)
     return None
 
 
-def record_movement(before: Order, after: Order, given_twice: int, revision: int) -> list[kvstore.Put]:
+def record_movement(before: Order, after: Order, refunded_twice: int, revision: int) -> list[kvstore.Put]:
     """Return the write that records an update's movement, if it needs one.
 
     `refunded_twice` is the change in the amount refunded twice, and `revision` is the revision of `before`.
     """
-    amount = _kept(after) - _kept(before) - given_twice
+    amount = _net_received(after) - _net_received(before) - refunded_twice
     paid = lost = 0
     if after.state is not before.state:
         lost = (after.state in _LOST) - (before.state in _LOST)
@@ -75,5 +75,5 @@ def record_movement(before: Order, after: Order, given_twice: int, revision: int
     return [kvstore.Put(key, encode(Movement(after.updated_ms, after.currency, amount, paid, lost)))]
 
 
-def _kept(order: Order) -> int:
+def _net_received(order: Order) -> int:
     return order.captured - order.refunded + order.refunds_pending - order.disputes.taken

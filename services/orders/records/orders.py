@@ -72,7 +72,7 @@ from services.shared.store.ids import ID_MAX
 from services.shared.store.sealing import Personal
 
 TOTAL_MAX: Final = 2**53 - 1  # JavaScript's largest safe integer
-NOW_A_GRANT: Final = "now_a_grant"  # the `failure` of a 2.0.0 refund that was awaiting staff action
+MIGRATED_TO_GRANT: Final = "now_a_grant"  # the `failure` of a 2.0.0 refund that was awaiting staff action
 PAID_WITHOUT_STOCK: Final = "paid_without_stock"  # an attention code
 _HOLD_REASONS: Final = frozenset(HoldReason)
 
@@ -139,7 +139,7 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
         return self.quantity - self.cancelled - self.shipped
 
     @property
-    def gone(self) -> int:
+    def cancelled_or_returned(self) -> int:
         return self.cancelled + self.returned
 
     @property
@@ -288,7 +288,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         return f'"v{self.changes}"'
 
     @property
-    def is_first_paying(self) -> bool:
+    def awaits_initial_payment(self) -> bool:
         """Whether the order was placed with a payment and nothing has happened since.
 
         It cannot expire in this state, so its expiry job is deferred. Most orders never need one.
@@ -298,7 +298,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     @property
     def is_in_flight(self) -> bool:
         """Whether an initial online payment is pending, so the `reserved` counters omit its units (`stock.py`)."""
-        return self.reservation is Reservation.PAYING and self.is_first_paying
+        return self.reservation is Reservation.PAYING and self.awaits_initial_payment
 
     @property
     def is_unpaid(self) -> bool:
@@ -306,7 +306,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         return self.state is OrderState.PENDING_PAYMENT or self.is_due_on_delivery
 
     @property
-    def waits_unreserved(self) -> bool:
+    def is_waiting_unreserved(self) -> bool:
         """Whether the order is awaiting payment or staff acceptance without a reservation."""
         return self.is_unreserved and self.state in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED)
 
@@ -318,10 +318,10 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     @property
     def units(self) -> dict[str, int]:
         """The stock-tracked units that are neither cancelled nor delivered, by SKU."""
-        return {one.sku: one.quantity - one.cancelled - one.delivered for one in self.lines if one.is_counted}
+        return {line.sku: line.quantity - line.cancelled - line.delivered for line in self.lines if line.is_counted}
 
     @property
-    def is_under_way(self) -> bool:
+    def is_in_progress(self) -> bool:
         """Whether goods remain to be shipped or delivered. Once false, only a late transfer can make it true again."""
         if self.state is OrderState.CONFIRMED:
             return any(line.delivered + line.cancelled < line.quantity for line in self.lines)
@@ -335,14 +335,18 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     @property
     def has_open_withdrawal(self) -> bool:
         """Whether a withdrawal is awaiting a staff decision."""
-        return any(one.state is WithdrawalState.OPEN for one in self.withdrawals)
+        return any(withdrawal.state is WithdrawalState.OPEN for withdrawal in self.withdrawals)
 
     @property
     def withdrawn_units(self) -> dict[str, int]:
         """The units covered by applied withdrawals, by SKU."""
-        applied = [one.quantities for one in self.withdrawals if one.state is WithdrawalState.APPLIED]
+        applied = [
+            withdrawal.quantities for withdrawal in self.withdrawals if withdrawal.state is WithdrawalState.APPLIED
+        ]
         lines = enumerate(self.lines)
-        return {line.sku: sum(counts[at] if counts else line.quantity for counts in applied) for at, line in lines}
+        return {
+            line.sku: sum(counts[index] if counts else line.quantity for counts in applied) for index, line in lines
+        }
 
     @property
     def refundable(self) -> int:
@@ -545,7 +549,7 @@ class Refund(Struct, frozen=True, tag_field="v", tag=1):
     @property
     def is_for_customer(self) -> bool:
         """Whether customers can see this refund. Refunds superseded by `old_refunds.py` are hidden."""
-        return self.origin is not RefundOrigin.CHARGEBACK and self.failure != NOW_A_GRANT
+        return self.origin is not RefundOrigin.CHARGEBACK and self.failure != MIGRATED_TO_GRANT
 
 
 class Shipment(Struct, frozen=True, tag_field="v", tag=1):
@@ -616,7 +620,7 @@ class Return(Struct, frozen=True, tag_field="v", tag=1):
     received: tuple[LineItem, ...] = ()
 
     @property
-    def to_come(self) -> tuple[LineItem, ...]:
+    def awaited_lines(self) -> tuple[LineItem, ...]:
         """The units that have not arrived yet."""
         return without(self.lines, self.received)
 
@@ -694,10 +698,10 @@ def order_key(order_id: int) -> bytes:
 
 def user_order_key(user_id: int, order_id: int, created_ms: int) -> bytes:
     """Return an order's key in its user's index. The time is inverted so that the newest sorts first."""
-    return b"%b%016d/%d" % (user_orders_of(user_id), ID_MAX - created_ms, order_id)
+    return b"%b%016d/%d" % (user_orders_prefix(user_id), ID_MAX - created_ms, order_id)
 
 
-def user_orders_of(user_id: int) -> bytes:
+def user_orders_prefix(user_id: int) -> bytes:
     return b"orders/user-orders/%d/" % user_id
 
 
@@ -725,12 +729,12 @@ def attention_key(order_id: int) -> bytes:
     return ATTENTION + inverted(order_id)
 
 
-def open_returns_of(wait: ReturnWait) -> bytes:
+def open_returns_prefix(wait: ReturnWait) -> bytes:
     return b"%b%b/" % (OPEN_RETURNS, wait.encode())
 
 
 def open_return_key(wait: ReturnWait, order_id: int) -> bytes:
-    return open_returns_of(wait) + inverted(order_id)
+    return open_returns_prefix(wait) + inverted(order_id)
 
 
 def address_key(order_id: int) -> bytes:
@@ -745,20 +749,20 @@ def unreported_key(order_id: int, corrected_ms: int = 0) -> bytes:
     return b"%b%d" % (UNREPORTED, order_id) + (b"/%d" % corrected_ms if corrected_ms else b"")
 
 
-def notes_of(order_id: int) -> bytes:
+def notes_prefix(order_id: int) -> bytes:
     return b"%b%d/" % (NOTES, order_id)
 
 
 def note_key(order_id: int, number: int) -> bytes:
-    return b"%b%06d" % (notes_of(order_id), number)
+    return b"%b%06d" % (notes_prefix(order_id), number)
 
 
-def events_of(order_id: int) -> bytes:
+def order_events_prefix(order_id: int) -> bytes:
     return b"%b%d/" % (EVENTS, order_id)
 
 
 def event_key(order_id: int, seq: int) -> bytes:
-    return b"%b%06d" % (events_of(order_id), seq)
+    return b"%b%06d" % (order_events_prefix(order_id), seq)
 
 
 def part_prefix(kind: str, order_id: int) -> bytes:

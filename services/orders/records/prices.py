@@ -50,7 +50,7 @@ def customer_uses_key(code: str, user_id: int) -> bytes:
     return b"%b%b/%d" % (USES, code.encode(), user_id)
 
 
-def take_coupon(order: Order, limit: int) -> list[kvstore.Operation]:
+def redeem_coupon(order: Order, limit: int) -> list[kvstore.Operation]:
     """Return the writes that increment the coupon's total and per-customer counters, in that order.
 
     The store rejects them with `out_of_range` if a limit is exceeded. Nothing is compared, so concurrent redemptions
@@ -63,8 +63,8 @@ def take_coupon(order: Order, limit: int) -> list[kvstore.Operation]:
     return writes
 
 
-def give_back_coupon(order: Order) -> list[kvstore.Operation]:
-    """Return the writes that undo `take_coupon`."""
+def release_coupon(order: Order) -> list[kvstore.Operation]:
+    """Return the writes that undo `redeem_coupon`."""
     code = order.quote.coupon
     keys = [uses_key(code), customer_uses_key(code, order.user_id)] if order.coupon_limit else [uses_key(code)]
     return [kvstore.Add(key, -1, min=0) for key in keys]

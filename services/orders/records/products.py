@@ -213,19 +213,21 @@ decode_category = msgspec.json.Decoder(Category).decode
 decode_adjustment = msgspec.json.Decoder(Adjustment).decode
 
 
-def item_of(product: Product, variant: Variant) -> Item:
+def build_item(product: Product, variant: Variant) -> Item:
     """Build a variant's item, with a name such as "Hoodie (Blue, M, Logo: No)".
 
     Yes/no values are labelled, since they would mean nothing to a packer on their own. A long product name is truncated
     to leave room for the options.
     """
-    named = zip(product.options, variant.options, strict=False)
-    values = ", ".join(f"{name}: {one}" if one.lower() in ("yes", "no") else one for name, one in named if one)
-    options = f" ({_cut(values, _OPTIONS_CHARS_MAX)})" if values else ""
+    pairs = zip(product.options, variant.options, strict=False)
+    values = ", ".join(
+        f"{name}: {value}" if value.lower() in ("yes", "no") else value for name, value in pairs if value
+    )
+    options = f" ({_truncate(values, _OPTIONS_CHARS_MAX)})" if values else ""
     return Item(
         sku=variant.sku,
         product_id=product.id,
-        name=_cut(product.name, ITEM_NAME_CHARS_MAX - len(options)) + options,
+        name=_truncate(product.name, ITEM_NAME_CHARS_MAX - len(options)) + options,
         price=variant.price,
         currency=product.currency,
         is_active=product.is_active and variant.is_active,
@@ -239,7 +241,7 @@ def item_of(product: Product, variant: Variant) -> Item:
     )
 
 
-def _cut(text: str, chars_max: int) -> str:
+def _truncate(text: str, chars_max: int) -> str:
     return text if len(text) <= chars_max else text[: chars_max - 1] + "…"
 
 
@@ -259,64 +261,64 @@ def category_key(category_id: int) -> bytes:
     return b"%b%016d" % (CATEGORIES, category_id)
 
 
-def _in_key(sku: str) -> bytes:
+def _escape_sku(sku: str) -> bytes:
     return sku.replace("%", "%25").replace("/", "%2F").encode()
 
 
-def sku_in(part: bytes) -> str:
-    return unquote(part.decode(errors="replace"))
+def unescape_sku(segment: bytes) -> str:
+    return unquote(segment.decode(errors="replace"))
 
 
-def spellings_of(sku: str) -> bytes:
+def item_prefix(sku: str) -> bytes:
     """Return the prefix of all items whose SKU matches `sku` case-insensitively."""
-    return ITEMS + _in_key(sku.lower()) + b"/"
+    return ITEMS + _escape_sku(sku.lower()) + b"/"
 
 
 def item_key(sku: str) -> bytes:
-    return spellings_of(sku) + _in_key(sku)
+    return item_prefix(sku) + _escape_sku(sku)
 
 
-def image_records_of(image_hash: str) -> bytes:
+def image_prefix(image_hash: str) -> bytes:
     return b"%b%b/" % (PICTURES, image_hash.encode())
 
 
 def image_file_key(image_hash: str, size: str) -> bytes:
-    return image_records_of(image_hash) + size.encode()
+    return image_prefix(image_hash) + size.encode()
 
 
-def image_users_of(image_hash: str) -> bytes:
+def image_users_prefix(image_hash: str) -> bytes:
     """Return the index prefix for the products that use an image."""
-    return image_records_of(image_hash) + b"of/"
+    return image_prefix(image_hash) + b"of/"
 
 
 def image_user_key(image_hash: str, product_id: int) -> bytes:
-    return b"%b%016d" % (image_users_of(image_hash), product_id)
+    return b"%b%016d" % (image_users_prefix(image_hash), product_id)
 
 
-def available_in(on_hand: kvstore.Record | None) -> int:
+def available_units(on_hand: kvstore.Record | None) -> int:
     """Return the sellable units. The counter itself is negative if a stock count found fewer units than orders hold."""
     return max(0, int(on_hand.value)) if on_hand else 0
 
 
 def shrinkage_key(sku: str) -> bytes:
-    return UNITS + _in_key(sku) + b"/shrinkage"
+    return UNITS + _escape_sku(sku) + b"/shrinkage"
 
 
 def on_hand_key(sku: str) -> bytes:
-    return UNITS + _in_key(sku) + b"/on_hand"
+    return UNITS + _escape_sku(sku) + b"/on_hand"
 
 
 def reserved_key(sku: str) -> bytes:
-    return UNITS + _in_key(sku) + b"/reserved"
+    return UNITS + _escape_sku(sku) + b"/reserved"
 
 
 def total_key(sku: str) -> bytes:
-    return UNITS + _in_key(sku) + b"/total"
+    return UNITS + _escape_sku(sku) + b"/total"
 
 
-def adjustments_of(sku: str) -> bytes:
-    return STOCK + _in_key(sku) + b"/adjustment/"
+def adjustments_prefix(sku: str) -> bytes:
+    return STOCK + _escape_sku(sku) + b"/adjustment/"
 
 
 def adjustment_key(sku: str, adjustment_id: int) -> bytes:
-    return b"%b%016d" % (adjustments_of(sku), ID_MAX - adjustment_id)
+    return b"%b%016d" % (adjustments_prefix(sku), ID_MAX - adjustment_id)

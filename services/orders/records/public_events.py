@@ -21,9 +21,9 @@ from services.orders.records.products import Product
 from services.shared.events.log import EventLog, RawEvent
 from services.shared.store.owners import Service
 
-_STOCK_OF_ORDER: Final = "stock"  # internal type, expanded on read
-_SHOP_NEWS: Final = "shop-news"  # internal type, hidden from event readers
-_CUSTOMER_NEWS: Final = "customer-news"  # likewise
+_ORDER_STOCK: Final = "stock"  # internal type, expanded on read
+_SHOP_NOTICES: Final = "shop-news"  # internal type, hidden from event readers
+_CUSTOMER_EMAILS: Final = "customer-news"  # likewise
 
 
 class DueEmail(Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -42,14 +42,14 @@ class DueEmail(Struct, frozen=True, array_like=True, omit_defaults=True):
     traceparent: str = ""
 
 
-class News(NamedTuple):
+class Notifications(NamedTuple):
     """The notifications in one log record. `for_shop` contains (order id, notice name) pairs."""
 
-    of_shop: list[tuple[int, str]]
+    for_shop: list[tuple[int, str]]
     emails: list[DueEmail]
 
 
-def placed(order: Order) -> RawEvent:
+def placement_entry(order: Order) -> RawEvent:
     """Return one compact log entry for all of a new order's events. `_expand` unpacks it on read."""
     lines = {line.sku: line.quantity for line in order.lines}
     form = "paying" if order.with_payment else "of"
@@ -61,9 +61,9 @@ def placed(order: Order) -> RawEvent:
     return events.ORDER_PLACED, "", data
 
 
-def of_order(type_: str, order: Order, part: Part | None = None, **more: Any) -> RawEvent:
+def order_event(type_: str, order: Order, part: Part | None = None, **extra: Any) -> RawEvent:
     """Return an event for an order or one of its parts."""
-    data = {"order_id": order.id, "user_id": order.user_id, **more}
+    data = {"order_id": order.id, "user_id": order.user_id, **extra}
     if order.metadata:
         data["metadata"] = order.metadata
     if type_ == events.ORDER_CONFIRMED:
@@ -83,53 +83,53 @@ def stock_changed(sku: str, on_hand: int, reserved: int = 0, allocated: int = 0,
     return events.STOCK_CHANGED, events.stock(sku), data
 
 
-def stock_of_order(order_id: int, changes: dict[str, list[int]]) -> RawEvent:
+def order_stock_entry(order_id: int, changes: dict[str, list[int]]) -> RawEvent:
     """Return one compact log entry for several `stock_changed` events. `changes` maps each SKU to its three deltas."""
-    return _STOCK_OF_ORDER, "", {"of": (order_id, changes)}
+    return _ORDER_STOCK, "", {"of": (order_id, changes)}
 
 
-def shop_news(order_id: int, names: list[str]) -> list[RawEvent]:
+def shop_notice_entries(order_id: int, names: list[str]) -> list[RawEvent]:
     """Return the log entries for the shop's notices. Append them after the events that caused them."""
-    return [(_SHOP_NEWS, "", {"of": (order_id, names)})] if names else []
+    return [(_SHOP_NOTICES, "", {"of": (order_id, names)})] if names else []
 
 
-def customer_news(emails: list[DueEmail]) -> list[RawEvent]:
+def email_entries(emails: list[DueEmail]) -> list[RawEvent]:
     """Return the log entries for customer emails. Append them after the events that caused them."""
-    return [(_CUSTOMER_NEWS, "", {"of": emails})] if emails else []
+    return [(_CUSTOMER_EMAILS, "", {"of": emails})] if emails else []
 
 
-def news_in(record: kvstore.Record) -> News | None:
+def parse_notifications(record: kvstore.Record) -> Notifications | None:
     """Return the notifications in a log record, or None if it is damaged."""
-    happened, news = EVENT_LOG.raw_events(record), News([], [])
+    entries, notifications = EVENT_LOG.raw_events(record), Notifications([], [])
     try:
-        for type_, _, data in happened or ():
-            if type_ == _SHOP_NEWS:
+        for type_, _, data in entries or ():
+            if type_ == _SHOP_NOTICES:
                 order_id, names = convert(data.get("of"), tuple[int, list[str]])
-                news.of_shop.extend((order_id, name) for name in names)
-            elif type_ == _CUSTOMER_NEWS:
-                news.emails.extend(convert(data.get("of"), list[DueEmail]))
+                notifications.for_shop.extend((order_id, name) for name in names)
+            elif type_ == _CUSTOMER_EMAILS:
+                notifications.emails.extend(convert(data.get("of"), list[DueEmail]))
     except ValidationError:
         return None
-    return None if happened is None else news
+    return None if entries is None else notifications
 
 
-def orders_in(record: kvstore.Record) -> set[int] | None:
+def parse_order_ids(record: kvstore.Record) -> set[int] | None:
     """Return the order ids in a log record, or None if it is damaged. Avoids the cost of expanding compact entries."""
-    if (happened := EVENT_LOG.raw_events(record)) is None:
+    if (entries := EVENT_LOG.raw_events(record)) is None:
         return None
     ids = set()
-    for type_, _, data in happened:
+    for type_, _, data in entries:
         order_id = data.get("order_id")
-        if type_ in (events.ORDER_PLACED, _STOCK_OF_ORDER):
-            short = data.get("paying") or data.get("of")
-            if not (isinstance(short, list) and short and isinstance(order_id := short[0], int)):
+        if type_ in (events.ORDER_PLACED, _ORDER_STOCK):
+            fields = data.get("paying") or data.get("of")
+            if not (isinstance(fields, list) and fields and isinstance(order_id := fields[0], int)):
                 return None
         if isinstance(order_id, int):
             ids.add(order_id)
     return ids
 
 
-def of_product(product: Product, skus: list[str], *, is_new: bool) -> RawEvent:
+def product_event(product: Product, skus: list[str], *, is_new: bool) -> RawEvent:
     """Return the event for a created or updated product. `skus` are the variants whose items changed."""
     type_ = events.PRODUCT_CREATED if is_new else events.PRODUCT_UPDATED
     metadata = {"metadata": product.metadata} if product.metadata else {}
@@ -138,9 +138,9 @@ def of_product(product: Product, skus: list[str], *, is_new: bool) -> RawEvent:
 
 def _expand(stored: RawEvent) -> Iterator[RawEvent]:
     type_, _, data = stored
-    if type_ in (_SHOP_NEWS, _CUSTOMER_NEWS):
+    if type_ in (_SHOP_NOTICES, _CUSTOMER_EMAILS):
         return
-    if type_ == _STOCK_OF_ORDER:
+    if type_ == _ORDER_STOCK:
         order_id, changes = data["of"]
         yield from (stock_changed(sku, *amounts, order_id=order_id) for sku, amounts in changes.items())
         return

@@ -39,23 +39,23 @@ from services.shared.work import jobs
 
 RESTORE_KEY: Final = b"orders/restore"
 LIST_PAYMENTS_JOB: Final = "list-payments"
-PAUSE_MS: Final = 300_000  # for jobs awaiting confirmation; a longer delay would postpone expiry
-_LOOK_EVERY_S: Final = 10.0  # affects only the alert
-_LOOKS_PER_WRITE: Final = 8640  # daily, because an untouched record appears restored after 10^10 store writes
+RESTORE_RETRY_MS: Final = 300_000  # for jobs awaiting confirmation; a longer delay would postpone expiry
+_CHECK_INTERVAL_S: Final = 10.0  # affects only the alert
+_CHECKS_PER_REWRITE: Final = 8640  # daily, because an untouched record appears restored after 10^10 store writes
 _READS: Final = (kvstore.Range(RESTORE_KEY), kvstore.Range(shop_keys_key(Service.ORDERS), keys_only=True))
 
 log = structlog.get_logger("services.orders")
 
 
-class Lost(Struct, frozen=True):
+class LostInterval(Struct, frozen=True):
     """The period lost in a restore: from the backup's last write (0 if unknown) until the restore was detected."""
 
     from_ms: int
     until_ms: int
 
-    def after(self, earlier: Lost | None) -> Lost:
+    def after(self, earlier: LostInterval | None) -> LostInterval:
         """Return this period, extended to cover an earlier unconfirmed one."""
-        return self if earlier is None else Lost(min(self.from_ms, earlier.from_ms), self.until_ms)
+        return self if earlier is None else LostInterval(min(self.from_ms, earlier.from_ms), self.until_ms)
 
 
 class Restore(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
@@ -66,8 +66,8 @@ class Restore(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `are_payments_listed`: all provider payments have since been compared with the orders.
     """
 
-    orders: Lost | None = None
-    accounts: Lost | None = None
+    orders: LostInterval | None = None
+    accounts: LostInterval | None = None
     orders_ms: int = 0
     are_payments_listed: bool = False
     confirmed_ms: int = 0
@@ -78,15 +78,15 @@ class Restore(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         return self.orders is not None or self.accounts is not None
 
     @property
-    def noticed_ms(self) -> int:
+    def detected_ms(self) -> int:
         """When the latest unconfirmed restore was detected, or 0."""
-        return max((one.until_ms for one in (self.orders, self.accounts) if one is not None), default=0)
+        return max((period.until_ms for period in (self.orders, self.accounts) if period is not None), default=0)
 
     def has_restored(self, order_id: int) -> bool:
         """Return whether an order comes from a backup."""
         return order_id < first_id(self.orders_ms)
 
-    def doubts(self, order_id: int) -> bool:
+    def is_in_doubt(self, order_id: int) -> bool:
         """Return whether an order may have been paid in the lost period, and no admin has checked that yet."""
         return self.orders is not None and self.has_restored(order_id)
 
@@ -94,7 +94,7 @@ class Restore(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 decode_restore: Final = msgspec.json.Decoder(Restore).decode
 
 
-def restore_in(record: kvstore.Record | None) -> Restore:
+def restore_from_record(record: kvstore.Record | None) -> Restore:
     return Restore() if record is None else decode_restore(record.value)
 
 
@@ -106,14 +106,14 @@ async def read_restore(store: kvstore.Client) -> Restore:
 async def read_stored_restore(store: kvstore.Client) -> tuple[Restore, kvstore.Compare]:
     """Return the result of `read_restore` and a comparison that fails if the record changes."""
     while True:  # repeats only after a write by this or another process
-        found, keys = (await store.txn(success=_READS)).ranges
-        record = record_of(found)
-        restore, unchanged = restore_in(record), kvstore.unchanged(RESTORE_KEY, revision_of(record))
+        result, keys = (await store.txn(success=_READS)).ranges
+        record = record_of(result)
+        restore, unchanged = restore_from_record(record), kvstore.unchanged(RESTORE_KEY, revision_of(record))
         # Version 1.0.0 had no restore record, but rewrote its encryption keys after each restore.
-        witness = record or record_of(keys)
+        marker = record or record_of(keys)
         writes: list[kvstore.Operation] = [use_reserve(Service.ORDERS)]
-        if witness is not None and found.is_from_backup(witness):
-            lost = Lost(await EVENT_LOG.last_before_restore(store, witness), now_ms()).after(restore.orders)
+        if marker is not None and result.is_from_backup(marker):
+            lost = LostInterval(await EVENT_LOG.last_before_restore(store, marker), now_ms()).after(restore.orders)
             restore = replace(restore, orders=lost, orders_ms=lost.until_ms, are_payments_listed=False)
             subject = str(lost.until_ms)
             writes.append(jobs.put(Service.ORDERS, LIST_PAYMENTS_JOB, subject, traceparent="", from_ms=lost.from_ms))
@@ -124,13 +124,13 @@ async def read_stored_restore(store: kvstore.Client) -> tuple[Restore, kvstore.C
 
 async def watch_for_restores(store: kvstore.Client) -> None:
     """Raise an alert whenever a restore is awaiting confirmation. Runs until cancelled."""
-    for number in itertools.count(1):
+    for iteration in itertools.count(1):
         try:
             restore, unchanged = await read_stored_restore(store)
             if restore.is_open:
                 await raise_alert(store, Alarm.RESTORED)
-            if number % _LOOKS_PER_WRITE == 0:
+            if iteration % _CHECKS_PER_REWRITE == 0:
                 await store.txn([unchanged], [kvstore.Put(RESTORE_KEY, encode(restore))])
         except kvstore.KvError as error:
             log.warning("failed to check for a restore", code=error.code)
-        await asyncio.sleep(_LOOK_EVERY_S)
+        await asyncio.sleep(_CHECK_INTERVAL_S)

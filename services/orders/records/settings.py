@@ -86,11 +86,11 @@ def alert_key(alarm: Alarm) -> bytes:
     return f"orders/shop/alarm/{alarm}".encode()
 
 
-def texts_of(name: str) -> bytes:
+def texts_prefix(name: str) -> bytes:
     return TEXTS + f"{name}/".encode()
 
 
-def shop_in(record: kvstore.Record | None) -> ShopBody:
+def shop_from_record(record: kvstore.Record | None) -> ShopBody:
     stored = StoredShop() if record is None else decode_shop(record.value)
     return ShopBody(stored.name, stored.logo, stored.colour, stored.shows_name)
 
@@ -100,15 +100,15 @@ async def read_text(store: kvstore.Client, name: str, language: str) -> tuple[Te
 
     A missing translation falls back to the shop's language and then to any other, with revision 0.
     """
-    start = texts_of(name)
-    reads = [kvstore.Range(start + code.encode()) for code in (language, shop_language())]
-    reads.append(kvstore.Range(start, kvstore.prefix_end(start), 1))
-    own, default, other = (found.records for found in (await store.txn(success=reads)).ranges)
-    if not other:
+    prefix = texts_prefix(name)
+    reads = [kvstore.Range(prefix + code.encode()) for code in (language, shop_language())]
+    reads.append(kvstore.Range(prefix, kvstore.prefix_end(prefix), 1))
+    exact, default, fallback = (result.records for result in (await store.txn(success=reads)).ranges)
+    if not fallback:
         return None
-    record = (own or default or other)[0]
-    body = TextBody(record.key.removeprefix(start).decode(), *astuple(decode_text(record.value)))
-    return body, record.mod_revision if own else 0
+    record = (exact or default or fallback)[0]
+    body = TextBody(record.key.removeprefix(prefix).decode(), *astuple(decode_text(record.value)))
+    return body, record.mod_revision if exact else 0
 
 
 async def read_owner(store: kvstore.Client) -> StoredOwner:
@@ -132,20 +132,20 @@ async def read_shop(store: kvstore.Client) -> ShopBody:
 async def read_shop_and_revision(store: kvstore.Client) -> tuple[ShopBody, int]:
     """Return the shop settings and a version number that changes with them. Raises `KvError`."""
     reads = map(kvstore.Range, (IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY))
-    *found, titles = (await store.txn(success=[*reads, kvstore.Range(TITLES, kvstore.prefix_end(TITLES))])).ranges
-    records = identity, priced, invoicing = tuple(map(record_of, found))
-    pages = tuple(PageLink(*astuple(decode_title(one.value))) for one in titles.records)
-    tables = decode_tables(priced.value) if priced else StoredTables()
+    *results, titles = (await store.txn(success=[*reads, kvstore.Range(TITLES, kvstore.prefix_end(TITLES))])).ranges
+    records = identity, prices, invoicing = tuple(map(record_of, results))
+    pages = tuple(PageLink(*astuple(decode_title(record.value))) for record in titles.records)
+    tables = decode_tables(prices.value) if prices else StoredTables()
     country = tables.home or (decode_settings(invoicing.value).seller.address.country if invoicing else "")
-    charges_vat = _has_rate_now(tables)
-    shop = replace(shop_in(identity), is_in_eu=country in EU_COUNTRIES, charges_vat=charges_vat, pages=pages)
+    charges_vat = _charges_tax_now(tables)
+    shop = replace(shop_from_record(identity), is_in_eu=country in EU_COUNTRIES, charges_vat=charges_vat, pages=pages)
     return shop, sum(map(revision_of, (*records, *titles.records)))
 
 
-def _has_rate_now(tables: StoredTables) -> bool:
+def _charges_tax_now(tables: StoredTables) -> bool:
     """Return whether a tax rate above 0 is in force. A small business may enter next year's rates in advance."""
     now = timestamp(now_ms())
-    begun = sorted(
+    started = sorted(
         (row for row in tables.tax_rates if (row.starts_at or "") <= now), key=lambda row: row.starts_at or ""
     )
-    return any({(country, row.tax_class): row.rate for row in begun for country in row.countries}.values())
+    return any({(country, row.tax_class): row.rate for row in started for country in row.countries}.values())

@@ -34,7 +34,7 @@ import structlog
 import kvstore
 from services.contracts.states import OrderState
 from services.orders.records.alerts import Alarm, raise_alert
-from services.orders.records.damage import readable
+from services.orders.records.damage import decode_intact
 from services.orders.records.orders import STATE_INDEX, Order
 from services.orders.records.products import on_hand_key, reserved_key, total_key
 from services.orders.records.unpaid_counts import product_count_key
@@ -42,7 +42,7 @@ from services.orders.records.unpaid_counts import product_count_key
 _UNPAID: Final = b"%b%b/" % (STATE_INDEX, OrderState.PENDING_PAYMENT.encode())
 _decode_units: Final = msgspec.json.Decoder(dict[str, int]).decode
 _decode_number: Final = msgspec.json.Decoder(int).decode
-_ALERT_WITHIN_S: Final = 0.5  # the check delays a customer's response
+_ALERT_TIMEOUT_S: Final = 0.5  # the check delays a customer's response
 
 log = structlog.get_logger("services.orders")
 
@@ -59,49 +59,54 @@ async def read_in_flight(store: kvstore.Client, revision: int) -> Counter[str]:
     """
     entries = [record async for record in store.scan(prefix=_UNPAID, revision=revision) if record.value]
     units: Counter[str] = Counter()
-    for of_order in await readable(store, entries, _decode_units):
-        units.update(of_order)
+    for order_units in await decode_intact(store, entries, _decode_units):
+        units.update(order_units)
     return units
 
 
-async def read_numbers(
-    store: kvstore.Client, skus: Sequence[str], *kinds: Callable[[str], bytes]
+async def read_stock_counters(
+    store: kvstore.Client, skus: Sequence[str], *key_builders: Callable[[str], bytes]
 ) -> dict[str, list[int]]:
     """Return one counter per key builder for each SKU. Missing or damaged counters read as 0. Raises `KvError`."""
-    records = await store.get_many([key_of(sku) for sku in skus for key_of in kinds])
-    numbers = {one.key: number for one in records if one for number in await readable(store, [one], _decode_number)}
-    return {sku: [numbers.get(key_of(sku), 0) for key_of in kinds] for sku in skus}
+    records = await store.get_many([build_key(sku) for sku in skus for build_key in key_builders])
+    counters = {
+        record.key: value
+        for record in records
+        if record
+        for value in await decode_intact(store, [record], _decode_number)
+    }
+    return {sku: [counters.get(build_key(sku), 0) for build_key in key_builders] for sku in skus}
 
 
-async def alert_if_reserved(store: kvstore.Client, wanted: Mapping[str, int]) -> None:
+async def alert_if_reserved(store: kvstore.Client, requested: Mapping[str, int]) -> None:
     """Alert the owner if the `requested` units of a SKU are unavailable only because unpaid orders reserve them.
 
     Store errors are logged rather than raised, because the customer's request does not depend on this check.
     """
-    if not wanted:
+    if not requested:
         return
     try:
-        async with asyncio.timeout(_ALERT_WITHIN_S):
-            numbers = await read_numbers(store, list(wanted), on_hand_key, reserved_key, product_count_key)
-            if any(on_hand < wanted[sku] <= on_hand + sum(held) for sku, (on_hand, *held) in numbers.items()):
+        async with asyncio.timeout(_ALERT_TIMEOUT_S):
+            counters = await read_stock_counters(store, list(requested), on_hand_key, reserved_key, product_count_key)
+            if any(on_hand < requested[sku] <= on_hand + sum(held) for sku, (on_hand, *held) in counters.items()):
                 await raise_alert(store, Alarm.UNPAID_ORDERS)
     except (kvstore.KvError, TimeoutError) as error:
         log.warning("failed to check reserved stock", error=type(error).__name__)
 
 
-def stock_writes(changes: Mapping[str, Sequence[int]], landed: Mapping[str, int]) -> list[kvstore.Add]:
+def stock_writes(changes: Mapping[str, Sequence[int]], no_longer_in_flight: Mapping[str, int]) -> list[kvstore.Add]:
     """Return the writes that apply each SKU's (on hand, reserved, allocated) deltas.
 
     Units in `no_longer_in_flight` are added to the `reserved` counter. The store rejects writes that would take more
     units than are on hand or reserved.
     """
     writes = []
-    for sku in {**changes, **landed}:
+    for sku in {**changes, **no_longer_in_flight}:
         on_hand, reserved, allocated = changes.get(sku, (0, 0, 0))
         if on_hand:
             writes.append(kvstore.Add(on_hand_key(sku), on_hand, min=0 if on_hand < 0 else None))
-        if counted := reserved + landed.get(sku, 0):
-            writes.append(kvstore.Add(reserved_key(sku), counted, min=0))
-        if total := on_hand + reserved + allocated:
-            writes.append(kvstore.Add(total_key(sku), total))
+        if reserved_delta := reserved + no_longer_in_flight.get(sku, 0):
+            writes.append(kvstore.Add(reserved_key(sku), reserved_delta, min=0))
+        if total_delta := on_hand + reserved + allocated:
+            writes.append(kvstore.Add(total_key(sku), total_delta))
     return writes

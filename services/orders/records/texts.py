@@ -27,7 +27,7 @@ import msgspec
 from msgspec.structs import replace
 
 import kvstore
-from services.orders.records.damage import readable
+from services.orders.records.damage import decode_intact
 from services.orders.records.orders import Order, decode_order, order_key
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
@@ -35,14 +35,14 @@ from services.shared.store.records import encode
 from services.shared.store.sealing import KEY_BYTES, SEALED_TEXT, DataKey, Unreadable
 
 # These fields occur in orders, their parts and their event data.
-TYPED: Final = ("cancel_reason", "reason", "note", "carrier", "tracking", "reference")
-_START: Final = "\x01"
-_IN_JSON: Final = re.compile(re.escape(SEALED_TEXT) + rb'([0-9]{1,16}):((?:[A-Za-z0-9+/=]{4})+)"(:"")?')
+FREE_TEXT_FIELDS: Final = ("cancel_reason", "reason", "note", "carrier", "tracking", "reference")
+_MARKER: Final = "\x01"
+_ENCRYPTED_VALUE: Final = re.compile(re.escape(SEALED_TEXT) + rb'([0-9]{1,16}):((?:[A-Za-z0-9+/=]{4})+)"(:"")?')
 
 
-def clear_texts(fields: dict[str, Any]) -> dict[str, str]:
+def plaintext_fields(fields: dict[str, Any]) -> dict[str, str]:
     """Return the non-empty free-text fields that are not yet encrypted."""
-    return {name: text for name in TYPED if (text := fields.get(name)) and not text.startswith(_START)}
+    return {name: text for name in FREE_TEXT_FIELDS if (text := fields.get(name)) and not text.startswith(_MARKER)}
 
 
 def new_text_key(shop_key: DataKey) -> bytes:
@@ -53,12 +53,12 @@ def new_text_key(shop_key: DataKey) -> bytes:
 def seal_text(shop_key: DataKey, order_id: int, text_key: bytes, text: str) -> str:
     """Encrypt `text` for storage."""
     encrypted = DataKey(order_id, shop_key.decrypt(text_key)).encrypt(text.encode())
-    return f"{_START}{order_id}:{base64.b64encode(encrypted).decode()}"
+    return f"{_MARKER}{order_id}:{base64.b64encode(encrypted).decode()}"
 
 
 def is_same_text(shop_key: DataKey, order_id: int, text_key: bytes, stored: str, text: str) -> bool:
     """Return whether `stored` decrypts to `text`. Ciphertexts are randomised, so they cannot be compared directly."""
-    if not (text_key and stored.startswith(_START)):
+    if not (text_key and stored.startswith(_MARKER)):
         return stored == text
     key = DataKey(order_id, shop_key.decrypt(text_key))
     try:
@@ -85,34 +85,34 @@ def metadata_of(shop_key: DataKey, order: Order) -> dict[str, str]:
     return msgspec.json.decode(key.decrypt(base64.b64decode(sealed.partition(":")[2])), type=dict[str, str])
 
 
-async def decrypt_strings(store: kvstore.Client, body: bytes, hidden_key: bytes = b"") -> bytes:
+async def decrypt_strings(store: kvstore.Client, body: bytes, proof_text_key: bytes = b"") -> bytes:
     """Decrypt all free text and metadata in a JSON document. Raises `KvError`.
 
     Values of erased or damaged orders become empty. To read erased values, pass the `text_key` of the order's `Proof`.
     """
-    ids = list({int(found[1]) for found in _IN_JSON.finditer(body)})
+    ids = list({int(match[1]) for match in _ENCRYPTED_VALUE.finditer(body)})
     if not ids:
         return body
     shop_key = await personal_data(store, Service.ORDERS).shop_key()
 
-    def key_in(value: bytes) -> tuple[int, DataKey | None]:
+    def extract_key(value: bytes) -> tuple[int, DataKey | None]:
         order = decode_order(value)
-        text_key = hidden_key or order.text_key
+        text_key = proof_text_key or order.text_key
         return order.id, DataKey(order.id, shop_key.decrypt(text_key)) if text_key else None
 
-    keys = dict(await readable(store, await store.get_many(map(order_key, ids)), key_in))
+    keys = dict(await decode_intact(store, await store.get_many(map(order_key, ids)), extract_key))
 
-    def opened(found: re.Match[bytes]) -> bytes:
-        key = keys.get(int(found[1]))
+    def decrypt(match: re.Match[bytes]) -> bytes:
+        key = keys.get(int(match[1]))
         try:
-            clear = key.decrypt(base64.b64decode(found[2])) if key is not None else b""
+            plaintext = key.decrypt(base64.b64decode(match[2])) if key is not None else b""
         except Unreadable:  # encrypted with a key that has since been erased and replaced
-            clear = b""
-        return clear[1:-1] if found[3] else encode(clear.decode())  # metadata is already enclosed in braces
+            plaintext = b""
+        return plaintext[1:-1] if match[3] else encode(plaintext.decode())  # metadata is already enclosed in braces
 
-    return _IN_JSON.sub(opened, body)
+    return _ENCRYPTED_VALUE.sub(decrypt, body)
 
 
-async def open_text(store: kvstore.Client, text: str) -> str:
+async def decrypt_text(store: kvstore.Client, text: str) -> str:
     """Decrypt one stored value, or return an empty string if it was erased. Raises `KvError`."""
     return msgspec.json.decode(await decrypt_strings(store, encode(text)), type=str)

@@ -20,7 +20,7 @@ COUNTS: Final = b"orders/unpaid/count/"
 LONG_LINES_MAX: Final = 240
 
 
-class DoesNotFit(Exception):
+class ReservationLimitExceeded(Exception):
     """The reservation would push a counter above its limit. Nothing was written."""
 
 
@@ -32,7 +32,7 @@ def coupon_count_key(code: str) -> bytes:
     return COUNTS + b"coupon/" + code.encode()
 
 
-def counts_of(order: Order | None) -> dict[bytes, int]:
+def reservation_counts(order: Order | None) -> dict[bytes, int]:
     """Return the order's contribution to each counter, by key."""
     if order is None or order.reservation is not Reservation.LONG:
         return {}
@@ -41,8 +41,8 @@ def counts_of(order: Order | None) -> dict[bytes, int]:
     return counts | coupon
 
 
-def recount(before: Order | None, after: Order, limits: Mapping[bytes, int]) -> list[kvstore.Operation]:
+def reservation_writes(before: Order | None, after: Order, limits: Mapping[bytes, int]) -> list[kvstore.Operation]:
     """Return the counter updates for a new or changed order. The store rejects them if they exceed `limits`."""
-    old, new = counts_of(before), counts_of(after)
+    old, new = reservation_counts(before), reservation_counts(after)
     deltas = {key: new.get(key, 0) - old.get(key, 0) for key in old | new}
     return [kvstore.Add(key, delta, max=limits.get(key)) for key, delta in deltas.items() if delta]

@@ -16,7 +16,7 @@ from services.shared.store.sealing import Personal
 DECLARATIONS: Final = b"orders/withdrawal/"
 MATCH_JOB: Final = "match-withdrawal"
 # Erasure cannot find these records, because they belong to no customer. A refund is due within 14 days.
-KEPT_S: Final = 90 * 24 * 3600.0
+DECLARATION_TTL_S: Final = 90 * 24 * 3600.0
 
 
 class Declaration(Struct, frozen=True, tag_field="v", tag=1):

@@ -229,10 +229,12 @@ def _with_parcels(trials: _Trials) -> Iterator[ActionBody]:
             yield ActionBody(OrderAction.APPROVE_RETURN, number)
         if trials.allows(fulfilment_rules.reject_return, number, ""):
             yield ActionBody(OrderAction.REJECT_RETURN, number)
-        if trials.allows(fulfilment_rules.receive_return, number, one.to_come[:1], (), 0, ""):
-            granted, skus = trials.granted, {item.sku for item in one.to_come}
+        if trials.allows(fulfilment_rules.receive_return, number, one.awaited_lines[:1], (), 0, ""):
+            granted, skus = trials.granted, {item.sku for item in one.awaited_lines}
             needs_amount = any(granted.needs_decision(line) for line in trials.found.order.lines if line.sku in skus)
-            yield ActionBody(OrderAction.RECEIVE_RETURN, number, one.to_come, 0, granted.shipping_due(), needs_amount)
+            yield ActionBody(
+                OrderAction.RECEIVE_RETURN, number, one.awaited_lines, 0, granted.shipping_due(), needs_amount
+            )
         if trials.allows(fulfilment_rules.close_return, number, ""):
             yield ActionBody(OrderAction.CLOSE_RETURN, number)
 
@@ -242,7 +244,7 @@ def _shipping_hold(trials: _Trials, *, is_staff: bool) -> ShippingHold | None:
     if is_staff and order.holds:
         return ShippingHold.HELD
     is_unpaid = order.state is OrderState.PENDING_PAYMENT
-    if trials.restore.doubts(order.id) if is_unpaid else is_staff and trials.restore.is_open:
+    if trials.restore.is_in_doubt(order.id) if is_unpaid else is_staff and trials.restore.is_open:
         return ShippingHold.RESTORED
     if not any(line.open and not trials.granted.shippable(line) for line in order.lines):
         return None

@@ -28,7 +28,7 @@ def correct_email(draft: Draft, ship_to: bytes, *, is_blocked: bool) -> None:
     draft.change_address(ship_to, "order.email_changed")
     draft.set(is_proved=False, is_email_wrong=False, email_changed_ms=draft.order.withdrawn_links)
     draft.mark_attended(EMAIL_CORRECTION_LOST)
-    if is_blocked and draft.order.is_under_way:
+    if is_blocked and draft.order.is_in_progress:
         draft.hold(HoldReason.CUSTOMER_BLOCKED)
 
 

@@ -48,8 +48,8 @@ import kvstore
 from services.contracts.metadata import merged_metadata
 from services.contracts.orders import CLAIM_MS, HoldReason, PaymentFlow
 from services.contracts.states import IN_FLIGHT, LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentEvent, PaymentState
-from services.orders.records.declined_cards import OPEN, record_decline
-from services.orders.records.invoices import REISSUES_MAX, WAITING, buyer_key, causes, issue_job
+from services.orders.records.declined_cards import UNRESOLVED, record_decline
+from services.orders.records.invoices import REISSUES_MAX, WAITING, buyer_key, issue_job, required_documents
 from services.orders.records.movements import record_movement
 from services.orders.records.orders import (
     DECODERS,
@@ -85,11 +85,25 @@ from services.orders.records.orders import (
     unreported_key,
     user_order_key,
 )
-from services.orders.records.prices import give_back_coupon, take_coupon
-from services.orders.records.public_events import EVENT_LOG, customer_news, of_order, placed, shop_news, stock_of_order
+from services.orders.records.prices import redeem_coupon, release_coupon
+from services.orders.records.public_events import (
+    EVENT_LOG,
+    email_entries,
+    order_event,
+    order_stock_entry,
+    placement_entry,
+    shop_notice_entries,
+)
 from services.orders.records.stock import stock_writes, units_in_flight
-from services.orders.records.texts import clear_texts, is_same_text, metadata_of, new_text_key, seal_text, with_metadata
-from services.orders.records.unpaid_counts import recount
+from services.orders.records.texts import (
+    is_same_text,
+    metadata_of,
+    new_text_key,
+    plaintext_fields,
+    seal_text,
+    with_metadata,
+)
+from services.orders.records.unpaid_counts import reservation_writes
 from services.orders.rules.bodies import order_of, part_body
 from services.orders.rules.notifications import due_email, news_for_customer, news_for_shop
 from services.shared.events.log import RawEvent
@@ -121,7 +135,7 @@ _CANCELLATIONS: Final = ("order.cancelling", "order.lines_cancelled")
 
 class FullOrder(Struct, frozen=True):
     """An order with its parts, all read at one revision. Parts are keyed by their numbers. `address` is the stored
-    `ShipTo`, if `usual_keys` has read it. `is_sold_out` says that the order `waits_unreserved`, and that its goods
+    `ShipTo`, if `usual_keys` has read it. `is_sold_out` says that the order `is_waiting_unreserved`, and that its goods
     or its coupon are gone. `coupon_max` is the present limit of such an order's coupon."""
 
     order: Order
@@ -253,7 +267,7 @@ class Draft:
     @property
     def needs_contact(self) -> bool:
         """Whether the address has to stay though the customer is erased: goods or money may still have to be sent."""
-        return self.order.is_under_way or (self.has_address and self.order.owes_refund)
+        return self.order.is_in_progress or (self.has_address and self.order.owes_refund)
 
     def set(self, **changes: Any) -> None:
         """Change fields of the order."""
@@ -263,7 +277,7 @@ class Draft:
 
     def _sealed(self, fields: dict[str, Any], shop_key: DataKey) -> dict[str, str]:
         """Return the free texts among these fields, encrypted."""
-        texts = clear_texts(fields)
+        texts = plaintext_fields(fields)
         if texts and not self.order.text_key:
             self.order = replace(self.order, text_key=new_text_key(shop_key))
         return {name: seal_text(shop_key, self.order.id, self.order.text_key, text) for name, text in texts.items()}
@@ -298,7 +312,7 @@ class Draft:
     def advance(self, event: OrderEvent, **data: Any) -> None:
         """Move the order itself to its next state. `data` is for the event. Raises `Problem` `order_state`."""
         state = ORDER.next(self.order.state, event)
-        if self.order.state is OrderState.PENDING_PAYMENT and not self.before.order.is_first_paying:
+        if self.order.state is OrderState.PENDING_PAYMENT and not self.before.order.awaits_initial_payment:
             self.unschedule(EXPIRY_JOB, str(self.order.id), self.order.expires_ms)
         self.set(state=state)
         self.add_event(f"order.{state}", **data)
@@ -326,7 +340,7 @@ class Draft:
         if before is None or before.state is not part.state:
             self.add_event(f"{noun}.{part.state}", **{"attempt" if noun == "payment" else "number": part.number})
         if isinstance(part, Payment):
-            if (part.is_unwanted or not part.authorised) and isinstance(before, Payment) and before.state in OPEN:
+            if (part.is_unwanted or not part.authorised) and isinstance(before, Payment) and before.state in UNRESOLVED:
                 self._list_if_declined(part)
             if before is None and part.attempt > 1:
                 self._void_release()
@@ -340,7 +354,7 @@ class Draft:
 
     def _list_if_declined(self, payment: Payment) -> None:
         """Record a card payment that has just failed or was voided. A voided one may also have tested a stolen card."""
-        if payment.flow.takes_cards and payment.state not in OPEN and payment.failure != WITHDRAWN:
+        if payment.flow.takes_cards and payment.state not in UNRESOLVED and payment.failure != WITHDRAWN:
             old, new = record_decline(payment)
             self._writes |= {old.start: old, new.key: new}
 
@@ -419,7 +433,7 @@ class Draft:
         self._writes[key] = kvstore.Put(key, ship_to)
         self.has_address = True
         self.add_event(event)
-        if self.order.is_under_way:
+        if self.order.is_in_progress:
             self._void_release()
 
     def change_buyer(self, buyer: bytes) -> None:
@@ -572,7 +586,7 @@ class Draft:
                 stock.pop(line.sku, None)
         landed = {} if order.is_in_flight else units_in_flight(before)
         writes: list[kvstore.Operation] = [*stock_writes(stock, landed)]
-        if before.is_first_paying and self._events == paid_events(order.id, self.now_ms):
+        if before.awaits_initial_payment and self._events == paid_events(order.id, self.now_ms):
             order = replace(order, paid_ms=self.now_ms)
         else:
             writes += [kvstore.Put(event_key(order.id, event.seq), encode(event)) for event in self._events]
@@ -586,11 +600,11 @@ class Draft:
             job = _first_payment_job(order, len(stored), self.payments[1], has_address=self.has_address)
             self._writes[job.key] = job
         is_waiting = order.state is OrderState.PENDING_PAYMENT and order.live_payment  # otherwise `settle` has done it
-        if before.is_first_paying and not order.is_first_paying and is_waiting:
+        if before.awaits_initial_payment and not order.awaits_initial_payment and is_waiting:
             self.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
         may_move = order.state is not before.state or order.is_unreserved != before.is_unreserved
         if order.quote.coupon and may_move and _holds_coupon(order) != _holds_coupon(before):
-            writes += take_coupon(order, order.coupon_max) if _holds_coupon(order) else give_back_coupon(order)
+            writes += redeem_coupon(order, order.coupon_max) if _holds_coupon(order) else release_coupon(order)
         if order.state is not before.state:
             writes.append(kvstore.Delete(order_state_key(before.state, order.id)))
         if order.state is not before.state or landed:
@@ -601,14 +615,14 @@ class Draft:
             key = attention_key(order.id)
             needed = order.needs_attention.encode()
             writes.append(kvstore.Put(key, needed) if needed else kvstore.Delete(key))
-        writes += recount(before, order, self.limits)
+        writes += reservation_writes(before, order, self.limits)
         notices = news_for_customer(self.before, self) if order.is_mailed else ()
         emails = [due_email(self.order, one, self._message()) for one in notices]
-        happened = self._order_events(has_emails=bool(emails)) + customer_news(emails)
+        happened = self._order_events(has_emails=bool(emails)) + email_entries(emails)
         if stock:
-            happened.append(stock_of_order(order.id, stock))
+            happened.append(order_stock_entry(order.id, stock))
         if happened:
-            writes.append(EVENT_LOG.append(*happened, *shop_news(order.id, news_for_shop(self.before, self))))
+            writes.append(EVENT_LOG.append(*happened, *shop_notice_entries(order.id, news_for_shop(self.before, self))))
         writes += self._writes.values()
         return writes
 
@@ -628,7 +642,7 @@ class Draft:
             more["uncharged"] = tuple(line.uncharged for line in lines)
         return [
             kvstore.Append(WAITING, encode(replace(cause, place=place, **more)))
-            for place, cause in enumerate(causes(self.before, self), self.before.order.documents + 1)
+            for place, cause in enumerate(required_documents(self.before, self), self.before.order.documents + 1)
         ]
 
     def _given_twice(self) -> int:
@@ -650,14 +664,14 @@ class Draft:
             name = (event.type.partition(".")[0], event.data.get("attempt", event.data.get("number")))
             untold.pop(name, None)
             figures = {field: event.data[field] for field in ("lines", "amount") if field in event.data}
-            happened.append(of_order(event.type, self.order, parts.get(name), **figures))
+            happened.append(order_event(event.type, self.order, parts.get(name), **figures))
         for (noun, _), part in untold.items():
             before = parts_of(self.before, type(part))[part.number]
             if part is not before and part_body(part) != part_body(replace(before, updated_ms=part.updated_ms)):
-                happened.append(of_order(f"{noun}.updated", self.order, part))
+                happened.append(order_event(f"{noun}.updated", self.order, part))
         is_erased = self.before.has_address and not self.has_address
         if not happened and (is_erased or has_emails or order_of(self.order) != order_of(self.before.order)):
-            happened.append(of_order("order.updated", self.order))
+            happened.append(order_event("order.updated", self.order))
         return happened
 
 
@@ -689,7 +703,9 @@ def creation(
         kvstore.Put(order_key(order.id), stored),
         kvstore.Put(user_order_key(order.user_id, order.id, order.created_ms), b""),
         kvstore.Put(order_state_key(order.state, order.id), encode(in_flight) if in_flight else b""),
-        EVENT_LOG.append(placed(order), *(shop_news(order.id, news) if news else ()), *customer_news(emails)),
+        EVENT_LOG.append(
+            placement_entry(order), *(shop_notice_entries(order.id, news) if news else ()), *email_entries(emails)
+        ),
     ]
     if payment is not None:
         writes.append(kvstore.Put(part_key("payment", order.id, 1), encode(payment)))
@@ -698,7 +714,7 @@ def creation(
         writes.append(jobs.put(Service.ORDERS, EXPIRY_JOB, str(order.id), due_ms=order.expires_ms))
     if order.needs_attention:
         writes.append(kvstore.Put(attention_key(order.id), order.needs_attention.encode()))
-    writes += recount(None, order, limits or {})
+    writes += reservation_writes(None, order, limits or {})
     if ship_to:
         writes.append(kvstore.Put(address_key(order.id), ship_to))
     return writes
@@ -725,7 +741,7 @@ def settle(draft: Draft) -> None:
         # The expiry job may have found a payment in progress, and ended without effect. So write it again. (If an order
         # still waits for payment though money was taken, the amount was too small. It is refunded.)
         draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
-    if order.needs_attention and not (order.is_under_way and any(line.open for line in order.lines)):
+    if order.needs_attention and not (order.is_in_progress and any(line.open for line in order.lines)):
         draft.mark_attended(HoldReason.LOST_AFTER_REFUND)
     if order.refunds_pending:
         return

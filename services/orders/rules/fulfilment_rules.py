@@ -132,7 +132,7 @@ def send_replacement(draft: Draft, items: tuple[LineItem, ...], carrier: str, tr
 
 def hold_by_hand(draft: Draft) -> None:
     """Put an order on hold because staff say so. Raises `Problem` `order_state`."""
-    if not draft.order.is_under_way:
+    if not draft.order.is_in_progress:
         raise Problem("order_state", "Nothing of this order is left to ship")
     draft.hold(HoldReason.HELD_BY_STAFF)
 
@@ -174,7 +174,7 @@ def change_address(draft: Draft, ship_to: bytes, *, is_staff: bool = True) -> No
         raise Problem("order_state", "The order may already be packed: ask the shop to change its address")
     is_sent = draft.has_address and any(line.shipped for line in order.lines)
     failed = any(parcel.has_failed for parcel in draft.shipments.values()) and any(line.open for line in order.lines)
-    if not order.is_under_way or (is_sent and not failed):
+    if not order.is_in_progress or (is_sent and not failed):
         raise Problem("order_state", "The address cannot change: part of the order is shipped")
     if _is_too_late(draft):
         raise Problem("order_state", _what_to_do_next(draft))
@@ -326,7 +326,7 @@ def close_return(draft: Draft, number: int, note: str) -> Return:
     """End an approved return though units of it never arrived. The customer may request another return of them. Raises
     `Problem`: `not_found`, `order_state`."""
     closed = draft.move(draft.find(Return, number), ReturnEvent.CLOSE, note=note)
-    _take_out(draft, closed.to_come)
+    _take_out(draft, closed.awaited_lines)
     return closed
 
 
@@ -349,9 +349,9 @@ def receive_return(
     `too_many_refunds`, and as `pay_out` does."""
     approved = draft.find(Return, number)
     state = RETURN.next(approved.state, ReturnEvent.RECEIVE)
-    to_come = {one.sku: one.quantity for one in approved.to_come}
+    to_come = {one.sku: one.quantity for one in approved.awaited_lines}
     if received is None:
-        received = approved.to_come
+        received = approved.awaited_lines
     arrived = {
         line.sku: quantity
         for line, quantity in checked(

@@ -75,7 +75,7 @@ def _compare_disputes(draft: Draft, charge: Charge) -> None:
         draft.hold(HoldReason.CHARGED_BACK)
     if "dispute_won" in news:
         draft.want_attention("dispute_won")
-        if not charge.charged_back and not draft.order.is_under_way:  # otherwise a person decides on the shipment
+        if not charge.charged_back and not draft.order.is_in_progress:  # otherwise a person decides on the shipment
             draft.mark_attended(HoldReason.CHARGED_BACK)
     if "dispute_lost" in news:
         draft.want_attention("dispute_lost")

@@ -77,7 +77,7 @@ class Granted:
         self.shipping_left = sum(part.gross for part in self._shipping)
         self.ungranted = order.captured - sum(one.amount for one in self._grants)
         self._has_ended = order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED)
-        self._is_all_gone = all(line.gone == line.quantity for line in order.lines)
+        self._is_all_gone = all(line.cancelled_or_returned == line.quantity for line in order.lines)
 
     def left(self, line: OrderLine) -> int:
         """Return the part of a line's total that can still be granted."""
@@ -103,7 +103,9 @@ class Granted:
             return line.open
         is_taken_back = self.ungranted and not self._order.refundable
         is_reduced_to_nothing = self._amounts[line.sku] and not self.left(line)
-        is_refunded = self.manual_units[line.sku] + (0 if self.ungranted else line.gone) >= line.quantity
+        is_refunded = (
+            self.manual_units[line.sku] + (0 if self.ungranted else line.cancelled_or_returned) >= line.quantity
+        )
         return 0 if is_taken_back or is_reduced_to_nothing or is_refunded else line.open
 
     def everything(self, *, is_cancelled: bool) -> Purpose:
@@ -120,7 +122,14 @@ class Granted:
         lines = []
         for was, line in zip(before._order.lines, self._order.lines, strict=True):
             if (price := min(_price_of_gone(line) - _price_of_gone(was), self.left(line))) > 0:
-                lines.append(RefundLine(line.sku, line.gone - was.gone, price, line.cancelled > was.cancelled))
+                lines.append(
+                    RefundLine(
+                        line.sku,
+                        line.cancelled_or_returned - was.cancelled_or_returned,
+                        price,
+                        line.cancelled > was.cancelled,
+                    )
+                )
         lines.sort(key=lambda line: self.manual[line.sku])  # a lower amount reduces the lines that were refunded before
         return Purpose(tuple(lines), self.shipping_due() if self._is_all_gone else 0)
 
@@ -167,7 +176,7 @@ class Granted:
 
 
 def _price_of_gone(line: OrderLine) -> int:
-    return first_units(line, line.gone) - line.uncharged
+    return first_units(line, line.cancelled_or_returned) - line.uncharged
 
 
 def less(whole: Iterable[Taxed], taken: Iterable[Taxed]) -> tuple[Taxed, ...]:

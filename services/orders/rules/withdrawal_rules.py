@@ -168,7 +168,7 @@ def _decide(draft: Draft, one: Withdrawal, state: WithdrawalState) -> Withdrawal
     draft.set(withdrawals=tuple(decided if old.number == one.number else old for old in draft.order.withdrawals))
     if state is not WithdrawalState.OPEN:
         draft.add_event("order.withdrawal_decided")
-    elif draft.order.is_under_way and any(line.open for line in draft.order.lines):
+    elif draft.order.is_in_progress and any(line.open for line in draft.order.lines):
         draft.hold(HoldReason.WITHDRAWN)
     else:
         draft.want_attention(PENDING)

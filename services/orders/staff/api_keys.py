@@ -28,7 +28,7 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts.api_keys import API_KEY_IDS, ApiKeyBody, ApiKeyState
 from services.orders.records.alerts import Alarm, put_alert
-from services.orders.records.damage import readable
+from services.orders.records.damage import decode_intact
 from services.shared.auth.ended_sessions import EndedSessions
 from services.shared.auth.tokens import API_KEY_PREFIX, TOKEN_TTL_S, Caller, Role, Scope, token_problem
 from services.shared.events.records import Grant
@@ -142,7 +142,7 @@ class ApiKeys:
         return [
             replace(key, state=ApiKeyState.RESTORED) if found.is_from_backup(record) else key
             for record in found.records
-            for key in await readable(self._store, [record], decode_api_key)
+            for key in await decode_intact(self._store, [record], decode_api_key)
         ]
 
     async def _signed(self, text: str) -> str:

@@ -52,7 +52,7 @@ from services.orders.records.orders import (
     order_key,
     part_key,
 )
-from services.orders.records.public_events import EVENT_LOG, orders_in
+from services.orders.records.public_events import EVENT_LOG, parse_order_ids
 from services.orders.records.texts import decrypt_strings
 from services.orders.rules.refund_parts import Granted
 from services.orders.staff.search_terms import FORM, Terms, forms_of_words, line_of
@@ -344,7 +344,7 @@ class OrderIndex:
         steps = []
         if not await EVENT_LOG.quarantine_stray(self._store, page.records):
             for record in page.records:
-                if (named := orders_in(record)) is None:  # it may have named any order
+                if (named := parse_order_ids(record)) is None:  # it may have named any order
                     return [(afresh, ())]
                 steps.append((Position(_place_of(record), "", FORM), named))
         return steps

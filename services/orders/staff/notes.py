@@ -16,9 +16,9 @@ from typing import Final
 import kvstore
 from services.contracts import events
 from services.contracts.orders import NoteBody
-from services.orders.order.order_store import no_order
-from services.orders.records.orders import Note, Order, decode_order, note_key, notes_of, order_key
-from services.orders.records.public_events import EVENT_LOG, of_order
+from services.orders.order.order_store import order_not_found
+from services.orders.records.orders import Note, Order, decode_order, note_key, notes_prefix, order_key
+from services.orders.records.public_events import EVENT_LOG, order_event
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
@@ -56,7 +56,7 @@ class OrderNotes:
                 raise Problem("too_many_notes", f"An order may have at most {NOTES_MAX} notes")
             note = Note(order_id, len(notes) + 1, text, user_id, now_ms())
             key = note_key(order_id, note.number)
-            event = EVENT_LOG.append(of_order(events.NOTE_ADDED, order, number=note.number))
+            event = EVENT_LOG.append(order_event(events.NOTE_ADDED, order, number=note.number))
             return Attempt(
                 Response(201, await shown(note.number, note.created_ms), body_arguments=(note.number, note.created_ms)),
                 # Without the second comparison, a slow request could write its note after the erasure has run.
@@ -81,7 +81,7 @@ class OrderNotes:
         ranges = [kvstore.Range(order_key(order_id)), _notes_range(order_id, keys_only=keys_only)]
         order, notes = await read_ranges(self._store, ranges)
         if not order:
-            raise no_order()
+            raise order_not_found()
         return decode_order(order[0].value), notes
 
 
@@ -94,5 +94,5 @@ async def forget_notes(store: kvstore.Client, order_ids: Sequence[int]) -> None:
 
 
 def _notes_range(order_id: int, *, keys_only: bool) -> kvstore.Range:
-    prefix = notes_of(order_id)
+    prefix = notes_prefix(order_id)
     return kvstore.Range(prefix, kvstore.prefix_end(prefix), keys_only=keys_only)

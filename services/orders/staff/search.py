@@ -28,10 +28,10 @@ from services.contracts.catalogue.products import Sku
 from services.contracts.orders import LINES_MAX, ListedOrderBody, OrderBody, OrderListBody, WaitsFor
 from services.contracts.states import OrderState
 from services.orders.order.contacts import read_contacts
-from services.orders.records.damage import readable
-from services.orders.records.id_indexes import id_at, indexes_of, read_places, span_of
+from services.orders.records.damage import decode_intact
+from services.orders.records.id_indexes import order_id_at, position_range, read_positions, state_index_prefixes
 from services.orders.records.invoices import decode_summary, summary_key
-from services.orders.records.orders import ATTENTION, Order, decode_order, inverted, order_key, user_orders_of
+from services.orders.records.orders import ATTENTION, Order, decode_order, inverted, order_key, user_orders_prefix
 from services.orders.records.restores import read_restore
 from services.orders.rules.bodies import order_of
 from services.orders.staff.index import OrderIndex, Snapshot
@@ -167,18 +167,18 @@ class _Criteria(Struct, frozen=True):
 
     def by_id(self) -> tuple[bytes, bytes]:
         """Return where the page begins and ends in an index by inverted id. The range may be some seconds too long."""
-        begin, end = span_of(self.oldest_ms, self.too_new_ms)
+        begin, end = position_range(self.oldest_ms, self.too_new_ms)
         return self._after_cursor(begin), end
 
     def ids(self) -> range:
         """Return the ids that the page may have. The range may be some seconds too long. Raises `Problem`
         `invalid_parameter`."""
-        begin, end = span_of(self.oldest_ms, self.too_new_ms)
-        start, stop = id_at(end[:-1]) if end else 0, (id_at(begin) if begin else ID_MAX) + 1
+        begin, end = position_range(self.oldest_ms, self.too_new_ms)
+        start, stop = order_id_at(end[:-1]) if end else 0, (order_id_at(begin) if begin else ID_MAX) + 1
         if place := key_after_cursor(self.query.starting_after)[:-1]:
             if not place.isdigit():
                 raise parameter_problem("starting_after", "invalid_cursor", "This is not the next_cursor of this list")
-            last = id_at(place)
+            last = order_id_at(place)
             return range(max(start, last + 1), stop) if self.query.oldest_first else range(start, min(stop, last))
         return range(start, stop)
 
@@ -247,7 +247,9 @@ class OrderSearch:
             size = _READ_AT_ONCE if looked_at else query.limit  # first a page; then more, since few seem to match
             for record in await self._store.get_many(map(order_key, found.ids[looked_at : looked_at + size])):
                 looked_at += 1
-                if not (read := await readable(self._store, [record], decode_order)):  # or no order has this number
+                if not (
+                    read := await decode_intact(self._store, [record], decode_order)
+                ):  # or no order has this number
                     continue
                 (order,) = read
                 lines_scanned += len(order.lines)
@@ -275,7 +277,7 @@ class OrderSearch:
         if query.needs_attention or query.attention_code is not None:
             return await self._merged([ATTENTION], wanted, wanted.scan_limit("needs_attention"))
         if query.user_id is not None:
-            prefix = user_orders_of(query.user_id)
+            prefix = user_orders_prefix(query.user_id)
             scan_limit = wanted.scan_limit("user_id", "placed")
             begin, end = wanted.by_time()
             if end and begin >= end:
@@ -288,7 +290,7 @@ class OrderSearch:
         if query.waits_for is not None:
             return await self._from_index(wanted, index)
         states = [state for state in OrderState if query.state in (None, state)]
-        return await self._merged(indexes_of(states), wanted, wanted.scan_limit("state"))
+        return await self._merged(state_index_prefixes(states), wanted, wanted.scan_limit("state"))
 
     async def _from_index(self, wanted: _Criteria, index: Snapshot) -> _Candidates:
         query, among, scan_limit = wanted.query, wanted.ids(), wanted.scan_limit("waits_for")
@@ -318,16 +320,18 @@ class OrderSearch:
             key = summary_key(int(invoice[1].replace("-", "")))
             ids += [
                 summary.order_id
-                for summary in await readable(self._store, [await self._store.get(key)], decode_summary)
+                for summary in await decode_intact(self._store, [await self._store.get(key)], decode_summary)
             ]
         if query.or_user_id is not None:
-            found = await self._store.range(prefix=user_orders_of(query.or_user_id), limit=SCANNED_MAX, keys_only=True)
+            found = await self._store.range(
+                prefix=user_orders_prefix(query.or_user_id), limit=SCANNED_MAX, keys_only=True
+            )
             ids += [int(record.key.rpartition(b"/")[2]) for record in found.records]
         return ids
 
     async def _merged(self, prefixes: list[bytes], wanted: _Criteria, scan_limit: int) -> _Candidates:
         """Return the candidates of several indexes by inverted id, merged."""
-        places = await read_places(self._store, prefixes, *wanted.by_id(), scan_limit + 1)
+        places = await read_positions(self._store, prefixes, *wanted.by_id(), scan_limit + 1)
         return _Candidates(
-            places[:scan_limit], [id_at(place) for place in places[:scan_limit]], len(places) > scan_limit
+            places[:scan_limit], [order_id_at(place) for place in places[:scan_limit]], len(places) > scan_limit
         )

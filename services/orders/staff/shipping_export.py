@@ -12,7 +12,7 @@ import kvstore
 from services.contracts.currencies import decimal_text
 from services.contracts.orders import LineItem
 from services.orders.order.contacts import read_contacts
-from services.orders.records.damage import readable
+from services.orders.records.damage import decode_intact
 from services.orders.records.products import decode_item, item_key
 from services.orders.records.restores import Restore
 from services.orders.rules import withdrawal_rules
@@ -30,7 +30,7 @@ async def parcel_rows(store: kvstore.Client, orders: Sequence[FullOrder], restor
     contacts = await read_contacts(store, [found.order.id for found in orders])
     parcels = [(found.order, lines) for found in orders if (lines := for_carrier(found, now_ms(), restore))]
     records = await store.get_many(map(item_key, {line.sku for _, lines in parcels for line in lines}))
-    weights_g = {item.sku: item.weight_g for item in await readable(store, records, decode_item)}
+    weights_g = {item.sku: item.weight_g for item in await decode_intact(store, records, decode_item)}
     rows = []
     for order, lines in parcels:
         if (contact := contacts.get(order.id)) is None:

@@ -17,9 +17,15 @@ from msgspec import Meta, Struct, field
 import kvstore
 from services.contracts.orders import IntervalStatistics, StatisticsBody
 from services.contracts.states import OrderState
-from services.orders.records.damage import readable
-from services.orders.records.id_indexes import id_at, indexes_of, read_places, span_of
-from services.orders.records.movements import SOON_MS, Movement, decode_movement, first_movement, movements_from
+from services.orders.records.damage import decode_intact
+from services.orders.records.id_indexes import order_id_at, position_range, read_positions, state_index_prefixes
+from services.orders.records.movements import (
+    PROMPT_PAYMENT_MS,
+    Movement,
+    decode_movement,
+    first_movement,
+    movements_from,
+)
 from services.orders.records.orders import STATE_INDEX, decode_order, order_key
 from services.shared.api.endpoints import Query
 from services.shared.api.paging import parse_time_parameter
@@ -77,20 +83,20 @@ async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> Stat
     count = size_bytes = 0
     is_complete = True
     revision = (await store.range(STATE_INDEX)).revision
-    async with aclosing(_records_of(store, starts.start - SOON_MS, starts.stop, revision)) as records:
+    async with aclosing(_records_of(store, starts.start - PROMPT_PAYMENT_MS, starts.stop, revision)) as records:
         async for record in records:
             count, size_bytes = count + 1, size_bytes + len(record.value)
             if count > ORDERS_MAX or size_bytes > BYTES_MAX:
                 is_complete = False
                 break
-            for order in await readable(store, [record], decode_order):
+            for order in await decode_intact(store, [record], decode_order):
                 sums_at(order.created_ms).placed += 1
                 if movement := first_movement(order):
                     sums_at(movement.at_ms).add(movement)
     begin, end, left = movements_from(starts.start), movements_from(starts.stop), MOVEMENTS_MAX
     while begin < end:
         page = await store.range(begin, end, limit=min(left, _PLACES_AT_ONCE), revision=revision, reverse=True)
-        for movement in await readable(store, page.records, decode_movement):
+        for movement in await decode_intact(store, page.records, decode_movement):
             sums_at(movement.at_ms).add(movement)
         left -= len(page.records)
         if not (page.more and left):
@@ -125,9 +131,9 @@ async def _records_of(
     store: kvstore.Client, oldest_ms: int, too_new_ms: int, revision: int
 ) -> AsyncGenerator[kvstore.Record, None]:
     """Yield the records of the orders of a period and of some seconds around it, the newest first."""
-    indexes, (begin, end) = indexes_of(OrderState), span_of(oldest_ms, too_new_ms)
-    while places := await read_places(store, indexes, begin, end, _PLACES_AT_ONCE, revision):
-        reads = [kvstore.Range(order_key(id_at(place)), revision=revision) for place in places]
+    indexes, (begin, end) = state_index_prefixes(OrderState), position_range(oldest_ms, too_new_ms)
+    while places := await read_positions(store, indexes, begin, end, _PLACES_AT_ONCE, revision):
+        reads = [kvstore.Range(order_key(order_id_at(place)), revision=revision) for place in places]
         for at in range(0, len(reads), _ORDERS_AT_ONCE):
             for found in await read_ranges(store, reads[at : at + _ORDERS_AT_ONCE]):
                 for record in found:

@@ -73,7 +73,7 @@ async def test_a_guests_purchase_needs_four_calls(pages: Pages, monkeypatch: pyt
 async def test_the_confirmation_links_to_an_invoice_that_is_not_issued_yet(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("services.orders.records.invoices._SHARED_MS", 2**42)  # the worker's job is never due
+    monkeypatch.setattr("services.orders.records.invoices._BATCH_WINDOW_MS", 2**42)  # the worker's job is never due
     await load_prices(pages.store)
     customer = await (await (await pages.customer()).put_into_cart("cup")).open("/checkout")
     await customer.submit("order", {**ADDRESS, "country": "DE", "postal_code": "10115", "way": "sandbox:tok_ok"})

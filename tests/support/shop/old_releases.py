@@ -11,7 +11,7 @@ from services.contracts.orders import RefundOrigin
 from services.contracts.states import RefundEvent
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
-from services.orders.records.orders import events_of, order_key, part_prefix
+from services.orders.records.orders import order_events_prefix, order_key, part_prefix
 from services.orders.rules import refund_rules
 from services.orders.rules.draft import Draft
 
@@ -29,7 +29,7 @@ async def without_grants(store: kvstore.Client, order_id: int, **refund_fields: 
         grant = list(grants.values())[(refund.pop("grant") or refund["number"]) - 1]
         refund |= {name: grant[name] for name in ("lines", "shipping", "by_rate", "return_number") if name in grant}
         refund |= refund_fields
-    events = await read(events_of(order_id))
+    events = await read(order_events_prefix(order_id))
     kept = [one for one in events.values() if not one["type"].startswith("grant.")]
     kept = [one | {"seq": old["seq"]} for one, old in zip(kept, events.values(), strict=False)]
     order = {name: value for name, value in order.items() if name not in ("grants", "outstanding")}

@@ -19,7 +19,7 @@ def erased_address(case: Case) -> Iterator[Difference]:
     if not (order.forget_by_ms and (case.has_address or order.text_key or order.metadata)):
         return
     kind, subject = (FORGET_ORDER, order.id) if is_guest(order.user_id) else (FORGET_CUSTOMER, order.user_id)
-    if not (order.is_under_way or (case.has_address and order.owes_refund)):
+    if not (order.is_in_progress or (case.has_address and order.owes_refund)):
         yield Difference(case.key, "no personal data", f"personal data, although the order is {order.state}")
     elif not case.jobs.has(kind, str(subject)):
         yield Difference(case.key, f"a job {kind}/{subject}", "none")

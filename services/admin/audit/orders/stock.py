@@ -18,7 +18,7 @@ from services.admin.audit.orders.goods import sum_quantities
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
 from services.admin.audit.orders.order_indexes import state_index_key
 from services.admin.audit.view import RECORD_KEY, View
-from services.orders.records.products import STOCK, UNITS, decode_adjustment, item_key, on_hand_key, sku_in
+from services.orders.records.products import STOCK, UNITS, decode_adjustment, item_key, on_hand_key, unescape_sku
 
 _COUNTERS: Final = ("on_hand", "reserved", "total", "shrinkage")
 PRODUCT_CHECKS: Final = Checks["ProductStock"]()
@@ -179,4 +179,4 @@ async def check_stock(view: View, expected: ExpectedStock, skus: set[str]) -> No
 def _split_key(key: bytes) -> tuple[str, str]:
     """Split a key, whose prefix has been removed, into the SKU and the remainder."""
     name, _, rest = key.partition(b"/")
-    return sku_in(name), rest.decode(errors="replace")
+    return unescape_sku(name), rest.decode(errors="replace")

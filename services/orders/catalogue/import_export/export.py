@@ -21,12 +21,12 @@ from services.orders.catalogue.categories import Categories, Tree
 from services.orders.catalogue.import_export.entries import escape
 from services.orders.catalogue.import_export.sheet import escape_formula
 from services.orders.catalogue.import_export.shopify import COLUMNS
-from services.orders.records.damage import readable
+from services.orders.records.damage import decode_intact
 from services.orders.records.products import (
     PRODUCTS,
     Product,
     Variant,
-    available_in,
+    available_units,
     decode_product,
     on_hand_key,
     total_key,
@@ -59,7 +59,7 @@ async def export(store: kvstore.Client, image_location: Callable[[str], str]) ->
     categories, start, has_more = Categories(store), PRODUCTS, True
     while has_more:
         page = await store.range(start, kvstore.prefix_end(PRODUCTS), limit=_PAGE_SIZE)
-        products, tree = await readable(store, page.records, decode_product), await categories.tree()
+        products, tree = await decode_intact(store, page.records, decode_product), await categories.tree()
         skus = [variant.sku for product in products for variant in product.variants]
         stock: dict[bytes, kvstore.Record | None] = {}
         for offset in range(0, len(skus), _READ_BATCH_SIZE):
@@ -115,7 +115,7 @@ def _product_rows(
         row: Cells = {"handle": product.handle, **(product_cells if position == 1 else {})}
         if variant is not None:
             row |= _variant_cells(variant, product.currency, stock[on_hand_key(variant.sku)])
-            row["expected_on_shelf"] = available_in(stock[total_key(variant.sku)])
+            row["expected_on_shelf"] = available_units(stock[total_key(variant.sku)])
             row["variant_picture"] = variant.picture and image_location(variant.picture)
         if image is not None:
             row |= {"picture": image_location(image.hash), "position": position, "alt": image.alt}
@@ -133,7 +133,7 @@ def _variant_cells(variant: Variant, currency: str, on_hand: kvstore.Record | No
         "barcode": _Code(variant.barcode),
         "weight": variant.weight_g,
         "tracker": "shopify" if variant.is_counted else "",
-        "stock": available_in(on_hand),
+        "stock": available_units(on_hand),
         "stock_revision": revision_of(on_hand),
         "price": decimal_text(variant.price, currency),
         "former_price": decimal_text(variant.former_price, currency) if variant.former_price else "",

@@ -56,13 +56,13 @@ from services.orders.records.products import (
     ITEMS,
     Item,
     Product,
-    adjustments_of,
+    adjustments_prefix,
+    build_item,
     decode_adjustment,
     decode_item,
     former_handle_key,
     handle_key,
     item_key,
-    item_of,
     on_hand_key,
     total_key,
 )
@@ -284,7 +284,7 @@ class Importer:
             data, before, self._by, stock=deltas, reason=reason, stock_unchanged=compare, is_imported=True
         )
         items = [
-            (item_of(write.product, variant), stock[variant.sku][1])
+            (build_item(write.product, variant), stock[variant.sku][1])
             for variant in write.product.variants
             if variant.sku in stock
         ]
@@ -382,7 +382,7 @@ class Importer:
         totals = {sku: int(counter.value) if counter else 0 for sku, counter in counters}
         target |= {sku: current[sku] + count - totals[sku] for sku, count in counts.items()}
         differing = {sku: record for sku, count in target.items() if (record := records[sku]) and current[sku] != count}
-        prefixes = map(adjustments_of, differing)
+        prefixes = map(adjustments_prefix, differing)
         newest = await read_ranges(
             self._store, [kvstore.Range(prefix, kvstore.prefix_end(prefix), limit=1) for prefix in prefixes]
         )

@@ -48,9 +48,9 @@ from services.orders.records.products import (
     Item,
     Price,
     Product,
-    available_in,
+    available_units,
+    build_item,
     decode_product,
-    item_of,
     on_hand_key,
     product_key,
 )
@@ -276,7 +276,7 @@ class ProductSearch:
             for key, variant in extremes_of(product).items()
             if key in ids
         }
-        return [item_of(*pair) for pair in extremes.values()]
+        return [build_item(*pair) for pair in extremes.values()]
 
     def _find(self, query: ProductsQuery, is_staff: bool) -> Results:
         """Apply every filter except category and stock."""
@@ -393,7 +393,7 @@ class ProductSearch:
 
 def _available(entry: Entry, levels: Iterator[kvstore.Record | None]) -> int | None:
     """Consume the product's records from `levels`, and return its sellable units, or None if they are not tracked."""
-    return None if entry.counted_skus is None else sum(map(available_in, islice(levels, len(entry.counted_skus))))
+    return None if entry.counted_skus is None else sum(map(available_units, islice(levels, len(entry.counted_skus))))
 
 
 def _not_ready() -> Problem:

@@ -121,12 +121,12 @@ async def test_staff_who_lose_the_race_for_the_last_unit_change_nothing(
 ) -> None:
     path = f"/v1/orders/{(await sold_out(paid, payment))['id']}"
     before = await paid.get(f"{path}/overview")
-    read, stale_reads = OrderStore._with_supply, [1]
+    read, stale_reads = OrderStore._with_availability, [1]
 
     async def stale(self: OrderStore, found: FullOrder) -> FullOrder:
         return found if stale_reads and stale_reads.pop() else await read(self, found)
 
-    monkeypatch.setattr(OrderStore, "_with_supply", stale)
+    monkeypatch.setattr(OrderStore, "_with_availability", stale)
     headers = paid.staff.headers | {"Idempotency-Key": "k" * 16, "If-Match": before["version"]}
     action, body = ("release", None) if payment is CASH else ("payments/1/mark-paid", MONEY)
     await problem(

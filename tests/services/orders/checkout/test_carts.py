@@ -14,16 +14,16 @@ from demo.seed.load import load_prices
 from services.contracts.carts import CartState
 from services.contracts.orders import LINES_MAX
 from services.orders.checkout.carts import (
+    CART_TTL_S,
     CARTS_MAX,
-    KEPT_S,
     Cart,
     CartLine,
-    active_carts_of,
+    active_carts_prefix,
     cart_key,
     cart_operations,
-    carts_of,
     decode_cart,
     read_cart,
+    user_carts_prefix,
 )
 from services.shared.store.ids import Ids
 from tests.support.shop.shop import Person, Shop, problem
@@ -83,7 +83,7 @@ async def ordered(shop: Shop, person: Person, path: str) -> int:
 
 async def records(shop: Shop, person: Person) -> tuple[int, int, int]:
     """Return the number of all carts, of this person's carts, and of this person's active carts."""
-    prefixes = (b"orders/cart/", carts_of(person.id), active_carts_of(person.id))
+    prefixes = (b"orders/cart/", user_carts_prefix(person.id), active_carts_prefix(person.id))
     carts, own, active = [len((await shop.store.range(prefix=prefix)).records) for prefix in prefixes]
     return carts, own, active
 
@@ -424,7 +424,7 @@ async def test_a_cart_and_its_places_in_lists_end_together(shop: Shop) -> None:
     assert record is not None
     assert decode_cart(record.value).lines == (CartLine("cup", 1, "A cup"),)
     status = await shop.store.lease_status(record.lease, keys=True)
-    assert status.ttl_ms >= KEPT_S * 1000
+    assert status.ttl_ms >= CART_TTL_S * 1000
     assert status.key_count == 3
     await shop.store.txn(success=[kvstore.Delete(key) for key in status.keys])
     assert await records(shop, ada) == (0, 0, 0)

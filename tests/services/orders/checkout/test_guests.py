@@ -74,7 +74,7 @@ async def test_a_token_gives_the_rights_of_a_customer_on_one_order(
     order_id = int(other.rpartition("/")[2])
     newer = await contacts.signed_token(personal_data(store, Service.ORDERS), order_id, ada.id, now_ms() + 1)
     await paid.get(other, Person(ada.id, "", newer))  # as in a later email
-    monkeypatch.setattr(contacts, "TOKEN_LASTS_MS", -1000)
+    monkeypatch.setattr(contacts, "GUEST_TOKEN_TTL_MS", -1000)
     await problem(await get(path, headers=ada.headers), 401, "token_expired")
 
 

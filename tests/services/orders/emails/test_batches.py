@@ -21,7 +21,7 @@ from services.orders.emails.following import BATCH, NewsFollower
 from services.orders.emails.sending import REPEATED_MAX, OrderEmails, job_of
 from services.orders.records.alerts import recent_alerts
 from services.orders.records.orders import address_key, order_key
-from services.orders.records.public_events import EVENT_LOG, DueEmail, customer_news
+from services.orders.records.public_events import EVENT_LOG, DueEmail, email_entries
 from services.orders.records.settings import OWNER_KEY, UNSENT_KEY, read_shop
 from services.shared.emails.mailers import EmailMessage, NotSent
 from services.shared.emails.smtp import CONNECTIONS_MAX
@@ -46,7 +46,7 @@ async def order_id(store: kvstore.Client, tmp_path: Path) -> int:
 
 
 async def happen(store: kvstore.Client, order_id: int, versions: range) -> None:
-    news = (customer_news([DueEmail(order_id, version, "order-paid")]) for version in versions)
+    news = (email_entries([DueEmail(order_id, version, "order-paid")]) for version in versions)
     await store.txn(success=[EVENT_LOG.append(("order.updated", "", {}), *one) for one in news])
 
 

@@ -11,7 +11,7 @@ import kvstore
 from services.contracts.shop import Alarm, OwnerMailKind
 from services.orders.emails import following, owner
 from services.orders.records.alerts import raise_alert
-from services.orders.records.public_events import EVENT_LOG, shop_news
+from services.orders.records.public_events import EVENT_LOG, shop_notice_entries
 from services.orders.records.settings import StoredOwner, alert_key, owner_write
 from services.shared.store.owners import Service
 from services.shared.work import jobs
@@ -70,7 +70,9 @@ async def test_a_summary_leaves_out_what_staff_have_done_meanwhile(paid: PaidSho
 
 async def test_a_flash_sale_gives_a_summary(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     async def happen(name: str, *ids: int) -> None:
-        await store.txn(success=[EVENT_LOG.append(("order.updated", "", {}), *shop_news(one, [name])) for one in ids])
+        await store.txn(
+            success=[EVENT_LOG.append(("order.updated", "", {}), *shop_notice_entries(one, [name])) for one in ids]
+        )
 
     monkeypatch.setattr(following, "_RECORDS_AT_ONCE", 100)
     await happen("ship", 999)  # before the owner has asked

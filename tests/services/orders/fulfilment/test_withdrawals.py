@@ -20,7 +20,7 @@ from services.orders.api import withdrawals
 from services.orders.emails.budget import EmailBudget, is_counted
 from services.orders.prices.calculation import Item
 from services.orders.records.alerts import Alarm, recent_alerts
-from services.orders.records.restores import RESTORE_KEY, Lost, Restore
+from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore
 from services.orders.records.withdrawals import DECLARATIONS
 from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, withdrawal_rules
 from services.orders.rules.draft import Draft
@@ -294,7 +294,7 @@ async def test_after_a_restore_staff_decide(paid: PaidShop, store: kvstore.Clien
     order = await paid.placed()
     await paid.paid(order)
     await paid.becomes(order, state="confirmed")
-    await store.put(RESTORE_KEY, encode(Restore(Lost(0, now_ms() + 1), orders_ms=now_ms() + 1)))
+    await store.put(RESTORE_KEY, encode(Restore(LostInterval(0, now_ms() + 1), orders_ms=now_ms() + 1)))
     assert (await paid.did(paid.buyer, f"/v1/orders/{order['id']}/withdrawals", {"name": "Ada"}))["state"] == "open"
     await paid.get(f"/v1/orders/{order['id']}/overview", paid.staff)
     assert (await paid.get("/v1/audit?action=read_order_overview", await paid.shop.admin()))["data"]

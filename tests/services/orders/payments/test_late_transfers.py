@@ -12,7 +12,7 @@ from aiohttp import ClientResponse
 import kvstore
 from demo.seed.prices import INVOICING
 from services.admin.audit.run import audit
-from services.orders.fulfilment.blocked_customers import block, block_keys
+from services.orders.fulfilment.blocked_customers import block_keys, block_writes
 from services.orders.invoices.issuing import issue_all
 from services.orders.order.order_store import OrderStore
 from services.orders.privacy.erasure import forget
@@ -121,7 +121,7 @@ async def test_the_reopened_order_of_a_blocked_customer_is_on_hold(paid: PaidSho
 async def test_the_reopened_order_of_a_blocked_account_is_on_hold_whatever_its_contact(paid: PaidShop) -> None:
     order = await ended(paid)
     (key,) = await block_keys(paid.shop.store, None, mailbox_hash(paid.buyer.email))
-    await paid.shop.store.txn(success=block(key, None, paid.buyer.id)[:1])  # its job has ended
+    await paid.shop.store.txn(success=block_writes(key, None, paid.buyer.id)[:1])  # its job has ended
     assert (await accept(paid, order)).status == 200
     await codes_become(paid, order, "customer_blocked")
 

@@ -16,7 +16,7 @@ from services.contracts.price_tables import PriceTables, ShippingRate, TaxRate
 from services.contracts.prices import PriceMode
 from services.orders.order.order_store import OrderStore
 from services.orders.prices.calculation import NO_DISCOUNT
-from services.orders.prices.pricing import GUESSES_OF_ADDRESS, GUESSES_OF_CUSTOMER, Pricing, Shopper
+from services.orders.prices.pricing import GUESSES_PER_ADDRESS, GUESSES_PER_CUSTOMER, Pricing, Shopper
 from services.orders.prices.tables_and_coupons import Tables
 from services.orders.records.products import Item
 from services.orders.rules import cancellation_rules
@@ -271,7 +271,7 @@ async def test_guessing_codes_is_limited(seller: Seller) -> None:
     await seller.set("coupons/RIGHT", percent=10)
     now_s = 0.0
     pricing = Pricing(seller.shop.store, lambda: now_s)
-    for shopper, quota in ((Shopper(7, ""), GUESSES_OF_CUSTOMER), (Shopper(0, "192.0.2.1"), GUESSES_OF_ADDRESS)):
+    for shopper, quota in ((Shopper(7, ""), GUESSES_PER_CUSTOMER), (Shopper(0, "192.0.2.1"), GUESSES_PER_ADDRESS)):
         await pricing.terms("RIGHT", shopper)
         guesses = await asyncio.gather(
             *(pricing.terms(f"G{n}", shopper) for n in range(quota + 9)), return_exceptions=True
@@ -281,5 +281,5 @@ async def test_guessing_codes_is_limited(seller: Seller) -> None:
             await pricing.terms("RIGHT", shopper, may_be_stale=True)
         assert await pricing.terms("", shopper)
     assert (await pricing.terms("RIGHT", Shopper(8, "192.0.2.2"))).offer
-    now_s = 3600 / GUESSES_OF_CUSTOMER
+    now_s = 3600 / GUESSES_PER_CUSTOMER
     assert (await pricing.terms("RIGHT", Shopper(7, ""))).offer

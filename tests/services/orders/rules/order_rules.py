@@ -410,7 +410,7 @@ class OrderRules(RuleBasedStateMachine):
         if not self.command(lambda draft: fulfilment_rules.receive_return(draft, number, some, goods, amount, "")):
             return
         assert asked is not None
-        (came,) = asked.to_come if some is None else some
+        (came,) = asked.awaited_lines if some is None else some
         assert self.returned() == sum(line.returned for line in before.order.lines) + came.quantity
         if amount is None:
             self.no_more_went_back_than_they_still_had(before, {came.sku: came.quantity})

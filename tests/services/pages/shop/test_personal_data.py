@@ -11,7 +11,7 @@ import pytest
 
 from services.contracts.addresses import AddressInput
 from services.orders.privacy.erasure import FORGET_CUSTOMER
-from services.orders.records.texts import TYPED, decrypt_strings
+from services.orders.records.texts import FREE_TEXT_FIELDS, decrypt_strings
 from services.shared.api.endpoints import Endpoint
 from services.shared.auth.tokens import Role
 from services.shared.store.idempotency import responses_prefix
@@ -34,7 +34,7 @@ CUP = [{"sku": "cup", "quantity": 1}]
 
 
 def test_each_text_of_a_command_on_an_order_has_a_name_that_is_encrypted(endpoints: dict[str, Endpoint]) -> None:
-    """If this fails for a new field that people type, add its name to `TYPED`, and to the test below."""
+    """If this fails for a new field that people type, add its name to `FREE_TEXT_FIELDS`, and to the test below."""
     names = {
         field.name
         for one in endpoints.values()
@@ -44,7 +44,9 @@ def test_each_text_of_a_command_on_an_order_has_a_name_that_is_encrypted(endpoin
     }
     names.remove("metadata")  # it is encrypted as a whole: `test_metadata_and_note.py`
     # `Draft.seal` encrypts the name in a withdrawal, which test_withdrawals.py checks.
-    assert names - {"name", "text", "token", "provider", "return_url", "code"} == set(TYPED) - {"cancel_reason"}
+    assert names - {"name", "text", "token", "provider", "return_url", "code"} == set(FREE_TEXT_FIELDS) - {
+        "cancel_reason"
+    }
 
 
 async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> None:
@@ -118,7 +120,7 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
 
 
 async def test_an_admin_exports_and_erases_a_guest(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("services.orders.privacy.export._SCANNED", 1)
+    monkeypatch.setattr("services.orders.privacy.export._ADDRESSES_PER_SCAN", 1)
     admin, paths = await pages.staff(Role.ADMIN), list[str]()
     for email, is_cancelled in (("Ada@example.com", True), ("bob@example.com", True), ("ada@example.com", False)):
         guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from services.orders.records.restores import RESTORE_KEY, Lost, Restore
+from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore
 from services.shared.auth.tokens import Role
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
@@ -55,7 +55,7 @@ async def test_only_the_first_parcel_asks_for_cash_on_delivery(pages: Pages) -> 
 async def test_an_admin_checks_the_shop_after_a_restore(pages: Pages) -> None:
     admin = await pages.staff(Role.ADMIN)
     left, doubtful, waiting = [await paid_for(pages.paid, ship_to=ADDRESS) for _ in range(3)]
-    lost = Lost(now_ms() - 3_600_000, now_ms() + 1)
+    lost = LostInterval(now_ms() - 3_600_000, now_ms() + 1)
     await pages.store.put(RESTORE_KEY, encode(Restore(orders=lost, orders_ms=lost.until_ms)))
     for path in ("/staff", "/staff/packing", "/staff/restore"):
         assert "Orders: all changes between" in (await admin.open(path)).text("#restored")
