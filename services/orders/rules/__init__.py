@@ -1,3 +1,5 @@
-"""The rules of an order, as pure functions without I/O. Begin with `draft.py`: a rule in a `*_rules.py` file changes a
-draft, and the draft returns the writes. `bodies.py` and `actions.py` build the API representation of an order.
+"""Order business rules, written as pure functions.
+
+Start with `draft.py`: each rule in a `*_rules.py` module modifies a draft, which then produces the writes. `bodies.py`
+and `actions.py` build an order's API representation.
 """

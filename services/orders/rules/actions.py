@@ -1,9 +1,7 @@
-"""Computes which actions an order allows, so that no client has to know its rules.
+"""Computes the actions available on an order, so that clients need not duplicate its rules.
 
-This module has no rules of its own either. It does a dry run of each rule on a draft. An action is allowed if its rule
-does not refuse. The work is bounded, because an order has a limited number of parts.
-
-The stock is not read. So a shipment that replaces lost units, or a late transfer, may still be refused.
+An action is available if a dry run of its rule succeeds. The work is bounded, because an order has a limited number of
+parts. Stock is not read, so reshipping lost units or accepting a late transfer may still fail.
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ from services.shared.store.records import body_of
 Arguments = ParamSpec("Arguments")
 T = TypeVar("T")
 
-# A payment method that no payment has used, and that takes any amount.
+# A dummy method that matches no existing payment and accepts any amount.
 _ANOTHER_METHOD = Method(name="another", title="", flow=PaymentFlow.TOKEN, abilities=frozenset(Ability))
 _PAYOUTS = {
     Payout.PROVIDER: OrderAction.RETRY_REFUND,
@@ -55,7 +53,7 @@ _PAYOUTS = {
 def overview_of(
     found: FullOrder, now_ms: int, restore: Restore, *, is_staff: bool, needs_colleague: bool = False
 ) -> OverviewBody:
-    """Return an order with its parts, and with the actions that its customer or staff can take at this moment."""
+    """Return an order with its parts and the actions currently available to the caller."""
     trials = _Trials(found, now_ms, restore)
     trials.needs_colleague = needs_colleague
     actions = list(_of_customers(trials, is_staff=is_staff))
@@ -95,7 +93,7 @@ def to_pack(found: FullOrder, now_ms: int, restore: Restore) -> tuple[LineItem, 
 
 
 def packing_slip_of(found: FullOrder, contact: ContactBody | None, now_ms: int, restore: Restore) -> PackingSlipBody:
-    """Return the slip of the next parcel, or of the newest one if all is shipped."""
+    """Return the packing slip for the next parcel, or for the latest if everything has shipped."""
     lines = to_pack(found, now_ms, restore)
     is_shipped = not lines and bool(found.shipments) and not any(line.open for line in found.order.lines)
     if is_shipped:
@@ -106,7 +104,7 @@ def packing_slip_of(found: FullOrder, contact: ContactBody | None, now_ms: int, 
 
 
 class _Trials:
-    """Tries rules on an order, each on a new draft."""
+    """Runs rules against throwaway drafts of an order."""
 
     def __init__(self, found: FullOrder, now_ms: int, restore: Restore) -> None:
         self.found = found
@@ -118,7 +116,7 @@ class _Trials:
     def results(
         self, rule: Callable[Concatenate[Draft, Arguments], T], *arguments: Arguments.args, **options: Arguments.kwargs
     ) -> list[T]:
-        """Return a list with the result of the rule. It is empty if the rule refuses."""
+        """Return the rule's result as a one-element list, or an empty list if the action is not allowed."""
         draft = Draft(self.found, self._now_ms)
         try:
             result = rule(draft, *arguments, **options)
@@ -188,7 +186,6 @@ def _with_refunds(trials: _Trials) -> Iterator[ActionBody]:
 
 
 def _to_ship(trials: _Trials) -> tuple[LineItem, ...]:
-    """Return the units that can be shipped now."""
     lines = trials.found.order.lines
     paid = tuple(LineItem(line.sku, count) for line in lines if (count := trials.granted.shippable(line)))
     return paid if paid and not trials.restore.is_open and trials.allows(fulfilment_rules.ship, paid, "", "") else ()

@@ -1,4 +1,4 @@
-"""The responses about orders and their parts, as customers and staff see them."""
+"""Response bodies for orders and their parts."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def payment_status(order: Order) -> PaymentStatus:
     given_back = order.refunded - order.refunds_pending
     if not order.captured:
         if order.state in (OrderState.CONFIRMED, OrderState.COMPLETED) and order.owed == 0:
-            return PaymentStatus.PAID  # it costs nothing, perhaps because lines were cancelled
+            return PaymentStatus.PAID  # nothing to pay, possibly because lines were cancelled
         if order.is_due_on_delivery:
             return PaymentStatus.DUE_ON_DELIVERY
         return PaymentStatus.AUTHORISED if order.authorised else PaymentStatus.NONE
@@ -118,17 +118,18 @@ def order_body(order: Order) -> bytes:
 
 
 def placed_body(order: Order, expires_ms: int) -> bytes:
-    """Return the body that `order_body` returned when the order was placed, whatever has happened to it since.
+    """Reconstruct the order's response body as it was at placement.
 
-    `expires_ms` is the time to pay that the order had then. The metadata and `is_unreserved` are the current ones.
-    The other fields that are used here never change."""
+    `expires_ms` is the original payment deadline. `metadata` and `is_unreserved` reflect the current state, and all
+    other fields used here are immutable.
+    """
     lines = [
         OrderLineBody(
             one.sku, one.name, one.quantity, one.unit_price, one.total, 0, 0, 0, 0, one.discount, one.rate, one.tax
         )
         for one in order.lines
     ]
-    # With more than 15 named arguments, Python would first build a dict of them.
+    # Pass some arguments by position, because CPython builds a dict for calls with more than 15 keywords.
     body = OrderBody(
         order.id,
         order.number,
@@ -149,10 +150,11 @@ def placed_body(order: Order, expires_ms: int) -> bytes:
 
 
 def paid_body(placed: OrderBody, payment: Payment) -> bytes | None:
-    """Return the body of an order just after its first payment has paid it, without a read of the order. `placed` is
-    its body when it was placed. Return None if the payment does not prove that this has happened.
+    """Derive a paid order's body from its placement body and first payment, without reading the order.
 
-    A cancellation may have come in between, but that makes the payment unwanted."""
+    Return None if the payment does not prove that the order is confirmed. An intervening cancellation is detected
+    through `is_unwanted`.
+    """
     if payment.captured != placed.total or payment.refunded or payment.is_unwanted or placed.is_unreserved:
         return None
     paid = replace(
@@ -175,7 +177,7 @@ _PARTS: Final[dict[type[Part], type[Struct]]] = {
 
 
 def visible(part: P, *, is_staff: bool) -> P:
-    """Return a part as the caller may see it. The bank statement, and what can be sold again, are only for staff."""
+    """Hide the payment reference and restocked units unless the caller is staff."""
     if is_staff or isinstance(part, Grant | Refund):
         return part
     return replace(part, reference="") if isinstance(part, Payment) else replace(part, restocked=())

@@ -1,4 +1,4 @@
-"""The rules of cancellation and expiry. `draft.py` explains what a rule is."""
+"""Cancellation and expiry rules. See `draft.py` for how rules work."""
 
 from __future__ import annotations
 
@@ -16,23 +16,27 @@ from services.shared.problems import Problem
 
 
 def cancel(draft: Draft, reason: str, written_off: tuple[LineItem, ...] = ()) -> None:
-    """Cancel the whole order. Its units go back on hand, except those that are `written_off`: they are broken or
-    missing. Returned units do not count as shipped while cash on delivery is unpaid: such an order could never end
-    otherwise. Raises `Problem`: `order_state`, also if part of the order is shipped; `not_in_order`, `invalid_body`."""
+    """Cancel the whole order and restock its units, except those `written_off` as broken or missing.
+
+    An order with shipped units cannot be cancelled. Returned units are exempt while cash on delivery is unpaid, since
+    the order could otherwise never end. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`.
+    """
     is_unpaid = draft.order.is_due_on_delivery
     if any(line.shipped > (line.returned if is_unpaid else 0) for line in draft.order.lines):
-        raise Problem("order_state", "Part of the order is shipped: cancel the other lines, or return the goods")
+        raise Problem("order_state", "Part of the order has shipped: cancel the remaining lines, or request a return")
     _end(draft, reason, written_off)
 
 
 def write_off(draft: Draft, reason: str) -> None:
-    """Cancel an order whose cash on delivery will never come. The customer keeps the delivered goods, and the unshipped
-    ones go back on hand. Raises `Problem` `order_state`."""
+    """Cancel a cash-on-delivery order that will never be paid.
+
+    The customer keeps the delivered goods, and unshipped goods are restocked. Raises `Problem` `order_state`.
+    """
     order = draft.order
     if not order.is_due_on_delivery or all(line.delivered == line.returned for line in order.lines):
         raise Problem("order_state", "Only delivered goods with unpaid cash on delivery can be written off")
     if any(line.shipped > line.delivered or line.returning for line in order.lines):
-        raise Problem("order_state", "Goods are still on their way: end the shipments and returns first")
+        raise Problem("order_state", "Goods are still in transit: complete all shipments and returns first")
     draft.set(is_written_off=True)
     _end(draft, reason, ())
 
@@ -42,13 +46,15 @@ def _end(draft: Draft, reason: str, written_off: tuple[LineItem, ...]) -> None:
     draft.set(cancel_reason=reason, is_handed_over=False)
     draft.mark_attended(HoldReason.UNRESERVED)
     if written_off and draft.order.is_unreserved:
-        raise Problem("order_state", "This order holds no goods: cancel it without a write-off, and adjust the stock")
+        raise Problem(
+            "order_state", "No stock is reserved for this order: cancel it without a write-off, then adjust the stock"
+        )
     changed = []
-    for line, quantity in checked(draft, written_off, lambda line: line.held, "are in the shop", "written_off"):
+    for line, quantity in checked(draft, written_off, lambda line: line.held, "are in the warehouse", "written_off"):
         draft.take_from_stock(line.sku, quantity)
         changed.append(replace(line, unheld=line.unheld + quantity, written_off=line.written_off + quantity))
     draft.set_lines(changed)
-    if draft.before.order.waits_for_stock:  # book the transfer that has arrived, so that the shop owes it
+    if draft.before.order.waits_for_stock:  # record the received transfer, so that it is refunded
         transfer = next(payment for payment in draft.payments.values() if payment.reference)
         payment_rules.mark_paid(draft, transfer.attempt, None, transfer.reference, "refund")
     else:
@@ -64,20 +70,22 @@ def cancel_lines(
     restocked: tuple[LineItem, ...] = (),
     refund_amount: int | None = None,
 ) -> None:
-    """Cancel unshipped units of a confirmed order, because they cannot be delivered. Their price is refunded, or
-    `refund_amount`. `restocked` are those of them that can be sold again; the others are written off.
+    """Cancel unshipped units of a confirmed order, and refund `refund_amount` (by default their price).
 
-    If the order has had its number of refunds, a line can only be cancelled completely: otherwise it could neither be
-    shipped nor cancelled. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `too_many_refunds`,
-    `refund_amount_required`, `amount_too_large`."""
+    Units not listed in `restocked` are written off. Once the order reaches its refund limit, lines can only be
+    cancelled in full. That remains allowed so that an unshippable line cannot get stuck.
+
+    Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `too_many_refunds`, `refund_amount_required`,
+    `amount_too_large`.
+    """
     if draft.order.state is not OrderState.CONFIRMED:
         raise Problem("order_state", f"Lines of an order that is {draft.order.state} cannot be cancelled")
     not_captured = max(0, draft.order.owed - draft.order.captured)
     changed = []
     goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
-    # The units without stock are cancelled first: there may be none to replace them.
+    # Cancel units without stock first, since replacements may be unavailable.
     held = {line.sku: max(0, quantity - line.unheld) for line, quantity in goods}
-    back = checked(draft, restocked, lambda line: held.get(line.sku, 0), "are cancelled and in the shop", "restocked")
+    back = checked(draft, restocked, lambda line: held.get(line.sku, 0), "can be restocked", "restocked")
     sellable = held if draft.order.is_unreserved else {line.sku: quantity for line, quantity in back}
     granted = refund_rules.granted_of(draft)
     for line, quantity in goods:
@@ -98,7 +106,7 @@ def cancel_lines(
         )
     draft.set_lines(changed)
     if all(line.cancelled == line.quantity for line in draft.order.lines):
-        raise Problem("order_state", "These are all lines: cancel the order instead")
+        raise Problem("order_state", "This would cancel every line: cancel the order instead")
     draft.set(is_handed_over=draft.order.is_handed_over and any(line.open for line in draft.order.lines))
     draft.add_event("order.lines_cancelled", lines=[msgspec.to_builtins(one) for one in items], reason=reason)
     due = refund_rules.granted_of(draft).due(granted)
@@ -112,11 +120,11 @@ def cancel_lines(
 
 
 def expire(draft: Draft) -> None:
-    """Let the order expire if its payment deadline has passed.
+    """Expire the order if its payment deadline has passed.
 
-    While a payment is in progress, the order cannot expire. `settle` makes the expiry due again after that payment. If
-    the payment waits for the customer, ask the provider about it now. A customer who has confirmed it in time has paid
-    the order. Otherwise the payment's job voids it."""
+    An order cannot expire during a payment, so `settle` reschedules expiry afterwards. A payment awaiting customer
+    action is polled immediately: it pays for the order if it was confirmed in time, and is voided otherwise.
+    """
     order = draft.order
     if order.state is not OrderState.PENDING_PAYMENT or order.waits_for_stock:
         return

@@ -1,4 +1,4 @@
-"""The rules of a guest's link and email address. `draft.py` explains what a rule is."""
+"""Rules for a guest's order link and email address. See `draft.py` for how rules work."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ EMAIL_CORRECTION_LOST: Final = "email_correction_lost"  # an attention code
 
 
 def revoke_link(draft: Draft) -> None:
-    """Revoke all tokens of a guest's order, which also ends their streams. Raises `Problem` `order_state`."""
+    """Revoke all tokens for a guest order, which also closes their event streams. Raises `Problem` `order_state`."""
     if not is_guest(draft.order.user_id):
-        raise Problem("order_state", "This order belongs to an account, and has no link")
+        raise Problem("order_state", "This order belongs to an account, so it has no guest link")
     draft.set(withdrawn_links=max(draft.now_ms, draft.order.withdrawn_links + 1))
     draft.add_event("order.link_revoked")
 
 
 def correct_email(draft: Draft, ship_to: bytes, *, is_blocked: bool) -> None:
-    """Replace the contact by `ship_to`, a stored `ShipTo` with the new address. Raises `Problem` `order_state`."""
+    """Replace the contact with `ship_to`, an encoded `ShipTo` with the new address. Raises `Problem` `order_state`."""
     if not draft.has_address:
-        raise Problem("order_state", "The contact of this order is erased")
+        raise Problem("order_state", "This order's contact details have been erased")
     revoke_link(draft)
     draft.change_address(ship_to, "order.email_changed")
     draft.set(is_proved=False, is_email_wrong=False, email_changed_ms=draft.order.withdrawn_links)
@@ -33,7 +33,7 @@ def correct_email(draft: Draft, ship_to: bytes, *, is_blocked: bool) -> None:
 
 
 def check_correction(draft: Draft, corrected_ms: int) -> None:
-    """Stop the order's emails and flag it, if a restore has undone the correction that staff made at this time."""
+    """Suspend the order's emails and flag it if a restore undid the correction made at `corrected_ms`."""
     if draft.order.email_changed_ms < corrected_ms and draft.has_address and not draft.order.is_email_wrong:
         revoke_link(draft)
         draft.set(is_email_wrong=True)

@@ -1,36 +1,31 @@
 """A draft is the next state of an order, built in memory and then written in one transaction.
 
 1. An order and its *parts* (payments, grants, refunds, shipments, returns) are read at one revision (`FullOrder`).
-2. A `Draft` is made from them. Rules change the draft: `payment_rules.py`, `fulfilment_rules.py`,
-   `cancellation_rules.py`, `refund_rules.py`, `reconciliation_rules.py`.
-3. One transaction writes the draft's `operations`, on the condition `unchanged`: nobody has changed the order since it
-   was read. This is optimistic concurrency control.
+2. Rules from the `*_rules.py` modules modify a `Draft` of that snapshot.
+3. One transaction writes the draft's `operations`, provided the order is `unchanged` (optimistic concurrency control).
 
-Rules are pure functions: they use no store and no provider, and their only clock is `now_ms`. A rule refuses by raising
-`Problem`. The draft is then discarded.
+Rules are pure functions: they use no store or provider, and their only clock is `now_ms`. A rule rejects a change by
+raising `Problem`, and the draft is discarded.
 
-Example: a payment is captured. The rule changes the payment and confirms the order. The draft moves the stock from
-reserved to allocated, and adds the index entries, the events, and the confirmation email.
+For example, when a payment is captured, the rule updates the payment and confirms the order. The draft moves the stock
+from reserved to allocated, and adds the index entries, the events and the confirmation email.
 
-Every draft does this:
-- It writes the order's record, even if only a part has changed. This serialises all changes of one order.
-- It changes stock by atomic `Add`, so orders of the same product do not conflict. Stock never falls below 0. Lines
-  without stock tracking are skipped. `records/stock.py` says which counters change.
-- It writes an event for each new state into the order's history. (For a typical sale they are derived from the order:
-  `first_events`.)
-- It appends these events, other visible changes and stock changes to the outbox, for other services
-  (`public_events.py`).
-- It maintains the indexes: orders by state, orders that staff have to review (`needs_attention`), and open returns.
-- It writes the job for the expiry of an order that was placed with its payment, and is still not paid.
-- It notifies the customer or the shop when they have to act, and of each outcome (`notifications.py`).
-- It records money and new states for the statistics (`movements.py`), and asks for invoices and credit notes.
-- It releases the coupon when the order expires, loses its reservation, or is cancelled unpaid or by the shop.
-- It counts the unpaid orders (`unpaid_counts.py`).
-- It records a declined card for the limit on card testing (`declined_cards.py`).
-- It encrypts the texts that a person has typed (`texts.py`).
-- It removes the personal data if the customer is erased, and no goods or money are due (`forget_contact`).
+On behalf of every rule, a draft:
 
-`creation` returns the writes of a new order. So all writes of orders are in this module.
+- writes the order record even if only a part changed, which serialises all updates to an order;
+- updates tracked stock with atomic `Add`, so orders for one product neither conflict nor oversell (`records/stock.py`);
+- adds each state change to the order's history, unless it can be derived (`first_events`);
+- publishes these events, other visible changes and stock changes to the outbox (`public_events.py`);
+- maintains the state, attention and open-return indexes;
+- schedules expiry if the order is still unpaid after its initial payment;
+- notifies the customer and the shop of outcomes and required actions (`notifications.py`);
+- records statistics (`movements.py`), and requests invoices and credit notes;
+- releases the coupon when the order expires, loses its reservation, or is cancelled unpaid or by the shop;
+- updates the reservation counters (`unpaid_counts.py`) and logs declined cards (`declined_cards.py`);
+- encrypts free text (`texts.py`);
+- removes an erased customer's personal data once no goods or money are due (`forget_contact`).
+
+New orders are written by `new_order_writes`, which keeps all order writes in this module.
 """
 
 from __future__ import annotations
@@ -113,30 +108,32 @@ from services.shared.store.records import encode
 from services.shared.store.sealing import DataKey
 from services.shared.work import jobs
 
-# The indexes of the three figures of the stock in a list of changes.
+# Positions in a list of [on hand, reserved, allocated] deltas.
 _ON_HAND: Final = 0
 _HELD: Final = {StockHeld.RESERVED: 1, StockHeld.ALLOCATED: 2}
 
 PAYMENT_JOB: Final = "payment"
 REFUND_JOB: Final = "refund"
 EXPIRY_JOB: Final = "expire"
-FORGET_ORDER: Final = "forget-guest"  # see `erasure.py`. Stored jobs have this name, so it cannot change
+FORGET_ORDER: Final = "forget-guest"  # see `erasure.py`; stored jobs use this name, so it cannot change
 WITHDRAWN: Final = "withdrawn"  # the `failure` of a payment that was never sent
 
-# There are fewer than half as many codes (docs/shop/orders.md lists them), so none is ever dropped. The limit is for a
-# mistake: if a code were made from data, the record would grow with each failure.
+# Guards against unbounded growth if a bug derives codes from data. Fewer than half this many codes exist
+# (docs/shop/orders.md), so none is dropped in practice.
 ATTENTION_CODES_MAX: Final = 100
-# The job of an order's first payment has a copy of the order, if that has at most this many bytes (some 35 lines). A
-# larger copy would cost the store more than the read that it saves.
+# The first payment's job embeds a snapshot of the order up to this size (about 35 lines). A larger snapshot would cost
+# the store more than the read that it saves.
 _COPY_BYTES_MAX: Final = 4096
 _COPY: Final = "_order"
 _CANCELLATIONS: Final = ("order.cancelling", "order.lines_cancelled")
 
 
 class FullOrder(Struct, frozen=True):
-    """An order with its parts, all read at one revision. Parts are keyed by their numbers. `address` is the stored
-    `ShipTo`, if `usual_keys` has read it. `is_sold_out` says that the order `is_waiting_unreserved`, and that its goods
-    or its coupon are gone. `coupon_max` is the present limit of such an order's coupon."""
+    """A snapshot of an order and its parts at one revision. Parts are keyed by number.
+
+    `address` is the encoded `ShipTo`, if it was read. The last two fields apply only to an order that
+    `is_waiting_unreserved`: whether its stock or coupon has run out, and the coupon's current limit.
+    """
 
     order: Order
     revision: int
@@ -161,13 +158,13 @@ class FullOrder(Struct, frozen=True):
 
 
 def parts_of(order: FullOrder | Draft, kind: type[P]) -> dict[int, P]:
-    """Return the parts of one kind by their numbers: for `Payment` these are `order.payments`."""
+    """Return the parts of one kind by number, such as `order.payments` for `Payment`."""
     found: dict[int, P] = getattr(order, f"{kind.machine.noun}s")
     return found
 
 
 def usual_keys(order_id: int) -> list[kvstore.Range]:
-    """Return the reads of an order's record, its address, and its first payment. Most orders have nothing else."""
+    """Return the reads for an order, its address and its first payment. Most orders have no other records."""
     return [
         kvstore.Range(order_key(order_id)),
         kvstore.Range(address_key(order_id)),
@@ -187,7 +184,7 @@ def other_parts(order: Order) -> dict[type[Part], bytes]:
 def full_order(
     order: Order, revision: int, parts: Mapping[type[Part], Sequence[kvstore.Record]], address: bytes
 ) -> FullOrder:
-    """Return an order with the parts in these records. `revision` is that of the order's record."""
+    """Build a snapshot from an order, its revision and the records of its parts."""
     return FullOrder(
         order,
         revision,
@@ -210,8 +207,10 @@ class _Copy(Struct, frozen=True, array_like=True):
 
 
 def copied_order(arguments: Mapping[str, Any], revision: int) -> FullOrder | None:
-    """Return the order snapshot from the arguments of a payment's job. The transaction of `revision` wrote both the job
-    and the order. Return None if the job has no snapshot that this version can read."""
+    """Return the snapshot in a payment job's arguments, or None if it is missing or unreadable by this version.
+
+    `revision` identifies the transaction that wrote both the job and the order.
+    """
     if _COPY not in arguments:
         return None
     try:
@@ -222,18 +221,20 @@ def copied_order(arguments: Mapping[str, Any], revision: int) -> FullOrder | Non
 
 
 def _first_payment_job(order: Order, size_bytes: int, payment: Payment, *, has_address: bool) -> kvstore.Put:
-    """Return the job of an order's first payment. `size_bytes` is the size of the order's record. The copy has no
-    personal data: the address is a record of its own."""
+    """Return the job for an order's first payment. `size_bytes` is the size of the order record.
+
+    The embedded snapshot contains no personal data, because the address is stored separately.
+    """
     has_copy = size_bytes <= _COPY_BYTES_MAX and not order.text_key  # a dead letter must not keep an erased key
     copy: dict[str, Any] = {_COPY: _Copy(order, payment, has_address)} if has_copy else {}
     return jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order.id, 1), due_ms=payment.created_ms, **copy)
 
 
 class Draft:
-    """A change of an order that is not written yet."""
+    """An uncommitted update to an order."""
 
     def __init__(self, before: FullOrder, now_ms: int, actor: int = 0, shop_key: DataKey | None = None) -> None:
-        """`actor` is the user who gave the command, or 0 for a worker. A command needs `shop_key` for its texts."""
+        """Start a draft. `actor` is the acting user, or 0 for a worker. `shop_key` is needed to encrypt free text."""
         self._shop_key = shop_key
         self.before = before
         self.now_ms = now_ms
@@ -247,9 +248,9 @@ class Draft:
         self.has_address = before.has_address
         self.is_sold_out = before.is_sold_out
         self._writes: dict[bytes, kvstore.Operation] = {}  # by key, so a later write replaces an earlier one
-        self._stock: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0, 0])  # changes, by SKU
+        self._stock: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0, 0])  # deltas by SKU
         self._events: list[EventRecord] = []
-        self.limits: Mapping[bytes, int] = {}  # upper bounds for the counters of unpaid orders
+        self.limits: Mapping[bytes, int] = {}  # upper bounds for the reservation counters
 
     # --- for rules ----------------------------------------------------------------------------------------------------
 
@@ -260,13 +261,12 @@ class Draft:
 
     @property
     def waiting_payment(self) -> Payment | None:
-        """The queued payment: the customer tries another card, which is charged after the live payment has failed or is
-        voided."""
+        """The payment to send once the live payment fails or is voided, if the customer has tried another card."""
         return next((one for one in self.payments.values() if one.state is PaymentState.CREATED), None)
 
     @property
     def needs_contact(self) -> bool:
-        """Whether the address has to stay though the customer is erased: goods or money may still have to be sent."""
+        """Whether the address must be kept despite an erasure, because goods or money may still be due."""
         return self.order.is_in_progress or (self.has_address and self.order.owes_refund)
 
     def set(self, **changes: Any) -> None:
@@ -276,18 +276,18 @@ class Draft:
         self.order = replace(self.order, **changes)
 
     def _sealed(self, fields: dict[str, Any], shop_key: DataKey) -> dict[str, str]:
-        """Return the free texts among these fields, encrypted."""
+        """Return the free-text fields, encrypted. Generates the order's key on first use."""
         texts = plaintext_fields(fields)
         if texts and not self.order.text_key:
             self.order = replace(self.order, text_key=new_text_key(shop_key))
         return {name: seal_text(shop_key, self.order.id, self.order.text_key, text) for name, text in texts.items()}
 
     def seal(self, text: str) -> str:
-        """Return a free text as it is stored, for a field that `set` and `put` do not encrypt themselves."""
+        """Encrypt free text for a field that `set` and `put` do not encrypt automatically."""
         return text if self._shop_key is None else self._sealed({"note": text}, self._shop_key).get("note", "")
 
     def allows(self, rule: Callable[[Draft], object]) -> bool:
-        """Return whether a rule accepts the order as it was read. This draft stays unchanged."""
+        """Return whether a dry run of `rule` succeeds on the original snapshot."""
         try:
             rule(Draft(self.before, self.now_ms))
         except Problem:
@@ -295,7 +295,7 @@ class Draft:
         return True
 
     def is_same_text(self, stored: str, text: str) -> bool:
-        """Return whether a free text of this order, as it is stored, is `text`."""
+        """Return whether `stored` decrypts to `text`."""
         if self._shop_key is None:
             return stored == text
         return is_same_text(self._shop_key, self.order.id, self.order.text_key, stored, text)
@@ -304,13 +304,13 @@ class Draft:
         """Merge changes into the order's metadata. Raises `Problem`: `customer_erased`, `invalid_body`."""
         assert self._shop_key is not None, "only commands change metadata"
         if self.order.forget_by_ms:
-            raise Problem("customer_erased", "The customer is erased, so the order takes no more metadata")
+            raise Problem("customer_erased", "Metadata cannot be changed because the customer's data has been erased")
         before = metadata_of(self._shop_key, self.order)
         if (merged := merged_metadata(before, changes)) != before:
             self.order = with_metadata(self._shop_key, self.order, merged)
 
     def advance(self, event: OrderEvent, **data: Any) -> None:
-        """Move the order itself to its next state. `data` is for the event. Raises `Problem` `order_state`."""
+        """Transition the order and record an event with `data`. Raises `Problem` `order_state`."""
         state = ORDER.next(self.order.state, event)
         if self.order.state is OrderState.PENDING_PAYMENT and not self.before.order.awaits_initial_payment:
             self.unschedule(EXPIRY_JOB, str(self.order.id), self.order.expires_ms)
@@ -325,11 +325,11 @@ class Draft:
         return found
 
     def move(self, part: P, event: StrEnum, **changes: Any) -> P:
-        """Move a part to its next state, and change fields of it. Raises `Problem` `order_state`."""
+        """Transition a part and update its fields. Raises `Problem` `order_state`."""
         return self.put(part, state=part.machine.next(part.state, event), **changes)
 
     def put(self, part: P, **changes: Any) -> P:
-        """Add a part, or change fields of it. A new state also adds an event."""
+        """Add or update a part, and record an event if its state is new."""
         parts, noun = parts_of(self, type(part)), part.machine.noun
         before = parts.get(part.number)
         if self._shop_key is not None:
@@ -353,21 +353,24 @@ class Draft:
         return part
 
     def _list_if_declined(self, payment: Payment) -> None:
-        """Record a card payment that has just failed or was voided. A voided one may also have tested a stolen card."""
+        """Log a card payment that just failed or was voided. Voids count because they can also test a stolen card."""
         if payment.flow.takes_cards and payment.state not in UNRESOLVED and payment.failure != WITHDRAWN:
             old, new = record_decline(payment)
             self._writes |= {old.start: old, new.key: new}
 
     def _index_returns(self) -> None:
-        """Write or delete each entry of the order in the index of open returns."""
+        """Update the order's entries in the open-return index."""
         waits = {one.waits_for for one in self.returns.values()}
         for wait in ReturnWait:
             key = open_return_key(wait, self.order.id)
             self._writes[key] = kvstore.Put(key, b"") if wait in waits else kvstore.Delete(key)
 
     def _follow(self, payment: Payment) -> None:
-        """Keep the order's `live_payment` up to date. If that payment has failed or is voided, the queued one replaces
-        it and is sent, unless the payment deadline has passed. Late money that it had blocked is reconciled again."""
+        """Update `live_payment` after a change to `payment`.
+
+        When the live payment fails or is voided, send the queued payment unless the deadline has passed. If none takes
+        over, reconcile any late payments that it had blocked.
+        """
         live = self.order.live_payment
         if payment.flow is PaymentFlow.ON_DELIVERY and live == payment.attempt:
             self.set(is_due_on_delivery=payment.state is PaymentState.AUTHORISED)
@@ -382,13 +385,13 @@ class Draft:
             elif following is not None:
                 self.move(following, PaymentEvent.SEND)
                 self.schedule(PAYMENT_JOB, payment_subject(self.order.id, following.attempt))
-            if self.order.needs_attention and not self.order.live_payment:  # such money sets `paid_twice`
+            if self.order.needs_attention and not self.order.live_payment:  # a blocked late payment sets `paid_twice`
                 for ended in self.payments.values():
                     if ended.flow.may_arrive_late and ended.attempt != payment.attempt:
                         self.schedule(PAYMENT_JOB, payment_subject(self.order.id, ended.attempt), once=True)
 
     def add_event(self, type_: str, **data: Any) -> None:
-        """Add an event, with the order's next number."""
+        """Append an event to the order's history."""
         if self._shop_key is not None:
             data |= self._sealed(data, self._shop_key)
         seq = self.order.events + 1
@@ -396,8 +399,10 @@ class Draft:
         self._events.append(EventRecord(self.order.id, seq, type_, self.now_ms, data, self._actor))
 
     def want_attention(self, code: str) -> None:
-        """Flag the order for review by staff, with the reason `code`. Customers see the event without the code. If the
-        code is open already, nothing changes. Past the limit, the oldest code is dropped."""
+        """Add the attention code `code`, unless it is already set.
+
+        Customers see the event but not the code. Beyond `ATTENTION_CODES_MAX`, the oldest code is dropped.
+        """
         assert len(code.split()) == 1, code
         open_codes = self.order.attention_codes
         if code not in open_codes:
@@ -405,30 +410,31 @@ class Draft:
             self.add_event("order.needs_attention")
 
     def hold(self, reason: HoldReason) -> None:
-        """Keep the order from being shipped until a person releases it (`fulfilment_rules.release`). The order needs
-        attention meanwhile. Call this once for each fraud signal: another call after the release holds the order
-        again."""
+        """Flag the order and block shipping until staff release it (`fulfilment_rules.release`).
+
+        Call this only once per fraud signal, because a call after the release puts the order on hold again.
+        """
         self.want_attention(reason.value)
 
     def _void_release(self) -> None:
-        """Hold a released order again, because staff have approved only the address and the payment that they saw."""
+        """Put a released order back on hold, because staff approved only the address and payment that they saw."""
         if self.order.was_released:
             self.hold(HoldReason.CHANGED_AFTER_RELEASE)
 
     def mark_attended(self, *codes: str) -> None:
-        """Clear the attention codes that staff have dealt with."""
+        """Remove the given attention codes."""
         left = [code for code in self.order.attention_codes if code not in codes]
         if len(left) < len(self.order.attention_codes):
             self.set(needs_attention=" ".join(left))
             self.add_event("order.attended")
 
     def check_contact(self, ship_to: bytes) -> None:
-        """Raise `Problem` `contended` unless `ship_to`, which a change is based on, is still the stored `ShipTo`."""
+        """Raise `Problem` `contended` if the stored `ShipTo` no longer equals `ship_to`."""
         if ship_to != self.before.address:
-            raise Problem("contended", "The address or the email of this order has just changed: try again")
+            raise Problem("contended", "This order's address or email was changed concurrently: try again")
 
     def change_address(self, ship_to: bytes, event: str = "order.address_changed") -> None:
-        """Set the addresses and the contact. `ship_to` is a `ShipTo` as it is stored."""
+        """Set the addresses and contact from an encoded `ShipTo`."""
         key = address_key(self.order.id)
         self._writes[key] = kvstore.Put(key, ship_to)
         self.has_address = True
@@ -437,28 +443,35 @@ class Draft:
             self._void_release()
 
     def change_buyer(self, buyer: bytes) -> None:
-        """Set the address for the order's invoices, if none was written yet. `buyer` is a `Buyer` as it is stored."""
+        """Set the invoice address from an encoded `Buyer`, unless an invoice already exists."""
         if self.order.is_invoiced and not self.order.documents:
             key = buyer_key(self.order.id)
             self._writes[key] = kvstore.Put(key, buyer)
 
     def reissue_invoice(self, buyer: bytes) -> None:
-        """Cancel the order's invoice and its credit notes, and issue them again to `buyer`, which is a `Buyer` as it is
-        stored. Raises `Problem`: `order_state`, `customer_erased`, `too_many_reissues`."""
+        """Cancel the invoice and its credit notes, and reissue them to an encoded `Buyer`.
+
+        Raises `Problem`: `order_state`, `customer_erased`, `too_many_reissues`.
+        """
         if not (self.order.is_invoiced and self.order.captured >= max(1, self.order.owed)):
-            raise Problem("order_state", "Only the invoice of an order that was paid in full can be issued again")
+            raise Problem("order_state", "An invoice can be reissued only if the order is paid in full")
         if self.order.forget_by_ms:
-            raise Problem("customer_erased", "The customer is erased, so no new name can be stored")
+            raise Problem("customer_erased", "A new name cannot be stored because the customer's data has been erased")
         if self.order.edition >= REISSUES_MAX:
-            raise Problem("too_many_reissues", f"This is possible {REISSUES_MAX} times: correct it outside the shop")
+            raise Problem(
+                "too_many_reissues",
+                f"An invoice can be reissued at most {REISSUES_MAX} times: correct it outside the shop",
+            )
         self.set(edition=self.order.edition + 1)
         key = buyer_key(self.order.id, self.order.edition)
         self._writes[key] = kvstore.Put(key, buyer)
         self.add_event("order.invoice_reissued")
 
     def forget_contact(self) -> None:
-        """Erase the addresses, the email, the free texts, the metadata and the payment details. While a chargeback is
-        possible, the first three are kept as hidden evidence (`Proof`). Each later change calls this again."""
+        """Erase the addresses, email, free text, metadata and payment details.
+
+        While a chargeback is possible, the first three are retained as a `Proof`. Every later update calls this again.
+        """
         order = self.order
         if self.has_address:
             self.has_address = False
@@ -479,8 +492,7 @@ class Draft:
             self.set(text_key=b"", metadata={})
 
     def _claims_end_ms(self) -> int:
-        """Return the time until which the customer can claim money back. It is 0 if nothing was paid, or if nothing was
-        shipped and all was refunded."""
+        """Return the chargeback deadline, or 0 if the order is unpaid, or fully refunded with nothing shipped."""
         order = self.order
         if not order.captured or (not order.shipments and order.captured == order.refunded):
             return 0
@@ -490,7 +502,7 @@ class Draft:
         self._writes |= {one.key if isinstance(one, kvstore.Put) else one.start: one for one in writes}
 
     def set_lines(self, changed: Iterable[OrderLine]) -> None:
-        """Replace the lines of the same SKUs. This copies all lines, so call it once for a command."""
+        """Replace lines by SKU. This copies every line, so call it once per command."""
         lines = list(self.order.lines)
         for line in changed:
             assert 0 <= line.returning + line.returned <= line.shipped, line
@@ -501,7 +513,7 @@ class Draft:
         self.set(lines=tuple(lines))
 
     def line(self, sku: str) -> OrderLine | None:
-        """Return the line of a product, or None. `sku` may have other capitals, if only one line fits then."""
+        """Return the line for `sku`, or None. Falls back to a case-insensitive match if it is unambiguous."""
         place = self._places.get(sku)
         if place is None:
             small = sku.lower()
@@ -511,27 +523,27 @@ class Draft:
 
     @cached_property
     def _places(self) -> dict[str, int]:
-        """The index of each line, by its SKU. Lines never move."""
+        """The index of each line, by SKU. Lines are never reordered."""
         return {line.sku: place for place, line in enumerate(self.order.lines)}
 
     def take_from_stock(self, sku: str, quantity: int) -> None:
-        """Take units that are shipped or cancelled out of the order's stock, which is on hand if it is unreserved."""
+        """Remove shipped or cancelled units from the order's held stock, or from stock on hand if it is unreserved."""
         self._stock[sku][_HELD.get(self.order.stock, _ON_HAND)] -= quantity
 
     def restock(self, sku: str, quantity: int) -> None:
-        """Add units that came back to the stock on hand."""
+        """Return units to the stock on hand."""
         self._stock[sku][_ON_HAND] += quantity
 
     def hold_again(self, sku: str, quantity: int) -> None:
-        """Add units that came back to the order's reserved or allocated stock."""
+        """Return units to the order's reserved or allocated stock."""
         self._stock[sku][_HELD[self.order.stock]] += quantity
 
     def replace_from_hand(self, sku: str, quantity: int) -> None:
-        """Take units from the stock on hand, to replace lost ones. The store refuses if there are too few."""
+        """Take replacement units from the stock on hand. The commit fails if there are too few."""
         self._stock[sku][_ON_HAND] -= quantity
 
     def hold_stock_as(self, held: StockHeld) -> None:
-        """Move the stock of the unshipped units to another figure. With `NONE` it is on hand again."""
+        """Move the unshipped units to another stock level. `NONE` returns them to the stock on hand."""
         source, target = _HELD.get(self.order.stock, _ON_HAND), _HELD.get(held, _ON_HAND)
         for line in self.order.lines:
             changes, quantity = self._stock[line.sku], line.held
@@ -543,14 +555,16 @@ class Draft:
             self.set(is_unreserved=False, coupon_max=self.order.coupon_max if limit is None else limit)
 
     def reserve(self, reservation: Reservation, limits: Mapping[bytes, int] | None) -> None:
-        """Reserve the goods and the coupon of an unpaid order. The store refuses the change if it exceeds one of
-        `limits`. If that is None, release them instead."""
+        """Reserve an unpaid order's stock and coupon, or release them if `limits` is None.
+
+        The commit fails if a counter would exceed its limit.
+        """
         self.hold_stock_as(StockHeld.NONE if limits is None else StockHeld.RESERVED)
         self.set(reservation=None if limits is None else reservation, is_unreserved=limits is None)
         self.limits = limits or {}
 
     def schedule(self, kind: str, subject: str, *, at_ms: int = 0, once: bool = False) -> None:
-        """Write a durable job that is due now or at `at_ms`. With `once` it gets one attempt (`jobs.put`)."""
+        """Enqueue a durable job, due now or at `at_ms`. With `once`, it is not retried (`jobs.put`)."""
         job = jobs.put(Service.ORDERS, kind, subject, due_ms=max(self.now_ms, at_ms), once=once)
         self._writes[job.key] = job
 
@@ -563,15 +577,15 @@ class Draft:
 
     @property
     def unchanged(self) -> kvstore.Compare:
-        """A comparison that holds while nobody has changed the order since it was read."""
+        """A comparison that fails if the order has changed since it was read."""
         return kvstore.unchanged(order_key(self.order.id), self.before.revision)
 
     def operations(self) -> list[kvstore.Operation]:
-        """Return the writes of the change. The list is empty if nothing has changed."""
+        """Return the writes that commit this draft, or an empty list if nothing has changed."""
         if self.order is self.before.order and not self._writes:
             return []
-        if self.before.order.is_unmigrated:  # it was skipped as damaged, or was just restored
-            raise Problem("contended", "The refunds of this order are not migrated yet: try again in a minute")
+        if self.before.order.is_unmigrated:  # the migration skipped it as damaged, or it was just restored
+            raise Problem("contended", "This order's refunds have not been migrated yet: try again in a minute")
         if self.order.forget_by_ms and not self.needs_contact:
             self.forget_contact()
         reservation = self.order.reservation if self.order.is_unpaid and not self.order.shipments else None
@@ -599,7 +613,7 @@ class Draft:
         if order.payments and not before.payments:
             job = _first_payment_job(order, len(stored), self.payments[1], has_address=self.has_address)
             self._writes[job.key] = job
-        is_waiting = order.state is OrderState.PENDING_PAYMENT and order.live_payment  # otherwise `settle` has done it
+        is_waiting = order.state is OrderState.PENDING_PAYMENT and order.live_payment  # otherwise `settle` scheduled it
         if before.awaits_initial_payment and not order.awaits_initial_payment and is_waiting:
             self.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
         may_move = order.state is not before.state or order.is_unreserved != before.is_unreserved
@@ -627,14 +641,13 @@ class Draft:
         return writes
 
     def _message(self) -> str | None:
-        """Return the reason that staff have given for a cancellation in this change, or None if staff did not cancel. A
-        customer's own reason is not emailed."""
+        """Return the reason that staff gave for a cancellation in this draft, if any. A customer's is never emailed."""
         if self._actor in (0, self.order.user_id):
             return None
         return next((one.data["reason"] for one in self._events if one.type in _CANCELLATIONS), None)
 
     def _documents(self) -> list[kvstore.Append]:
-        """Return a write for each invoice or credit note that the change needs. A job gives them their numbers."""
+        """Return the writes that queue the required invoices and credit notes. A job numbers them later."""
         lines = self.order.lines
         more: dict[str, Any] = {"at_ms": self.now_ms}
         if any(line.cancelled for line in lines):
@@ -646,15 +659,18 @@ class Draft:
         ]
 
     def _given_twice(self) -> int:
-        """Return the money that was refunded twice by this change. That is possible only after a refund."""
+        """Return the change in the amount refunded twice."""
         if not self.refunds:
             return 0
         now, before = (sum(one.given_twice for one in side.payments.values()) for side in (self, self.before))
         return now - before
 
     def _order_events(self, *, has_emails: bool) -> list[RawEvent]:
-        """Return the events for other services. An order or part that has changed within its state gets the event
-        `updated`. So does a change that only causes an email, because each record of the log needs an event."""
+        """Return the events to publish to other services.
+
+        A change without a state transition emits `updated`. An update that only triggers an email does too, because
+        every log record needs an event.
+        """
         parts: dict[tuple[str, int | None], Part] = {
             (kind.machine.noun, number): part for kind in DECODERS for number, part in parts_of(self, kind).items()
         }
@@ -676,7 +692,7 @@ class Draft:
 
 
 def _holds_coupon(order: Order) -> bool:
-    """Return whether an order that enters or leaves its state counts as a use of its coupon."""
+    """Return whether an order counts as a use of its coupon. Only meaningful at a state transition."""
     if order.is_unreserved:
         return False
     if order.state is OrderState.CANCELLED:
@@ -687,11 +703,11 @@ def _holds_coupon(order: Order) -> bool:
 def creation(
     order: Order, ship_to: bytes, payment: Payment | None = None, limits: Mapping[bytes, int] | None = None
 ) -> list[kvstore.Operation]:
-    """Return the writes of a new order: its record, its index entries, its event, its address, and either its first
-    payment with the job that sends it, or the job for its expiry. `ship_to` is a `ShipTo` as it is stored, or empty.
-    The caller adds the stock, and a comparison that the order's id is free.
+    """Return the writes that create an order, including its first payment or its expiry job.
 
-    A `Draft` could write the same, but that would make placing an order a fifth slower."""
+    `ship_to` is an encoded `ShipTo`, or empty. The caller must add the stock updates and check that the id is unused.
+    This bypasses `Draft`, which would make placing an order 20% slower.
+    """
     if payment is not None:
         order = replace(order, with_payment=True, payments=1, live_payment=1, events=2)
     stored, in_flight = encode(order), units_in_flight(order)
@@ -721,25 +737,29 @@ def creation(
 
 
 def payment_subject(order_id: int, attempt: int) -> str:
-    """Return the subject of the job of a payment, or of a refund with this number."""
+    """Return the job subject for a payment attempt or a refund number."""
     return f"{order_id}-{attempt}"
 
 
 def reconcile_soon(draft: Draft, attempt: int) -> None:
-    """Schedule a reconciliation of the payment with the provider's charge (`reconciliation_rules.py`). While a refund
-    is pending, an external refund cannot be distinguished from it. And a refund may have failed because somebody else
-    gave the money back."""
+    """Schedule reconciliation of a payment with the provider's charge (`reconciliation_rules.py`).
+
+    This is needed after each refund: a pending refund can mask an external one, and a failure may mean that the charge
+    was already refunded externally.
+    """
     draft.schedule(PAYMENT_JOB, payment_subject(draft.order.id, attempt), once=True)
 
 
 def settle(draft: Draft) -> None:
-    """Apply the consequences of a change: expiry becomes due again, a cancelling order is cancelled, a confirmed one
-    completed. Rules that change money or goods end with this."""
+    """Reschedule expiry, finish a cancellation or complete the order, as its state requires.
+
+    Rules that move money or goods call this last.
+    """
     order, payment = draft.order, draft.live_payment
     taken = payment is not None and payment.state in TAKEN
     if order.state is OrderState.PENDING_PAYMENT and (payment is None or taken):
-        # The expiry job may have found a payment in progress, and ended without effect. So write it again. (If an order
-        # still waits for payment though money was taken, the amount was too small. It is refunded.)
+        # The expiry job does nothing during a payment, so schedule it again. If money was captured but the order is
+        # still unpaid, the amount was too small and is refunded.
         draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
     if order.needs_attention and not (order.is_in_progress and any(line.open for line in order.lines)):
         draft.mark_attended(HoldReason.LOST_AFTER_REFUND)

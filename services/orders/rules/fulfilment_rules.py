@@ -1,4 +1,4 @@
-"""The rules of shipments, deliveries and returns. `draft.py` explains what a rule is."""
+"""Shipment, delivery and return rules. See `draft.py` for how rules work."""
 
 from __future__ import annotations
 
@@ -25,15 +25,14 @@ from services.orders.rules.refund_rules import add_grant, amount_for, check_gran
 from services.shared.problems import Problem, field_problem
 from services.shared.store.records import encode
 
-# An order is read with all its parts. A shipment or return names each line up to three times, which is under 200 KB
-# with the most lines and the longest SKUs. So the largest order has under 8 MB. Twenty parcels are enough for every
-# order that we know of.
+# An order is always read with all its parts. A shipment or return lists each line up to three times (under 200 KB in
+# the worst case), so these limits keep an order under 8 MB. No order that we know of needs more than twenty parcels.
 SHIPMENTS_MAX: Final = 20
 RETURNS_MAX: Final = 20
-# Returns that wait for a decision. A customer who finds one more fault does not need more.
+# Returns awaiting a decision. Enough for a customer who discovers further defects.
 OPEN_RETURNS_MAX: Final = 5
-# Of the parcels that the receipt of a return marks as delivered: some 700 usual lines. It writes each parcel twice, and
-# the largest receipt leaves only 90 KB of its transaction.
+# Total size of the shipments that receiving a return may mark as delivered (about 700 typical lines). Each is written
+# twice, and the largest return leaves only 90 KB free in its transaction.
 _DELIVERED_BYTES_MAX: Final = 32 * 1024
 PICKUP_WITHDRAWN: Final = "pickup_withdrawn"  # an attention code
 
@@ -45,43 +44,48 @@ def checked(
     what: str,
     field: str = "lines",
 ) -> list[tuple[OrderLine, int]]:
-    """Return the lines of the order that `items` names, each with its quantity. `at_most` gives the largest
-    quantity for a line, and `what` says in the message what this limit is: "can be returned". `field` is the field of
-    the body that has the quantities. Raises `Problem` with a pointer: `not_in_order` if the order has no such line or
-    too few units, `invalid_body` if a line is named twice."""
+    """Validate `items` against the order and return (line, quantity) pairs.
+
+    `max_quantity` returns the limit for a line, and `description` explains it in error messages, as in "can be
+    returned". `field` is the request field that errors point to.
+
+    Raises `Problem`: `not_in_order` for an unknown SKU or an excessive quantity, `invalid_body` for a duplicate.
+    """
     found: dict[str, tuple[OrderLine, int]] = {}
     for position, one in enumerate(items):
         line = draft.line(one.sku)
         if line is None:
-            message = f"The order does not have the product {one.sku}"
+            message = f"The order does not contain {one.sku}"
             raise field_problem(f"/{field}/{position}/sku", "unknown_product", message, problem="not_in_order")
         if line.sku in found:
-            raise field_problem(f"/{field}/{position}/sku", "duplicate", f"{one.sku} is named twice")
+            raise field_problem(f"/{field}/{position}/sku", "duplicate", f"{one.sku} is listed twice")
         if one.quantity > at_most(line):
-            message = f"{one.sku}: the number of units that {what} is {at_most(line)}"
+            message = f"Only {at_most(line)} unit(s) of {one.sku} {what}"
             raise field_problem(f"/{field}/{position}/quantity", "quantity_too_large", message, problem="not_in_order")
         found[line.sku] = line, one.quantity
     return list(found.values())
 
 
 def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str, has_left: bool = False) -> Shipment:
-    """Ship goods of the order. If units replace lost ones, they are taken from the stock on hand. A parcel that
-    `has_left` before a restore is recorded whatever has happened since: an erasure, a hold, a dispute. Raises
-    `Problem`: `order_state`, `not_paid`, `order_held`, `no_delivery_address`, `not_in_order`, `invalid_body`."""
+    """Ship units of the order. Replacements for lost units come from the stock on hand.
+
+    `has_left` records a parcel that was sent before a restore, regardless of any later erasure, hold or dispute. Raises
+    `Problem`: `order_state`, `not_paid`, `order_held`, `no_delivery_address`, `not_in_order`, `invalid_body`.
+    """
     order = draft.order
     state = SHIPMENT.next(None, ShipmentEvent.SHIP)
     if order.state is not OrderState.CONFIRMED:
         raise Problem("order_state", f"An order that is {order.state} cannot be shipped")
     if order.captured < order.owed and not order.is_due_on_delivery:
         captured, owed = (amount_text(amount, order.currency) for amount in (order.captured, order.owed))
-        raise Problem("not_paid", f"Only {captured} of {owed} are captured: capture it, or cancel unpaid goods")
+        raise Problem("not_paid", f"Only {captured} of {owed} is captured: capture the rest, or cancel unpaid items")
     _check_dispatch(draft, has_left=has_left)
     goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
     granted = granted_of(draft)
     for line, quantity in goods:
         if quantity > (most := granted.shippable(line)) and not has_left:
             what_to_do = f"ship at most {most}, and cancel the rest" if most else "cancel it, and ship the other lines"
-            raise Problem("not_paid", f"The money for {line.sku} has gone back: {what_to_do}")
+            raise Problem("not_paid", f"{line.sku} was refunded or charged back: {what_to_do}")
     changed = []
     for line, quantity in goods:
         held = min(quantity, line.held)
@@ -101,8 +105,8 @@ def _check_dispatch(draft: Draft, *, has_left: bool = False) -> None:
     order = draft.order
     could_not_be_stopped = order.may_have_left and order.holds == (HoldReason.WITHDRAWN,)
     if order.is_unreserved or (order.holds and not (has_left or could_not_be_stopped)):
-        # Without the reasons: an API key that may ship need not be one that may read the order.
-        raise Problem("order_held", "The order is on hold: check it, then release it")
+        # Omit the hold reasons, because an API key may be allowed to ship orders but not to read them.
+        raise Problem("order_held", "The order is on hold: review and release it first")
     if order.shipments >= SHIPMENTS_MAX:
         raise Problem("order_state", f"An order may have at most {SHIPMENTS_MAX} shipments: cancel the other lines")
     if not draft.has_address and not has_left:
@@ -121,7 +125,7 @@ def send_replacement(draft: Draft, items: tuple[LineItem, ...], carrier: str, tr
     Raises `Problem`: `order_state`, `order_held`, `no_delivery_address`, `not_in_order`, `invalid_body`."""
     order, now_ms = draft.order, draft.now_ms
     if order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
-        raise Problem("order_state", f"Nothing of an order that is {order.state} can be replaced")
+        raise Problem("order_state", f"An order that is {order.state} is not eligible for replacements")
     _check_dispatch(draft)
     for line, quantity in checked(draft, items, lambda line: line.delivered, "were delivered"):
         draft.replace_from_hand(line.sku, quantity)
@@ -131,70 +135,77 @@ def send_replacement(draft: Draft, items: tuple[LineItem, ...], carrier: str, tr
 
 
 def hold_by_hand(draft: Draft) -> None:
-    """Put an order on hold because staff say so. Raises `Problem` `order_state`."""
+    """Put an order on hold at the request of staff. Raises `Problem` `order_state`."""
     if not draft.order.is_in_progress:
-        raise Problem("order_state", "Nothing of this order is left to ship")
+        raise Problem("order_state", "This order has nothing left to ship")
     draft.hold(HoldReason.HELD_BY_STAFF)
 
 
 def release(draft: Draft) -> None:
-    """End the hold of an order, for all its reasons. This accepts unreserved cash on delivery, which takes its goods.
-    Only a command of a person may call this. Raises `Problem`: `order_state`, `insufficient_stock`."""
+    """Clear all holds. For an unreserved cash-on-delivery order, this accepts the order and allocates its stock.
+
+    Must only be called for a user's command, never automatically. Raises `Problem`: `order_state`,
+    `insufficient_stock`.
+    """
     if not draft.order.holds:
         raise Problem("order_state", "The order is not on hold")
     if HoldReason.WITHDRAWN in draft.order.holds and draft.order.has_open_withdrawal:
         raise Problem("order_state", "The customer has withdrawn: apply or close the withdrawal first")
     if HoldReason.UNRESERVED in draft.order.holds:
         if draft.is_sold_out:
-            raise Problem("insufficient_stock", "The goods or the coupon of this order are gone: restock, or cancel it")
+            raise Problem(
+                "insufficient_stock", "This order's stock or coupon has run out: restock, or cancel the order"
+            )
         draft.hold_stock_as(StockHeld.ALLOCATED)
     draft.mark_attended(*draft.order.holds)
     draft.set(was_released=True)
 
 
 def change_tracking(draft: Draft, number: int, carrier: str, tracking: str) -> Shipment:
-    """Set the carrier and the tracking number of a parcel. If both stay, nothing is written, and no email is sent.
-    Raises `Problem`: `not_found`, `customer_erased`."""
+    """Set a parcel's carrier and tracking number. If neither changes, nothing is written or emailed.
+
+    Raises `Problem`: `not_found`, `customer_erased`.
+    """
     shipment = draft.find(Shipment, number)
-    if draft.order.forget_by_ms and not draft.has_address:  # the new texts would replace those of the hidden proof
-        raise Problem("customer_erased", "The tracking numbers of this order are erased, and cannot change")
+    if draft.order.forget_by_ms and not draft.has_address:  # new values would overwrite the chargeback evidence
+        raise Problem("customer_erased", "This order's tracking numbers have been erased and cannot be changed")
     if draft.is_same_text(shipment.carrier, carrier) and draft.is_same_text(shipment.tracking, tracking):
         return shipment
     return draft.put(shipment, carrier=carrier, tracking=tracking)
 
 
 def change_address(draft: Draft, ship_to: bytes, *, is_staff: bool = True) -> None:
-    """Set the delivery address to `ship_to`, a `ShipTo` as it is stored. It can change until something is shipped. It
-    can change again after a parcel was lost or came back, because the old one may have been wrong. Raises `Problem`
-    `order_state`."""
+    """Set the delivery address from an encoded `ShipTo`.
+
+    This is allowed before anything ships, and again after a failed delivery, which a wrong address may have caused.
+    Raises `Problem` `order_state`.
+    """
     order = draft.order
     if order.state not in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED):
-        raise Problem("order_state", f"The address of an order that is {order.state} cannot change")
+        raise Problem("order_state", f"Cannot change the address of an order that is {order.state}")
     if order.may_have_left and not is_staff:
         raise Problem("order_state", "The order may already be packed: ask the shop to change its address")
     is_sent = draft.has_address and any(line.shipped for line in order.lines)
     failed = any(parcel.has_failed for parcel in draft.shipments.values()) and any(line.open for line in order.lines)
     if not order.is_in_progress or (is_sent and not failed):
-        raise Problem("order_state", "The address cannot change: part of the order is shipped")
+        raise Problem("order_state", "Cannot change the address because part of the order has shipped")
     if _is_too_late(draft):
         raise Problem("order_state", _what_to_do_next(draft))
     draft.change_address(ship_to)
 
 
 def _is_too_late(draft: Draft) -> bool:
-    """Return whether the customer's account is erased, and the address had to be deleted by now."""
     return 0 < draft.order.forget_by_ms <= draft.now_ms
 
 
 def _what_to_do_next(draft: Draft) -> str:
-    """Return what staff can do with an order that has no address."""
     if _is_too_late(draft):
-        return "The customer's account and the order's address are erased: cancel the lines that are not shipped"
+        return "The customer's account and address have been erased: cancel the unshipped lines"
     return f"Set the address with POST /v1/orders/{draft.order.id}/ship-to, then ship the order"
 
 
 def deliver(draft: Draft, number: int) -> Shipment:
-    """A parcel arrived, perhaps one that was recorded as lost. Raises `Problem`: `not_found`, `order_state`."""
+    """Mark a parcel as delivered, even if it was recorded as lost. Raises `Problem`: `not_found`, `order_state`."""
     before = draft.find(Shipment, number)
     shipment = draft.move(before, ShipmentEvent.DELIVER, reason=before.reason if before.missing else "")
     if before.state is ShipmentState.LOST:
@@ -206,8 +217,10 @@ def deliver(draft: Draft, number: int) -> Shipment:
 
 
 def lose(draft: Draft, number: int, lost: tuple[LineItem, ...] | None, reason: str) -> Shipment:
-    """A parcel is lost (`lost` is None), or only some units of it. Staff can ship other units from the stock on hand,
-    or cancel the lines. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`."""
+    """Mark the `lost` units of a parcel as lost, or the whole parcel if `lost` is None.
+
+    Staff can then reship or cancel them. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`.
+    """
     shipment = draft.find(Shipment, number)
     state = _fail(draft, shipment, ShipmentEvent.LOSE)
     goods = {one.sku: one.quantity for one in shipment.goods}
@@ -224,9 +237,11 @@ def lose(draft: Draft, number: int, lost: tuple[LineItem, ...] | None, reason: s
 
 
 def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason: str) -> Shipment:
-    """A parcel came back undelivered, perhaps one that was recorded as lost. `restocked` are the units that can be
-    sold again. They are allocated to this order if it waits for them, and otherwise they are on hand. The other units
-    are scrapped. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`."""
+    """Record that a parcel was returned to sender, even if it was recorded as lost.
+
+    `restocked` units are allocated to this order if it still needs them, and otherwise go back on hand. The rest are
+    scrapped. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`.
+    """
     shipment = draft.find(Shipment, number)
     state = _fail(draft, shipment, ShipmentEvent.COME_BACK)
     if shipment.state is ShipmentState.SHIPPED:
@@ -246,24 +261,27 @@ def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason
 
 
 def _fail(draft: Draft, shipment: Shipment, event: ShipmentEvent) -> ShipmentState:
-    """Return the next state of an undelivered shipment, and flag a replacement. Raises `Problem` `order_state`."""
+    """Return a failed shipment's next state, flagging the order for a replacement parcel. Raises `Problem`
+    `order_state`."""
     if shipment.state is ShipmentState.DELIVERED:
-        detail = "This shipment is delivered: refund missing goods, or receive goods that came back with a return"
+        detail = "This shipment was already delivered: refund missing items, or use a return for items sent back"
         raise Problem("order_state", detail)
-    if shipment.replacements and shipment.state is ShipmentState.SHIPPED:  # no line reopens to remind staff
+    if shipment.replacements and shipment.state is ShipmentState.SHIPPED:  # staff get no other reminder
         draft.want_attention("replacement_failed")
     return SHIPMENT.next(shipment.state, event)
 
 
 def _lines_of(draft: Draft, goods: tuple[LineItem, ...]) -> list[tuple[OrderLine, int]]:
-    """Return the order's lines of these goods, each with its quantity."""
+    """Return an (order line, quantity) pair for each item."""
     lines = {line.sku: line for line in draft.order.lines}
     return [(lines[one.sku], one.quantity) for one in goods]
 
 
 def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
-    """Record that shipped units are lost: others have to be shipped, and no stock is held for them. Raises `Problem`
-    `order_state` if a return needs these units."""
+    """Reopen lost units for shipping, without holding stock for them.
+
+    Raises `Problem` `order_state` if they are part of a return.
+    """
     granted, withdrawn = granted_of(draft), draft.order.withdrawn_units
     changed = []
     for line, quantity in _lines_of(draft, lost):
@@ -279,14 +297,14 @@ def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
 
 
 def _find(draft: Draft, shipment: Shipment) -> None:
-    """A lost parcel was found, so its goods need not be shipped again. Raises `Problem` `order_state` if other units
-    were shipped instead, or if the lines were cancelled."""
+    """Count the units of a recovered parcel as shipped again.
+
+    Raises `Problem` `order_state` if they have since been reshipped or cancelled.
+    """
     changed = []
     for line, quantity in _lines_of(draft, shipment.goods):
         if draft.order.state is not OrderState.CONFIRMED or line.unheld < quantity:
-            detail = (
-                f"{line.sku} was shipped again or cancelled meanwhile: take the shipment back if the customer sends it"
-            )
+            detail = f"{line.sku} has since been reshipped or cancelled: take the shipment back if it is returned"
             raise Problem("order_state", detail)
         shipped, missed = line.shipped + quantity, max(0, line.missed - quantity)
         changed.append(replace(line, shipped=shipped, unheld=line.unheld - quantity, missed=missed))
@@ -294,14 +312,14 @@ def _find(draft: Draft, shipment: Shipment) -> None:
 
 
 def request_return(draft: Draft, items: tuple[LineItem, ...], reason: str) -> Return:
-    """The customer asks to return goods. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`."""
+    """Open a return request. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`."""
     order = draft.order
     if order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
-        raise Problem("order_state", f"Nothing of an order that is {order.state} can be returned")
+        raise Problem("order_state", f"An order that is {order.state} is not eligible for returns")
     if order.returns >= RETURNS_MAX:
         raise Problem("order_state", f"An order may have at most {RETURNS_MAX} returns: staff can refund without one")
     if sum(one.state is ReturnState.REQUESTED for one in draft.returns.values()) >= OPEN_RETURNS_MAX:
-        raise Problem("order_state", f"{OPEN_RETURNS_MAX} returns wait for a decision: ask again after that")
+        raise Problem("order_state", f"{OPEN_RETURNS_MAX} returns are already awaiting a decision: try again later")
     state = RETURN.next(None, ReturnEvent.REQUEST)
     goods = checked(draft, items, lambda line: line.returnable, "can be returned")
     draft.set_lines(replace(line, returning=line.returning + quantity) for line, quantity in goods)
@@ -311,20 +329,22 @@ def request_return(draft: Draft, items: tuple[LineItem, ...], reason: str) -> Re
 
 
 def approve_return(draft: Draft, number: int, note: str) -> Return:
-    """Allow the customer to send the goods. Raises `Problem`: `not_found`, `order_state`."""
+    """Approve a requested return. Raises `Problem`: `not_found`, `order_state`."""
     return draft.move(draft.find(Return, number), ReturnEvent.APPROVE, note=note)
 
 
 def reject_return(draft: Draft, number: int, note: str) -> Return:
-    """Refuse a requested return. Raises `Problem`: `not_found`, `order_state`."""
+    """Reject a requested return. Raises `Problem`: `not_found`, `order_state`."""
     rejected = draft.move(draft.find(Return, number), ReturnEvent.REJECT, note=note)
     _take_out(draft, rejected.lines)
     return rejected
 
 
 def close_return(draft: Draft, number: int, note: str) -> Return:
-    """End an approved return though units of it never arrived. The customer may request another return of them. Raises
-    `Problem`: `not_found`, `order_state`."""
+    """Close an approved return whose remaining units never arrived. They become eligible for a new return.
+
+    Raises `Problem`: `not_found`, `order_state`.
+    """
     closed = draft.move(draft.find(Return, number), ReturnEvent.CLOSE, note=note)
     _take_out(draft, closed.awaited_lines)
     return closed
@@ -340,13 +360,14 @@ def receive_return(
     *,
     to_credit: bool = False,
 ) -> Return:
-    """Receive units of an approved return.
+    """Receive units of an approved return, which stays open until all have arrived.
 
-    `received` are the units that arrived, or None if all arrived. `restocked` are those that can be sold again; the
-    others are scrapped. `refund_amount` is the amount to grant. If it is None, the price of the units is granted.
-    Any further money is goodwill. The return stays open while some units have not arrived. Raises `Problem`:
-    `not_found`, `order_state`, `not_in_order`, `invalid_body`, `refund_amount_required`, `amount_too_large`,
-    `too_many_refunds`, and as `pay_out` does."""
+    `received` defaults to all remaining units. Those not listed in `restocked` are scrapped. `refund_amount` defaults
+    to their price, and any excess is goodwill.
+
+    Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`, `refund_amount_required`,
+    `amount_too_large`, `too_many_refunds`, and those of `pay_out`.
+    """
     approved = draft.find(Return, number)
     state = RETURN.next(approved.state, ReturnEvent.RECEIVE)
     to_come = {one.sku: one.quantity for one in approved.awaited_lines}
@@ -358,7 +379,7 @@ def receive_return(
             draft,
             received,
             lambda line: to_come.get(line.sku, 0),
-            "are still to come with this return",
+            "are still expected in this return",
             "received",
         )
     }
@@ -375,7 +396,7 @@ def receive_return(
         check_grant(draft, amount)
         grant = add_grant(draft, GrantOrigin.RETURN, amount, f"return {number}", due, return_number=number)
         grant_number = pay_new(draft, grant.number, to_credit=to_credit).number
-    if state is approved.state:  # an event is needed for each parcel, also without a new state
+    if state is approved.state:  # every parcel needs an event, even without a state change
         draft.add_event(f"return.{state}", number=number)
     return draft.put(
         approved,
@@ -388,21 +409,24 @@ def receive_return(
 
 
 def _deliver_for(draft: Draft, received: tuple[LineItem, ...]) -> None:
-    """Goods that come back have arrived before. Mark as many parcels as delivered as this proves, the oldest first.
-    Raises `Problem` `order_state` if they are too large for one transaction."""
+    """Mark enough parcels as delivered, oldest first, to account for the returned units.
+
+    Raises `Problem` `order_state` if they are too large for one transaction.
+    """
     size_bytes = 0
     for number, shipment in sorted(draft.shipments.items()):
         lacking = {line.sku for line, count in _lines_of(draft, received) if line.returned + count > line.delivered}
         if shipment.state is ShipmentState.SHIPPED and any(one.sku in lacking for one in shipment.goods):
             size_bytes += len(encode(shipment))
             if size_bytes > _DELIVERED_BYTES_MAX:
-                raise Problem("order_state", f"The parcels are very large: mark shipment {number} as delivered first")
+                raise Problem(
+                    "order_state", f"Too many lines for one update: mark shipment {number} as delivered first"
+                )
             deliver(draft, number)
 
 
 def _take_out(draft: Draft, items: tuple[LineItem, ...], *, are_returned: bool = False) -> None:
-    """Take units out of an open return, because they were received (`are_returned`), or because the customer keeps
-    them."""
+    """Remove units from an open return, either as received (`are_returned`) or as kept by the customer."""
     draft.set_lines(
         replace(line, returning=line.returning - quantity, returned=line.returned + (quantity if are_returned else 0))
         for line, quantity in _lines_of(draft, items)

@@ -1,5 +1,7 @@
-"""Computes the next steps of an order, and who has to take each. The pages show them, and `notifications.py` sends
-emails when they change."""
+"""Computes an order's next steps and who is responsible for each.
+
+The storefront displays them, and `notifications.py` triggers emails when they change.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ class WithParts(Protocol):
 
 
 def turns_of(found: WithParts) -> Iterator[Turn]:
-    """Yield all that an order waits for."""
+    """Yield every step that the order is waiting for."""
     order, payment = found.order, found.payments.get(found.order.payments)
     if payment is not None and payment.state in AT_THE_PROVIDER:
         yield Turn(Step.PROCESS_PAYMENT, payment.attempt)

@@ -1,14 +1,13 @@
-"""Decides who is notified of a change of an order.
+"""Decides whom to notify when an order changes.
 
-The state of an order implies a set of *notices* for its customer and for the shop: each action that is required of them
-(`next_steps.py`), and each outcome that concerns them. A change sends the notices that are new, so no other rule has
-to deal with emails.
+An order's state implies a set of *notices* for the customer and for the shop: one per required action (`next_steps.py`)
+and one per relevant outcome. Each update sends the notices that are new, so rules never deal with emails directly.
 
-Example: a customer chooses bank transfer, which adds the notice "payment due" and causes an email. If the order is
-paid before that email is sent, the notice is gone and the email is dropped.
+For example, choosing bank transfer adds a "payment due" notice, which triggers an email. If the order is paid before
+that email is sent, the notice no longer applies and the email is dropped.
 
-The change's transaction appends the notices to the event log, so none is lost, and `emails/following.py` reads them
-there. The customer's notices never depend on attention codes or holds, so no email reveals a suspicion of fraud.
+Notices are appended to the event log in the same transaction as the update, so none is lost. Customer notices never
+depend on attention codes or holds, so no email reveals a suspicion of fraud.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from services.orders.records.public_events import DueEmail
 from services.orders.rules.next_steps import WithParts, turns_of
 from services.shared.telemetry import tracing
 
-# Notices for the shop. The others are steps and attention codes.
+# Shop notices, in addition to steps and attention codes.
 CANCELLED: Final = "cancelled"
 WITHDRAWAL: Final = "withdrawal"
 _GIVEN_BACK: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
@@ -32,7 +31,7 @@ _CANCELLED: Final = (OrderState.CANCELLING, OrderState.CANCELLED)
 
 
 class OrderEmail(StrEnum):
-    """The kinds of emails. Each is the name of a template."""
+    """The kinds of order email. Each value is a template name."""
 
     RECEIVED = "order-received"
     PAYMENT_DUE = "order-payment-due"
@@ -52,15 +51,14 @@ class OrderEmail(StrEnum):
     WITHDRAWAL = "order-withdrawal"
 
 
-# Each of these may be the customer's first email of an order. They contain the address, the seller and the terms.
+# Any of these may be the first email about an order, so they include the address, the seller and the terms.
 CONFIRMATIONS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.PAID)
-# These are the customer's receipts. They ask for nothing, so they are sent however late.
+# Receipts require no action, so they are sent even when delayed.
 _RECEIPTS: Final = (OrderEmail.RECEIVED, OrderEmail.PAID, OrderEmail.SHIPPED, OrderEmail.LINES_CANCELLED)
 
 
 class Notice(NamedTuple):
-    """Something that the customer has to know. `number` is that of the part that it is about, or 0. If `detail`
-    changes, the customer is notified again."""
+    """A notification for the customer. `number` identifies the related part, or is 0. A new `detail` notifies again."""
 
     kind: OrderEmail
     number: int = 0
@@ -68,7 +66,7 @@ class Notice(NamedTuple):
 
 
 def news_for_customer(before: WithParts | None, after: WithParts) -> list[Notice]:
-    """Return the customer's notices that a change has added. `before` is None for a new order."""
+    """Return the customer notices that an update added. `before` is None for a new order."""
     known = set(_of_customer(before)) if before else set()
     if before and before.order.email_changed_ms != after.order.email_changed_ms:
         known = {notice for notice in known if notice.kind not in (*CONFIRMATIONS, OrderEmail.WITHDRAWAL)}
@@ -76,25 +74,25 @@ def news_for_customer(before: WithParts | None, after: WithParts) -> list[Notice
         notice
         for notice in _of_customer(after)
         if notice not in known
-        # A failure corrects our earlier email. Without one, staff decide first how the grant is paid.
+        # Report a failed refund only if we had reported its success. Otherwise staff first decide how to pay.
         and (notice.kind is not OrderEmail.REFUND_FAILED or Notice(OrderEmail.REFUNDED, notice.number) in known)
     ]
 
 
 def news_for_shop(before: WithParts | None, after: WithParts) -> list[str]:
-    """Return the names of the shop's notices that a change has added. `before` is None for a new order."""
+    """Return the names of the shop notices that an update added. `before` is None for a new order."""
     known = set(_of_shop(before)) if before else set()
     return [name for name, number in _of_shop(after) if (name, number) not in known]
 
 
 def is_outdated(now: WithParts, notice: Notice) -> bool:
-    """Return whether an email that is late would say something wrong."""
+    """Return whether a delayed email no longer applies."""
     return notice.kind not in _RECEIPTS and notice not in _of_customer(now)
 
 
 def due_email(order: Order, notice: Notice, message: str | None = None) -> DueEmail:
-    """Return the email of a notice, for the event log. `message` is a text of staff, as it is stored."""
-    version = order.events + order.changes  # a new tracking adds no event
+    """Build the event log entry for a notice. `message` is an encrypted message from staff."""
+    version = order.events + order.changes  # a tracking change adds no event
     return DueEmail(order.id, version, *notice, message, tracing.traceparent())
 
 
@@ -127,7 +125,7 @@ def _payment_notices(found: WithParts) -> Iterator[Notice]:
             yield Notice(OrderEmail.RECEIVED, found.order.live_payment)
         elif turn.step is Step.PAY and not turn.number:
             yield Notice(OrderEmail.RECEIVED)
-        elif turn.step is Step.PAY and found.payments[turn.number].authorised:  # else the customer is at the checkout
+        elif turn.step is Step.PAY and found.payments[turn.number].authorised:  # otherwise still at checkout
             yield Notice(OrderEmail.PAY_AGAIN, turn.number)
 
 
@@ -160,7 +158,7 @@ def _shipment_and_return_notices(found: WithParts) -> Iterator[Notice]:
 def _refund_notices(found: WithParts) -> Iterator[Notice]:
     order = found.order
     for number, grant in found.grants.items():
-        if grant.note:  # staff have withdrawn it
+        if grant.note:  # withdrawn by staff
             yield Notice(OrderEmail.REFUND_WITHDRAWN, number)
     for number, refund in found.refunds.items():
         if refund.is_for_customer and refund.state in _GIVEN_BACK:
@@ -170,8 +168,11 @@ def _refund_notices(found: WithParts) -> Iterator[Notice]:
 
 
 def _of_unverified(found: WithParts) -> Iterator[Notice]:
-    """The address may belong to a victim of abuse, so it gets one email with the link to the order. If the customer
-    has seen the bank account, a second one says that the shop has ended the order, so that they do not pay it."""
+    """Yield the minimal notices for an unverified address, which may belong to a third party.
+
+    One email carries the order link. If the customer has seen the bank details, a second warns them not to pay once the
+    order expires or the shop cancels it.
+    """
     order = found.order
     transfer = next((number for number, one in found.payments.items() if one.flow is PaymentFlow.TRANSFER), 0)
     if not order.with_payment:
@@ -185,7 +186,7 @@ def _of_unverified(found: WithParts) -> Iterator[Notice]:
 def _of_shop(found: WithParts) -> Iterator[tuple[str, int]]:
     order = found.order
     for turn in turns_of(found):
-        # Only staff see a transfer arrive. And no email can ask for an address, because the contact is a part of it.
+        # Only staff can see a transfer arrive, and an order without an address has no contact to email.
         is_for_shop = turn.step.party is Party.SHOP or turn.step in (Step.TRANSFER, Step.GIVE_ADDRESS)
         if is_for_shop and turn.step is not Step.RESTOCK and not (turn.step is Step.SHIP and order.holds):
             yield turn.step, turn.number
@@ -194,10 +195,10 @@ def _of_shop(found: WithParts) -> Iterator[tuple[str, int]]:
     for withdrawal in order.withdrawals:
         yield WITHDRAWAL, withdrawal.number
     for code in order.attention_codes:
-        # Each dispute has its own deadline. So a further one is news, also while the hold of the first is there.
+        # Each dispute has its own deadline, so notify again even if an earlier dispute still holds the order.
         yield code, order.disputes.taken + order.disputes.won if code == HoldReason.CHARGED_BACK else 0
 
 
 def _is_past_checkout(found: WithParts) -> bool:
-    """Return whether the order is more than an abandoned checkout. Nobody is notified when those expire."""
+    """Return whether the order got past checkout. Abandoned checkouts expire silently."""
     return not found.order.total or any(one.authorised or one.flow.is_by_hand for one in found.payments.values())

@@ -1,13 +1,13 @@
-"""The rules of payments: how a user's request, or a response of the provider, changes an order.
+"""Payment rules: how user commands and provider responses change an order.
 
 A rule is a pure function that changes a draft of the order's next state (`draft.py`). A card payment is first
 *authorised* (the bank holds the amount) and then *captured* (the shop takes it). An authorisation that is no longer
 needed is *voided*, and captured money is *refunded* (`refund_rules.py`).
 
-- refunded ≤ captured ≤ authorised. This holds for each payment, and for the sums of an order.
+- refunded ≤ captured ≤ authorised. This holds for each payment, and for the order's totals.
 - An order has at most one *live* payment: one that is in progress, authorised or captured. This prevents double
   charges.
-- If the order is cancelled while its payment is in progress, or the customer tries another card, the payment gets
+- If the order is cancelled while its payment is in progress, or the customer tries another card, the payment is marked
   `is_unwanted`. It is then voided, or refunded if it was captured.
 - A request's idempotency key is stored before the provider is called. The rule writes the key and a job; the job's
   handler calls the provider (`payments/payment_jobs.py`).
@@ -66,51 +66,52 @@ from services.orders.rules.refund_rules import (
 )
 from services.shared.problems import Problem, field_problem
 
-# A customer who tries several cards does not need twenty attempts. Each read of an order reads all its payments, so
-# their number is limited.
+# Bounded because every read of an order loads all its payments. Twenty is ample for trying several cards.
 PAYMENTS_MAX: Final = 20
-# A webhook reports when the customer has confirmed a payment. The provider is also polled at this interval, in case the
-# webhook is lost. Later the interval is a tenth of the payment's age: an abandoned payment page costs 36 requests in
-# half an hour.
+# Polling interval for customer confirmation, in case the webhook is lost. It backs off to a tenth of the payment's age,
+# so an abandoned payment page costs 36 requests in half an hour.
 ACTION_POLL_MS: Final = 15_000
-# After a payment page or a QR code was voided, the provider is asked once more. A customer may have been paying.
+# Poll once more after voiding a payment page or QR code, in case the customer was in the middle of paying.
 LATE_POLL_MS: Final = 3_600_000
 
-_SEND_IT_BACK: Final = "mark the payment as paid, and send the money back"
+_SEND_IT_BACK: Final = "mark the payment as paid, then refund it"
 # The provider is working on the payment, and the customer can only wait.
 _SENDING: Final = frozenset({PaymentState.CREATED, PaymentState.AUTHORISING, PaymentState.UNKNOWN})
-# A customer may try another card while a payment is in one of these.
+# States in which the customer may switch to another card.
 _GIVES_WAY: Final = _SENDING | {PaymentState.REQUIRES_ACTION, PaymentState.VOIDING}
 LATE_CAPTURE: Final = "late_capture"
 CAPTURE_REFUSED: Final = "capture_refused"
 PARTLY_PAID: Final = "partly_paid"
 PAID_TWICE: Final = "paid_twice"
 HOLD_LOST: Final = "hold_lost"
-# How long the customer may pay again after an authorisation has expired. The goods stay reserved in this time. Staff
-# have to write to the customer, and a weekend may pass before the customer reads it.
+# Time allowed to pay again after an authorisation expires, during which stock stays reserved. It covers a weekend,
+# since the customer has to be contacted first.
 PAY_AGAIN_MS: Final = 3 * 24 * 3600 * 1000
 
 IfSoldOut = Literal["reject", "refund", "wait"]
 _NO_ACTION: Final = {"action_url": "", "action_qr": "", "instructions": ""}
 
 
-# --- commands of customers and staff ----------------------------------------------------------------------------------
+# --- customer and staff commands --------------------------------------------------------------------------------------
 
 
 def pay(draft: Draft, method: Method, token: str, capture: CaptureMode, return_url: str = "") -> Payment:
-    """Begin an attempt to pay the order. If another attempt is in progress, it is voided, and the new one is sent after
-    that. So the provider never holds money for both. If the other one has taken the money by then, it pays the order,
-    and the new one is not sent. Raises `Problem`: `order_state`, `payment_in_progress`, `too_many_payments`,
-    `payment_method_unavailable`, `amount_too_small`."""
+    """Start a payment attempt.
+
+    Any attempt in progress is voided first, so the provider never holds funds for both. If that attempt turns out to be
+    captured, it pays for the order and the new one is never sent.
+
+    Raises `Problem`: `order_state`, `payment_in_progress`, `too_many_payments`, and those of `new_payment`.
+    """
     order = draft.order
     if order.state is not OrderState.PENDING_PAYMENT:
         raise Problem("order_state", f"An order that is {order.state} cannot be paid")
     if order.waits_for_stock:
-        raise Problem("order_state", "The money for this order has already arrived")
+        raise Problem("order_state", "Payment for this order has already been received")
     if draft.now_ms >= order.expires_ms:
-        raise Problem("order_state", "The time to pay this order is over")
+        raise Problem("order_state", "The payment deadline for this order has passed")
     if order.payments >= PAYMENTS_MAX:
-        raise Problem("too_many_payments", f"An order may have at most {PAYMENTS_MAX} attempts to pay it")
+        raise Problem("too_many_payments", f"An order may have at most {PAYMENTS_MAX} payment attempts")
     _make_way(draft, method, token)
     payment = new_payment(draft.order, draft.now_ms, method, token, capture, return_url)
     draft.set(payments=payment.attempt)
@@ -118,13 +119,16 @@ def pay(draft: Draft, method: Method, token: str, capture: CaptureMode, return_u
 
 
 def reserve(draft: Draft, reservation: Reservation, limits: Mapping[bytes, int] | None, pay_within_ms: int) -> None:
-    """Give an order the reservation that its next payment needs. `limits` is for `Draft.reserve`. A short reservation
-    ends after `pay_within_ms`. Raises `Problem` `insufficient_stock`."""
+    """Set the reservation that the order's next payment needs.
+
+    `limits` is passed to `Draft.reserve`. A short reservation lasts at most `pay_within_ms`. Raises `Problem`
+    `insufficient_stock`.
+    """
     order = draft.order
     if order.state is not OrderState.PENDING_PAYMENT or order.waits_for_stock:
-        return  # `pay` refuses it
+        return  # `pay` reports the error
     if draft.is_sold_out:
-        raise Problem("insufficient_stock", "The goods or the coupon of this order are gone: cancel it, or pay later")
+        raise Problem("insufficient_stock", "This order's stock or coupon has run out: cancel the order, or pay later")
     draft.reserve(reservation, limits)
     if draft.order.reservation is Reservation.PAYING and order.expires_ms > draft.now_ms + pay_within_ms:
         draft.set(expires_ms=draft.now_ms + pay_within_ms)
@@ -134,12 +138,14 @@ def reserve(draft: Draft, reservation: Reservation, limits: Mapping[bytes, int] 
 def new_payment(
     order: Order, now_ms: int, method: Method, token: str, capture: CaptureMode, return_url: str
 ) -> Payment:
-    """Return the next attempt to pay an order. In `return_url`, the order's id takes the place of `{order_id}`. Raises
-    `Problem`: `amount_too_small`, `payment_method_unavailable`, `payment_needs_account`, `email_not_verified`."""
+    """Build the order's next payment attempt, substituting `{order_id}` in `return_url`.
+
+    Raises `Problem`: `amount_too_small`, `payment_method_unavailable`, `payment_needs_account`, `email_not_verified`.
+    """
     if is_guest(order.user_id) and method.flow.needs_account:
-        raise Problem("payment_needs_account", f"{method.title} needs an account: sign in, or pay in another way")
+        raise Problem("payment_needs_account", f"{method.title} requires an account: sign in, or choose another method")
     if method.flow is PaymentFlow.ON_DELIVERY and not order.is_proved:
-        raise Problem("email_not_verified", f"{method.title} needs the verified email of your account as the contact")
+        raise Problem("email_not_verified", f"{method.title} requires your account's verified email as the contact")
     amount, amounts = order.owed, method.amounts(order.currency)
     if amount not in amounts:
         raise _not_payable(order, method, amounts)
@@ -166,12 +172,11 @@ def new_payment(
 
 
 def verify_email(draft: Draft) -> None:
-    """Record that the order's email address is verified, as cash on delivery requires. Raises `Problem`
-    `order_state`."""
+    """Mark the order's email address as verified, as cash on delivery requires. Raises `Problem` `order_state`."""
     if draft.order.is_proved:
         return
     if draft.order.state is not OrderState.PENDING_PAYMENT or draft.now_ms >= draft.order.expires_ms:
-        raise Problem("order_state", "This order no longer waits for payment")
+        raise Problem("order_state", "This order is no longer awaiting payment")
     draft.set(is_proved=True)
     draft.add_event("order.email_confirmed")
 
@@ -179,41 +184,49 @@ def verify_email(draft: Draft) -> None:
 def _not_payable(order: Order, method: Method, amounts: range) -> Problem:
     if amounts and order.owed < amounts.start:
         least = amount_text(amounts.start, order.currency)
-        return Problem("amount_too_small", f"{method.title} takes at least {least}: order more, or pay in another way")
+        return Problem(
+            "amount_too_small", f"{method.title} requires at least {least}: add items, or choose another method"
+        )
     limit = f"at most {amount_text(amounts[-1], order.currency)}" if amounts else f"no {order.currency}"
-    return Problem("payment_method_unavailable", f"{method.title} takes {limit}: pay in another way")
+    return Problem("payment_method_unavailable", f"{method.title} accepts {limit}: choose another method")
 
 
 def _make_way(draft: Draft, method: Method, token: str) -> None:
-    """Abandon the payments in progress, because the customer tries another card. Raises `Problem` `payment_in_progress`
-    if the same card is being charged (a form was submitted twice), or if money was captured."""
+    """Abandon the payments in progress so that the customer can try another card.
+
+    Raises `Problem` `payment_in_progress` if the same card is being charged (a double submit) or money was captured.
+    """
     live, waiting = draft.live_payment, draft.waiting_payment
     for payment in (live, waiting):
         if payment is None or (payment.provider, payment.token) != (method.name, token):
             continue
         if payment.state in _SENDING and not payment.is_unwanted:
-            raise Problem("payment_in_progress", f"Payment {payment.attempt} is charging the same card: wait for it")
+            raise Problem(
+                "payment_in_progress", f"Payment {payment.attempt} is already charging this card: please wait"
+            )
     if live is not None and live.state not in _GIVES_WAY:
-        raise Problem("payment_in_progress", f"The money of payment {live.attempt} is being refunded: wait for it")
+        raise Problem("payment_in_progress", f"Payment {live.attempt} is being refunded: please wait")
     for payment in (waiting, live):
         if payment is not None:
             withdraw(draft, payment)
 
 
 def capture(draft: Draft, attempt: int) -> Payment:
-    """Capture all that is owed. The provider releases the rest of the authorised amount. If the shop has captured
-    a part and the rest is still held, this captures the rest. Raises `Problem`: `order_state`, `not_found`."""
+    """Capture the amount still owed. The provider releases the rest of the authorisation.
+
+    Raises `Problem`: `order_state`, `not_found`.
+    """
     order, payment = draft.order, draft.find(Payment, attempt)
     state = PAYMENT.next(payment.state, PaymentEvent.CAPTURE)
     if order.state is not OrderState.CONFIRMED:
-        raise Problem("order_state", f"A payment of an order that is {order.state} cannot be captured")
+        raise Problem("order_state", f"Cannot capture a payment for an order that is {order.state}")
     if payment.flow.is_by_hand:
-        raise Problem("order_state", "This payment cannot be captured: mark it as paid when the money has come")
+        raise Problem("order_state", "This payment cannot be captured: mark it as paid once the money arrives")
     amount = min(payment.authorised, order.owed) - payment.captured
     if amount <= 0:
-        raise Problem("order_state", "All that is owed is captured already")
+        raise Problem("order_state", "The full amount due has already been captured")
     if payment.captured and not payment.captures:
-        raise Problem("order_state", "Somebody captured a part at the provider: cancel the goods that are not paid")
+        raise Problem("order_state", "The payment was partially captured at the provider: cancel the unpaid items")
     number = payment.captures + 1
     key = request_key(order.id, attempt, Operation.CAPTURE, number)
     return _send(draft, payment, state=state, captures=number, capture_amount=amount, request_key=key)
@@ -222,9 +235,11 @@ def capture(draft: Draft, attempt: int) -> Payment:
 def mark_paid(
     draft: Draft, attempt: int, amount: int | None, reference: str, if_sold_out: IfSoldOut = "reject"
 ) -> Payment:
-    """Record that the money of a bank transfer, or the cash, has arrived. `amount` is what staff have received, in
-    minor units: it must be what is due. If the order has expired or was cancelled meanwhile, the money has to be
-    refunded. Raises `Problem`: `not_found`, `order_state`, `amount_not_due`, `insufficient_stock`."""
+    """Record receipt of a bank transfer or cash payment.
+
+    `amount`, in minor units, must equal the amount due if given. If the order has since expired or been cancelled, a
+    refund becomes due. Raises `Problem`: `not_found`, `order_state`, `amount_not_due`, `insufficient_stock`.
+    """
     payment = draft.find(Payment, attempt)
     # The carrier may hand the cash over after the goods were returned and the order was cancelled.
     is_collected = payment.flow is PaymentFlow.ON_DELIVERY and any(line.delivered for line in draft.order.lines)
@@ -232,23 +247,23 @@ def mark_paid(
     if not payment.flow.is_by_hand:
         raise Problem("order_state", "Only a bank transfer or cash on delivery can be marked as paid")
     if HoldReason.UNRESERVED in draft.order.holds:
-        raise Problem("order_state", "This order holds no goods: accept it first")
-    if draft.order.is_written_off:  # late money would be refunded, though the customer has the goods
-        raise Problem("order_state", "This order was written off: book the money outside the shop")
+        raise Problem("order_state", "No stock is reserved for this order: accept it first")
+    if draft.order.is_written_off:  # a late payment would be refunded although the customer kept the goods
+        raise Problem("order_state", "This order was written off: record the payment outside the shop")
     if not (is_late or payment.state in (PaymentState.REQUIRES_ACTION, PaymentState.AUTHORISED)):
         raise Problem("order_state", f"A payment that is {payment.state} cannot be marked as paid")
     if is_late and draft.live_payment is not None:
         other = f"payment {draft.order.live_payment}"
-        raise Problem("order_state", f"The customer has chosen {other} since: mark that one, or send the money back")
+        raise Problem("order_state", f"The customer switched to {other}: mark that one as paid, or return the money")
     is_cash = is_collected or payment.state is PaymentState.AUTHORISED
     due = min(payment.amount, draft.order.owed) if is_cash else payment.amount
     if amount is not None and amount != due:
         advice = "send {} back" if amount > due else "wait for the missing {}"
         advice = advice.format(amount_text(abs(amount - due), payment.currency))
-        detail = f"{amount_text(due, payment.currency)} are due: {advice}, and then mark the amount that is due"
+        detail = f"The amount due is {amount_text(due, payment.currency)}: {advice}, then mark that amount as paid"
         raise field_problem("/amount", "amount_not_due", detail, problem="amount_not_due")
     if draft.is_sold_out and if_sold_out == "reject":
-        raise Problem("insufficient_stock", "The goods or the coupon are gone: set if_sold_out to wait or refund")
+        raise Problem("insufficient_stock", "The stock or coupon has run out: set if_sold_out to wait or refund")
     if draft.is_sold_out and if_sold_out == "wait":
         draft.want_attention(PAID_WITHOUT_STOCK)
         return draft.put(payment, reference=reference)
@@ -264,9 +279,11 @@ def mark_paid(
 
 
 def accept_late(draft: Draft, attempt: int, amount: int | None, reference: str, coupon_max: int = 0) -> Payment:
-    """Reopen an order that has expired, or that the shop has cancelled, and mark its bank transfer as paid. The store
-    refuses the change if the goods or the coupon are gone. `coupon_max` is the coupon's present limit. Raises `Problem`
-    as `mark_paid` does, and `customer_erased`."""
+    """Reopen an order that expired or was cancelled by the shop, and mark its bank transfer as paid.
+
+    The commit fails if the stock or coupon has run out. `coupon_max` is the coupon's current limit. Raises `Problem`:
+    `customer_erased`, and those of `mark_paid`.
+    """
     order = draft.order
     draft.advance(OrderEvent.REOPEN)
     if draft.find(Payment, attempt).flow is not PaymentFlow.TRANSFER:
@@ -275,20 +292,19 @@ def accept_late(draft: Draft, attempt: int, amount: int | None, reference: str, 
     if has_withdrawn or (order.state is OrderState.CANCELLED and not order.is_cancelled_by_shop):
         raise Problem("order_state", f"The customer has cancelled this order: {_SEND_IT_BACK}")
     if order.shipments or any(line.unheld for line in order.lines):
-        raise Problem("order_state", f"Goods of this order were shipped or written off: {_SEND_IT_BACK}")
+        raise Problem("order_state", f"Items in this order were shipped or written off: {_SEND_IT_BACK}")
     if order.forget_by_ms:
-        raise Problem("customer_erased", f"The customer's data is erased: {_SEND_IT_BACK}")
+        raise Problem("customer_erased", f"The customer's data has been erased: {_SEND_IT_BACK}")
     draft.set(cancel_reason="", is_cancelled_by_shop=False, coupon_max=coupon_max)
     draft.hold_stock_as(StockHeld.ALLOCATED)
     return mark_paid(draft, attempt, amount, reference)
 
 
 def withdraw(draft: Draft, payment: Payment) -> None:
-    """Abandon a payment that is no longer needed. A queued payment fails, an authorised one is voided, and a captured
-    one is refunded.
+    """Abandon a payment: fail it if queued, void it if authorised, or refund it if captured.
 
-    If the outcome is still unknown, the payment is marked `is_unwanted` and gets a new job. The old job may be a dead
-    letter, or may have a stale copy of the order with which a worker would still charge the card.
+    If the outcome is still unknown, mark it `is_unwanted` and schedule a new job. The old job may be dead-lettered, or
+    may carry a stale snapshot from which a worker would still charge the card.
     """
     if payment.state is PaymentState.CREATED:
         draft.move(payment, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
@@ -303,35 +319,37 @@ def withdraw(draft: Draft, payment: Payment) -> None:
 
 
 def give_up_pending(draft: Draft, attempt: int, charge: str) -> None:
-    """Void an unwanted payment for which the provider has no result yet, instead of waiting for the result."""
+    """Void an unwanted payment without waiting for the provider's pending result."""
     _void(draft, draft.find(Payment, attempt), charge=charge)
 
 
 def void_refused(draft: Draft, attempt: int) -> None:
-    """The provider refused to void the payment. Store a new idempotency key, because the next request needs one."""
+    """Store a fresh idempotency key for retrying a void that the provider rejected."""
     payment = draft.find(Payment, attempt)
     draft.put(payment, request_key=next_request_key(payment.request_key))
 
 
 def release(draft: Draft) -> None:
-    """Void the authorised payment if the order costs nothing any more, because all lines with a price are cancelled."""
+    """Void the authorisation if cancellations have reduced the amount owed to zero."""
     payment = draft.live_payment
     if payment is not None and payment.state is PaymentState.AUTHORISED and draft.order.owed == 0:
         withdraw(draft, payment)
 
 
 def attend(draft: Draft, *codes: str) -> None:
-    """Clear the attention codes that staff have dealt with, or all codes if none is given. A hold stays until it is
-    released, and the reminder of an open grant or withdrawal until that has ended. Raises `Problem` `order_state` if
-    `codes` has one of these. `refund_incomplete` is cleared only by name, which records a deduction."""
+    """Clear the given attention codes, or all dismissible codes if none is given.
+
+    Naming a hold, or a reminder whose cause is unresolved, raises `Problem` `order_state`. `refund_incomplete` must be
+    named explicitly, because clearing it records a deduction.
+    """
     if any(code in draft.order.holds for code in codes):
-        raise Problem("order_state", "This is the reason of a hold: release the order if it may be shipped")
+        raise Problem("order_state", "A hold cannot be dismissed: release the order if it is safe to ship")
     reminders = (REFUND_FAILED, REFUND_BY_HAND) if has_open_grant(draft) else ()
     if any(code in reminders for code in codes):
-        raise Problem("order_state", "The customer still waits for a refund: pay the open grant, or withdraw it")
+        raise Problem("order_state", "The customer is still owed a refund: pay or withdraw the open grant")
     undecided = (WITHDRAWAL,) if draft.order.has_open_withdrawal else ()
     if any(code in undecided for code in codes):
-        raise Problem("order_state", "The customer still waits for a decision: apply or close the withdrawal")
+        raise Problem("order_state", "The customer is still waiting for a decision: apply or close the withdrawal")
     if PAID_WITHOUT_STOCK in codes and draft.order.waits_for_stock:
         raise Problem("order_state", "The customer's money has arrived: mark the order as paid, or refund it")
     if REFUND_INCOMPLETE in codes and REFUND_INCOMPLETE in draft.order.attention_codes:
@@ -367,9 +385,11 @@ def action_required(draft: Draft, attempt: int, action: RequiresAction) -> None:
 
 
 def wait_for_customer(draft: Draft, attempt: int, asked_ms: int = 0) -> None:
-    """Schedule the next poll of a payment that the customer has not confirmed yet, until the payment deadline. There is
-    only one such job at a time, even if webhooks trigger polls in between. `asked_ms` is the due time of the job that
-    has just polled."""
+    """Schedule the next poll of an unconfirmed payment, or abandon it if it is unwanted or past its deadline.
+
+    Only one poll is scheduled at a time, even if webhooks trigger extra ones. `polled_ms` is the due time of the job
+    that just polled.
+    """
     order, payment = draft.order, draft.find(Payment, attempt)
     if order.waits_for_stock and not payment.is_unwanted:
         return
@@ -377,7 +397,7 @@ def wait_for_customer(draft: Draft, attempt: int, asked_ms: int = 0) -> None:
         withdraw(draft, payment)
     elif payment.poll_ms <= max(draft.now_ms, asked_ms):
         poll_ms = draft.now_ms + max(ACTION_POLL_MS, (draft.now_ms - payment.created_ms) // 10)
-        if payment.flow.is_by_hand:  # there is nobody to ask
+        if payment.flow.is_by_hand:  # no provider to poll
             poll_ms = order.expires_ms
         draft.put(payment, poll_ms=poll_ms)
         draft.schedule(PAYMENT_JOB, payment_subject(order.id, attempt), at_ms=poll_ms)
@@ -391,7 +411,7 @@ def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
     dashboard. That is recorded as well.
     """
     if charge.is_voided:
-        declined(draft, attempt, DeclineCode.VOIDED, "somebody voided it at the provider", charge.id)
+        declined(draft, attempt, DeclineCode.VOIDED, "the payment was voided at the provider", charge.id)
         return
     if charge.refunded or charge.charged_back:
         reconcile_soon(draft, attempt)
@@ -419,10 +439,11 @@ def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
 
 
 def confirm(draft: Draft) -> None:
-    """Confirm the order: it is paid, or there is nothing to pay. A waiting payment with another card is not sent.
+    """Confirm an order that is paid or free, and drop any queued payment.
 
-    An unreserved order takes its goods now. If they are gone, it is cancelled instead, and the caller gives the money
-    back as for any cancelled order. With cash on delivery, it is put on hold until staff accept it."""
+    An unreserved order claims its stock now. If that has run out, the order is cancelled and the caller must return the
+    money. An unreserved cash-on-delivery order is instead held until staff accept it.
+    """
     if (waiting := draft.waiting_payment) is not None:
         withdraw(draft, waiting)
     if draft.order.is_unreserved and draft.order.is_due_on_delivery:
@@ -445,10 +466,12 @@ def declined(draft: Draft, attempt: int, code: str, detail: str, charge: str = "
 
 
 def captured(draft: Draft, attempt: int, charge: Charge) -> None:
-    """Record a capture, by the shop or in the provider's dashboard. If the order still waits for payment, it is paid,
-    and no other card is charged. If the order has expired or was cancelled, the money is refunded."""
+    """Record a capture made by the shop or in the provider's dashboard.
+
+    A sufficient amount confirms an unpaid order. If the order has expired or been cancelled, the money is refunded.
+    """
     payment = draft.find(Payment, attempt)
-    if charge.is_risky and not payment.authorised:  # otherwise `authorised` has held the order already
+    if charge.is_risky and not payment.authorised:  # otherwise `on_authorised` already placed the hold
         draft.hold(HoldReason.PAYMENT_RISKY)
     is_all = charge.captured >= charge.authorised
     more = charge.captured - payment.captured
@@ -466,7 +489,7 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
         withdraw(draft, payment)
     elif draft.order.captured < draft.order.owed:
         draft.want_attention(PARTLY_PAID)
-    elif any(line.cancelled or line.returned for line in draft.order.lines):  # before the money came
+    elif any(line.cancelled or line.returned for line in draft.order.lines):  # before this capture
         unpaid = granted_of(draft).unpaid()
         grant_cancelled(draft, unpaid, min(unpaid.amount, more))
         flag_if_underpaid(draft)
@@ -474,7 +497,7 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
 
 
 def _charge_cancelled(draft: Draft) -> None:
-    """Lower `uncharged` of the lines if a capture has taken money for units that were cancelled meanwhile."""
+    """Reduce each line's `uncharged` if a capture included units that had been cancelled."""
     order = draft.order
     taken = order.captured + sum(line.uncharged for line in order.lines) - order.total
     if taken > 0:
@@ -489,9 +512,8 @@ def _charge_cancelled(draft: Draft) -> None:
 def arrived_late(draft: Draft, attempt: int, charge: Charge) -> None:
     """Record money that arrived for a voided or failed payment.
 
-    It counts like any capture: it pays an order that is still unpaid, and is refunded if the order has expired or was
-    cancelled. But an order has only one live payment. If there is another one, staff have to refund the late money at
-    the provider, unless that other payment fails or is voided.
+    It is treated like any other capture, unless the order already has a live payment. In that case staff must refund it
+    at the provider, unless the live payment later fails or is voided.
     """
     if charge.captured <= charge.refunded:
         return
@@ -506,9 +528,10 @@ def arrived_late(draft: Draft, attempt: int, charge: Charge) -> None:
 
 
 def capture_refused(draft: Draft, attempt: int, charge: Charge | None = None) -> None:
-    """Record that the provider refused a capture. The order is flagged for staff, who may retry while it is open.
-    `charge` is the current state: somebody may have captured the money at the provider, or the authorisation may have
-    expired."""
+    """Record a rejected capture and flag the order for staff, who may retry while it is open.
+
+    `charge` is the provider's current state, which may show an external capture or an expired authorisation.
+    """
     payment = draft.find(Payment, attempt)
     if charge is not None and charge.captured > payment.captured:
         captured(draft, attempt, charge)
@@ -529,9 +552,11 @@ def capture_refused(draft: Draft, attempt: int, charge: Charge | None = None) ->
 
 
 def hold_lost(draft: Draft, attempt: int) -> None:
-    """Record that the authorisation has expired, or was voided in the provider's dashboard. If the order needs the
-    money, it waits for payment again, for `PAY_AGAIN_MS`, and its goods stay reserved. (Nothing of it is shipped yet:
-    goods are shipped only after the capture.)"""
+    """Record that the authorisation expired or was voided in the provider's dashboard.
+
+    If money is still owed, the order awaits payment for another `PAY_AGAIN_MS` with its stock reserved. Nothing can
+    have shipped yet, because shipping requires a capture.
+    """
     payment = draft.find(Payment, attempt)
     draft.move(payment, PaymentEvent.LAPSE, capture_amount=0, failure=HOLD_LOST)
     draft.set(authorised=0)
@@ -544,8 +569,10 @@ def hold_lost(draft: Draft, attempt: int) -> None:
 
 
 def voided(draft: Draft, attempt: int, charge: str = "") -> None:
-    """Record a successful void: the provider no longer holds the amount. `charge` is the provider's id of it. That may
-    be a new one, if the customer has paid on the provider's page meanwhile."""
+    """Record a successful void.
+
+    `charge` is the provider's charge id, which may have changed if the customer paid on the provider's page.
+    """
     payment = draft.find(Payment, attempt)
     draft.move(payment, PaymentEvent.FINISH_VOID, **_NO_ACTION, charge=payment.charge and (charge or payment.charge))
     if payment.charge and payment.flow.may_arrive_late and not payment.flow.is_by_hand:
@@ -558,13 +585,13 @@ def voided(draft: Draft, attempt: int, charge: str = "") -> None:
 
 
 def _void(draft: Draft, payment: Payment, **changes: Any) -> None:
-    """Schedule the void of a payment, and change fields of it."""
+    """Update a payment and schedule the request that voids it."""
     key = request_key(payment.order_id, payment.attempt, Operation.VOID)
     _send(draft, payment, state=PAYMENT.next(payment.state, PaymentEvent.VOID), request_key=key, **changes)
 
 
 def _send(draft: Draft, payment: Payment, **changes: Any) -> Payment:
-    """Store the payment with these changes, and the job that sends its next request."""
+    """Update a payment and schedule the job that sends its next request."""
     draft.schedule(PAYMENT_JOB, payment_subject(payment.order_id, payment.attempt))
     if "request_key" in changes:
         changes["requested_ms"] = draft.now_ms

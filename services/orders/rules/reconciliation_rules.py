@@ -1,16 +1,16 @@
-"""The rules of reconciliation: they record money that moved at the provider without a request of the shop.
+"""Reconciliation rules, which record money movements that the shop did not initiate.
 
-Somebody refunds, voids or captures a charge in the provider's dashboard, or the customer's bank takes money back (a
-chargeback). A worker compares the provider's charge with the payment's record: after a webhook, after each refund, and
-at regular times (`reconciliation_rounds.py`). `reconcile` records the differences.
+These are refunds, voids and captures made in the provider's dashboard, and chargebacks. A worker compares the
+provider's charge with the stored payment after a webhook, after each refund, and periodically
+(`reconciliation_rounds.py`).
 
-A refund at the provider becomes a refund with another `RefundOrigin`. A chargeback is not a refund: it counts in the
-order's `disputes`, and the shop cannot refund that money while the bank has it. Both put the order on hold, and are
-set against what the shop owes (`refund_rules.py`).
+An external refund is stored with `RefundOrigin.PROVIDER`. A chargeback is tracked in the order's `disputes` instead,
+and cannot be refunded while the bank holds the money. Both put the order on hold and are offset against what the shop
+owes (`refund_rules.py`).
 
-While one of our refunds is pending, it is unknown whether the charge already includes it. Example: our refund of 30 is
-pending, and the charge shows 50 refunded. Only 20 are certainly external, so only 20 are recorded. When our refund
-completes, the payment is reconciled again.
+A charge may or may not include our pending refunds. For example, if our refund of 30 is pending and the charge shows 50
+refunded, only 20 is certainly external, so only 20 is recorded. The payment is reconciled again once our refund
+completes.
 """
 
 from __future__ import annotations
@@ -27,8 +27,10 @@ from services.orders.rules.refund_rules import MONEY_CAME_BACK
 
 
 def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
-    """Record the differences between the provider's charge and the payment. The payment must not be in progress.
-    The draft must be made from the order as it was before the provider was asked."""
+    """Record the differences between the provider's charge and the payment.
+
+    The payment must not be in progress, and the draft's snapshot must predate the request to the provider.
+    """
     payment = draft.find(Payment, attempt)
     if payment.state not in LIVE:
         payment_rules.arrived_late(draft, attempt, charge)
@@ -55,16 +57,18 @@ def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
 
 
 def doubtful_refunds(refunds: Iterable[Refund], attempt: int, charge: Charge, named: int) -> list[Refund]:
-    """Return the refunds of the shop that have succeeded, and may have failed since. If the charge has another sum of
-    refunds than the records, these are all. Otherwise it is only the one with the number `named`. Ask the provider
-    about them before `reconcile`, which would take the difference for a change by somebody else."""
+    """Return the shop's successful refunds that may have since failed.
+
+    This means all of them if the charge's refund total differs from ours, and otherwise only refund `number`. Check
+    them with the provider before calling `reconcile`, which would mistake the difference for an external change.
+    """
     known = [one for one in _of_charge(refunds, attempt) if one.state is RefundState.SUCCEEDED]
     differs = charge.refunded != sum(one.amount for one in known)
     return [one for one in known if one.origin is RefundOrigin.SHOP and (differs or one.number == named)]
 
 
 def _of_charge(refunds: Iterable[Refund], attempt: int) -> list[Refund]:
-    """Return the refunds of a payment that concern its provider. Store credit comes from the user service."""
+    """Return a payment's refunds, excluding store credit, which does not involve the provider."""
     return [one for one in refunds if one.attempt == attempt and not one.to_credit]
 
 
@@ -75,14 +79,14 @@ def _compare_disputes(draft: Draft, charge: Charge) -> None:
         draft.hold(HoldReason.CHARGED_BACK)
     if "dispute_won" in news:
         draft.want_attention("dispute_won")
-        if not charge.charged_back and not draft.order.is_in_progress:  # otherwise a person decides on the shipment
+        if not charge.charged_back and not draft.order.is_in_progress:  # otherwise staff decide whether to ship
             draft.mark_attended(HoldReason.CHARGED_BACK)
     if "dispute_lost" in news:
         draft.want_attention("dispute_lost")
 
 
 def set_disputes(draft: Draft, taken: int, lost: int) -> list[str]:
-    """Record that the bank has `taken` minor units, and keeps `lost` of them. Return the names of the new events."""
+    """Record that `taken` minor units are charged back, `lost` of them permanently. Return the new events' names."""
     before = draft.order.disputes
     after = Disputes(taken - lost, before.won + max(0, before.taken - taken), lost)
     if after != before:
@@ -94,7 +98,7 @@ def set_disputes(draft: Draft, taken: int, lost: int) -> list[str]:
 
 
 def _compare_refunds(draft: Draft, attempt: int, least: int, most: int) -> None:
-    """Record refunds that somebody made at the provider. By the charge, they are `least` to `most` minor units."""
+    """Record external refunds, which total between `minimum` and `maximum` minor units according to the charge."""
     origin, reason = RefundOrigin.PROVIDER, HoldReason.REFUNDED_AT_PROVIDER
     known = [
         one
@@ -108,7 +112,7 @@ def _compare_refunds(draft: Draft, attempt: int, least: int, most: int) -> None:
         reverse(draft, newest, MONEY_CAME_BACK)
         draft.want_attention("money_came_back")
     payment = draft.payments[attempt]
-    # At most the amount that is left. The shop may have refunded the same money: `_count_twice` records that.
+    # Cap at the unrefunded amount. `_record_double_refund` handles any overlap with the shop's own refunds.
     amount = min(least - total, payment.captured - payment.refunded)
     if least > total and (amount > 0 or draft.order.refunds_pending):
         draft.hold(reason)
@@ -117,8 +121,7 @@ def _compare_refunds(draft: Draft, attempt: int, least: int, most: int) -> None:
 
 
 def _count_twice(draft: Draft, attempt: int, charge: Charge) -> None:
-    """Record the money that was refunded twice: the shop refunded it, and so did somebody at the provider. Tell staff
-    only when the amount changes."""
+    """Record the amount refunded both by the shop and externally. Notify staff only when it changes."""
     payment = draft.payments[attempt]
     known = (one for one in _of_charge(draft.refunds.values(), attempt) if one.state is RefundState.SUCCEEDED)
     twice = max(0, charge.refunded - sum(one.amount for one in known))
@@ -131,6 +134,6 @@ def _count_twice(draft: Draft, attempt: int, charge: Charge) -> None:
 
 
 def reverse(draft: Draft, refund: Refund, failure: str) -> None:
-    """Record that a refund by others does not count any more."""
+    """Record that an external refund was reversed."""
     draft.move(refund, RefundEvent.REVERSE, failure=failure)
     refund_rules.count_refunded(draft, refund.attempt, -refund.amount)

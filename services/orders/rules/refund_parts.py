@@ -1,16 +1,16 @@
-"""Prices a grant, and allocates it to lines, shipping and tax rates. These functions are pure.
+"""Pure functions that price a grant and allocate it to lines, shipping and tax rates.
 
-Example: two lamps cost 100 each. One is delivered, and staff grant 30 for a scratch. If the other is cancelled, 100 are
-granted. If a lamp is returned, staff choose the amount, because only they know whether it is the scratched one.
+Example: two lamps cost 100 each. One is delivered, and staff grant 30 for a scratch. Cancelling the other grants 100.
+If a lamp is returned, staff choose the amount, because only they know whether it is the scratched one.
 
-- A grant names lines, shipping, or neither (goodwill). Grants never exceed what was paid for a line, for shipping, or
-  for the order. Whether a grant has been paid out makes no difference, but a withdrawn one does not count.
+- A grant covers lines, shipping, or neither (goodwill). Grants never exceed what was paid for a line, for shipping, or
+  for the order. They count whether or not they have been paid out, unless they are withdrawn.
 - Cancelled and returned units are granted at their price. A manual grant is never netted against them.
-- While lost units are neither reshipped nor cancelled, no unit of their line can be refunded. Example: one of two cups
-  is lost. A refund of "one cup" could mean the lost one, and cancelling it later would refund it twice.
-- Each grant is split by tax rate. All grants together return exactly the tax that was paid at each rate.
+- No unit of a line can be refunded until its lost units are reshipped or cancelled. If one of two cups is lost, a
+  refund of "one cup" could mean the lost one, and cancelling it later would refund it twice.
+- Each grant is split by tax rate. A full refund returns exactly the tax paid at each rate.
 
-Amounts are in minor units, and include tax.
+Amounts are in minor units and include tax.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from services.orders.records.orders import Grant, Order, OrderLine
 
 
 class Purpose(Struct, frozen=True):
-    """The lines that a grant names, and the amount that it names of the shipping costs."""
+    """What a grant covers: order lines and an amount of shipping."""
 
     lines: tuple[RefundLine, ...] = ()
     shipping: int = 0
@@ -43,7 +43,7 @@ class Purpose(Struct, frozen=True):
         return sum(line.amount for line in self.lines) + self.shipping
 
     def up_to(self, amount: int) -> Purpose:
-        """Return the same purpose for at most `amount`. The first lines get their money first, and shipping last."""
+        """Return a copy capped at `amount`, filling lines in order and shipping last."""
         lines = []
         for line in self.lines:
             share = min(line.amount, amount)
@@ -57,9 +57,11 @@ NO_PURPOSE: Final = Purpose()
 
 
 class Granted:
-    """A snapshot of the sums of an order's grants. Provisional grants are left out, because a new grant replaces them.
-    `ungranted` is the captured money that can still be granted. `manual` is the money that staff have granted outside
-    cancellations and returns, by SKU, and `manual_units` the units that they named."""
+    """Totals of an order's grants, excluding provisional ones, which a new grant replaces.
+
+    `ungranted` is the captured amount that can still be granted. `manual` and `manual_units` are the amounts and units,
+    by SKU, that staff granted outside cancellations and returns.
+    """
 
     def __init__(self, order: Order, grants: Iterable[Grant]) -> None:
         self._order = order
@@ -88,7 +90,7 @@ class Granted:
         return min(self._units[line.sku], line.shipped)
 
     def needs_decision(self, line: OrderLine) -> bool:
-        """Return whether an earlier grant may cover units of a line that are now returned, or cancelled as lost."""
+        """Return whether an earlier manual grant may already cover units being returned or cancelled as lost."""
         return bool(self.manual[line.sku] and self.left(line) and self.ungranted)
 
     def price_of(self, line: OrderLine, count: int) -> int:
@@ -97,8 +99,7 @@ class Granted:
         return min(first_units(line, before + count) - first_units(line, before), self.left(line))
 
     def shippable(self, line: OrderLine) -> int:
-        """Return how many units of a line may be shipped. A unit may not if its price was granted, or if the customer
-        got all the money back through the provider."""
+        """Return the line's open units, or 0 if the line is fully refunded or the whole payment was reversed."""
         if not line.total:
             return line.open
         is_taken_back = self.ungranted and not self._order.refundable
@@ -109,7 +110,7 @@ class Granted:
         return 0 if is_taken_back or is_reduced_to_nothing or is_refunded else line.open
 
     def everything(self, *, is_cancelled: bool) -> Purpose:
-        """Return all that can still be granted."""
+        """Return everything that can still be granted."""
         lines = []
         for line in self._order.lines:
             if left := self.left(line):
@@ -118,7 +119,7 @@ class Granted:
         return Purpose(tuple(lines), self.shipping_left)
 
     def due(self, before: Granted) -> Purpose:
-        """Return the money for the units that were cancelled or returned since `before`."""
+        """Return the refund due for units cancelled or returned since `before`."""
         lines = []
         for was, line in zip(before._order.lines, self._order.lines, strict=True):
             if (price := min(_price_of_gone(line) - _price_of_gone(was), self.left(line))) > 0:
@@ -130,16 +131,16 @@ class Granted:
                         line.cancelled > was.cancelled,
                     )
                 )
-        lines.sort(key=lambda line: self.manual[line.sku])  # a lower amount reduces the lines that were refunded before
+        lines.sort(key=lambda line: self.manual[line.sku])  # a reduced refund cuts previously refunded lines first
         return Purpose(tuple(lines), self.shipping_due() if self._is_all_gone else 0)
 
     def shortfall(self, line: OrderLine) -> int:
-        """Return the price of cancelled and returned units that was neither granted for them nor deducted by staff."""
+        """Return the value of cancelled and returned units that has been neither granted nor deducted."""
         price = line.total - line.uncharged if self._has_ended else _price_of_gone(line)
         return price - (self._amounts[line.sku] - self.manual[line.sku]) - line.deducted
 
     def unpaid(self) -> Purpose:
-        """Return the shortfall of the lines and of shipping, as far as it can still be granted for each."""
+        """Return the shortfall for each line and for shipping, capped at what can still be granted."""
         order = self._order
         lines = (RefundLine(line.sku, 0, min(self.shortfall(line), self.left(line))) for line in order.lines)
         shipping = self.shipping_left if self._has_ended else self.shipping_due() if self._is_all_gone else 0
@@ -150,19 +151,23 @@ class Granted:
         return self.ungranted > 0 and self.unpaid().amount > 0
 
     def shipping_due(self) -> int:
-        """Return the shipping costs that are refunded with the last unit. A withdrawal excludes the surcharge for a
-        faster method (Directive 2011/83/EU, Art. 13(2)), unless staff have already refunded that much."""
+        """Return the shipping cost to refund with the last unit.
+
+        A withdrawal excludes the surcharge for a faster method (Directive 2011/83/EU, Art. 13(2)), unless staff have
+        already refunded that much.
+        """
         order, withdrawn = self._order, self._order.withdrawn_units
         is_withdrawal = all(max(line.cancelled, withdrawn[line.sku]) >= line.quantity for line in order.lines)
         manual = sum(Purpose.of(grant).shipping for grant in self._grants if grant.origin is GrantOrigin.STAFF)
         return max(0, self.shipping_left - (max(0, order.quote.shipping_surcharge - manual) if is_withdrawal else 0))
 
     def split(self, amount: int, purpose: Purpose, beside: Iterable[Grant] = ()) -> tuple[tuple[Taxed, ...], ...]:
-        """Return `shipping` and `by_rate` of a new grant. `beside` are the provisional grants that stay valid.
+        """Return `shipping` and `by_rate` for a new grant. `provisional` lists the provisional grants that stay valid.
 
-        A line and the shipping costs have their own rates. Money that names nothing is spread over what is left at each
-        rate. So is the money of a line, as far as such grants have used up its rate, and all money of an order that is
-        paid only in part: its invoice was spread in the same way."""
+        Lines and shipping use their own tax rates. Goodwill is spread over the remaining balance at each rate, as is
+        any part of a line whose rate has no balance left. For a partly paid order the whole amount is spread, to match
+        its invoice.
+        """
         order = self._order
         lines = {line.sku: line for line in order.lines}
         paid = (part_of(whole_line(line), line.uncharged, line.total - line.uncharged) for line in order.lines)
@@ -180,14 +185,17 @@ def _price_of_gone(line: OrderLine) -> int:
 
 
 def less(whole: Iterable[Taxed], taken: Iterable[Taxed]) -> tuple[Taxed, ...]:
-    """Return what is left at each rate. Neither the net amount nor the tax is below 0."""
+    """Return the difference at each tax rate, clamping the net amount and the tax at 0."""
     rests = by_rate([*whole, *(Taxed(part.rate, -part.net, -part.tax, -part.gross) for part in taken)])
     return by_rate(Taxed(one.rate, net := max(0, one.net), tax := max(0, one.tax), net + tax) for one in rests)
 
 
 def taken_from(left: Sequence[Taxed], amount: int, named: Iterable[Taxed] = ()) -> tuple[Taxed, ...]:
-    """Return `amount` by tax rate, as a part of `left`. It has `named` as far as that is left at each rate. The rest is
-    spread over all rates. If a provider took more than the order costs, that excess goes back without tax."""
+    """Split `amount` by tax rate, drawing on the `remaining` balances.
+
+    `itemised` amounts are allocated first, up to the balance at their rate, and the rest is spread proportionally. If
+    the provider captured more than the order total, the excess is refunded without tax.
+    """
     most = {part.rate: part for part in left}
     parts = [_within(part, most[part.rate]) for part in by_rate(named) if part.rate in most]
     excess = max(0, amount - sum(part.gross for part in left))
@@ -197,13 +205,13 @@ def taken_from(left: Sequence[Taxed], amount: int, named: Iterable[Taxed] = ()) 
 
 
 def _spread_over(left: Sequence[Taxed], amount: int) -> tuple[Taxed, ...]:
-    """Return `amount` with its tax, in proportion to what is left at each rate."""
+    """Split `amount` and its tax in proportion to the remaining balance at each rate."""
     shares = spread(amount, [part.gross for part in left])
     return tuple(part_of(part, 0, share) for part, share in zip(left, shares, strict=True) if share)
 
 
 def _within(part: Taxed, left: Taxed) -> Taxed:
-    """Return as much of `part` as is left at its rate. So the last part gets exactly the tax that is left."""
+    """Cap `part` at the remaining balance for its rate, so that the final part receives exactly the remaining tax."""
     gross = min(part.gross, left.gross)
     tax = min(max(part_of(part, 0, gross).tax, gross - left.net), left.tax)
     return Taxed(part.rate, gross - tax, tax, gross)

@@ -1,19 +1,19 @@
-"""The rules of refunds. A *grant* records that the shop owes an amount, and a *refund* is a payout of one grant.
+"""Refund rules. A *grant* records that the shop owes an amount, and a *refund* is a payout of one grant.
 
-Example: a lamp is returned, so 100 are granted, and a credit note is issued. The refund fails, and the grant is open.
-Staff pay it as store credit. The order now has one grant, one credit note, and two refunds.
+Example: a lamp is returned, so 100 is granted and a credit note is issued. The refund fails, leaving the grant open,
+and staff pay it as store credit. The order now has one grant, one credit note and two refunds.
 
-1. A cancellation, a received return or a decision of staff creates a grant. Its amount, purpose and tax split
+1. A cancellation, a received return or a staff decision creates a grant. Its amount, purpose and tax split
    (`refund_parts.py`) never change.
 2. The shop refunds a new grant automatically, as soon as no dispute is open.
-3. If that refund fails, or the customer paid by transfer or in cash, the grant is open. Staff pay it or withdraw it.
-4. Money that the customer got through a lost dispute or the provider's dashboard is set against the outstanding
-   grants, the oldest first. Any remainder is set against later grants.
-5. If cancelled or returned goods are granted less than their price, either staff have decided so, which is recorded as
-   a deduction, or the order needs attention.
+3. If that refund fails, or the customer paid by transfer or in cash, the grant is open until staff pay or withdraw it.
+4. Money that the customer received through a lost dispute or the provider's dashboard is offset against outstanding
+   grants, oldest first. Any remainder is offset against later grants.
+5. If staff choose to grant less than the price of cancelled or returned goods, the difference is recorded as a
+   deduction. Any other shortfall flags the order.
 
-A refund in the dashboard needs a credit note even if there is no grant to set it against. Its remainder therefore has a
-*provisional* grant, which is withdrawn when a later grant takes the money.
+A dashboard refund needs a credit note even if there is no grant to offset. Its remainder therefore gets a *provisional*
+grant, which is withdrawn when a later grant absorbs the amount.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ from services.orders.rules.draft import REFUND_JOB, Draft, payment_subject, reco
 from services.orders.rules.refund_parts import NO_PURPOSE, Granted, Purpose
 from services.shared.problems import Problem, field_problem
 
-# An order is read with all its parts, so staff can add only this many. The grant of a cancellation is never refused.
+# Bounded because an order is always read with all its parts. Grants for cancellations may exceed the limit.
 GRANTS_MAX: Final = 50
 REFUNDS_MAX: Final = 4 * GRANTS_MAX
-# The end of a dispute may rewrite all grants in one transaction, which has room for this many of their lines.
+# Closing a dispute may rewrite every grant in one transaction, which has room for this many grant lines.
 _GRANTED_LINES_MAX: Final = 8 * LINES_MAX
 
 REASON_CANCELLED: Final = "order_cancelled"
 MONEY_CAME_BACK: Final = "money_came_back"
-OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK, SOLD_OUT)  # no person has written them
-# Attention codes. They stay until no grant is open.
+OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK, SOLD_OUT)  # generated codes, not free text
+# Attention codes, cleared once no grant is open.
 REFUND_FAILED: Final = "refund_failed"
 REFUND_BY_HAND: Final = "refund_by_hand"
-REFUND_INCOMPLETE: Final = "refund_incomplete"  # the attention code of rule 5
+REFUND_INCOMPLETE: Final = "refund_incomplete"  # see rule 5
 
 
 def granted_of(draft: Draft) -> Granted:
@@ -65,22 +65,26 @@ def refund(
     to_credit: bool = False,
     in_addition: bool = False,
 ) -> Grant:
-    """Grant `lines` and an amount of `shipping`, or `amount` as goodwill, or without any of them all that is left.
-    Each line has a number of shipped units, or an amount. While another grant is outstanding, staff must confirm that
-    this one is `in_addition`. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `amount_too_large`,
-    `too_many_refunds`, `refund_outstanding`, and as `pay_out` does."""
+    """Grant a refund for `lines` and `shipping`, or `amount` as goodwill, or by default everything that remains.
+
+    Each line specifies either a number of shipped units or an amount. If another grant is outstanding, staff must
+    confirm with `in_addition`.
+
+    Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `amount_too_large`, `too_many_refunds`,
+    `refund_outstanding`, and those of `pay_out`.
+    """
     order, granted, purpose = draft.order, granted_of(draft), NO_PURPOSE
     if order.outstanding and not in_addition:
         owed = amount_text(order.outstanding, order.currency)
         raise Problem("refund_outstanding", f"The shop still owes {owed}: pay that grant, or send in_addition")
     if order.captured < order.owed and (lines or shipping or order.state is OrderState.CONFIRMED):
-        # The tax of such a refund would be a guess: it is not known yet which goods are paid.
-        raise Problem("order_state", "The order is not paid in full: cancel the goods that are not paid, or the order")
+        # The tax cannot be determined until it is known which goods were paid for.
+        raise Problem("order_state", "The order is not paid in full: cancel the unpaid items or the whole order")
     if lines or shipping:
         if amount is not None:
-            raise field_problem("/amount", "not_combinable", "Leave it out: the lines and shipping have their amounts")
+            raise field_problem("/amount", "not_combinable", "amount cannot be combined with lines or shipping")
         purpose = _named(draft, lines, shipping)
-        # After goodwill, less may be left than the units cost. An amount that staff have typed is never changed.
+        # Earlier goodwill may leave less than the units cost. Cap computed amounts, but never those entered by staff.
         is_typed = shipping or any(line.amount for line in lines)
         amount = purpose.amount if is_typed else min(purpose.amount, granted.ungranted)
     elif amount is None:
@@ -99,7 +103,7 @@ def pay_new(draft: Draft, number: int, *, to_credit: bool) -> Grant:
 
 
 def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
-    """Return what staff want to refund, with the price of the units. Raises `Problem` as `refund` does."""
+    """Validate and price the requested lines and shipping. Raises `Problem` as `refund` does."""
     order, granted = draft.order, granted_of(draft)
 
     def check(pointer: str, amount: int, left: int, what: str) -> None:
@@ -111,17 +115,17 @@ def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
     for position, one in enumerate(lines):
         line, at = draft.line(one.sku), f"/lines/{position}"
         if line is None:
-            detail = f"The order does not have the product {one.sku}"
+            detail = f"The order does not contain {one.sku}"
             raise field_problem(f"{at}/sku", "unknown_product", detail, problem="not_in_order")
         if line.sku in named:
-            raise field_problem(f"{at}/sku", "duplicate", f"{one.sku} is named twice")
+            raise field_problem(f"{at}/sku", "duplicate", f"{one.sku} is listed twice")
         if bool(one.quantity) == bool(one.amount):
-            raise field_problem(at, "not_combinable", "Give either a quantity or an amount")
+            raise field_problem(at, "not_combinable", "Specify either a quantity or an amount")
         if one.quantity and line.missed:
-            detail = f"Units of {one.sku} did not arrive: cancel them, which refunds them, or ship them again first"
+            detail = f"Some units of {one.sku} did not arrive: first reship them, or cancel them for a refund"
             raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")
         if one.quantity > (most := line.shipped - granted.shipped_units(line)):
-            detail = f"{one.sku}: the number of shipped units that can be refunded is {most}. Cancel unshipped ones"
+            detail = f"Only {most} shipped unit(s) of {one.sku} can be refunded: cancel unshipped units instead"
             raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")
         amount = one.amount or granted.price_of(line, one.quantity)
         if one.amount:
@@ -136,7 +140,9 @@ def check_grant(draft: Draft, amount: int) -> None:
     """Check that staff may grant `amount`. Raises `Problem`: `order_state`, `amount_too_large`, `too_many_refunds`."""
     order, left = draft.order, granted_of(draft).ungranted
     if order.grants >= GRANTS_MAX or sum(len(one.lines) for one in draft.grants.values()) > _GRANTED_LINES_MAX:
-        raise Problem("too_many_refunds", f"An order may have {GRANTS_MAX} refunds, with {_GRANTED_LINES_MAX} lines")
+        raise Problem(
+            "too_many_refunds", f"An order is limited to {GRANTS_MAX} refunds and {_GRANTED_LINES_MAX} refund lines"
+        )
     if not order.captured:
         raise Problem("order_state", "Nothing was captured for this order")
     if not 0 < amount <= left:
@@ -146,24 +152,26 @@ def check_grant(draft: Draft, amount: int) -> None:
 
 
 def amount_for(draft: Draft, due: Purpose, chosen: int | None, *, needs_decision: bool) -> int:
-    """Return the amount to grant for cancelled or returned goods, and record a deduction if staff have `chosen` less
-    than is `due`. Raises `Problem` `refund_amount_required`."""
+    """Return the amount to grant for cancelled or returned goods.
+
+    If `chosen` is less than `due`, record the difference as a deduction. Raises `Problem` `refund_amount_required`.
+    """
     if chosen is not None:
         deduct(draft, due, chosen)
         balance(draft)
         return chosen
     if needs_decision:
         price = amount_text(due.amount, draft.order.currency)
-        detail = f"An earlier refund may cover these units. Send refund_amount: {price} is due if it does not"
+        detail = f"An earlier refund may cover these units: specify refund_amount ({price} if it does not)"
         raise field_problem("/refund_amount", "missing", detail, problem="refund_amount_required")
     return min(due.amount, granted_of(draft).ungranted)
 
 
 def deduct(draft: Draft, due: Purpose, granted: int = 0) -> None:
-    """Record the decision of staff that only `granted` of `due` is refunded. Call this before adding the grant."""
+    """Record that staff chose to refund only `granted` out of `due`. Call this before adding the grant."""
     order, paid, sums = draft.order, due.up_to(granted), granted_of(draft)
     kept = Counter({line.sku: line.amount for line in due.lines})
-    # A decision on all that is left of a line also covers the part of its price that manual grants have used up.
+    # A decision on a line's entire remaining balance also covers the part already consumed by manual grants.
     kept |= Counter({line.sku: sums.shortfall(line) for line in order.lines if 0 < sums.left(line) == kept[line.sku]})
     kept.subtract({line.sku: line.amount for line in paid.lines})
     draft.set_lines(replace(line, deducted=line.deducted + kept[line.sku]) for line in order.lines)
@@ -176,15 +184,17 @@ def flag_if_underpaid(draft: Draft) -> None:
 
 
 def grant_cancelled(draft: Draft, purpose: Purpose, amount: int) -> None:
-    """Grant `amount` for cancelled goods, as far as captured money is left, and refund it."""
+    """Grant and refund `amount` for cancelled goods, capped at the captured amount not yet granted."""
     if (amount := min(amount, granted_of(draft).ungranted)) > 0:
         add_grant(draft, GrantOrigin.CANCELLATION, amount, REASON_CANCELLED, purpose)
         balance(draft)
 
 
 def add_grant(draft: Draft, origin: GrantOrigin, amount: int, reason: str, purpose: Purpose, **more: Any) -> Grant:
-    """Record that the shop owes `amount`. It is allocated to `purpose` as far as it reaches, and any remainder is
-    goodwill. `more` are further fields. The caller checks the amount before, and calls `balance` afterwards."""
+    """Record that the shop owes `amount`, allocated to `purpose`. Any remainder is goodwill.
+
+    The caller must validate the amount first and call `rebalance` afterwards.
+    """
     order, purpose, now_ms = draft.order, purpose.up_to(amount), draft.now_ms
     beside = _provisional(draft) if origin is GrantOrigin.PROVIDER else ()
     shipping, by_rate = granted_of(draft).split(amount, purpose, beside)
@@ -195,8 +205,10 @@ def add_grant(draft: Draft, origin: GrantOrigin, amount: int, reason: str, purpo
 
 
 def withdraw_grant(draft: Draft, number: int, note: str) -> Grant:
-    """Withdraw what is outstanding of a grant, which corrects its credit note. If a part is settled already, a smaller
-    grant replaces it. Raises `Problem`: `not_found`, `order_state`."""
+    """Withdraw a grant's outstanding amount, which corrects its credit note.
+
+    A partly settled grant is replaced by one for the settled amount. Raises `Problem`: `not_found`, `order_state`.
+    """
     grant = _outstanding(draft, number)
     withdrawn = draft.move(grant, GrantEvent.WITHDRAW, note=note, paid_out=0, set_off=0)
     if grant.origin is GrantOrigin.STAFF:  # earlier deductions may have relied on it
@@ -217,7 +229,7 @@ def withdraw_grant(draft: Draft, number: int, note: str) -> Grant:
 
 
 def balance(draft: Draft) -> None:
-    """Apply rules 2 to 4. Call this after each change of grants, refunds or disputes."""
+    """Apply rules 2 to 4. Call this after any change to grants, refunds or disputes."""
     set_off(draft)
     for grant in [one for one in draft.grants.values() if one.state is GrantState.APPROVED and one.outstanding]:
         if draft.payments[draft.order.live_payment].flow.is_by_hand:
@@ -236,13 +248,13 @@ def has_open_grant(draft: Draft) -> bool:
 
 
 def unassigned(order: Order, grants: Sequence[Grant]) -> int:
-    """Return the money of lost disputes and dashboard refunds that is set against no grant but a provisional one."""
+    """Return the amount from lost disputes and dashboard refunds that no regular grant has absorbed."""
     settled = sum(one.paid_out + one.set_off for one in grants if one.origin is not GrantOrigin.PROVIDER)
     return order.refunded + order.disputes.lost - settled
 
 
 def set_off(draft: Draft) -> None:
-    """Apply rule 4. If such money has come back to the shop, the newest grants that it settled are open again."""
+    """Apply rule 4. If offset money has returned to the shop, reopen the grants that it settled, newest first."""
     grants = [one for one in draft.grants.values() if one.origin is not GrantOrigin.PROVIDER]
     spare = unassigned(draft.order, grants)
     for grant in grants if spare > 0 else reversed(grants):
@@ -264,12 +276,12 @@ def _provisional(draft: Draft) -> list[Grant]:
 def _outstanding(draft: Draft, number: int) -> Grant:
     grant = draft.find(Grant, number)
     if not grant.outstanding:
-        raise Problem("order_state", "Nothing of this grant is outstanding: it is paid, being paid, or withdrawn")
+        raise Problem("order_state", "This grant is already paid, being paid, or withdrawn")
     return grant
 
 
 def _update(draft: Draft, before: Grant, **changes: int) -> Grant:
-    """Change how much of a grant is settled, and move it to the state that follows."""
+    """Update a grant's settled amounts, and its state to match."""
     after, event = replace(before, **changes), None
     if after.outstanding > before.outstanding:
         event = GrantEvent.OPEN
@@ -286,8 +298,10 @@ def _update(draft: Draft, before: Grant, **changes: int) -> Grant:
 
 
 def pay_out(draft: Draft, number: int, via: Payout, note: str = "") -> Refund:
-    """Pay what is outstanding of a grant, or record that staff have paid it elsewhere. Raises `Problem`: `not_found`,
-    `order_state`, `too_many_refunds`, `customer_erased`, `payment_method_unavailable`."""
+    """Pay a grant's outstanding amount, or record that staff paid it outside the shop.
+
+    Raises `Problem`: `not_found`, `order_state`, `too_many_refunds`, `customer_erased`, `payment_method_unavailable`.
+    """
     grant, order = _outstanding(draft, number), draft.order
     if order.refunds >= REFUNDS_MAX:
         raise Problem("too_many_refunds", f"An order may have at most {REFUNDS_MAX} payouts: withdraw the grant")
@@ -296,9 +310,9 @@ def pay_out(draft: Draft, number: int, via: Payout, note: str = "") -> Refund:
     if via is Payout.PROVIDER and draft.payments[order.live_payment].flow.is_by_hand:
         raise Problem("payment_method_unavailable", "This payment has no provider: send the money yourself")
     if via is Payout.STORE_CREDIT and is_guest(order.user_id):
-        raise Problem("payment_method_unavailable", "A guest has no account for store credit: refund the payment")
+        raise Problem("payment_method_unavailable", "Guests cannot receive store credit: refund the payment instead")
     if via is Payout.STORE_CREDIT and order.forget_by_ms:
-        raise Problem("customer_erased", "Nobody could spend this store credit: refund the payment instead")
+        raise Problem("customer_erased", "An erased account cannot receive store credit: refund the payment instead")
     event = RefundEvent.SETTLE_OUTSIDE if via is Payout.OUTSIDE else RefundEvent.REQUEST
     paid = _pay(draft, grant, event, note=note, to_credit=via is Payout.STORE_CREDIT)
     balance(draft)
@@ -316,8 +330,7 @@ def _pay(draft: Draft, grant: Grant, event: RefundEvent, **more: Any) -> Refund:
 
 
 def add_refund(draft: Draft, event: RefundEvent, amount: int, reason: str, **more: Any) -> Refund:
-    """Add a refund of the live payment, which is the only one that can have captured money. `event` creates it, and
-    `more` are further fields."""
+    """Add a refund to the live payment, the only one that can hold captured money. `event` sets the initial state."""
     order, now_ms = draft.order, draft.now_ms
     number, attempt, state = order.refunds + 1, order.live_payment, REFUND.next(None, event)
     draft.set(refunds=number)
@@ -328,14 +341,14 @@ def add_refund(draft: Draft, event: RefundEvent, amount: int, reason: str, **mor
 
 
 def count_refunded(draft: Draft, attempt: int, amount: int) -> None:
-    """Add `amount` to the refunded money of a payment and of the order. If the money came back, it is negative."""
+    """Add `amount` to the refunded totals of a payment and its order. It is negative for a reversal."""
     payment = draft.payments[attempt]
     draft.put(payment, refunded=payment.refunded + amount)
     draft.set(refunded=draft.order.refunded + amount)
 
 
 def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
-    """Record a successful refund. `provider_id` is the provider's id of the refund."""
+    """Record a successful refund and the provider's id for it."""
     paid = draft.move(draft.find(Refund, number), RefundEvent.SUCCEED, provider_id=provider_id)
     draft.set(refunds_pending=draft.order.refunds_pending - paid.amount)
     _update(draft, draft.grants[paid.grant])
@@ -345,8 +358,7 @@ def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
 
 
 def refund_failed(draft: Draft, number: int, code: str) -> None:
-    """Record that a refund has failed, perhaps days after the provider said that it had succeeded. Its grant is open
-    again."""
+    """Record a failed refund and reopen its grant. This can happen days after the provider reported success."""
     before = draft.find(Refund, number)
     draft.move(before, RefundEvent.FAIL, failure=code)
     count_refunded(draft, before.attempt, -before.amount)
@@ -360,9 +372,10 @@ def refund_failed(draft: Draft, number: int, code: str) -> None:
 
 
 def mark_failed(draft: Draft, number: int, note: str) -> Refund:
-    """Record that money came back which staff had sent. Raises `Problem`: `not_found`, `order_state`."""
+    """Record that a manual refund bounced. Raises `Problem`: `not_found`, `order_state`."""
     sent = draft.find(Refund, number)
-    is_by_hand = draft.payments[sent.attempt].flow.is_by_hand and not sent.to_credit  # `succeeded` until 2.0.0
+    # Up to 2.0.0, manual refunds were stored in the `succeeded` state.
+    is_by_hand = draft.payments[sent.attempt].flow.is_by_hand and not sent.to_credit
     if not (sent.state is RefundState.SETTLED_OUTSIDE or (sent.state is RefundState.SUCCEEDED and is_by_hand)):
         raise Problem("order_state", "Only a refund that staff have marked as paid can be marked as failed")
     refund_failed(draft, number, DeclineCode.REFUND_FAILED)
@@ -370,7 +383,7 @@ def mark_failed(draft: Draft, number: int, note: str) -> Refund:
 
 
 def hold_if_given_twice(draft: Draft) -> None:
-    """Flag the order for staff if there is a chargeback for money that was also refunded."""
+    """Put the order on hold if the same money was both refunded and charged back."""
     order = draft.order
     if order.refunded - order.refunds_pending + order.disputes.taken > order.captured:
         draft.hold(HoldReason.GIVEN_TWICE)

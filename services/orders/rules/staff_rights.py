@@ -1,16 +1,15 @@
-"""Separation of duties: the changes of an order that need an admin. `OrderStore.change` checks each command of staff
-here.
+"""Separation of duties: order updates that require an admin. `OrderStore.change` checks every staff command.
 
-Example: a member of staff orders by bank transfer, marks the order as paid, and refunds it as store credit. No money
-has come, and they could shop with the credit.
+Without these rules, a staff member could order by bank transfer, mark the order as paid and refund it as store credit,
+all without paying anything.
 
-1. Only admins decide on the money of their own order. An order is somebody's own if it belongs to their account, or
-   if its contact has their mailbox.
-2. Only admins turn money that was manually marked as paid into store credit, whoever has ordered.
-3. If an admin decides on the money of their own order, or anybody ships their own order, that is flagged. Staff can set
-   prices and make coupons, so goods are as good as money. `placement.py` flags their orders with a coupon, or for free.
+1. Only admins may make financial decisions on their own orders, meaning those that use their account or email address.
+2. Only admins may refund a manually recorded payment as store credit, regardless of who placed the order.
+3. An order is flagged when its owner ships it or, as an admin, makes a financial decision on it. Shipping counts
+   because staff can set prices and create coupons. `placement.py` also flags staff orders that are free or use a
+   coupon.
 
-The rules look at what a draft changes, and not at the command. So they also hold for commands that are added later.
+The rules inspect the draft rather than the command, so they also cover commands added in future.
 """
 
 from __future__ import annotations
@@ -27,8 +26,7 @@ OWN_ORDER: Final = "own_order"  # an attention code, and a field in the audit lo
 
 
 def check(before: FullOrder, draft: Draft, role: Role, *, is_own: bool) -> bool:
-    """Check a change by a member of staff, and flag it if rule 3 says so. Return whether it is flagged. Raises
-    `Problem` `forbidden`."""
+    """Authorise a staff update and return whether rule 3 flags it. Raises `Problem` `forbidden`."""
     is_decision = is_own and decides_on_money(before, draft)
     if role is not Role.ADMIN:
         if is_decision:
@@ -37,15 +35,17 @@ def check(before: FullOrder, draft: Draft, role: Role, *, is_own: bool) -> bool:
             if refund.to_credit and number not in before.refunds and draft.payments[refund.attempt].flow.is_by_hand:
                 raise Problem("forbidden", "Only an admin may refund a bank transfer or cash as store credit")
     is_flagged = is_decision or (is_own and draft.order.shipments > before.order.shipments)
-    # An admin can mark the flag as attended, because a shop may have nobody else. The audit log keeps it.
+    # Admins may clear their own flag, because a shop may have no other staff. The audit log retains it.
     if is_flagged and OWN_ORDER not in before.order.attention_codes:
         draft.want_attention(OWN_ORDER)
     return is_flagged
 
 
 def decides_on_money(before: FullOrder, draft: Draft) -> bool:
-    """Return whether a change moves money, changes what is owed, writes goods off, or removes a warning. Each customer
-    may cancel, so the refund of a cancellation before the handover does not count."""
+    """Return whether an update moves money, changes what is owed, writes off goods or clears a warning.
+
+    The refund for a cancellation before handover does not count, because any customer may cancel at that point.
+    """
     old, new = before.order, draft.order
     is_cancelled = new.state is OrderState.CANCELLING and old.state is not OrderState.CANCELLING
     is_refund_changed = before.grants != draft.grants or before.refunds != draft.refunds

@@ -1,12 +1,12 @@
-"""The rules of a consumer's withdrawal from the contract (Directive 2011/83/EU, Art. 11a).
+"""Rules for a consumer's withdrawal from the contract (Directive 2011/83/EU, Art. 11a).
 
-Example: a customer withdraws from an order of two cups, of which one is shipped. The other is cancelled and refunded,
-and the return of the first is approved. When it arrives, it is refunded with the shipping costs (`refund_parts.py`).
+Example: a customer withdraws from an order of two cups, one of which has shipped. The unshipped cup is cancelled and
+refunded. A return is approved for the other, which is refunded on arrival along with shipping (`refund_parts.py`).
 
-1. A withdrawal is a declaration, so it is recorded in any state of the order. Only its consequence is decided.
-2. The customer's own withdrawal is applied at once. If the period may have ended, the warehouse has the order, or a
-   rule of cancellations or returns refuses, it is left to staff, and unshipped goods are put on hold.
-3. Anybody else may have sent one that came without the order's link or a sign-in. It changes nothing and holds nothing
+1. A withdrawal is a legal declaration, so it is recorded whatever the order's state. Only its effect is decided.
+2. An authenticated withdrawal is applied immediately. It is referred to staff instead, and unshipped goods are held, if
+   the withdrawal period may have ended, the order is with the warehouse, or a cancellation or return rule rejects it.
+3. A withdrawal submitted without the order link or a sign-in could come from anyone. It has no effect, not even a hold,
    until the customer confirms it or staff apply it.
 """
 
@@ -26,10 +26,10 @@ from services.orders.rules.fulfilment_rules import PICKUP_WITHDRAWN
 from services.shared.problems import Problem, field_problem
 
 PENDING: Final = "withdrawal"  # an attention code. The owner's email lists it under the notice of the same name
-# Each withdrawal sends an email, and together they add up to 75 KB to the order's record. Each source has its own
-# limit, so a stranger cannot use up the customer's. Their first withdrawal from the whole order is accepted beyond it.
+# Each withdrawal sends an email, and together they add up to 75 KB to the order record. Limits are per source, so an
+# attacker cannot exhaust the customer's quota. The customer's first full withdrawal is exempt.
 _LIMITS: Final = {WithdrawalSource.CUSTOMER: 5, WithdrawalSource.NUMBER_AND_EMAIL: 3, WithdrawalSource.NUMBER: 1}
-_PERIOD_MS: Final = 14 * 24 * 3600_000  # the shortest period that the law allows, from the arrival of the last parcel
+_PERIOD_MS: Final = 14 * 24 * 3600_000  # the legal minimum, counted from delivery of the last parcel
 _ACTIVE: Final = (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED, OrderState.COMPLETED)
 
 
@@ -40,9 +40,11 @@ def withdrawable(order: Order) -> tuple[LineItem, ...]:
 
 
 def declare(draft: Draft, name: str, items: tuple[LineItem, ...], *, needs_staff: bool, reason: str = "") -> Withdrawal:
-    """Record the customer's withdrawal from `items`, or from the whole order if there are none, and apply it if
-    possible. Return an earlier withdrawal from the whole order if this one adds nothing to it. Raises `Problem`:
-    `not_in_order`, `invalid_body`, `too_many_withdrawals`."""
+    """Record the customer's withdrawal from `items` (the whole order if empty), and apply it if possible.
+
+    A redundant full withdrawal returns the earlier one. Raises `Problem`: `not_in_order`, `invalid_body`,
+    `too_many_withdrawals`.
+    """
     source, quantities = WithdrawalSource.CUSTOMER, _quantities(draft, items)
     own = [one for one in draft.order.withdrawals if one.source is source]
     if not items and (earlier := next((old for old in reversed(own) if not old.quantities), None)):
@@ -58,7 +60,7 @@ def declare(draft: Draft, name: str, items: tuple[LineItem, ...], *, needs_staff
 def record_unconfirmed(
     draft: Draft, source: WithdrawalSource, received_ms: int, name: str, email: str, items: str
 ) -> None:
-    """Record a withdrawal of rule 3. Raises `Problem` `too_many_withdrawals`."""
+    """Record an unauthenticated withdrawal (rule 3). Raises `Problem` `too_many_withdrawals`."""
     _check_limit(draft, source)
     _add(draft, source, received_ms, name, email=draft.seal(email), items=draft.seal(items))
     draft.want_attention(PENDING)
@@ -73,8 +75,10 @@ def confirm(draft: Draft, number: int, items: tuple[LineItem, ...], *, needs_sta
 
 
 def apply(draft: Draft, number: int, items: tuple[LineItem, ...]) -> Withdrawal:
-    """Apply a withdrawal for staff, to `items` if there are any. Raises `Problem` as `confirm` does, and as the rules
-    of cancellations and returns do."""
+    """Apply a withdrawal on behalf of staff, restricted to `items` if given.
+
+    Raises the problems of `confirm` and of the cancellation and return rules.
+    """
     one = _pending(draft, number, is_staff=True)
     _check_units(draft, items)
     one = replace(one, quantities=_quantities(draft, items) or one.quantities)
@@ -83,8 +87,10 @@ def apply(draft: Draft, number: int, items: tuple[LineItem, ...]) -> Withdrawal:
 
 
 def close(draft: Draft, number: int, note: str, *, is_staff: bool) -> Withdrawal:
-    """End a withdrawal without a consequence. The customer gets `note` by email. Raises `Problem`: `not_found`,
-    `order_state`, `invalid_body`."""
+    """Close a withdrawal without applying it, and email `note` to the customer.
+
+    Raises `Problem`: `not_found`, `order_state`, `invalid_body`.
+    """
     one = _pending(draft, number, is_staff=is_staff)
     if is_staff and not note:
         raise field_problem("/note", "missing", "Tell the customer why the withdrawal has no effect")
@@ -102,7 +108,7 @@ def _check_units(draft: Draft, items: tuple[LineItem, ...]) -> None:
 
 def _check_limit(draft: Draft, source: WithdrawalSource) -> None:
     if sum(one.source is source for one in draft.order.withdrawals) >= _LIMITS[source]:
-        raise Problem("too_many_withdrawals", "Withdraw from the whole order, or write to the shop")
+        raise Problem("too_many_withdrawals", "Withdraw from the whole order, or contact the shop")
 
 
 def _add(
@@ -120,12 +126,12 @@ def _pending(draft: Draft, number: int, *, is_staff: bool) -> Withdrawal:
         raise Problem("not_found", "The order has no such withdrawal")
     one = draft.order.withdrawals[number - 1]
     if not (one.state.is_pending if is_staff else one.state is WithdrawalState.UNCONFIRMED):
-        raise Problem("order_state", f"This withdrawal is {one.state} already: read the order again")
+        raise Problem("order_state", f"This withdrawal is already {one.state}: reload the order")
     return one
 
 
 def _apply_or_refer(draft: Draft, one: Withdrawal, needs_staff: bool) -> Withdrawal:
-    """Apply rule 2."""
+    """Apply the withdrawal or refer it to staff (rule 2)."""
     is_shipped = bool(draft.shipments) and not any(line.open for line in draft.order.lines)
     may_be_late = is_shipped and all(one.received_ms > p.updated_ms + _PERIOD_MS for p in draft.shipments.values())
     needs_staff = needs_staff or may_be_late or draft.order.may_have_left
@@ -147,10 +153,10 @@ def _cancel_and_return(draft: Draft, one: Withdrawal) -> None:
     unshipped = [(line, min(count, line.open)) for line, count in wanted if count and line.open]
     shipped = (LineItem(line.sku, min(count - line.open, line.returnable)) for line, count in wanted)
     back = tuple(item for item in shipped if item.quantity > 0)
-    # Earlier requests are a part of a complete withdrawal, so staff can no longer reject them.
+    # A full withdrawal covers earlier return requests, so staff can no longer reject them.
     requested = [old for old in draft.returns.values() if old.state is ReturnState.REQUESTED and not one.quantities]
-    if len(unshipped) + len(back) + sum(len(old.lines) for old in requested) > LINES_MAX:  # for one transaction
-        raise Problem("order_state", "The order is very large: first cancel unshipped units and approve returns")
+    if len(unshipped) + len(back) + sum(len(old.lines) for old in requested) > LINES_MAX:  # must fit in one transaction
+        raise Problem("order_state", "Too many lines for one update: cancel unshipped units and approve returns first")
     for old in requested:
         fulfilment_rules.approve_return(draft, old.number, "")
     if unshipped:
