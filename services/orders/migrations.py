@@ -134,7 +134,7 @@ async def _review_refunds(store: kvstore.Client, record: kvstore.Record) -> Conv
     stored = await OrderStore(store).read(decode_order(record.value).id)
     assert stored is not None  # orders are never deleted
     draft = Draft(stored, now_ms())
-    order, granted = draft.order, refund_rules.granted_of(draft)
+    order, granted = draft.order, refund_rules.grant_totals(draft)
     if order.is_unmigrated:
         raise LookupError("the order's refunds have not been migrated")
     is_open = order.state in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED, OrderState.CANCELLING)

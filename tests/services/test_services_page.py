@@ -98,7 +98,7 @@ def test_an_order_can_keep_every_reason_for_attention() -> None:
 
 
 def _reason_codes() -> Iterator[str]:
-    calls = ("Again", "Park", "again", "want_attention")
+    calls = ("Again", "Park", "again", "flag_for_review")
     for path in (ROOT / "services").rglob("*.py"):
         source = path.read_text(encoding="utf-8")
         if not any(f"{name}(" in source for name in calls):  # parsing all files takes several seconds

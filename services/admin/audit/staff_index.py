@@ -12,7 +12,7 @@ from services.admin.audit.findings import declare
 from services.admin.audit.view import KEYS_PER_READ, View, batched
 from services.orders.records.orders import Order, address_key, decode_grant, decode_order, part_prefix
 from services.orders.records.public_events import EVENT_LOG
-from services.orders.rules.refund_parts import Granted
+from services.orders.rules.refund_parts import GrantTotals
 from services.orders.staff.index import BLOCKS, POSITION_KEY, Block, decode_position
 from services.shared.store.sealing import decode_redacted
 
@@ -45,7 +45,7 @@ async def check_staff_index(view: View) -> int:
                 grants = [
                     view.decode(decode_grant, record) async for record in view.scan(part_prefix("grant", order.id))
                 ]
-                if not any(map(Granted(order, filter(None, grants)).shippable, order.lines)):
+                if not any(map(GrantTotals(order, filter(None, grants)).shippable, order.lines)):
                     expected.remove("shipment")
             actual = "no entry" if flags is None else [name for name, bit in _FLAG_BITS.items() if flags & bit]
             if order.id not in changed and actual != expected:

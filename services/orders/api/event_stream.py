@@ -32,7 +32,7 @@ from services.orders.records.orders import (
     order_key,
 )
 from services.orders.records.texts import decrypt_strings
-from services.orders.rules.bodies import event_of
+from services.orders.rules.bodies import event_body
 from services.shared.auth.tokens import Caller, Tokens, token_problem
 from services.shared.http.streams import Frames, Streams, event_frame
 from services.shared.problems import Problem
@@ -104,7 +104,7 @@ class EventFeed:
 
 
 def _frame(event: EventRecord) -> bytes:
-    return event_frame(event.seq, event.type, encode(event_of(event)))
+    return event_frame(event.seq, event.type, encode(event_body(event)))
 
 
 def _last_event_id(request: web.Request) -> int:

@@ -20,8 +20,8 @@ from services.orders.providers.provider import AMOUNT_MAX
 from services.orders.records.orders import Return, Shipment
 from services.orders.records.restores import read_restore
 from services.orders.rules import fulfilment_rules
-from services.orders.rules.actions import to_pack
-from services.orders.rules.bodies import order_body, part_body, visible
+from services.orders.rules.actions import lines_to_pack
+from services.orders.rules.bodies import encode_order_body, part_body, redact_part
 from services.orders.rules.draft import Draft
 from services.shared.api.endpoints import Access, Call, Condition, get, post
 from services.shared.api.etags import etag_response
@@ -172,7 +172,7 @@ class FulfilmentEndpoints:
         restore = await read_restore(self._store)
 
         def hand_over(draft: Draft) -> Response:
-            if not (lines := to_pack(draft.before, draft.now_ms, restore)):
+            if not (lines := lines_to_pack(draft.before, draft.now_ms, restore)):
                 raise Problem("order_state", "This order cannot be shipped at the moment: do not pack it")
             fulfilment_rules.hand_over(draft)
             return Response(200, encode(HandoverBody(lines)))
@@ -216,7 +216,7 @@ class FulfilmentEndpoints:
         The order is removed from the packing list, and cannot be shipped until it is released. The customer is not
         notified.
         """
-        return await self._orders.change(call.command, call.caller, id, fulfilment_rules.hold_by_hand)
+        return await self._orders.change(call.command, call.caller, id, fulfilment_rules.hold_manually)
 
     @post(
         "/v1/orders/{id}/release",
@@ -270,7 +270,9 @@ class FulfilmentEndpoints:
                 block_writes(keys[0], stored) if is_blocked else [kvstore.Delete(keys[0])]
             )
             unchanged = kvstore.unchanged(keys[0], revision_of(stored))
-            return Attempt(Response(200, order_body(order)), [unchanged], writes, change=Change((order.user_id,)))
+            return Attempt(
+                Response(200, encode_order_body(order)), [unchanged], writes, change=Change((order.user_id,))
+            )
 
         return await call.command.run(self._store, prepare)
 
@@ -298,7 +300,7 @@ class FulfilmentEndpoints:
     async def list_shipments(self, call: Call, id: Id) -> web.Response:
         """List an order's shipments, oldest first"""
         full_order = await self._orders.read_for(call.caller, id)
-        shipments = (visible(shipment, is_staff=call.caller.is_staff) for shipment in full_order.shipments.values())
+        shipments = (redact_part(shipment, is_staff=call.caller.is_staff) for shipment in full_order.shipments.values())
         return json_response(encode(list(map(part_body, shipments))))
 
     @get(
@@ -340,7 +342,7 @@ class FulfilmentEndpoints:
 
         def lose(draft: Draft) -> Shipment:
             lost = None if body.lines is None else line_items(draft, body.lines)
-            return fulfilment_rules.lose(draft, number, lost, body.reason)
+            return fulfilment_rules.mark_lost(draft, number, lost, body.reason)
 
         return await self._orders.change(call.command, call.caller, id, lose)
 
@@ -386,7 +388,7 @@ class FulfilmentEndpoints:
     async def list_returns(self, call: Call, id: Id) -> web.Response:
         """List an order's returns, oldest first"""
         full_order = await self._orders.read_for(call.caller, id)
-        returns = (visible(return_, is_staff=call.caller.is_staff) for return_ in full_order.returns.values())
+        returns = (redact_part(return_, is_staff=call.caller.is_staff) for return_ in full_order.returns.values())
         return json_response(encode(list(map(part_body, returns))))
 
     @get("/v1/orders/{id}/returns/{number}", {200: ReturnBody, 304: None}, access=Access.SIGNED_IN)

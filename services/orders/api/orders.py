@@ -71,10 +71,10 @@ from services.orders.records.products import decode_item, item_key
 from services.orders.records.restores import Restore, read_restore
 from services.orders.records.texts import decrypt_strings
 from services.orders.rules import cancellation_rules, contact_rules, fulfilment_rules, withdrawal_rules
-from services.orders.rules.actions import overview_of
-from services.orders.rules.bodies import contact_body, event_of, order_body, order_of, paid_body
+from services.orders.rules.actions import build_overview
+from services.orders.rules.bodies import build_order_body, contact_body, encode_order_body, event_body, paid_body
 from services.orders.rules.draft import Draft, FullOrder
-from services.orders.rules.payment_rules import attend
+from services.orders.rules.payment_rules import dismiss_flags
 from services.orders.staff.notes import forget_notes
 from services.orders.staff.search import AttentionCode, OrderQuery, OrderSearch
 from services.orders.staff.statistics import StatisticsQuery, read_statistics
@@ -243,7 +243,7 @@ class OrderEndpoints:
             if current_body is None and (record := await self._store.get(order_key(placed.id))) is not None:
                 order = decode_order(record.value)
                 current_body = (
-                    None if order.withdrawn_links else order_body(order)
+                    None if order.withdrawn_links else encode_order_body(order)
                 )  # a replay must not bypass a revocation
         except kvstore.KvError:  # an error would suggest that no order was placed, and the client might pay twice
             return response
@@ -276,7 +276,7 @@ class OrderEndpoints:
         Only its owner and staff can read it. Others get 404.
         """
         order, revision = await self._order(call, id)
-        return etag_response(call.request, order_body(order), revision)
+        return etag_response(call.request, encode_order_body(order), revision)
 
     @get("/v1/orders/{id}/overview", {200: OverviewBody}, access=Access.SIGNED_IN)
     async def read_order_overview(self, call: Call, id: Id) -> web.Response:
@@ -324,7 +324,7 @@ class OrderEndpoints:
         is_unpaid = order.state is OrderState.PENDING_PAYMENT and not order.awaits_initial_payment
         # Saves a read in a typical sale.
         restore = await read_restore(self._store) if is_staff or is_unpaid else Restore()
-        return overview_of(full_order, now_ms(), restore, is_staff=is_staff, needs_colleague=needs_colleague)
+        return build_overview(full_order, now_ms(), restore, is_staff=is_staff, needs_colleague=needs_colleague)
 
     @get("/order/{id}", {200: OrderTotalBody, 304: None}, access=Access.SIGNED_IN)
     async def read_order_total(self, call: Call, id: Id) -> web.Response:
@@ -349,7 +349,9 @@ class OrderEndpoints:
         blocked = await self._store.get(keys[0]) if (keys := await block_keys(self._store, ship_to)) else None
         latest_code = codes[-1] if codes else None
         body = encode(
-            StaffOrderBody(order_of(order), latest_code, codes, _postal_address(ship_to), contact, blocked is not None)
+            StaffOrderBody(
+                build_order_body(order), latest_code, codes, _postal_address(ship_to), contact, blocked is not None
+            )
         )
         await self._audit.record_view(call.staff, order.user_id)
         # The address and the email block are separate records, so the ETag must cover their revisions too.
@@ -391,7 +393,7 @@ class OrderEndpoints:
                 draft.set(is_cancelled_by_shop=True)
             elif order.may_have_left and draft.allows(partial(cancellation_rules.cancel, reason="")):
                 withdrawal_rules.declare(draft, "", (), needs_staff=True, reason=body.reason or "")
-                return Response(202, order_body(draft.order))
+                return Response(202, encode_order_body(draft.order))
             cancellation_rules.cancel(draft, body.reason or "", line_items(draft, body.written_off))
             return None
 
@@ -606,7 +608,7 @@ class OrderEndpoints:
         proof = decode_proof(record.value)
         contact = contact_body(id, await self._personal.decode(ShipTo, proof.ship_to))
         shipments = [body_of(ShipmentBody, shipment) for shipment in full_order.shipments.values()]
-        body = encode(ProofBody(order_of(full_order.order), contact, shipments))
+        body = encode(ProofBody(build_order_body(full_order.order), contact, shipments))
         return json_response(await decrypt_strings(self._store, body, proof.text_key))
 
     @post(
@@ -619,7 +621,7 @@ class OrderEndpoints:
         `refund_by_hand` until the refund is marked as paid. `refund_incomplete` and `paid_without_stock` must be
         cleared individually.
         """
-        return await self._orders.change(call.command, call.caller, id, attend)
+        return await self._orders.change(call.command, call.caller, id, dismiss_flags)
 
     @post(
         "/v1/orders/{id}/attended/{code}",
@@ -634,7 +636,7 @@ class OrderEndpoints:
 
         This has no effect if the order does not have the code.
         """
-        return await self._orders.change(call.command, call.caller, id, attend, code)
+        return await self._orders.change(call.command, call.caller, id, dismiss_flags, code)
 
     @get("/v1/orders/{id}/events", {200: Page[EventBody]}, access=Access.SIGNED_IN)
     async def list_events(self, call: Call, id: Id, query: PageQuery) -> web.Response:
@@ -648,7 +650,7 @@ class OrderEndpoints:
         if order.awaits_initial_payment and any(record.mod_revision for record in page.data):
             page = await self._read_event_page((await self._order(call, order.id))[0], query)
         return page.with_items(
-            event_of(decode_event(record.value), for_staff=call.caller.is_staff) for record in page.data
+            event_body(decode_event(record.value), for_staff=call.caller.is_staff) for record in page.data
         )
 
     @get(

@@ -51,7 +51,7 @@ from services.orders.records.prices import coupon_key, decode_coupon
 from services.orders.records.products import Currency
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules import payment_rules, refund_rules
-from services.orders.rules.bodies import part_body, visible
+from services.orders.rules.bodies import part_body, redact_part
 from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
 from services.shared.api.endpoints import Access, Call, Condition, Query, get, post
 from services.shared.api.etags import etag, etag_response, is_not_modified
@@ -302,7 +302,7 @@ class PaymentEndpoints:
     async def list_payments(self, call: Call, id: Id) -> web.Response:
         """List an order's payment attempts, oldest first"""
         full_order = await self._orders.read_for(call.caller, id)
-        payments = (visible(payment, is_staff=call.caller.is_staff) for payment in full_order.payments.values())
+        payments = (redact_part(payment, is_staff=call.caller.is_staff) for payment in full_order.payments.values())
         return json_response(encode(list(map(part_body, payments))))
 
     @get("/v1/orders/{id}/payments/{attempt}", {200: PaymentBody, 304: None}, access=Access.SIGNED_IN)
@@ -324,7 +324,7 @@ class PaymentEndpoints:
         )
         if result is None or not may_see(caller, result[0]):
             raise Problem("not_found", "The payment does not exist, or you do not have access to it")
-        return etag_response(request, encode(part_body(visible(result[0], is_staff=caller.is_staff))), result[1])
+        return etag_response(request, encode(part_body(redact_part(result[0], is_staff=caller.is_staff))), result[1])
 
     @post("/v1/orders/{id}/payments/{attempt}/complete", {200: PaymentBody}, access=Access.SIGNED_IN, idempotent=True)
     async def complete_payment(self, call: Call, id: Id, attempt: Number) -> Response:

@@ -19,7 +19,7 @@ from services.orders.records.damage import report_damage
 from services.orders.records.orders import order_key
 from services.orders.records.restores import Restore, read_restore
 from services.orders.rules import fulfilment_rules
-from services.orders.rules.actions import packing_slip_of, to_pack
+from services.orders.rules.actions import build_packing_slip, lines_to_pack
 from services.orders.rules.draft import Draft, FullOrder
 from services.orders.staff.notes import OrderNotes
 from services.orders.staff.search import OrderSearch, StaffQuery
@@ -88,10 +88,11 @@ class BackOfficeEndpoints:
         """
         ids = list(dict.fromkeys(map(int, query.orders.split(","))))
         restore = await read_restore(self._store)
-        orders, contacts = await self._hand_over(ids, to_pack, restore), await read_contacts(self._store, ids)
+        orders, contacts = await self._hand_over(ids, lines_to_pack, restore), await read_contacts(self._store, ids)
         await self._audit.record_view(call.staff, *{full_order.order.user_id for full_order in orders})
         slips = [
-            packing_slip_of(full_order, contacts.get(full_order.order.id), now_ms(), restore) for full_order in orders
+            build_packing_slip(full_order, contacts.get(full_order.order.id), now_ms(), restore)
+            for full_order in orders
         ]
         return json_response(encode(slips))
 

@@ -82,7 +82,7 @@ from services.orders.records.stock import alert_if_reserved
 from services.orders.records.texts import with_metadata
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules.bodies import placed_body
-from services.orders.rules.draft import creation
+from services.orders.rules.draft import new_order_writes
 from services.orders.rules.payment_rules import new_payment
 from services.orders.rules.staff_rights import OWN_ORDER
 from services.shared.auth.tokens import Caller
@@ -285,7 +285,7 @@ class OrderPlacement:
                 payment = replace(payment, network=buyer.network)
             # Keep plaintext metadata for the response, which saves a read. The response body is never stored.
             sealed = with_metadata(await self._personal.shop_key(), order, order.metadata) if order.metadata else order
-            writes = creation(sealed, ship_to, payment, limits)
+            writes = new_order_writes(sealed, ship_to, payment, limits)
             if order.reservation is Reservation.LONG or (order.reservation and payment is None):
                 writes += [kvstore.Add(reserved_key(sku), units) for sku, units in order.units.items()]
             return self._build_attempt(writes, requested, products, order, conditions, terms, limits or {})

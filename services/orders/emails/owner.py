@@ -24,7 +24,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.records.alerts import recent_alerts
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import order_key
-from services.orders.rules.notifications import CANCELLED, WITHDRAWAL, news_for_shop
+from services.orders.rules.notifications import CANCELLED, WITHDRAWAL, new_shop_notices
 from services.orders.rules.refund_rules import REFUND_BY_HAND, REFUND_FAILED
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -124,7 +124,7 @@ async def summary_values(store: kvstore.Client, job: unstable.Job, language: str
             except DECODE_ERRORS:
                 await report_damage(store, order_key(order_id))
                 continue
-            if found is None or name not in map(_heading, news_for_shop(None, found)):
+            if found is None or name not in map(_heading, new_shop_notices(None, found)):
                 count -= 1
                 continue
             total = money_text(found.order.total, found.order.currency, language)

@@ -44,7 +44,7 @@ from services.orders.records.settings import read_owner
 from services.orders.records.texts import decrypt_text
 from services.orders.rules.draft import full_order
 from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail, is_outdated
-from services.orders.rules.refund_rules import OUR_REASONS
+from services.orders.rules.refund_rules import SYSTEM_REASONS
 from services.shared.emails.mailers import Attachment, Mailer, NotSent, job_failure
 from services.shared.emails.writing import Templates
 from services.shared.store.ids import now_ms
@@ -170,7 +170,7 @@ class OrderEmails:
         values = values_of(found, notice, language, link, contact, papers, job.arguments.get("message", ""))
         if values.get("message"):
             message = await decrypt_text(self._store, values["message"])
-            values["message"] = "" if message in OUR_REASONS else message
+            values["message"] = "" if message in SYSTEM_REASONS else message
         if kind is OrderEmail.WITHDRAWAL:
             values |= {name: await decrypt_text(self._store, values[name]) for name in ("name", "email", "items")}
             values["email"] = values["email"] or contact.email

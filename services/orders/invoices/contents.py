@@ -13,7 +13,7 @@ from services.contracts.invoices import DocumentKind, DocumentLine, Invoicing, L
 from services.contracts.prices import Taxed, by_rate, first_units, part_of, whole_line
 from services.orders.records.invoices import Cause, Counter, StoredDocument
 from services.orders.records.orders import Grant, Order
-from services.orders.rules.refund_parts import less, taken_from
+from services.orders.rules.refund_parts import allocate_by_rate, subtract_by_rate
 from services.shared.store.ids import timestamp
 from services.shared.time_zone import shop_zone
 
@@ -45,7 +45,7 @@ def document_of(
         # A grant is split as if the order were paid in full. If it is not, less tax was invoiced.
         left = _sum_of([one for one in earlier if one.kind.is_for_customer])
         is_enough = sum(one.gross for one in left) >= cause.amount  # if not, a correction follows in the same change
-        parts = taken_from(left, cause.amount, cause.by_rate) if is_enough else cause.by_rate
+        parts = allocate_by_rate(left, cause.amount, cause.by_rate) if is_enough else cause.by_rate
         lines, named = _amounts(parts), invoices
     elif cause.kind is DocumentKind.CORRECTION:
         named = [one for one in earlier if one.refund == cause.refund][-1:]
@@ -100,13 +100,13 @@ def _sold(cause: Cause, order: Order, invoices: Sequence[Summary]) -> list[Docum
     charged = by_rate(line.amount for line in lines)
     if sum(one.gross for one in charged) == cause.amount:
         return lines
-    left = less(charged, _sum_of(invoices))
+    left = subtract_by_rate(charged, _sum_of(invoices))
     if sum(one.gross for one in left) < cause.amount:  # it is paid again, or the provider has taken too much
         times = cause.amount // order.total + 1
         left = by_rate(
             Taxed(one.rate, one.net * times, one.tax * times, one.gross * times) for one in order.quote.by_rate
         )
-    return _amounts(taken_from(left, cause.amount))
+    return _amounts(allocate_by_rate(left, cause.amount))
 
 
 def _goods(cause: Cause, order: Order) -> list[DocumentLine]:
@@ -125,7 +125,7 @@ def _goods(cause: Cause, order: Order) -> list[DocumentLine]:
 def _sum_of(documents: Sequence[Summary]) -> tuple[Taxed, ...]:
     """Return what the documents add to the shop's sales, at each rate."""
     added, taken = ([part for one in documents if one.kind.sign == sign for part in one.by_rate] for sign in (1, -1))
-    return less(added, taken)
+    return subtract_by_rate(added, taken)
 
 
 def _amounts(parts: Sequence[Taxed]) -> list[DocumentLine]:

@@ -163,9 +163,9 @@ async def issue_failed(store: kvstore.Client, orders: OrderStore, run: JobRun) -
             raise Again("contended")
     except Again as again:
         if again.code == DOCUMENT_FAILED:
-            await orders.apply(order_id, lambda draft: draft.want_attention(DOCUMENT_FAILED))
+            await orders.apply(order_id, lambda draft: draft.flag_for_review(DOCUMENT_FAILED))
         raise
-    await orders.finish(run, order_id, lambda draft: draft.mark_attended(DOCUMENT_FAILED))
+    await orders.finish(run, order_id, lambda draft: draft.clear_flags(DOCUMENT_FAILED))
 
 
 async def summaries_of(

@@ -40,8 +40,8 @@ from services.orders.records.products import decode_item, item_key, on_hand_key
 from services.orders.records.stock import alert_if_reserved
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules import staff_rights
-from services.orders.rules.bodies import order_body, part_body, visible
-from services.orders.rules.draft import Draft, FullOrder, full_order, other_parts, parts_of, usual_keys
+from services.orders.rules.bodies import encode_order_body, part_body, redact_part
+from services.orders.rules.draft import Draft, FullOrder, base_reads, extra_part_prefixes, full_order, parts_of
 from services.shared.api.etags import etag
 from services.shared.auth.tokens import Caller, Scope
 from services.shared.problems import Problem
@@ -84,13 +84,13 @@ class OrderStore:
 
     async def read(self, order_id: int) -> FullOrder | None:
         """Return the order with its parts, all at one revision, or None if there is no such order."""
-        result = await self._store.txn(success=usual_keys(order_id))
+        result = await self._store.txn(success=base_reads(order_id))
         records, address, payment = (read.records for read in result.ranges)
         if not records:
             return None
         order = decode_order(records[0].value)
         parts: dict[type[Part], Sequence[kvstore.Record]] = {Payment: payment}
-        if prefixes := other_parts(order):
+        if prefixes := extra_part_prefixes(order):
             parts.update(zip(prefixes, await self._read_all(list(prefixes.values()), result.revision), strict=True))
         snapshot = full_order(order, records[0].mod_revision, parts, address[0].value if address else b"")
         return await self._with_availability(snapshot) if order.is_waiting_unreserved else snapshot
@@ -140,7 +140,7 @@ class OrderStore:
         part = record and DECODERS[kind](record.value)
         if not (record and part) or (isinstance(part, Refund) and not (part.is_for_customer or caller.is_staff)):
             raise Problem("not_found", f"The order has no such {kind.machine.noun}")
-        return encode(part_body(visible(part, is_staff=caller.is_staff))), record.mod_revision
+        return encode(part_body(redact_part(part, is_staff=caller.is_staff))), record.mod_revision
 
     async def is_own(self, caller: Caller, snapshot: FullOrder) -> bool:
         """Return whether the order belongs to the caller's account or uses the caller's email address."""
@@ -245,7 +245,7 @@ async def commit(write: Write, snapshot: FullOrder, draft: Draft) -> bool:
 def _response(before: FullOrder, order: Order, part: Part | None) -> Response:
     """Build the response for an updated part, or for the order if `part` is None."""
     if part is None:
-        return Response(200, order_body(order))
+        return Response(200, encode_order_body(order))
     if part.number in parts_of(before, type(part)):
         return Response(200, encode(part_body(part)))
     return Response(201, encode(part_body(part)), f"/v1/orders/{order.id}/{part.machine.noun}s/{part.number}")

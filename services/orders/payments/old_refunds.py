@@ -113,7 +113,7 @@ async def record_debts(store: kvstore.Client, record: kvstore.Record) -> Convers
         if one.state is RefundState.FAILED and one.origin is RefundOrigin.SHOP:
             _reopen(draft, one, refunds, is_attended=is_attended)
     _grant_unpaid(draft)
-    refund_rules.balance(draft)  # each outstanding grant is open or waits for a dispute, so this pays nothing
+    refund_rules.rebalance(draft)  # each outstanding grant is open or waits for a dispute, so this pays nothing
     settle(draft)
     return Conversion(draft.operations(), [draft.unchanged])
 
@@ -136,10 +136,10 @@ def _continue(draft: Draft, pending: Refund) -> None:
     grant = draft.grants[pending.number]
     if draft.payments[pending.attempt].flow.is_by_hand and not pending.to_credit:
         draft.move(pending, RefundEvent.FAIL, failure=MIGRATED_TO_GRANT)
-        refund_rules.count_refunded(draft, pending.attempt, -pending.amount)
+        refund_rules.adjust_refunded(draft, pending.attempt, -pending.amount)
         draft.set(refunds_pending=draft.order.refunds_pending - pending.amount)
         draft.put(grant, state=GrantState.OPEN)
-        draft.want_attention(refund_rules.REFUND_BY_HAND)
+        draft.flag_for_review(refund_rules.REFUND_BY_HAND)
     else:
         draft.put(grant, state=GrantState.APPROVED, paid_out=grant.amount)
 
@@ -151,15 +151,15 @@ def _reopen(draft: Draft, failed: _OldRefund, refunds: list[_OldRefund], *, is_a
         return
     is_followed = any(one.number > failed.number and _may_repeat(one, failed) for one in refunds)
     is_lost = any(one.missing or one.reason for one in draft.shipments.values())  # its units may have been replaced
-    grant, granted = draft.grants[failed.number], refund_rules.granted_of(draft)
+    grant, granted = draft.grants[failed.number], refund_rules.grant_totals(draft)
     if is_attended or is_followed or is_lost or failed.amount > granted.ungranted:
-        draft.want_attention(REFUND_UNCLEAR)
+        draft.flag_for_review(REFUND_UNCLEAR)
     else:
         shipping, by_rate = granted.split(grant.amount, Purpose.of(grant))
         draft.put(grant, state=GrantState.OPEN, shipping=shipping, by_rate=by_rate)
-        draft.want_attention(refund_rules.REFUND_FAILED)
+        draft.flag_for_review(refund_rules.REFUND_FAILED)
         if draft.order.disputes.taken or any(one.origin is not RefundOrigin.SHOP for one in refunds):
-            draft.want_attention(REFUND_UNCLEAR)  # 2.0.0 had another rule for setting such money off
+            draft.flag_for_review(REFUND_UNCLEAR)  # 2.0.0 had another rule for setting such money off
 
 
 def _may_repeat(later: _OldRefund, failed: _OldRefund) -> bool:
@@ -171,7 +171,7 @@ def _may_repeat(later: _OldRefund, failed: _OldRefund) -> bool:
 def _grant_unpaid(draft: Draft) -> None:
     """Grant the money that was not refunded for cancelled and returned goods, because the customer had got it through
     the provider, or a dispute was open. If the order has ended without goods, that is all the money."""
-    order, granted = draft.order, refund_rules.granted_of(draft)
+    order, granted = draft.order, refund_rules.grant_totals(draft)
     purpose, amount = granted.everything(is_cancelled=True), granted.ungranted
     is_paused = order.has_open_dispute
     if order.state in _WITH_GOODS:
@@ -179,12 +179,12 @@ def _grant_unpaid(draft: Draft) -> None:
         purpose, is_paused = granted.unpaid(), False
         purpose = replace(purpose, lines=tuple(line for line in purpose.lines if not granted.manual[line.sku]))
         if external + order.disputes.won:
-            refund_rules.flag_if_underpaid(draft)  # `balance` clears this, unless such a line remains
+            refund_rules.flag_if_underpaid(draft)  # `rebalance` clears this, unless such a line remains
         amount = min(amount, purpose.amount, external + order.disputes.won - order.outstanding)
         if amount > 0:
-            draft.want_attention(REFUND_UNCLEAR)
+            draft.flag_for_review(REFUND_UNCLEAR)
     if amount > 0:
         grant = refund_rules.add_grant(draft, GrantOrigin.CANCELLATION, amount, refund_rules.REASON_CANCELLED, purpose)
         if not is_paused:
             draft.move(grant, GrantEvent.OPEN)
-            draft.want_attention(refund_rules.REFUND_BY_HAND)
+            draft.flag_for_review(refund_rules.REFUND_BY_HAND)

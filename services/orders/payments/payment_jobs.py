@@ -71,7 +71,7 @@ from services.orders.rules.draft import (
     REFUND_JOB,
     Draft,
     FullOrder,
-    copied_order,
+    snapshot_from_job,
 )
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.owners import Service
@@ -133,7 +133,7 @@ class PaymentJobs:
         if found is None:
             return [], []
         draft = Draft(found, now_ms())
-        draft.want_attention(code)
+        draft.flag_for_review(code)
         return [draft.unchanged], draft.operations()
 
     async def do_expiry(self, run: JobRun) -> None:
@@ -164,7 +164,7 @@ class PaymentJobs:
         order_id, attempt = _subject(run)  # the payment's number in its order; `run.job.attempt` counts retries
         # A job with `once` is never retried. Webhooks and reconciliation write such jobs, to poll the provider.
         is_new = not (run.job.attempt or run.job.once) and now_ms() - run.job.created_ms < _NEW_MS
-        found = copied_order(run.job.arguments, run.revision) if is_new else None
+        found = snapshot_from_job(run.job.arguments, run.revision) if is_new else None
         found = found or await self._orders.read(order_id)
         payment = found.payments.get(attempt) if found is not None else None
         if found is None or payment is None:
@@ -236,7 +236,7 @@ class PaymentJobs:
     async def _late_failures(self, found: FullOrder, payment: Payment, charge: Charge, named: int) -> dict[int, str]:
         """Return the codes of the refunds that have failed after they had succeeded, by number. Raises `Again`."""
         failures: dict[int, str] = {}
-        for one in reconciliation_rules.doubtful_refunds(found.refunds.values(), payment.attempt, charge, named):
+        for one in reconciliation_rules.refunds_to_recheck(found.refunds.values(), payment.attempt, charge, named):
             result = await self._find(payment, Lookup(one.request_key, one.created_ms, payment.charge, one.provider_id))
             if isinstance(result, Declined):
                 failures[one.number] = result.code
@@ -280,20 +280,20 @@ class PaymentJobs:
             _check_state(draft, payment)
             match result:
                 case Succeeded():
-                    payment_rules.authorised(draft, attempt, result.charge)
+                    payment_rules.on_authorised(draft, attempt, result.charge)
                 case Declined():
-                    payment_rules.declined(draft, attempt, result.code, result.detail)
+                    payment_rules.on_declined(draft, attempt, result.code, result.detail)
                 case RequiresAction():
                     if payment.state is not PaymentState.REQUIRES_ACTION:
-                        payment_rules.action_required(draft, attempt, result)
+                        payment_rules.on_action_required(draft, attempt, result)
                     else:
                         payment_rules.wait_for_customer(draft, attempt, run.job.due_ms)
                 case Pending() if draft.payments[attempt].is_unwanted:
-                    payment_rules.give_up_pending(draft, attempt, result.charge_id)
+                    payment_rules.void_pending(draft, attempt, result.charge_id)
                 case Pending():
                     raise Again(PROVIDER_PENDING)
                 case ProviderRefused():
-                    payment_rules.declined(draft, attempt, PROVIDER_REFUSED, "The provider refused the request")
+                    payment_rules.on_declined(draft, attempt, PROVIDER_REFUSED, "The provider refused the request")
 
         await self._orders.finish(run, order_id, decide, found)
 
@@ -308,9 +308,9 @@ class PaymentJobs:
             _check_state(draft, payment)
             match result:
                 case Succeeded():
-                    payment_rules.captured(draft, payment.attempt, result.charge)
+                    payment_rules.on_captured(draft, payment.attempt, result.charge)
                 case ProviderRefused() | Declined():
-                    payment_rules.capture_refused(draft, payment.attempt, now)
+                    payment_rules.on_capture_rejected(draft, payment.attempt, now)
                 case _:
                     raise Again(PROVIDER_PENDING)
 
@@ -336,9 +336,9 @@ class PaymentJobs:
         def decide(draft: Draft) -> None:
             _check_state(draft, payment)
             if taken is not None:
-                payment_rules.captured(draft, payment.attempt, taken)
+                payment_rules.on_captured(draft, payment.attempt, taken)
             else:
-                payment_rules.voided(draft, payment.attempt, last.charge.id if isinstance(last, Succeeded) else "")
+                payment_rules.on_voided(draft, payment.attempt, last.charge.id if isinstance(last, Succeeded) else "")
 
         await self._orders.finish(run, payment.order_id, decide)
 
@@ -476,7 +476,9 @@ class PaymentJobs:
     async def _unknown(self, payment: Payment) -> Again:
         """Record that the outcome of an authorisation is unknown. Return the exception for the job."""
         if payment.state is PaymentState.AUTHORISING:
-            await self._orders.apply(payment.order_id, lambda draft: payment_rules.lost(draft, payment.attempt))
+            await self._orders.apply(
+                payment.order_id, lambda draft: payment_rules.on_no_response(draft, payment.attempt)
+            )
         return Again(PROVIDER_UNKNOWN)
 
 
@@ -503,7 +505,7 @@ def _check_state(draft: Draft, payment: Payment) -> None:
 def _store_new_key(payment: Payment, draft: Draft) -> None:
     """Record that the provider refused to void the payment: the next request needs a new idempotency key."""
     _check_state(draft, payment)
-    payment_rules.void_refused(draft, payment.attempt)
+    payment_rules.on_void_rejected(draft, payment.attempt)
 
 
 def _subject(run: JobRun) -> tuple[int, int]:

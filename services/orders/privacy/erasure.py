@@ -96,7 +96,7 @@ def forget(draft: Draft, by_ms: int, *, deadline_passed: bool) -> None:
     if not 0 < draft.order.forget_by_ms <= by_ms:
         draft.set(forget_by_ms=by_ms)
     if deadline_passed and draft.needs_contact and draft.has_address:
-        draft.want_attention(ADDRESS_ERASED)
+        draft.flag_for_review(ADDRESS_ERASED)
     if deadline_passed or not draft.needs_contact:
         draft.forget_contact()
 

@@ -47,7 +47,7 @@ from services.orders.records.orders import (
     order_events_prefix,
     user_orders_prefix,
 )
-from services.orders.rules.bodies import contact_body, event_of, order_of, payment_body, withdrawal_body
+from services.orders.rules.bodies import build_order_body, contact_body, event_body, payment_body, withdrawal_body
 from services.orders.rules.draft import FullOrder
 from services.shared.api.endpoints import Access, Call, get
 from services.shared.api.paging import Page, PageQuery, encode_cursor, key_after_cursor, read_page
@@ -189,7 +189,7 @@ class ExportEndpoints:
         if len(events) < order.events:
             events += map(decode_event, await self._values(order_events_prefix(order.id)))
         return OrderExport(
-            order_of(order),
+            build_order_body(order),
             contact_body(order.id, await self._personal.decode(ShipTo, address.value)) if address else None,
             [payment_body(payment) for payment in snapshot.payments.values()],
             [body_of(GrantBody, grant) for grant in snapshot.grants.values()],
@@ -202,7 +202,7 @@ class ExportEndpoints:
                 for document in documents
                 if document.summary.kind.is_for_customer
             ],
-            [event_of(event) for event in events],
+            [event_body(event) for event in events],
             [
                 withdrawal_body(withdrawal, order, is_staff=withdrawal.state != "unconfirmed")
                 for withdrawal in order.withdrawals

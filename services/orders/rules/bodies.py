@@ -47,15 +47,15 @@ P = TypeVar("P", bound=Part)
 
 
 def payment_status(order: Order) -> PaymentStatus:
-    given_back = order.refunded - order.refunds_pending
+    refunded = order.refunded - order.refunds_pending
     if not order.captured:
         if order.state in (OrderState.CONFIRMED, OrderState.COMPLETED) and order.owed == 0:
             return PaymentStatus.PAID  # nothing to pay, possibly because lines were cancelled
         if order.is_due_on_delivery:
             return PaymentStatus.DUE_ON_DELIVERY
         return PaymentStatus.AUTHORISED if order.authorised else PaymentStatus.NONE
-    if given_back:
-        return PaymentStatus.REFUNDED if given_back >= order.captured else PaymentStatus.PARTIALLY_REFUNDED
+    if refunded:
+        return PaymentStatus.REFUNDED if refunded >= order.captured else PaymentStatus.PARTIALLY_REFUNDED
     return PaymentStatus.PAID if order.captured >= order.owed else PaymentStatus.PARTIALLY_PAID
 
 
@@ -68,7 +68,7 @@ def fulfilment_status(lines: tuple[OrderLine, ...]) -> FulfilmentStatus:
     return FulfilmentStatus.DELIVERED if shipped == sum(line.delivered for line in lines) else FulfilmentStatus.SHIPPED
 
 
-def order_of(order: Order) -> OrderBody:
+def build_order_body(order: Order) -> OrderBody:
     can_expire = order.state is OrderState.PENDING_PAYMENT and not order.waits_for_stock
     return OrderBody(
         id=order.id,
@@ -113,8 +113,8 @@ def order_of(order: Order) -> OrderBody:
     )
 
 
-def order_body(order: Order) -> bytes:
-    return encode(order_of(order))
+def encode_order_body(order: Order) -> bytes:
+    return encode(build_order_body(order))
 
 
 def placed_body(order: Order, expires_ms: int) -> bytes:
@@ -125,9 +125,20 @@ def placed_body(order: Order, expires_ms: int) -> bytes:
     """
     lines = [
         OrderLineBody(
-            one.sku, one.name, one.quantity, one.unit_price, one.total, 0, 0, 0, 0, one.discount, one.rate, one.tax
+            line.sku,
+            line.name,
+            line.quantity,
+            line.unit_price,
+            line.total,
+            0,
+            0,
+            0,
+            0,
+            line.discount,
+            line.rate,
+            line.tax,
         )
-        for one in order.lines
+        for line in order.lines
     ]
     # Pass some arguments by position, because CPython builds a dict for calls with more than 15 keywords.
     body = OrderBody(
@@ -168,7 +179,7 @@ def paid_body(placed: OrderBody, payment: Payment) -> bytes | None:
     return encode(paid)
 
 
-_PARTS: Final[dict[type[Part], type[Struct]]] = {
+_BODY_TYPES: Final[dict[type[Part], type[Struct]]] = {
     Grant: GrantBody,
     Refund: RefundBody,
     Shipment: ShipmentBody,
@@ -176,7 +187,7 @@ _PARTS: Final[dict[type[Part], type[Struct]]] = {
 }
 
 
-def visible(part: P, *, is_staff: bool) -> P:
+def redact_part(part: P, *, is_staff: bool) -> P:
     """Hide the payment reference and restocked units unless the caller is staff."""
     if is_staff or isinstance(part, Grant | Refund):
         return part
@@ -184,7 +195,7 @@ def visible(part: P, *, is_staff: bool) -> P:
 
 
 def part_body(part: Part) -> Struct:
-    return payment_body(part) if isinstance(part, Payment) else body_of(_PARTS[type(part)], part)
+    return payment_body(part) if isinstance(part, Payment) else body_of(_BODY_TYPES[type(part)], part)
 
 
 def payment_body(payment: Payment) -> PaymentBody:
@@ -193,20 +204,26 @@ def payment_body(payment: Payment) -> PaymentBody:
     return body_of(PaymentBody, payment)
 
 
-def withdrawal_body(one: Withdrawal, order: Order, *, is_staff: bool = False) -> WithdrawalBody:
-    lines = (LineItem(line.sku, count) for line, count in zip(order.lines, one.quantities, strict=False) if count)
-    body = body_of(WithdrawalBody, one, lines=tuple(lines), is_partial=bool(one.items or one.quantities))
+def withdrawal_body(withdrawal: Withdrawal, order: Order, *, is_staff: bool = False) -> WithdrawalBody:
+    lines = (
+        LineItem(line.sku, count) for line, count in zip(order.lines, withdrawal.quantities, strict=False) if count
+    )
+    body = body_of(
+        WithdrawalBody, withdrawal, lines=tuple(lines), is_partial=bool(withdrawal.items or withdrawal.quantities)
+    )
     return (
-        body if is_staff or one.source is WithdrawalSource.CUSTOMER else replace(body, name="", email=None, items=None)
+        body
+        if is_staff or withdrawal.source is WithdrawalSource.CUSTOMER
+        else replace(body, name="", email=None, items=None)
     )
 
 
-def contact_body(order_id: int, found: ShipTo) -> ContactBody:
-    ship_to = body_of(PostalAddress, found)
-    email, language, name = (text or None for text in (found.email, found.language, found.buyer_name))
-    return ContactBody(order_id, email, language, ship_to, found.bill_to, name, found.note or None)
+def contact_body(order_id: int, contact: ShipTo) -> ContactBody:
+    ship_to = body_of(PostalAddress, contact)
+    email, language, name = (text or None for text in (contact.email, contact.language, contact.buyer_name))
+    return ContactBody(order_id, email, language, ship_to, contact.bill_to, name, contact.note or None)
 
 
-def event_of(event: EventRecord, *, for_staff: bool = False) -> EventBody:
+def event_body(event: EventRecord, *, for_staff: bool = False) -> EventBody:
     actor = event.actor or None if for_staff else None
     return EventBody(event.seq, event.type, timestamp(event.at_ms), cast(EventDetails, event.data), actor)

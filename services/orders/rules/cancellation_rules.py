@@ -11,7 +11,7 @@ from services.contracts.states import TAKEN, OrderEvent, OrderState, PaymentStat
 from services.orders.records.orders import StockHeld
 from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.draft import EXPIRY_JOB, PAYMENT_JOB, Draft, payment_subject, settle
-from services.orders.rules.fulfilment_rules import checked
+from services.orders.rules.fulfilment_rules import resolve_lines
 from services.shared.problems import Problem
 
 
@@ -24,7 +24,7 @@ def cancel(draft: Draft, reason: str, written_off: tuple[LineItem, ...] = ()) ->
     is_unpaid = draft.order.is_due_on_delivery
     if any(line.shipped > (line.returned if is_unpaid else 0) for line in draft.order.lines):
         raise Problem("order_state", "Part of the order has shipped: cancel the remaining lines, or request a return")
-    _end(draft, reason, written_off)
+    _cancel_order(draft, reason, written_off)
 
 
 def write_off(draft: Draft, reason: str) -> None:
@@ -38,19 +38,21 @@ def write_off(draft: Draft, reason: str) -> None:
     if any(line.shipped > line.delivered or line.returning for line in order.lines):
         raise Problem("order_state", "Goods are still in transit: complete all shipments and returns first")
     draft.set(is_written_off=True)
-    _end(draft, reason, ())
+    _cancel_order(draft, reason, ())
 
 
-def _end(draft: Draft, reason: str, written_off: tuple[LineItem, ...]) -> None:
+def _cancel_order(draft: Draft, reason: str, written_off: tuple[LineItem, ...]) -> None:
     draft.advance(OrderEvent.CANCEL, reason=reason)
     draft.set(cancel_reason=reason, is_handed_over=False)
-    draft.mark_attended(HoldReason.UNRESERVED)
+    draft.clear_flags(HoldReason.UNRESERVED)
     if written_off and draft.order.is_unreserved:
         raise Problem(
             "order_state", "No stock is reserved for this order: cancel it without a write-off, then adjust the stock"
         )
     changed = []
-    for line, quantity in checked(draft, written_off, lambda line: line.held, "are in the warehouse", "written_off"):
+    for line, quantity in resolve_lines(
+        draft, written_off, lambda line: line.held, "are in the warehouse", "written_off"
+    ):
         draft.take_from_stock(line.sku, quantity)
         changed.append(replace(line, unheld=line.unheld + quantity, written_off=line.written_off + quantity))
     draft.set_lines(changed)
@@ -58,8 +60,8 @@ def _end(draft: Draft, reason: str, written_off: tuple[LineItem, ...]) -> None:
         transfer = next(payment for payment in draft.payments.values() if payment.reference)
         payment_rules.mark_paid(draft, transfer.attempt, None, transfer.reference, "refund")
     else:
-        for payment in filter(None, (draft.waiting_payment, draft.live_payment)):
-            payment_rules.withdraw(draft, payment)
+        for payment in filter(None, (draft.queued_payment, draft.live_payment)):
+            payment_rules.abandon(draft, payment)
     settle(draft)
 
 
@@ -82,12 +84,12 @@ def cancel_lines(
         raise Problem("order_state", f"Lines of an order that is {draft.order.state} cannot be cancelled")
     not_captured = max(0, draft.order.owed - draft.order.captured)
     changed = []
-    goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
+    goods = resolve_lines(draft, items, lambda line: line.open, "are still to be shipped")
     # Cancel units without stock first, since replacements may be unavailable.
     held = {line.sku: max(0, quantity - line.unheld) for line, quantity in goods}
-    back = checked(draft, restocked, lambda line: held.get(line.sku, 0), "can be restocked", "restocked")
-    sellable = held if draft.order.is_unreserved else {line.sku: quantity for line, quantity in back}
-    granted = refund_rules.granted_of(draft)
+    to_restock = resolve_lines(draft, restocked, lambda line: held.get(line.sku, 0), "can be restocked", "restocked")
+    sellable = held if draft.order.is_unreserved else {line.sku: quantity for line, quantity in to_restock}
+    granted = refund_rules.grant_totals(draft)
     for line, quantity in goods:
         unheld = quantity - held[line.sku]
         draft.take_from_stock(line.sku, held[line.sku])
@@ -108,14 +110,14 @@ def cancel_lines(
     if all(line.cancelled == line.quantity for line in draft.order.lines):
         raise Problem("order_state", "This would cancel every line: cancel the order instead")
     draft.set(is_handed_over=draft.order.is_handed_over and any(line.open for line in draft.order.lines))
-    draft.add_event("order.lines_cancelled", lines=[msgspec.to_builtins(one) for one in items], reason=reason)
-    due = refund_rules.granted_of(draft).due(granted)
+    draft.add_event("order.lines_cancelled", lines=[msgspec.to_builtins(item) for item in items], reason=reason)
+    due = refund_rules.grant_totals(draft).due(granted)
     needs_decision = draft.before.has_lost_goods and any(granted.needs_decision(line) for line, _ in goods)
-    amount = refund_rules.amount_for(draft, due, refund_amount, needs_decision=needs_decision)
+    amount = refund_rules.resolve_refund_amount(draft, due, refund_amount, needs_decision=needs_decision)
     if amount > granted.ungranted or (amount and any(line.open for line in changed)):
         refund_rules.check_grant(draft, amount)
     refund_rules.grant_cancelled(draft, due, amount)
-    payment_rules.release(draft)
+    payment_rules.void_if_nothing_owed(draft)
     settle(draft)
 
 
@@ -131,8 +133,8 @@ def expire(draft: Draft) -> None:
     if draft.now_ms < order.expires_ms:
         draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
         return
-    if (waiting := draft.waiting_payment) is not None:
-        payment_rules.withdraw(draft, waiting)
+    if (queued := draft.queued_payment) is not None:
+        payment_rules.abandon(draft, queued)
     payment = draft.live_payment
     if payment is not None and payment.state is PaymentState.REQUIRES_ACTION:
         draft.schedule(PAYMENT_JOB, payment_subject(order.id, payment.attempt), once=True)

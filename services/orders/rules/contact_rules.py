@@ -27,7 +27,7 @@ def correct_email(draft: Draft, ship_to: bytes, *, is_blocked: bool) -> None:
     revoke_link(draft)
     draft.change_address(ship_to, "order.email_changed")
     draft.set(is_proved=False, is_email_wrong=False, email_changed_ms=draft.order.withdrawn_links)
-    draft.mark_attended(EMAIL_CORRECTION_LOST)
+    draft.clear_flags(EMAIL_CORRECTION_LOST)
     if is_blocked and draft.order.is_in_progress:
         draft.hold(HoldReason.CUSTOMER_BLOCKED)
 
@@ -37,4 +37,4 @@ def check_correction(draft: Draft, corrected_ms: int) -> None:
     if draft.order.email_changed_ms < corrected_ms and draft.has_address and not draft.order.is_email_wrong:
         revoke_link(draft)
         draft.set(is_email_wrong=True)
-        draft.want_attention(EMAIL_CORRECTION_LOST)
+        draft.flag_for_review(EMAIL_CORRECTION_LOST)

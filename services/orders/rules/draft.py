@@ -99,8 +99,8 @@ from services.orders.records.texts import (
     with_metadata,
 )
 from services.orders.records.unpaid_counts import reservation_writes
-from services.orders.rules.bodies import order_of, part_body
-from services.orders.rules.notifications import due_email, news_for_customer, news_for_shop
+from services.orders.rules.bodies import build_order_body, part_body
+from services.orders.rules.notifications import due_email, new_customer_notices, new_shop_notices
 from services.shared.events.log import RawEvent
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
@@ -123,8 +123,8 @@ WITHDRAWN: Final = "withdrawn"  # the `failure` of a payment that was never sent
 ATTENTION_CODES_MAX: Final = 100
 # The first payment's job embeds a snapshot of the order up to this size (about 35 lines). A larger snapshot would cost
 # the store more than the read that it saves.
-_COPY_BYTES_MAX: Final = 4096
-_COPY: Final = "_order"
+_SNAPSHOT_BYTES_MAX: Final = 4096
+_SNAPSHOT_ARGUMENT: Final = "_order"
 _CANCELLATIONS: Final = ("order.cancelling", "order.lines_cancelled")
 
 
@@ -154,16 +154,16 @@ class FullOrder(Struct, frozen=True):
     @property
     def was_authorised(self) -> bool:
         """Whether a payment has ever been authorised or captured."""
-        return any(one.authorised or one.captured for one in self.payments.values())
+        return any(payment.authorised or payment.captured for payment in self.payments.values())
 
 
 def parts_of(order: FullOrder | Draft, kind: type[P]) -> dict[int, P]:
     """Return the parts of one kind by number, such as `order.payments` for `Payment`."""
-    found: dict[int, P] = getattr(order, f"{kind.machine.noun}s")
-    return found
+    parts: dict[int, P] = getattr(order, f"{kind.machine.noun}s")
+    return parts
 
 
-def usual_keys(order_id: int) -> list[kvstore.Range]:
+def base_reads(order_id: int) -> list[kvstore.Range]:
     """Return the reads for an order, its address and its first payment. Most orders have no other records."""
     return [
         kvstore.Range(order_key(order_id)),
@@ -172,8 +172,8 @@ def usual_keys(order_id: int) -> list[kvstore.Range]:
     ]
 
 
-def other_parts(order: Order) -> dict[type[Part], bytes]:
-    """Return the key prefixes of the parts that `usual_keys` does not cover."""
+def extra_part_prefixes(order: Order) -> dict[type[Part], bytes]:
+    """Return the key prefixes of the parts that `base_reads` does not cover."""
     counts: dict[type[Part], int] = {
         Payment: order.payments - 1, Refund: order.refunds, Shipment: order.shipments, Return: order.returns,
         Grant: order.grants,
@@ -198,7 +198,7 @@ def full_order(
     )
 
 
-class _Copy(Struct, frozen=True, array_like=True):
+class _JobSnapshot(Struct, frozen=True, array_like=True):
     """A snapshot of an order and its only payment, carried by the payment's job to save a read."""
 
     order: Order
@@ -206,15 +206,15 @@ class _Copy(Struct, frozen=True, array_like=True):
     has_address: bool
 
 
-def copied_order(arguments: Mapping[str, Any], revision: int) -> FullOrder | None:
+def snapshot_from_job(arguments: Mapping[str, Any], revision: int) -> FullOrder | None:
     """Return the snapshot in a payment job's arguments, or None if it is missing or unreadable by this version.
 
     `revision` identifies the transaction that wrote both the job and the order.
     """
-    if _COPY not in arguments:
+    if _SNAPSHOT_ARGUMENT not in arguments:
         return None
     try:
-        copy = convert(arguments[_COPY], _Copy)
+        copy = convert(arguments[_SNAPSHOT_ARGUMENT], _JobSnapshot)
     except ValidationError:
         return None
     return FullOrder(copy.order, revision, {copy.payment.attempt: copy.payment}, {}, {}, {}, copy.has_address)
@@ -225,8 +225,8 @@ def _first_payment_job(order: Order, size_bytes: int, payment: Payment, *, has_a
 
     The embedded snapshot contains no personal data, because the address is stored separately.
     """
-    has_copy = size_bytes <= _COPY_BYTES_MAX and not order.text_key  # a dead letter must not keep an erased key
-    copy: dict[str, Any] = {_COPY: _Copy(order, payment, has_address)} if has_copy else {}
+    has_copy = size_bytes <= _SNAPSHOT_BYTES_MAX and not order.text_key  # a dead letter must not keep an erased key
+    copy: dict[str, Any] = {_SNAPSHOT_ARGUMENT: _JobSnapshot(order, payment, has_address)} if has_copy else {}
     return jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order.id, 1), due_ms=payment.created_ms, **copy)
 
 
@@ -260,9 +260,9 @@ class Draft:
         return self.payments[self.order.live_payment] if self.order.live_payment else None
 
     @property
-    def waiting_payment(self) -> Payment | None:
+    def queued_payment(self) -> Payment | None:
         """The payment to send once the live payment fails or is voided, if the customer has tried another card."""
-        return next((one for one in self.payments.values() if one.state is PaymentState.CREATED), None)
+        return next((payment for payment in self.payments.values() if payment.state is PaymentState.CREATED), None)
 
     @property
     def needs_contact(self) -> bool:
@@ -272,10 +272,10 @@ class Draft:
     def set(self, **changes: Any) -> None:
         """Change fields of the order."""
         if self._shop_key is not None:
-            changes |= self._sealed(changes, self._shop_key)
+            changes |= self._seal_fields(changes, self._shop_key)
         self.order = replace(self.order, **changes)
 
-    def _sealed(self, fields: dict[str, Any], shop_key: DataKey) -> dict[str, str]:
+    def _seal_fields(self, fields: dict[str, Any], shop_key: DataKey) -> dict[str, str]:
         """Return the free-text fields, encrypted. Generates the order's key on first use."""
         texts = plaintext_fields(fields)
         if texts and not self.order.text_key:
@@ -284,7 +284,7 @@ class Draft:
 
     def seal(self, text: str) -> str:
         """Encrypt free text for a field that `set` and `put` do not encrypt automatically."""
-        return text if self._shop_key is None else self._sealed({"note": text}, self._shop_key).get("note", "")
+        return text if self._shop_key is None else self._seal_fields({"note": text}, self._shop_key).get("note", "")
 
     def allows(self, rule: Callable[[Draft], object]) -> bool:
         """Return whether a dry run of `rule` succeeds on the original snapshot."""
@@ -319,10 +319,10 @@ class Draft:
 
     def find(self, kind: type[P], number: int) -> P:
         """Return a part of the order. Raises `Problem` `not_found`."""
-        found = parts_of(self, kind).get(number)
-        if found is None:
+        part = parts_of(self, kind).get(number)
+        if part is None:
             raise Problem("not_found", f"The order has no such {kind.machine.noun}")
-        return found
+        return part
 
     def move(self, part: P, event: StrEnum, **changes: Any) -> P:
         """Transition a part and update its fields. Raises `Problem` `order_state`."""
@@ -333,7 +333,7 @@ class Draft:
         parts, noun = parts_of(self, type(part)), part.machine.noun
         before = parts.get(part.number)
         if self._shop_key is not None:
-            changes |= self._sealed(asdict(part) | changes, self._shop_key)
+            changes |= self._seal_fields(asdict(part) | changes, self._shop_key)
         parts[part.number] = part = replace(part, updated_ms=self.now_ms, **changes)
         key = part_key(noun, self.order.id, part.number)
         self._writes[key] = kvstore.Put(key, encode(part))
@@ -341,31 +341,31 @@ class Draft:
             self.add_event(f"{noun}.{part.state}", **{"attempt" if noun == "payment" else "number": part.number})
         if isinstance(part, Payment):
             if (part.is_unwanted or not part.authorised) and isinstance(before, Payment) and before.state in UNRESOLVED:
-                self._list_if_declined(part)
+                self._record_if_declined(part)
             if before is None and part.attempt > 1:
-                self._void_release()
-            self._follow(part)
+                self._hold_if_released()
+            self._update_live_payment(part)
         elif isinstance(part, Grant):
-            self.set(outstanding=sum(one.outstanding for one in self.grants.values()))
+            self.set(outstanding=sum(grant.outstanding for grant in self.grants.values()))
         elif isinstance(part, Return):
             self.set(return_status=self.returns[max(self.returns)].state)
             self._index_returns()
         return part
 
-    def _list_if_declined(self, payment: Payment) -> None:
+    def _record_if_declined(self, payment: Payment) -> None:
         """Log a card payment that just failed or was voided. Voids count because they can also test a stolen card."""
         if payment.flow.takes_cards and payment.state not in UNRESOLVED and payment.failure != WITHDRAWN:
-            old, new = record_decline(payment)
-            self._writes |= {old.start: old, new.key: new}
+            prune, entry = record_decline(payment)
+            self._writes |= {prune.start: prune, entry.key: entry}
 
     def _index_returns(self) -> None:
         """Update the order's entries in the open-return index."""
-        waits = {one.waits_for for one in self.returns.values()}
+        waits = {return_.waits_for for return_ in self.returns.values()}
         for wait in ReturnWait:
             key = open_return_key(wait, self.order.id)
             self._writes[key] = kvstore.Put(key, b"") if wait in waits else kvstore.Delete(key)
 
-    def _follow(self, payment: Payment) -> None:
+    def _update_live_payment(self, payment: Payment) -> None:
         """Update `live_payment` after a change to `payment`.
 
         When the live payment fails or is voided, send the queued payment unless the deadline has passed. If none takes
@@ -379,26 +379,26 @@ class Draft:
             self.set(live_payment=live or payment.attempt)
         elif payment.state not in LIVE and live == payment.attempt:
             self.set(live_payment=0)
-            following = self.waiting_payment
-            if following is not None and self.now_ms >= self.order.expires_ms:
-                self.move(following, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
-            elif following is not None:
-                self.move(following, PaymentEvent.SEND)
-                self.schedule(PAYMENT_JOB, payment_subject(self.order.id, following.attempt))
+            queued = self.queued_payment
+            if queued is not None and self.now_ms >= self.order.expires_ms:
+                self.move(queued, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
+            elif queued is not None:
+                self.move(queued, PaymentEvent.SEND)
+                self.schedule(PAYMENT_JOB, payment_subject(self.order.id, queued.attempt))
             if self.order.needs_attention and not self.order.live_payment:  # a blocked late payment sets `paid_twice`
-                for ended in self.payments.values():
-                    if ended.flow.may_arrive_late and ended.attempt != payment.attempt:
-                        self.schedule(PAYMENT_JOB, payment_subject(self.order.id, ended.attempt), once=True)
+                for other in self.payments.values():
+                    if other.flow.may_arrive_late and other.attempt != payment.attempt:
+                        self.schedule(PAYMENT_JOB, payment_subject(self.order.id, other.attempt), once=True)
 
     def add_event(self, type_: str, **data: Any) -> None:
         """Append an event to the order's history."""
         if self._shop_key is not None:
-            data |= self._sealed(data, self._shop_key)
+            data |= self._seal_fields(data, self._shop_key)
         seq = self.order.events + 1
         self.set(events=seq)
         self._events.append(EventRecord(self.order.id, seq, type_, self.now_ms, data, self._actor))
 
-    def want_attention(self, code: str) -> None:
+    def flag_for_review(self, code: str) -> None:
         """Add the attention code `code`, unless it is already set.
 
         Customers see the event but not the code. Beyond `ATTENTION_CODES_MAX`, the oldest code is dropped.
@@ -414,18 +414,18 @@ class Draft:
 
         Call this only once per fraud signal, because a call after the release puts the order on hold again.
         """
-        self.want_attention(reason.value)
+        self.flag_for_review(reason.value)
 
-    def _void_release(self) -> None:
+    def _hold_if_released(self) -> None:
         """Put a released order back on hold, because staff approved only the address and payment that they saw."""
         if self.order.was_released:
             self.hold(HoldReason.CHANGED_AFTER_RELEASE)
 
-    def mark_attended(self, *codes: str) -> None:
+    def clear_flags(self, *codes: str) -> None:
         """Remove the given attention codes."""
-        left = [code for code in self.order.attention_codes if code not in codes]
-        if len(left) < len(self.order.attention_codes):
-            self.set(needs_attention=" ".join(left))
+        remaining = [code for code in self.order.attention_codes if code not in codes]
+        if len(remaining) < len(self.order.attention_codes):
+            self.set(needs_attention=" ".join(remaining))
             self.add_event("order.attended")
 
     def check_contact(self, ship_to: bytes) -> None:
@@ -440,7 +440,7 @@ class Draft:
         self.has_address = True
         self.add_event(event)
         if self.order.is_in_progress:
-            self._void_release()
+            self._hold_if_released()
 
     def change_buyer(self, buyer: bytes) -> None:
         """Set the invoice address from an encoded `Buyer`, unless an invoice already exists."""
@@ -476,7 +476,7 @@ class Draft:
         if self.has_address:
             self.has_address = False
             self._write(kvstore.Delete(address_key(order.id)), kvstore.Put(unreported_key(order.id), b""))
-            until_ms = self._claims_end_ms()
+            until_ms = self._chargeback_deadline_ms()
             if until_ms > self.now_ms or order.has_open_dispute:
                 self._write(kvstore.Put(proof_key(order.id), encode(Proof(self.before.address, order.text_key))))
                 self.set(proof_until_ms=max(until_ms, self.now_ms))
@@ -485,21 +485,21 @@ class Draft:
             self._write(kvstore.Delete(proof_key(order.id)))
             self.set(proof_until_ms=0)
         for payment in list(self.payments.values()):
-            blank = replace(payment, token="", return_url="", detail="", network=0)
-            if blank != payment and payment.state not in IN_FLIGHT:  # a retry has to send the same request
-                self.put(blank)
+            scrubbed = replace(payment, token="", return_url="", detail="", network=0)
+            if scrubbed != payment and payment.state not in IN_FLIGHT:  # a retry has to send the same request
+                self.put(scrubbed)
         if self.order.text_key or self.order.metadata:
             self.set(text_key=b"", metadata={})
 
-    def _claims_end_ms(self) -> int:
+    def _chargeback_deadline_ms(self) -> int:
         """Return the chargeback deadline, or 0 if the order is unpaid, or fully refunded with nothing shipped."""
         order = self.order
         if not order.captured or (not order.shipments and order.captured == order.refunded):
             return 0
-        return max((one.updated_ms for one in self.shipments.values()), default=order.created_ms) + CLAIM_MS
+        return max((parcel.updated_ms for parcel in self.shipments.values()), default=order.created_ms) + CLAIM_MS
 
     def _write(self, *writes: kvstore.Put | kvstore.Delete) -> None:
-        self._writes |= {one.key if isinstance(one, kvstore.Put) else one.start: one for one in writes}
+        self._writes |= {write.key if isinstance(write, kvstore.Put) else write.start: write for write in writes}
 
     def set_lines(self, changed: Iterable[OrderLine]) -> None:
         """Replace lines by SKU. This copies every line, so call it once per command."""
@@ -509,22 +509,22 @@ class Draft:
             assert line.returned <= line.delivered <= line.shipped, line
             assert 0 <= line.cancelled <= line.quantity - line.shipped, line
             assert 0 <= line.unheld <= line.open, line
-            lines[self._places[line.sku]] = line
+            lines[self._line_indexes[line.sku]] = line
         self.set(lines=tuple(lines))
 
     def line(self, sku: str) -> OrderLine | None:
         """Return the line for `sku`, or None. Falls back to a case-insensitive match if it is unambiguous."""
-        place = self._places.get(sku)
-        if place is None:
-            small = sku.lower()
-            alike = [line for line in self.order.lines if line.sku.lower() == small]
-            return alike[0] if len(alike) == 1 else None
-        return self.order.lines[place]
+        index = self._line_indexes.get(sku)
+        if index is None:
+            lowered = sku.lower()
+            matches = [line for line in self.order.lines if line.sku.lower() == lowered]
+            return matches[0] if len(matches) == 1 else None
+        return self.order.lines[index]
 
     @cached_property
-    def _places(self) -> dict[str, int]:
+    def _line_indexes(self) -> dict[str, int]:
         """The index of each line, by SKU. Lines are never reordered."""
-        return {line.sku: place for place, line in enumerate(self.order.lines)}
+        return {line.sku: index for index, line in enumerate(self.order.lines)}
 
     def take_from_stock(self, sku: str, quantity: int) -> None:
         """Remove shipped or cancelled units from the order's held stock, or from stock on hand if it is unreserved."""
@@ -534,11 +534,11 @@ class Draft:
         """Return units to the stock on hand."""
         self._stock[sku][_ON_HAND] += quantity
 
-    def hold_again(self, sku: str, quantity: int) -> None:
+    def restore_held_stock(self, sku: str, quantity: int) -> None:
         """Return units to the order's reserved or allocated stock."""
         self._stock[sku][_HELD[self.order.stock]] += quantity
 
-    def replace_from_hand(self, sku: str, quantity: int) -> None:
+    def take_replacement_stock(self, sku: str, quantity: int) -> None:
         """Take replacement units from the stock on hand. The commit fails if there are too few."""
         self._stock[sku][_ON_HAND] -= quantity
 
@@ -590,24 +590,24 @@ class Draft:
             self.forget_contact()
         reservation = self.order.reservation if self.order.is_unpaid and not self.order.shipments else None
         order, before = replace(self.order, updated_ms=self.now_ms, reservation=reservation), self.before.order
-        has_gone_back = (order.refunded, order.outstanding) != (before.refunded, before.outstanding)
-        has_gone_back |= order.disputes is not before.disputes
-        if self._actor or has_gone_back or order.needs_attention != before.needs_attention:
+        refunds_changed = (order.refunded, order.outstanding) != (before.refunded, before.outstanding)
+        refunds_changed |= order.disputes is not before.disputes
+        if self._actor or refunds_changed or order.needs_attention != before.needs_attention:
             order = replace(order, changes=order.changes + 1)
         stock = {sku: changes for sku, changes in sorted(self._stock.items()) if any(changes)}
         for line in order.lines:
             if not line.is_counted:
                 stock.pop(line.sku, None)
-        landed = {} if order.is_in_flight else units_in_flight(before)
-        writes: list[kvstore.Operation] = [*stock_writes(stock, landed)]
+        no_longer_in_flight = {} if order.is_in_flight else units_in_flight(before)
+        writes: list[kvstore.Operation] = [*stock_writes(stock, no_longer_in_flight)]
         if before.awaits_initial_payment and self._events == paid_events(order.id, self.now_ms):
             order = replace(order, paid_ms=self.now_ms)
         else:
             writes += [kvstore.Put(event_key(order.id, event.seq), encode(event)) for event in self._events]
-        if order.is_invoiced and (asked := self._documents()):
-            order = replace(order, documents=order.documents + len(asked))
-            writes += [*asked, issue_job(self.now_ms)]
-        writes += record_movement(before, order, self._given_twice(), self.before.revision)
+        if order.is_invoiced and (documents := self._document_requests()):
+            order = replace(order, documents=order.documents + len(documents))
+            writes += [*documents, issue_job(self.now_ms)]
+        writes += record_movement(before, order, self._double_refund_delta(), self.before.revision)
         stored = encode(order)
         writes.append(kvstore.Put(order_key(order.id), stored))
         if order.payments and not before.payments:
@@ -616,54 +616,58 @@ class Draft:
         is_waiting = order.state is OrderState.PENDING_PAYMENT and order.live_payment  # otherwise `settle` scheduled it
         if before.awaits_initial_payment and not order.awaits_initial_payment and is_waiting:
             self.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
-        may_move = order.state is not before.state or order.is_unreserved != before.is_unreserved
-        if order.quote.coupon and may_move and _holds_coupon(order) != _holds_coupon(before):
+        status_changed = order.state is not before.state or order.is_unreserved != before.is_unreserved
+        if order.quote.coupon and status_changed and _holds_coupon(order) != _holds_coupon(before):
             writes += redeem_coupon(order, order.coupon_max) if _holds_coupon(order) else release_coupon(order)
         if order.state is not before.state:
             writes.append(kvstore.Delete(order_state_key(before.state, order.id)))
-        if order.state is not before.state or landed:
+        if order.state is not before.state or no_longer_in_flight:
             writes.append(kvstore.Put(order_state_key(order.state, order.id), b""))
         if order.email_changed_ms != before.email_changed_ms:
             writes.append(kvstore.Put(unreported_key(order.id, order.email_changed_ms), b""))
         if order.needs_attention != before.needs_attention:
             key = attention_key(order.id)
-            needed = order.needs_attention.encode()
-            writes.append(kvstore.Put(key, needed) if needed else kvstore.Delete(key))
+            codes = order.needs_attention.encode()
+            writes.append(kvstore.Put(key, codes) if codes else kvstore.Delete(key))
         writes += reservation_writes(before, order, self.limits)
-        notices = news_for_customer(self.before, self) if order.is_mailed else ()
-        emails = [due_email(self.order, one, self._message()) for one in notices]
-        happened = self._order_events(has_emails=bool(emails)) + email_entries(emails)
+        notices = new_customer_notices(self.before, self) if order.is_mailed else ()
+        emails = [due_email(self.order, notice, self._staff_message()) for notice in notices]
+        entries = self._order_events(has_emails=bool(emails)) + email_entries(emails)
         if stock:
-            happened.append(order_stock_entry(order.id, stock))
-        if happened:
-            writes.append(EVENT_LOG.append(*happened, *shop_notice_entries(order.id, news_for_shop(self.before, self))))
+            entries.append(order_stock_entry(order.id, stock))
+        if entries:
+            writes.append(
+                EVENT_LOG.append(*entries, *shop_notice_entries(order.id, new_shop_notices(self.before, self)))
+            )
         writes += self._writes.values()
         return writes
 
-    def _message(self) -> str | None:
+    def _staff_message(self) -> str | None:
         """Return the reason that staff gave for a cancellation in this draft, if any. A customer's is never emailed."""
         if self._actor in (0, self.order.user_id):
             return None
-        return next((one.data["reason"] for one in self._events if one.type in _CANCELLATIONS), None)
+        return next((event.data["reason"] for event in self._events if event.type in _CANCELLATIONS), None)
 
-    def _documents(self) -> list[kvstore.Append]:
+    def _document_requests(self) -> list[kvstore.Append]:
         """Return the writes that queue the required invoices and credit notes. A job numbers them later."""
         lines = self.order.lines
-        more: dict[str, Any] = {"at_ms": self.now_ms}
+        extra: dict[str, Any] = {"at_ms": self.now_ms}
         if any(line.cancelled for line in lines):
-            more["cancelled"] = tuple(line.cancelled for line in lines)
-            more["uncharged"] = tuple(line.uncharged for line in lines)
+            extra["cancelled"] = tuple(line.cancelled for line in lines)
+            extra["uncharged"] = tuple(line.uncharged for line in lines)
         return [
-            kvstore.Append(WAITING, encode(replace(cause, place=place, **more)))
-            for place, cause in enumerate(required_documents(self.before, self), self.before.order.documents + 1)
+            kvstore.Append(WAITING, encode(replace(cause, place=position, **extra)))
+            for position, cause in enumerate(required_documents(self.before, self), self.before.order.documents + 1)
         ]
 
-    def _given_twice(self) -> int:
+    def _double_refund_delta(self) -> int:
         """Return the change in the amount refunded twice."""
         if not self.refunds:
             return 0
-        now, before = (sum(one.given_twice for one in side.payments.values()) for side in (self, self.before))
-        return now - before
+        after, before = (
+            sum(payment.given_twice for payment in state.payments.values()) for state in (self, self.before)
+        )
+        return after - before
 
     def _order_events(self, *, has_emails: bool) -> list[RawEvent]:
         """Return the events to publish to other services.
@@ -674,21 +678,23 @@ class Draft:
         parts: dict[tuple[str, int | None], Part] = {
             (kind.machine.noun, number): part for kind in DECODERS for number, part in parts_of(self, kind).items()
         }
-        happened: list[RawEvent] = []
-        untold = dict(parts)
+        events: list[RawEvent] = []
+        unreported = dict(parts)
         for event in self._events:
-            name = (event.type.partition(".")[0], event.data.get("attempt", event.data.get("number")))
-            untold.pop(name, None)
-            figures = {field: event.data[field] for field in ("lines", "amount") if field in event.data}
-            happened.append(order_event(event.type, self.order, parts.get(name), **figures))
-        for (noun, _), part in untold.items():
+            part_id = (event.type.partition(".")[0], event.data.get("attempt", event.data.get("number")))
+            unreported.pop(part_id, None)
+            details = {field: event.data[field] for field in ("lines", "amount") if field in event.data}
+            events.append(order_event(event.type, self.order, parts.get(part_id), **details))
+        for (noun, _), part in unreported.items():
             before = parts_of(self.before, type(part))[part.number]
             if part is not before and part_body(part) != part_body(replace(before, updated_ms=part.updated_ms)):
-                happened.append(order_event(f"{noun}.updated", self.order, part))
+                events.append(order_event(f"{noun}.updated", self.order, part))
         is_erased = self.before.has_address and not self.has_address
-        if not happened and (is_erased or has_emails or order_of(self.order) != order_of(self.before.order)):
-            happened.append(order_event("order.updated", self.order))
-        return happened
+        if not events and (
+            is_erased or has_emails or build_order_body(self.order) != build_order_body(self.before.order)
+        ):
+            events.append(order_event("order.updated", self.order))
+        return events
 
 
 def _holds_coupon(order: Order) -> bool:
@@ -700,7 +706,7 @@ def _holds_coupon(order: Order) -> bool:
     return order.state is not OrderState.EXPIRED
 
 
-def creation(
+def new_order_writes(
     order: Order, ship_to: bytes, payment: Payment | None = None, limits: Mapping[bytes, int] | None = None
 ) -> list[kvstore.Operation]:
     """Return the writes that create an order, including its first payment or its expiry job.
@@ -712,15 +718,19 @@ def creation(
         order = replace(order, with_payment=True, payments=1, live_payment=1, events=2)
     stored, in_flight = encode(order), units_in_flight(order)
     # With a payment, the provider has to act next, so nobody is notified yet.
-    new = FullOrder(order, 0, {}, {}, {}, {}, bool(ship_to)) if payment is None else None
-    news = news_for_shop(None, new) if new else order.needs_attention.split()
-    emails = [due_email(order, one) for one in news_for_customer(None, new)] if new and order.is_mailed else []
+    snapshot = FullOrder(order, 0, {}, {}, {}, {}, bool(ship_to)) if payment is None else None
+    notices = new_shop_notices(None, snapshot) if snapshot else order.needs_attention.split()
+    emails = (
+        [due_email(order, notice) for notice in new_customer_notices(None, snapshot)]
+        if snapshot and order.is_mailed
+        else []
+    )
     writes: list[kvstore.Operation] = [
         kvstore.Put(order_key(order.id), stored),
         kvstore.Put(user_order_key(order.user_id, order.id, order.created_ms), b""),
         kvstore.Put(order_state_key(order.state, order.id), encode(in_flight) if in_flight else b""),
         EVENT_LOG.append(
-            placement_entry(order), *(shop_notice_entries(order.id, news) if news else ()), *email_entries(emails)
+            placement_entry(order), *(shop_notice_entries(order.id, notices) if notices else ()), *email_entries(emails)
         ),
     ]
     if payment is not None:
@@ -756,20 +766,20 @@ def settle(draft: Draft) -> None:
     Rules that move money or goods call this last.
     """
     order, payment = draft.order, draft.live_payment
-    taken = payment is not None and payment.state in TAKEN
-    if order.state is OrderState.PENDING_PAYMENT and (payment is None or taken):
+    is_captured = payment is not None and payment.state in TAKEN
+    if order.state is OrderState.PENDING_PAYMENT and (payment is None or is_captured):
         # The expiry job does nothing during a payment, so schedule it again. If money was captured but the order is
         # still unpaid, the amount was too small and is refunded.
         draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
     if order.needs_attention and not (order.is_in_progress and any(line.open for line in order.lines)):
-        draft.mark_attended(HoldReason.LOST_AFTER_REFUND)
+        draft.clear_flags(HoldReason.LOST_AFTER_REFUND)
     if order.refunds_pending:
         return
     if order.state is OrderState.CANCELLING:
-        if (payment is None or taken) and (order.has_open_dispute or not order.outstanding):
+        if (payment is None or is_captured) and (order.has_open_dispute or not order.outstanding):
             draft.hold_stock_as(StockHeld.NONE)
             draft.advance(OrderEvent.SETTLE)
     elif order.state is OrderState.CONFIRMED:
-        arrived = all(line.delivered + line.cancelled == line.quantity for line in order.lines)
-        if arrived and order.captured >= order.owed:
+        all_delivered = all(line.delivered + line.cancelled == line.quantity for line in order.lines)
+        if all_delivered and order.captured >= order.owed:
             draft.advance(OrderEvent.COMPLETE)

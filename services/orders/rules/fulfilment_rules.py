@@ -21,7 +21,13 @@ from services.contracts.states import (
 )
 from services.orders.records.orders import OrderLine, Return, Shipment, StockHeld
 from services.orders.rules.draft import Draft, settle
-from services.orders.rules.refund_rules import add_grant, amount_for, check_grant, granted_of, pay_new
+from services.orders.rules.refund_rules import (
+    add_grant,
+    check_grant,
+    grant_totals,
+    pay_new_grant,
+    resolve_refund_amount,
+)
 from services.shared.problems import Problem, field_problem
 from services.shared.store.records import encode
 
@@ -37,11 +43,11 @@ _DELIVERED_BYTES_MAX: Final = 32 * 1024
 PICKUP_WITHDRAWN: Final = "pickup_withdrawn"  # an attention code
 
 
-def checked(
+def resolve_lines(
     draft: Draft,
     items: tuple[LineItem, ...],
-    at_most: Callable[[OrderLine], int],
-    what: str,
+    max_quantity: Callable[[OrderLine], int],
+    description: str,
     field: str = "lines",
 ) -> list[tuple[OrderLine, int]]:
     """Validate `items` against the order and return (line, quantity) pairs.
@@ -51,19 +57,19 @@ def checked(
 
     Raises `Problem`: `not_in_order` for an unknown SKU or an excessive quantity, `invalid_body` for a duplicate.
     """
-    found: dict[str, tuple[OrderLine, int]] = {}
-    for position, one in enumerate(items):
-        line = draft.line(one.sku)
+    resolved: dict[str, tuple[OrderLine, int]] = {}
+    for position, item in enumerate(items):
+        line = draft.line(item.sku)
         if line is None:
-            message = f"The order does not contain {one.sku}"
+            message = f"The order does not contain {item.sku}"
             raise field_problem(f"/{field}/{position}/sku", "unknown_product", message, problem="not_in_order")
-        if line.sku in found:
-            raise field_problem(f"/{field}/{position}/sku", "duplicate", f"{one.sku} is listed twice")
-        if one.quantity > at_most(line):
-            message = f"Only {at_most(line)} unit(s) of {one.sku} {what}"
+        if line.sku in resolved:
+            raise field_problem(f"/{field}/{position}/sku", "duplicate", f"{item.sku} is listed twice")
+        if item.quantity > max_quantity(line):
+            message = f"Only {max_quantity(line)} unit(s) of {item.sku} {description}"
             raise field_problem(f"/{field}/{position}/quantity", "quantity_too_large", message, problem="not_in_order")
-        found[line.sku] = line, one.quantity
-    return list(found.values())
+        resolved[line.sku] = line, item.quantity
+    return list(resolved.values())
 
 
 def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str, has_left: bool = False) -> Shipment:
@@ -80,17 +86,17 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
         captured, owed = (amount_text(amount, order.currency) for amount in (order.captured, order.owed))
         raise Problem("not_paid", f"Only {captured} of {owed} is captured: capture the rest, or cancel unpaid items")
     _check_dispatch(draft, has_left=has_left)
-    goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
-    granted = granted_of(draft)
+    goods = resolve_lines(draft, items, lambda line: line.open, "are still to be shipped")
+    granted = grant_totals(draft)
     for line, quantity in goods:
-        if quantity > (most := granted.shippable(line)) and not has_left:
-            what_to_do = f"ship at most {most}, and cancel the rest" if most else "cancel it, and ship the other lines"
-            raise Problem("not_paid", f"{line.sku} was refunded or charged back: {what_to_do}")
+        if quantity > (limit := granted.shippable(line)) and not has_left:
+            advice = f"ship at most {limit}, and cancel the rest" if limit else "cancel it, and ship the other lines"
+            raise Problem("not_paid", f"{line.sku} was refunded or charged back: {advice}")
     changed = []
     for line, quantity in goods:
         held = min(quantity, line.held)
         draft.take_from_stock(line.sku, held)
-        draft.replace_from_hand(line.sku, quantity - held)
+        draft.take_replacement_stock(line.sku, quantity - held)
         unheld = line.unheld - (quantity - held)
         missed = max(0, line.missed - quantity)
         changed.append(replace(line, shipped=line.shipped + quantity, unheld=unheld, missed=missed))
@@ -103,14 +109,14 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
 
 def _check_dispatch(draft: Draft, *, has_left: bool = False) -> None:
     order = draft.order
-    could_not_be_stopped = order.may_have_left and order.holds == (HoldReason.WITHDRAWN,)
-    if order.is_unreserved or (order.holds and not (has_left or could_not_be_stopped)):
+    withdrawn_after_handover = order.may_have_left and order.holds == (HoldReason.WITHDRAWN,)
+    if order.is_unreserved or (order.holds and not (has_left or withdrawn_after_handover)):
         # Omit the hold reasons, because an API key may be allowed to ship orders but not to read them.
         raise Problem("order_held", "The order is on hold: review and release it first")
     if order.shipments >= SHIPMENTS_MAX:
         raise Problem("order_state", f"An order may have at most {SHIPMENTS_MAX} shipments: cancel the other lines")
     if not draft.has_address and not has_left:
-        raise Problem("no_delivery_address", _what_to_do_next(draft))
+        raise Problem("no_delivery_address", _missing_address_advice(draft))
 
 
 def hand_over(draft: Draft) -> None:
@@ -127,14 +133,14 @@ def send_replacement(draft: Draft, items: tuple[LineItem, ...], carrier: str, tr
     if order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
         raise Problem("order_state", f"An order that is {order.state} is not eligible for replacements")
     _check_dispatch(draft)
-    for line, quantity in checked(draft, items, lambda line: line.delivered, "were delivered"):
-        draft.replace_from_hand(line.sku, quantity)
+    for line, quantity in resolve_lines(draft, items, lambda line: line.delivered, "were delivered"):
+        draft.take_replacement_stock(line.sku, quantity)
     number, state = order.shipments + 1, SHIPMENT.next(None, ShipmentEvent.SHIP)
     draft.set(shipments=number)
     return draft.put(Shipment(order.id, number, state, (), carrier, tracking, now_ms, now_ms, replacements=items))
 
 
-def hold_by_hand(draft: Draft) -> None:
+def hold_manually(draft: Draft) -> None:
     """Put an order on hold at the request of staff. Raises `Problem` `order_state`."""
     if not draft.order.is_in_progress:
         raise Problem("order_state", "This order has nothing left to ship")
@@ -157,7 +163,7 @@ def release(draft: Draft) -> None:
                 "insufficient_stock", "This order's stock or coupon has run out: restock, or cancel the order"
             )
         draft.hold_stock_as(StockHeld.ALLOCATED)
-    draft.mark_attended(*draft.order.holds)
+    draft.clear_flags(*draft.order.holds)
     draft.set(was_released=True)
 
 
@@ -186,20 +192,22 @@ def change_address(draft: Draft, ship_to: bytes, *, is_staff: bool = True) -> No
     if order.may_have_left and not is_staff:
         raise Problem("order_state", "The order may already be packed: ask the shop to change its address")
     is_sent = draft.has_address and any(line.shipped for line in order.lines)
-    failed = any(parcel.has_failed for parcel in draft.shipments.values()) and any(line.open for line in order.lines)
-    if not order.is_in_progress or (is_sent and not failed):
+    needs_reshipping = any(parcel.has_failed for parcel in draft.shipments.values()) and any(
+        line.open for line in order.lines
+    )
+    if not order.is_in_progress or (is_sent and not needs_reshipping):
         raise Problem("order_state", "Cannot change the address because part of the order has shipped")
-    if _is_too_late(draft):
-        raise Problem("order_state", _what_to_do_next(draft))
+    if _erasure_deadline_passed(draft):
+        raise Problem("order_state", _missing_address_advice(draft))
     draft.change_address(ship_to)
 
 
-def _is_too_late(draft: Draft) -> bool:
+def _erasure_deadline_passed(draft: Draft) -> bool:
     return 0 < draft.order.forget_by_ms <= draft.now_ms
 
 
-def _what_to_do_next(draft: Draft) -> str:
-    if _is_too_late(draft):
+def _missing_address_advice(draft: Draft) -> str:
+    if _erasure_deadline_passed(draft):
         return "The customer's account and address have been erased: cancel the unshipped lines"
     return f"Set the address with POST /v1/orders/{draft.order.id}/ship-to, then ship the order"
 
@@ -209,29 +217,29 @@ def deliver(draft: Draft, number: int) -> Shipment:
     before = draft.find(Shipment, number)
     shipment = draft.move(before, ShipmentEvent.DELIVER, reason=before.reason if before.missing else "")
     if before.state is ShipmentState.LOST:
-        _find(draft, shipment)
-    arrived = _lines_of(draft, shipment.goods)
+        _undo_loss(draft, shipment)
+    arrived = _match_lines(draft, shipment.goods)
     draft.set_lines(replace(line, delivered=line.delivered + quantity) for line, quantity in arrived)
     settle(draft)
     return shipment
 
 
-def lose(draft: Draft, number: int, lost: tuple[LineItem, ...] | None, reason: str) -> Shipment:
+def mark_lost(draft: Draft, number: int, lost: tuple[LineItem, ...] | None, reason: str) -> Shipment:
     """Mark the `lost` units of a parcel as lost, or the whole parcel if `lost` is None.
 
     Staff can then reship or cancel them. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`.
     """
     shipment = draft.find(Shipment, number)
-    state = _fail(draft, shipment, ShipmentEvent.LOSE)
-    goods = {one.sku: one.quantity for one in shipment.goods}
+    state = _fail_shipment(draft, shipment, ShipmentEvent.LOSE)
+    goods = {item.sku: item.quantity for item in shipment.goods}
     if lost is None:
         lost = shipment.goods
-    gone = checked(draft, lost, lambda line: goods.get(line.sku, 0), "are in this shipment")
+    lost_lines = resolve_lines(draft, lost, lambda line: goods.get(line.sku, 0), "are in this shipment")
     missing = shipment.missing
-    if {line.sku: quantity for line, quantity in gone} != goods:
+    if {line.sku: quantity for line, quantity in lost_lines} != goods:
         state = SHIPMENT.next(shipment.state, ShipmentEvent.LOSE_PART)
         missing = added(missing, lost)
-        draft.add_event("order.lines_lost", lines=[msgspec.to_builtins(one) for one in lost], reason=reason)
+        draft.add_event("order.lines_lost", lines=[msgspec.to_builtins(item) for item in lost], reason=reason)
     _reopen(draft, lost)
     return draft.put(shipment, state=state, missing=missing, reason=reason)
 
@@ -243,38 +251,38 @@ def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason
     scrapped. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`.
     """
     shipment = draft.find(Shipment, number)
-    state = _fail(draft, shipment, ShipmentEvent.COME_BACK)
+    state = _fail_shipment(draft, shipment, ShipmentEvent.COME_BACK)
     if shipment.state is ShipmentState.SHIPPED:
         _reopen(draft, shipment.goods)
-    goods = {one.sku: one.quantity for one in shipment.goods or shipment.replacements}
+    goods = {item.sku: item.quantity for item in shipment.goods or shipment.replacements}
     changed = []
-    for line, quantity in checked(
+    for line, quantity in resolve_lines(
         draft, restocked, lambda line: goods.get(line.sku, 0), "are in this shipment", "restocked"
     ):
         held = min(quantity, line.unheld) if draft.order.state is OrderState.CONFIRMED else 0
         if held:
-            draft.hold_again(line.sku, held)
+            draft.restore_held_stock(line.sku, held)
             changed.append(replace(line, unheld=line.unheld - held))
         draft.restock(line.sku, quantity - held)
     draft.set_lines(changed)
     return draft.put(shipment, state=state, reason=reason, restocked=restocked)
 
 
-def _fail(draft: Draft, shipment: Shipment, event: ShipmentEvent) -> ShipmentState:
+def _fail_shipment(draft: Draft, shipment: Shipment, event: ShipmentEvent) -> ShipmentState:
     """Return a failed shipment's next state, flagging the order for a replacement parcel. Raises `Problem`
     `order_state`."""
     if shipment.state is ShipmentState.DELIVERED:
         detail = "This shipment was already delivered: refund missing items, or use a return for items sent back"
         raise Problem("order_state", detail)
     if shipment.replacements and shipment.state is ShipmentState.SHIPPED:  # staff get no other reminder
-        draft.want_attention("replacement_failed")
+        draft.flag_for_review("replacement_failed")
     return SHIPMENT.next(shipment.state, event)
 
 
-def _lines_of(draft: Draft, goods: tuple[LineItem, ...]) -> list[tuple[OrderLine, int]]:
+def _match_lines(draft: Draft, goods: tuple[LineItem, ...]) -> list[tuple[OrderLine, int]]:
     """Return an (order line, quantity) pair for each item."""
     lines = {line.sku: line for line in draft.order.lines}
-    return [(lines[one.sku], one.quantity) for one in goods]
+    return [(lines[item.sku], item.quantity) for item in goods]
 
 
 def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
@@ -282,9 +290,9 @@ def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
 
     Raises `Problem` `order_state` if they are part of a return.
     """
-    granted, withdrawn = granted_of(draft), draft.order.withdrawn_units
+    granted, withdrawn = grant_totals(draft), draft.order.withdrawn_units
     changed = []
-    for line, quantity in _lines_of(draft, lost):
+    for line, quantity in _match_lines(draft, lost):
         if quantity > line.returnable:
             raise Problem("order_state", f"The customer wants to return {line.sku}: reject or close that return first")
         if withdrawn[line.sku] > line.cancelled + line.returning + line.returned:
@@ -296,13 +304,13 @@ def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
     draft.set_lines(changed)
 
 
-def _find(draft: Draft, shipment: Shipment) -> None:
+def _undo_loss(draft: Draft, shipment: Shipment) -> None:
     """Count the units of a recovered parcel as shipped again.
 
     Raises `Problem` `order_state` if they have since been reshipped or cancelled.
     """
     changed = []
-    for line, quantity in _lines_of(draft, shipment.goods):
+    for line, quantity in _match_lines(draft, shipment.goods):
         if draft.order.state is not OrderState.CONFIRMED or line.unheld < quantity:
             detail = f"{line.sku} has since been reshipped or cancelled: take the shipment back if it is returned"
             raise Problem("order_state", detail)
@@ -318,10 +326,10 @@ def request_return(draft: Draft, items: tuple[LineItem, ...], reason: str) -> Re
         raise Problem("order_state", f"An order that is {order.state} is not eligible for returns")
     if order.returns >= RETURNS_MAX:
         raise Problem("order_state", f"An order may have at most {RETURNS_MAX} returns: staff can refund without one")
-    if sum(one.state is ReturnState.REQUESTED for one in draft.returns.values()) >= OPEN_RETURNS_MAX:
+    if sum(return_.state is ReturnState.REQUESTED for return_ in draft.returns.values()) >= OPEN_RETURNS_MAX:
         raise Problem("order_state", f"{OPEN_RETURNS_MAX} returns are already awaiting a decision: try again later")
     state = RETURN.next(None, ReturnEvent.REQUEST)
-    goods = checked(draft, items, lambda line: line.returnable, "can be returned")
+    goods = resolve_lines(draft, items, lambda line: line.returnable, "can be returned")
     draft.set_lines(replace(line, returning=line.returning + quantity) for line, quantity in goods)
     number = order.returns + 1
     draft.set(returns=number)
@@ -336,7 +344,7 @@ def approve_return(draft: Draft, number: int, note: str) -> Return:
 def reject_return(draft: Draft, number: int, note: str) -> Return:
     """Reject a requested return. Raises `Problem`: `not_found`, `order_state`."""
     rejected = draft.move(draft.find(Return, number), ReturnEvent.REJECT, note=note)
-    _take_out(draft, rejected.lines)
+    _remove_from_return(draft, rejected.lines)
     return rejected
 
 
@@ -346,7 +354,7 @@ def close_return(draft: Draft, number: int, note: str) -> Return:
     Raises `Problem`: `not_found`, `order_state`.
     """
     closed = draft.move(draft.find(Return, number), ReturnEvent.CLOSE, note=note)
-    _take_out(draft, closed.awaited_lines)
+    _remove_from_return(draft, closed.awaited_lines)
     return closed
 
 
@@ -370,32 +378,34 @@ def receive_return(
     """
     approved = draft.find(Return, number)
     state = RETURN.next(approved.state, ReturnEvent.RECEIVE)
-    to_come = {one.sku: one.quantity for one in approved.awaited_lines}
+    expected = {item.sku: item.quantity for item in approved.awaited_lines}
     if received is None:
         received = approved.awaited_lines
     arrived = {
         line.sku: quantity
-        for line, quantity in checked(
+        for line, quantity in resolve_lines(
             draft,
             received,
-            lambda line: to_come.get(line.sku, 0),
+            lambda line: expected.get(line.sku, 0),
             "are still expected in this return",
             "received",
         )
     }
-    if arrived != to_come:
+    if arrived != expected:
         state = RETURN.next(approved.state, ReturnEvent.RECEIVE_PART)
-    for line, quantity in checked(draft, restocked, lambda line: arrived.get(line.sku, 0), "arrived", "restocked"):
+    for line, quantity in resolve_lines(
+        draft, restocked, lambda line: arrived.get(line.sku, 0), "arrived", "restocked"
+    ):
         draft.restock(line.sku, quantity)
-    _deliver_for(draft, received)
-    before = granted_of(draft)
-    _take_out(draft, received, are_returned=True)
-    due, grant_number = granted_of(draft).due(before), approved.grant_number
-    needs_decision = any(before.needs_decision(line) for line, _ in _lines_of(draft, received))
-    if amount := amount_for(draft, due, refund_amount, needs_decision=needs_decision):
+    _infer_deliveries(draft, received)
+    before = grant_totals(draft)
+    _remove_from_return(draft, received, are_returned=True)
+    due, grant_number = grant_totals(draft).due(before), approved.grant_number
+    needs_decision = any(before.needs_decision(line) for line, _ in _match_lines(draft, received))
+    if amount := resolve_refund_amount(draft, due, refund_amount, needs_decision=needs_decision):
         check_grant(draft, amount)
         grant = add_grant(draft, GrantOrigin.RETURN, amount, f"return {number}", due, return_number=number)
-        grant_number = pay_new(draft, grant.number, to_credit=to_credit).number
+        grant_number = pay_new_grant(draft, grant.number, to_credit=to_credit).number
     if state is approved.state:  # every parcel needs an event, even without a state change
         draft.add_event(f"return.{state}", number=number)
     return draft.put(
@@ -408,15 +418,17 @@ def receive_return(
     )
 
 
-def _deliver_for(draft: Draft, received: tuple[LineItem, ...]) -> None:
+def _infer_deliveries(draft: Draft, received: tuple[LineItem, ...]) -> None:
     """Mark enough parcels as delivered, oldest first, to account for the returned units.
 
     Raises `Problem` `order_state` if they are too large for one transaction.
     """
     size_bytes = 0
     for number, shipment in sorted(draft.shipments.items()):
-        lacking = {line.sku for line, count in _lines_of(draft, received) if line.returned + count > line.delivered}
-        if shipment.state is ShipmentState.SHIPPED and any(one.sku in lacking for one in shipment.goods):
+        undelivered = {
+            line.sku for line, count in _match_lines(draft, received) if line.returned + count > line.delivered
+        }
+        if shipment.state is ShipmentState.SHIPPED and any(item.sku in undelivered for item in shipment.goods):
             size_bytes += len(encode(shipment))
             if size_bytes > _DELIVERED_BYTES_MAX:
                 raise Problem(
@@ -425,11 +437,11 @@ def _deliver_for(draft: Draft, received: tuple[LineItem, ...]) -> None:
             deliver(draft, number)
 
 
-def _take_out(draft: Draft, items: tuple[LineItem, ...], *, are_returned: bool = False) -> None:
+def _remove_from_return(draft: Draft, items: tuple[LineItem, ...], *, are_returned: bool = False) -> None:
     """Remove units from an open return, either as received (`are_returned`) or as kept by the customer."""
     draft.set_lines(
         replace(line, returning=line.returning - quantity, returned=line.returned + (quantity if are_returned else 0))
-        for line, quantity in _lines_of(draft, items)
+        for line, quantity in _match_lines(draft, items)
     )
     if not any(line.returning for line in draft.order.lines):
-        draft.mark_attended(PICKUP_WITHDRAWN)
+        draft.clear_flags(PICKUP_WITHDRAWN)

@@ -13,7 +13,7 @@ from services.contracts.states import AT_THE_PROVIDER, GrantState, OrderState, R
 from services.orders.records.orders import Grant, Order, Payment, Refund, Return, ReturnWait, Shipment
 
 
-class WithParts(Protocol):
+class OrderWithParts(Protocol):
     """An order with its parts, before or after a change."""
 
     @property
@@ -32,9 +32,9 @@ class WithParts(Protocol):
     def has_address(self) -> bool: ...
 
 
-def turns_of(found: WithParts) -> Iterator[Turn]:
+def pending_steps(snapshot: OrderWithParts) -> Iterator[Turn]:
     """Yield every step that the order is waiting for."""
-    order, payment = found.order, found.payments.get(found.order.payments)
+    order, payment = snapshot.order, snapshot.payments.get(snapshot.order.payments)
     if payment is not None and payment.state in AT_THE_PROVIDER:
         yield Turn(Step.PROCESS_PAYMENT, payment.attempt)
     elif order.waits_for_stock:
@@ -46,18 +46,18 @@ def turns_of(found: WithParts) -> Iterator[Turn]:
         if order.captured < order.total and order.captured < order.owed and not order.is_due_on_delivery:
             yield Turn(Step.CAPTURE)
         elif any(line.open for line in order.lines):
-            yield Turn(Step.SHIP if found.has_address else Step.GIVE_ADDRESS)
+            yield Turn(Step.SHIP if snapshot.has_address else Step.GIVE_ADDRESS)
     if order.is_due_on_delivery:
         yield Turn(Step.COLLECT_CASH)
-    for number, shipment in found.shipments.items():
+    for number, shipment in snapshot.shipments.items():
         if shipment.state is ShipmentState.SHIPPED and not shipment.replacements:
             yield Turn(Step.DELIVER, number)
-    for number, one in found.returns.items():
-        if one.waits_for is not None:
-            yield Turn(Step.DECIDE_RETURN if one.waits_for is ReturnWait.DECISION else Step.SEND_GOODS_BACK, number)
-    for number, refund in found.refunds.items():
+    for number, return_ in snapshot.returns.items():
+        if return_.waits_for is not None:
+            yield Turn(Step.DECIDE_RETURN if return_.waits_for is ReturnWait.DECISION else Step.SEND_GOODS_BACK, number)
+    for number, refund in snapshot.refunds.items():
         if refund.state is RefundState.PENDING:
             yield Turn(Step.PROCESS_REFUND, number)
-    for number, grant in found.grants.items():
+    for number, grant in snapshot.grants.items():
         if grant.state is GrantState.OPEN:
             yield Turn(Step.SEND_REFUND, number)

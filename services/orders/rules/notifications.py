@@ -20,13 +20,13 @@ from services.contracts.orders import HoldReason, Party, PaymentFlow, Step, Turn
 from services.contracts.states import OrderState, RefundState, ShipmentState
 from services.orders.records.orders import Order
 from services.orders.records.public_events import DueEmail
-from services.orders.rules.next_steps import WithParts, turns_of
+from services.orders.rules.next_steps import OrderWithParts, pending_steps
 from services.shared.telemetry import tracing
 
 # Shop notices, in addition to steps and attention codes.
 CANCELLED: Final = "cancelled"
 WITHDRAWAL: Final = "withdrawal"
-_GIVEN_BACK: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
+_PAID_OUT: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
 _CANCELLED: Final = (OrderState.CANCELLING, OrderState.CANCELLED)
 
 
@@ -65,29 +65,29 @@ class Notice(NamedTuple):
     detail: str = ""
 
 
-def news_for_customer(before: WithParts | None, after: WithParts) -> list[Notice]:
+def new_customer_notices(before: OrderWithParts | None, after: OrderWithParts) -> list[Notice]:
     """Return the customer notices that an update added. `before` is None for a new order."""
-    known = set(_of_customer(before)) if before else set()
+    previous = set(_customer_notices(before)) if before else set()
     if before and before.order.email_changed_ms != after.order.email_changed_ms:
-        known = {notice for notice in known if notice.kind not in (*CONFIRMATIONS, OrderEmail.WITHDRAWAL)}
+        previous = {notice for notice in previous if notice.kind not in (*CONFIRMATIONS, OrderEmail.WITHDRAWAL)}
     return [
         notice
-        for notice in _of_customer(after)
-        if notice not in known
+        for notice in _customer_notices(after)
+        if notice not in previous
         # Report a failed refund only if we had reported its success. Otherwise staff first decide how to pay.
-        and (notice.kind is not OrderEmail.REFUND_FAILED or Notice(OrderEmail.REFUNDED, notice.number) in known)
+        and (notice.kind is not OrderEmail.REFUND_FAILED or Notice(OrderEmail.REFUNDED, notice.number) in previous)
     ]
 
 
-def news_for_shop(before: WithParts | None, after: WithParts) -> list[str]:
+def new_shop_notices(before: OrderWithParts | None, after: OrderWithParts) -> list[str]:
     """Return the names of the shop notices that an update added. `before` is None for a new order."""
-    known = set(_of_shop(before)) if before else set()
-    return [name for name, number in _of_shop(after) if (name, number) not in known]
+    previous = set(_shop_notices(before)) if before else set()
+    return [name for name, number in _shop_notices(after) if (name, number) not in previous]
 
 
-def is_outdated(now: WithParts, notice: Notice) -> bool:
+def is_outdated(current: OrderWithParts, notice: Notice) -> bool:
     """Return whether a delayed email no longer applies."""
-    return notice.kind not in _RECEIPTS and notice not in _of_customer(now)
+    return notice.kind not in _RECEIPTS and notice not in _customer_notices(current)
 
 
 def due_email(order: Order, notice: Notice, message: str | None = None) -> DueEmail:
@@ -96,101 +96,103 @@ def due_email(order: Order, notice: Notice, message: str | None = None) -> DueEm
     return DueEmail(order.id, version, *notice, message, tracing.traceparent())
 
 
-def _of_customer(found: WithParts) -> Iterator[Notice]:
-    order = found.order
+def _customer_notices(snapshot: OrderWithParts) -> Iterator[Notice]:
+    order = snapshot.order
     for withdrawal in order.withdrawals:
         yield Notice(OrderEmail.WITHDRAWAL, withdrawal.number)
         if withdrawal.note:
             yield Notice(OrderEmail.WITHDRAWAL, withdrawal.number, "closed")
     if order.withdrawn_links:
         yield Notice(OrderEmail.NEW_LINK, 0, str(order.withdrawn_links))
-    if not (order.is_proved or found.shipments or any(one.authorised for one in found.payments.values())):
-        yield from _of_unverified(found)
+    if not (order.is_proved or snapshot.shipments or any(payment.authorised for payment in snapshot.payments.values())):
+        yield from _unverified_notices(snapshot)
         return
-    yield from _payment_notices(found)
-    yield from _state_notices(found)
+    yield from _payment_notices(snapshot)
+    yield from _state_notices(snapshot)
     if cancelled := sum(line.cancelled for line in order.lines):
         yield Notice(OrderEmail.LINES_CANCELLED, 0, str(cancelled))
     if order.edition:
         yield Notice(OrderEmail.INVOICE_REISSUED, 0, str(order.edition))
-    yield from _shipment_and_return_notices(found)
-    yield from _refund_notices(found)
+    yield from _shipment_and_return_notices(snapshot)
+    yield from _refund_notices(snapshot)
 
 
-def _payment_notices(found: WithParts) -> Iterator[Notice]:
-    for turn in turns_of(found):
+def _payment_notices(snapshot: OrderWithParts) -> Iterator[Notice]:
+    for turn in pending_steps(snapshot):
         if turn.step is Step.TRANSFER:
             yield Notice(OrderEmail.PAYMENT_DUE, turn.number)
         elif turn.step is Step.COLLECT_CASH:
-            yield Notice(OrderEmail.RECEIVED, found.order.live_payment)
+            yield Notice(OrderEmail.RECEIVED, snapshot.order.live_payment)
         elif turn.step is Step.PAY and not turn.number:
             yield Notice(OrderEmail.RECEIVED)
-        elif turn.step is Step.PAY and found.payments[turn.number].authorised:  # otherwise still at checkout
+        elif turn.step is Step.PAY and snapshot.payments[turn.number].authorised:  # otherwise still at checkout
             yield Notice(OrderEmail.PAY_AGAIN, turn.number)
 
 
-def _state_notices(found: WithParts) -> Iterator[Notice]:
-    order = found.order
+def _state_notices(snapshot: OrderWithParts) -> Iterator[Notice]:
+    order = snapshot.order
     if not order.total:
         yield Notice(OrderEmail.RECEIVED)
     if order.state in (OrderState.CONFIRMED, OrderState.COMPLETED):
-        payment = found.payments.get(order.live_payment)
+        payment = snapshot.payments.get(order.live_payment)
         if payment is not None and (payment.captured or payment.flow is not PaymentFlow.ON_DELIVERY):
             yield Notice(OrderEmail.PAID)
     elif order.is_written_off:
         pass  # the customer has the goods and still owes their price, so "do not pay" would be wrong
-    elif order.state is not OrderState.PENDING_PAYMENT and (not order.with_payment or _is_past_checkout(found)):
+    elif order.state is not OrderState.PENDING_PAYMENT and (not order.with_payment or _is_past_checkout(snapshot)):
         yield Notice(OrderEmail.CANCELLED if order.state in _CANCELLED else OrderEmail.EXPIRED)
 
 
-def _shipment_and_return_notices(found: WithParts) -> Iterator[Notice]:
-    for number, parcel in found.shipments.items():
+def _shipment_and_return_notices(snapshot: OrderWithParts) -> Iterator[Notice]:
+    for number, parcel in snapshot.shipments.items():
         if parcel.state is ShipmentState.SHIPPED:
             yield Notice(OrderEmail.SHIPPED, number, parcel.tracking)
         if parcel.state in (ShipmentState.LOST, ShipmentState.RETURNED_TO_SENDER):
             yield Notice(OrderEmail.PARCEL_FAILED, number)
         elif parcel.missing:
             yield Notice(OrderEmail.PARCEL_FAILED, number, str(sum(line.quantity for line in parcel.missing)))
-    for number, one in found.returns.items():
-        yield Notice(OrderEmail.RETURN, number, f"{one.state} {sum(line.quantity for line in one.received)}")
+    for number, return_ in snapshot.returns.items():
+        yield Notice(OrderEmail.RETURN, number, f"{return_.state} {sum(line.quantity for line in return_.received)}")
 
 
-def _refund_notices(found: WithParts) -> Iterator[Notice]:
-    order = found.order
-    for number, grant in found.grants.items():
+def _refund_notices(snapshot: OrderWithParts) -> Iterator[Notice]:
+    order = snapshot.order
+    for number, grant in snapshot.grants.items():
         if grant.note:  # withdrawn by staff
             yield Notice(OrderEmail.REFUND_WITHDRAWN, number)
-    for number, refund in found.refunds.items():
-        if refund.is_for_customer and refund.state in _GIVEN_BACK:
+    for number, refund in snapshot.refunds.items():
+        if refund.is_for_customer and refund.state in _PAID_OUT:
             yield Notice(OrderEmail.REFUNDED, number)
         elif refund.is_for_customer and refund.state is RefundState.FAILED and (order.outstanding or not refund.grant):
             yield Notice(OrderEmail.REFUND_FAILED, number)
 
 
-def _of_unverified(found: WithParts) -> Iterator[Notice]:
+def _unverified_notices(snapshot: OrderWithParts) -> Iterator[Notice]:
     """Yield the minimal notices for an unverified address, which may belong to a third party.
 
     One email carries the order link. If the customer has seen the bank details, a second warns them not to pay once the
     order expires or the shop cancels it.
     """
-    order = found.order
-    transfer = next((number for number, one in found.payments.items() if one.flow is PaymentFlow.TRANSFER), 0)
+    order = snapshot.order
+    transfer = next(
+        (number for number, payment in snapshot.payments.items() if payment.flow is PaymentFlow.TRANSFER), 0
+    )
     if not order.with_payment:
         yield Notice(OrderEmail.RECEIVED)
-    elif Turn(Step.TRANSFER, transfer) in turns_of(found):
+    elif Turn(Step.TRANSFER, transfer) in pending_steps(snapshot):
         yield Notice(OrderEmail.PAYMENT_DUE, transfer)
     if transfer and (order.state is OrderState.EXPIRED or order.is_cancelled_by_shop):
         yield Notice(OrderEmail.CANCELLED if order.state in _CANCELLED else OrderEmail.EXPIRED)
 
 
-def _of_shop(found: WithParts) -> Iterator[tuple[str, int]]:
-    order = found.order
-    for turn in turns_of(found):
+def _shop_notices(snapshot: OrderWithParts) -> Iterator[tuple[str, int]]:
+    order = snapshot.order
+    for turn in pending_steps(snapshot):
         # Only staff can see a transfer arrive, and an order without an address has no contact to email.
         is_for_shop = turn.step.party is Party.SHOP or turn.step in (Step.TRANSFER, Step.GIVE_ADDRESS)
         if is_for_shop and turn.step is not Step.RESTOCK and not (turn.step is Step.SHIP and order.holds):
             yield turn.step, turn.number
-    if order.state in _CANCELLED and _is_past_checkout(found):
+    if order.state in _CANCELLED and _is_past_checkout(snapshot):
         yield CANCELLED, 0
     for withdrawal in order.withdrawals:
         yield WITHDRAWAL, withdrawal.number
@@ -199,6 +201,8 @@ def _of_shop(found: WithParts) -> Iterator[tuple[str, int]]:
         yield code, order.disputes.taken + order.disputes.won if code == HoldReason.CHARGED_BACK else 0
 
 
-def _is_past_checkout(found: WithParts) -> bool:
+def _is_past_checkout(snapshot: OrderWithParts) -> bool:
     """Return whether the order got past checkout. Abandoned checkouts expire silently."""
-    return not found.order.total or any(one.authorised or one.flow.is_by_hand for one in found.payments.values())
+    return not snapshot.order.total or any(
+        payment.authorised or payment.flow.is_by_hand for payment in snapshot.payments.values()
+    )

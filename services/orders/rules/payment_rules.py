@@ -61,7 +61,7 @@ from services.orders.rules.refund_rules import (
     deduct,
     flag_if_underpaid,
     grant_cancelled,
-    granted_of,
+    grant_totals,
     has_open_grant,
 )
 from services.shared.problems import Problem, field_problem
@@ -74,11 +74,11 @@ ACTION_POLL_MS: Final = 15_000
 # Poll once more after voiding a payment page or QR code, in case the customer was in the middle of paying.
 LATE_POLL_MS: Final = 3_600_000
 
-_SEND_IT_BACK: Final = "mark the payment as paid, then refund it"
+_REFUND_ADVICE: Final = "mark the payment as paid, then refund it"
 # The provider is working on the payment, and the customer can only wait.
-_SENDING: Final = frozenset({PaymentState.CREATED, PaymentState.AUTHORISING, PaymentState.UNKNOWN})
+_PROCESSING: Final = frozenset({PaymentState.CREATED, PaymentState.AUTHORISING, PaymentState.UNKNOWN})
 # States in which the customer may switch to another card.
-_GIVES_WAY: Final = _SENDING | {PaymentState.REQUIRES_ACTION, PaymentState.VOIDING}
+_REPLACEABLE: Final = _PROCESSING | {PaymentState.REQUIRES_ACTION, PaymentState.VOIDING}
 LATE_CAPTURE: Final = "late_capture"
 CAPTURE_REFUSED: Final = "capture_refused"
 PARTLY_PAID: Final = "partly_paid"
@@ -112,7 +112,7 @@ def pay(draft: Draft, method: Method, token: str, capture: CaptureMode, return_u
         raise Problem("order_state", "The payment deadline for this order has passed")
     if order.payments >= PAYMENTS_MAX:
         raise Problem("too_many_payments", f"An order may have at most {PAYMENTS_MAX} payment attempts")
-    _make_way(draft, method, token)
+    _abandon_pending_payments(draft, method, token)
     payment = new_payment(draft.order, draft.now_ms, method, token, capture, return_url)
     draft.set(payments=payment.attempt)
     return draft.put(payment) if draft.order.live_payment else _send(draft, payment)
@@ -148,7 +148,7 @@ def new_payment(
         raise Problem("email_not_verified", f"{method.title} requires your account's verified email as the contact")
     amount, amounts = order.owed, method.amounts(order.currency)
     if amount not in amounts:
-        raise _not_payable(order, method, amounts)
+        raise _amount_problem(order, method, amounts)
     attempt = order.payments + 1
     return Payment(
         order_id=order.id,
@@ -181,34 +181,34 @@ def verify_email(draft: Draft) -> None:
     draft.add_event("order.email_confirmed")
 
 
-def _not_payable(order: Order, method: Method, amounts: range) -> Problem:
+def _amount_problem(order: Order, method: Method, amounts: range) -> Problem:
     if amounts and order.owed < amounts.start:
-        least = amount_text(amounts.start, order.currency)
+        minimum = amount_text(amounts.start, order.currency)
         return Problem(
-            "amount_too_small", f"{method.title} requires at least {least}: add items, or choose another method"
+            "amount_too_small", f"{method.title} requires at least {minimum}: add items, or choose another method"
         )
     limit = f"at most {amount_text(amounts[-1], order.currency)}" if amounts else f"no {order.currency}"
     return Problem("payment_method_unavailable", f"{method.title} accepts {limit}: choose another method")
 
 
-def _make_way(draft: Draft, method: Method, token: str) -> None:
+def _abandon_pending_payments(draft: Draft, method: Method, token: str) -> None:
     """Abandon the payments in progress so that the customer can try another card.
 
     Raises `Problem` `payment_in_progress` if the same card is being charged (a double submit) or money was captured.
     """
-    live, waiting = draft.live_payment, draft.waiting_payment
-    for payment in (live, waiting):
+    live, queued = draft.live_payment, draft.queued_payment
+    for payment in (live, queued):
         if payment is None or (payment.provider, payment.token) != (method.name, token):
             continue
-        if payment.state in _SENDING and not payment.is_unwanted:
+        if payment.state in _PROCESSING and not payment.is_unwanted:
             raise Problem(
                 "payment_in_progress", f"Payment {payment.attempt} is already charging this card: please wait"
             )
-    if live is not None and live.state not in _GIVES_WAY:
+    if live is not None and live.state not in _REPLACEABLE:
         raise Problem("payment_in_progress", f"Payment {live.attempt} is being refunded: please wait")
-    for payment in (waiting, live):
+    for payment in (queued, live):
         if payment is not None:
-            withdraw(draft, payment)
+            abandon(draft, payment)
 
 
 def capture(draft: Draft, attempt: int) -> Payment:
@@ -265,16 +265,16 @@ def mark_paid(
     if draft.is_sold_out and if_sold_out == "reject":
         raise Problem("insufficient_stock", "The stock or coupon has run out: set if_sold_out to wait or refund")
     if draft.is_sold_out and if_sold_out == "wait":
-        draft.want_attention(PAID_WITHOUT_STOCK)
+        draft.flag_for_review(PAID_WITHOUT_STOCK)
         return draft.put(payment, reference=reference)
-    draft.mark_attended(PAID_WITHOUT_STOCK)
+    draft.clear_flags(PAID_WITHOUT_STOCK)
     charge = Charge(payment.charge, payment.currency, payment.amount, due, 0)
     if is_late:
-        arrived_late(draft, attempt, charge)
+        on_late_payment(draft, attempt, charge)
     else:
         if payment.state is PaymentState.AUTHORISED:
             draft.move(payment, PaymentEvent.CAPTURE, capture_amount=due)
-        captured(draft, attempt, charge)
+        on_captured(draft, attempt, charge)
     return draft.put(draft.payments[attempt], reference=reference)
 
 
@@ -290,17 +290,17 @@ def accept_late(draft: Draft, attempt: int, amount: int | None, reference: str, 
         raise Problem("order_state", "Only a bank transfer can be accepted late")
     has_withdrawn = order.has_open_withdrawal or any(order.withdrawn_units.values())
     if has_withdrawn or (order.state is OrderState.CANCELLED and not order.is_cancelled_by_shop):
-        raise Problem("order_state", f"The customer has cancelled this order: {_SEND_IT_BACK}")
+        raise Problem("order_state", f"The customer has cancelled this order: {_REFUND_ADVICE}")
     if order.shipments or any(line.unheld for line in order.lines):
-        raise Problem("order_state", f"Items in this order were shipped or written off: {_SEND_IT_BACK}")
+        raise Problem("order_state", f"Items in this order were shipped or written off: {_REFUND_ADVICE}")
     if order.forget_by_ms:
-        raise Problem("customer_erased", f"The customer's data has been erased: {_SEND_IT_BACK}")
+        raise Problem("customer_erased", f"The customer's data has been erased: {_REFUND_ADVICE}")
     draft.set(cancel_reason="", is_cancelled_by_shop=False, coupon_max=coupon_max)
     draft.hold_stock_as(StockHeld.ALLOCATED)
     return mark_paid(draft, attempt, amount, reference)
 
 
-def withdraw(draft: Draft, payment: Payment) -> None:
+def abandon(draft: Draft, payment: Payment) -> None:
     """Abandon a payment: fail it if queued, void it if authorised, or refund it if captured.
 
     If the outcome is still unknown, mark it `is_unwanted` and schedule a new job. The old job may be dead-lettered, or
@@ -315,28 +315,28 @@ def withdraw(draft: Draft, payment: Payment) -> None:
             draft.unschedule(PAYMENT_JOB, payment_subject(payment.order_id, payment.attempt), payment.created_ms)
         _send(draft, payment, is_unwanted=True)
     else:
-        grant_cancelled(draft, granted_of(draft).everything(is_cancelled=True), payment.captured)
+        grant_cancelled(draft, grant_totals(draft).everything(is_cancelled=True), payment.captured)
 
 
-def give_up_pending(draft: Draft, attempt: int, charge: str) -> None:
+def void_pending(draft: Draft, attempt: int, charge: str) -> None:
     """Void an unwanted payment without waiting for the provider's pending result."""
     _void(draft, draft.find(Payment, attempt), charge=charge)
 
 
-def void_refused(draft: Draft, attempt: int) -> None:
+def on_void_rejected(draft: Draft, attempt: int) -> None:
     """Store a fresh idempotency key for retrying a void that the provider rejected."""
     payment = draft.find(Payment, attempt)
     draft.put(payment, request_key=next_request_key(payment.request_key))
 
 
-def release(draft: Draft) -> None:
+def void_if_nothing_owed(draft: Draft) -> None:
     """Void the authorisation if cancellations have reduced the amount owed to zero."""
     payment = draft.live_payment
     if payment is not None and payment.state is PaymentState.AUTHORISED and draft.order.owed == 0:
-        withdraw(draft, payment)
+        abandon(draft, payment)
 
 
-def attend(draft: Draft, *codes: str) -> None:
+def dismiss_flags(draft: Draft, *codes: str) -> None:
     """Clear the given attention codes, or all dismissible codes if none is given.
 
     Naming a hold, or a reminder whose cause is unresolved, raises `Problem` `order_state`. `refund_incomplete` must be
@@ -353,22 +353,22 @@ def attend(draft: Draft, *codes: str) -> None:
     if PAID_WITHOUT_STOCK in codes and draft.order.waits_for_stock:
         raise Problem("order_state", "The customer's money has arrived: mark the order as paid, or refund it")
     if REFUND_INCOMPLETE in codes and REFUND_INCOMPLETE in draft.order.attention_codes:
-        deduct(draft, granted_of(draft).unpaid())
-    kept = (*draft.order.holds, *reminders, *undecided, REFUND_INCOMPLETE, PAID_WITHOUT_STOCK)
-    draft.mark_attended(*(codes or [code for code in draft.order.attention_codes if code not in kept]))
+        deduct(draft, grant_totals(draft).unpaid())
+    protected = (*draft.order.holds, *reminders, *undecided, REFUND_INCOMPLETE, PAID_WITHOUT_STOCK)
+    draft.clear_flags(*(codes or [code for code in draft.order.attention_codes if code not in protected]))
 
 
 # --- results from the provider ----------------------------------------------------------------------------------------
 
 
-def lost(draft: Draft, attempt: int) -> None:
+def on_no_response(draft: Draft, attempt: int) -> None:
     """Record that the outcome of the authorisation is unknown: the provider gave no usable response."""
     payment = draft.find(Payment, attempt)
     if payment.state is PaymentState.AUTHORISING:
         draft.move(payment, PaymentEvent.GET_NO_ANSWER)
 
 
-def action_required(draft: Draft, attempt: int, action: RequiresAction) -> None:
+def on_action_required(draft: Draft, attempt: int, action: RequiresAction) -> None:
     """Record that the customer has to act: on the provider's page, with a QR code, or by following instructions."""
     payment = draft.find(Payment, attempt)
     draft.move(
@@ -384,7 +384,7 @@ def action_required(draft: Draft, attempt: int, action: RequiresAction) -> None:
     wait_for_customer(draft, attempt)
 
 
-def wait_for_customer(draft: Draft, attempt: int, asked_ms: int = 0) -> None:
+def wait_for_customer(draft: Draft, attempt: int, polled_ms: int = 0) -> None:
     """Schedule the next poll of an unconfirmed payment, or abandon it if it is unwanted or past its deadline.
 
     Only one poll is scheduled at a time, even if webhooks trigger extra ones. `polled_ms` is the due time of the job
@@ -394,8 +394,8 @@ def wait_for_customer(draft: Draft, attempt: int, asked_ms: int = 0) -> None:
     if order.waits_for_stock and not payment.is_unwanted:
         return
     if payment.is_unwanted or draft.now_ms >= order.expires_ms:
-        withdraw(draft, payment)
-    elif payment.poll_ms <= max(draft.now_ms, asked_ms):
+        abandon(draft, payment)
+    elif payment.poll_ms <= max(draft.now_ms, polled_ms):
         poll_ms = draft.now_ms + max(ACTION_POLL_MS, (draft.now_ms - payment.created_ms) // 10)
         if payment.flow.is_by_hand:  # no provider to poll
             poll_ms = order.expires_ms
@@ -403,7 +403,7 @@ def wait_for_customer(draft: Draft, attempt: int, asked_ms: int = 0) -> None:
         draft.schedule(PAYMENT_JOB, payment_subject(order.id, attempt), at_ms=poll_ms)
 
 
-def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
+def on_authorised(draft: Draft, attempt: int, charge: Charge) -> None:
     """Record a successful authorisation, and confirm the order. If the payment is no longer needed, or the amount is
     too small, void it.
 
@@ -411,12 +411,12 @@ def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
     dashboard. That is recorded as well.
     """
     if charge.is_voided:
-        declined(draft, attempt, DeclineCode.VOIDED, "the payment was voided at the provider", charge.id)
+        on_declined(draft, attempt, DeclineCode.VOIDED, "the payment was voided at the provider", charge.id)
         return
     if charge.refunded or charge.charged_back:
         reconcile_soon(draft, attempt)
     if 0 < charge.captured == charge.authorised:
-        captured(draft, attempt, charge)
+        on_captured(draft, attempt, charge)
         return
     payment = draft.find(Payment, attempt)
     if charge.is_risky:
@@ -431,9 +431,9 @@ def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
         is_wanted = draft.order.state is OrderState.CONFIRMED
     if charge.captured:
         draft.move(payment, PaymentEvent.CAPTURE, capture_amount=charge.captured)
-        captured(draft, attempt, charge)
+        on_captured(draft, attempt, charge)
     elif not is_wanted:
-        withdraw(draft, payment)
+        abandon(draft, payment)
     elif payment.capture is CaptureMode.AUTOMATIC and not payment.flow.is_by_hand:
         capture(draft, attempt)
 
@@ -444,8 +444,8 @@ def confirm(draft: Draft) -> None:
     An unreserved order claims its stock now. If that has run out, the order is cancelled and the caller must return the
     money. An unreserved cash-on-delivery order is instead held until staff accept it.
     """
-    if (waiting := draft.waiting_payment) is not None:
-        withdraw(draft, waiting)
+    if (queued := draft.queued_payment) is not None:
+        abandon(draft, queued)
     if draft.order.is_unreserved and draft.order.is_due_on_delivery:
         draft.advance(OrderEvent.PAY)
         draft.hold(HoldReason.UNRESERVED)
@@ -457,7 +457,7 @@ def confirm(draft: Draft) -> None:
         draft.advance(OrderEvent.PAY)
 
 
-def declined(draft: Draft, attempt: int, code: str, detail: str, charge: str = "") -> None:
+def on_declined(draft: Draft, attempt: int, code: str, detail: str, charge: str = "") -> None:
     """Record that the provider declined the payment. This is final."""
     payment = draft.find(Payment, attempt)
     charge = charge or payment.charge
@@ -465,7 +465,7 @@ def declined(draft: Draft, attempt: int, code: str, detail: str, charge: str = "
     settle(draft)
 
 
-def captured(draft: Draft, attempt: int, charge: Charge) -> None:
+def on_captured(draft: Draft, attempt: int, charge: Charge) -> None:
     """Record a capture made by the shop or in the provider's dashboard.
 
     A sufficient amount confirms an unpaid order. If the order has expired or been cancelled, the money is refunded.
@@ -473,11 +473,11 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
     payment = draft.find(Payment, attempt)
     if charge.is_risky and not payment.authorised:  # otherwise `on_authorised` already placed the hold
         draft.hold(HoldReason.PAYMENT_RISKY)
-    is_all = charge.captured >= charge.authorised
-    more = charge.captured - payment.captured
-    event = PaymentEvent.CAPTURE_ALL if is_all else PaymentEvent.CAPTURE_PART
-    draft.set(authorised=charge.authorised, captured=draft.order.captured + more)
-    _charge_cancelled(draft)
+    is_full_capture = charge.captured >= charge.authorised
+    newly_captured = charge.captured - payment.captured
+    event = PaymentEvent.CAPTURE_ALL if is_full_capture else PaymentEvent.CAPTURE_PART
+    draft.set(authorised=charge.authorised, captured=draft.order.captured + newly_captured)
+    _reduce_uncharged(draft)
     payment = draft.move(
         payment, event, charge=charge.id, authorised=charge.authorised, captured=charge.captured, **_NO_ACTION
     )
@@ -485,31 +485,31 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
         confirm(draft)
     if draft.order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
         if draft.order.state is not OrderState.CANCELLING:
-            draft.want_attention(LATE_CAPTURE)
-        withdraw(draft, payment)
+            draft.flag_for_review(LATE_CAPTURE)
+        abandon(draft, payment)
     elif draft.order.captured < draft.order.owed:
-        draft.want_attention(PARTLY_PAID)
+        draft.flag_for_review(PARTLY_PAID)
     elif any(line.cancelled or line.returned for line in draft.order.lines):  # before this capture
-        unpaid = granted_of(draft).unpaid()
-        grant_cancelled(draft, unpaid, min(unpaid.amount, more))
+        unpaid = grant_totals(draft).unpaid()
+        grant_cancelled(draft, unpaid, min(unpaid.amount, newly_captured))
         flag_if_underpaid(draft)
     settle(draft)
 
 
-def _charge_cancelled(draft: Draft) -> None:
+def _reduce_uncharged(draft: Draft) -> None:
     """Reduce each line's `uncharged` if a capture included units that had been cancelled."""
     order = draft.order
-    taken = order.captured + sum(line.uncharged for line in order.lines) - order.total
-    if taken > 0:
+    excess = order.captured + sum(line.uncharged for line in order.lines) - order.total
+    if excess > 0:
         changed = []
         for line in order.lines:
-            share = min(taken, line.uncharged)
-            taken -= share
+            share = min(excess, line.uncharged)
+            excess -= share
             changed.append(replace(line, uncharged=line.uncharged - share))
         draft.set_lines(changed)
 
 
-def arrived_late(draft: Draft, attempt: int, charge: Charge) -> None:
+def on_late_payment(draft: Draft, attempt: int, charge: Charge) -> None:
     """Record money that arrived for a voided or failed payment.
 
     It is treated like any other capture, unless the order already has a live payment. In that case staff must refund it
@@ -518,40 +518,40 @@ def arrived_late(draft: Draft, attempt: int, charge: Charge) -> None:
     if charge.captured <= charge.refunded:
         return
     if draft.live_payment is not None:
-        draft.want_attention(PAID_TWICE)
+        draft.flag_for_review(PAID_TWICE)
         return
-    draft.mark_attended(PAID_TWICE)
+    draft.clear_flags(PAID_TWICE)
     draft.move(draft.find(Payment, attempt), PaymentEvent.ARRIVE_LATE, capture_amount=charge.captured, failure="")
     if charge.refunded or charge.charged_back:
         reconcile_soon(draft, attempt)
-    captured(draft, attempt, charge)
+    on_captured(draft, attempt, charge)
 
 
-def capture_refused(draft: Draft, attempt: int, charge: Charge | None = None) -> None:
+def on_capture_rejected(draft: Draft, attempt: int, charge: Charge | None = None) -> None:
     """Record a rejected capture and flag the order for staff, who may retry while it is open.
 
     `charge` is the provider's current state, which may show an external capture or an expired authorisation.
     """
     payment = draft.find(Payment, attempt)
     if charge is not None and charge.captured > payment.captured:
-        captured(draft, attempt, charge)
+        on_captured(draft, attempt, charge)
         return
     if charge is not None and charge.is_voided and not payment.captured:
-        hold_lost(draft, attempt)
+        on_authorisation_lost(draft, attempt)
         return
     event = PaymentEvent.CAPTURE_PART if payment.captured else PaymentEvent.REFUSE
     payment = draft.move(payment, event, capture_amount=0)
     order = draft.order
     if order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
-        withdraw(draft, payment)
+        abandon(draft, payment)
     elif order.captured < order.owed:
-        draft.want_attention(CAPTURE_REFUSED)
+        draft.flag_for_review(CAPTURE_REFUSED)
     else:
-        release(draft)
+        void_if_nothing_owed(draft)
     settle(draft)
 
 
-def hold_lost(draft: Draft, attempt: int) -> None:
+def on_authorisation_lost(draft: Draft, attempt: int) -> None:
     """Record that the authorisation expired or was voided in the provider's dashboard.
 
     If money is still owed, the order awaits payment for another `PAY_AGAIN_MS` with its stock reserved. Nothing can
@@ -564,11 +564,11 @@ def hold_lost(draft: Draft, attempt: int) -> None:
         draft.hold_stock_as(StockHeld.RESERVED)
         draft.set(expires_ms=draft.now_ms + PAY_AGAIN_MS)
         draft.advance(OrderEvent.LOSE_PAYMENT)
-        draft.want_attention(HOLD_LOST)
+        draft.flag_for_review(HOLD_LOST)
     settle(draft)
 
 
-def voided(draft: Draft, attempt: int, charge: str = "") -> None:
+def on_voided(draft: Draft, attempt: int, charge: str = "") -> None:
     """Record a successful void.
 
     `charge` is the provider's charge id, which may have changed if the customer paid on the provider's page.

@@ -33,56 +33,60 @@ def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
     """
     payment = draft.find(Payment, attempt)
     if payment.state not in LIVE:
-        payment_rules.arrived_late(draft, attempt, charge)
+        payment_rules.on_late_payment(draft, attempt, charge)
         return
     if charge.is_voided and payment.state is PaymentState.AUTHORISED:
-        payment_rules.hold_lost(draft, attempt)
+        payment_rules.on_authorisation_lost(draft, attempt)
         return
     if charge.captured > payment.captured and PAYMENT.allows(payment.state, PaymentEvent.CAPTURE):
         draft.move(payment, PaymentEvent.CAPTURE, capture_amount=charge.captured - payment.captured)
-        payment_rules.captured(draft, attempt, charge)
-    ours = [one for one in _of_charge(draft.refunds.values(), attempt) if one.origin is RefundOrigin.SHOP]
-    sure = sum(one.amount for one in ours if one.state is RefundState.SUCCEEDED)
-    pending = sum(one.amount for one in ours if one.state is RefundState.PENDING)
-    by_others = charge.refunded - sure
+        payment_rules.on_captured(draft, attempt, charge)
+    shop_refunds = [
+        refund for refund in _charge_refunds(draft.refunds.values(), attempt) if refund.origin is RefundOrigin.SHOP
+    ]
+    succeeded = sum(refund.amount for refund in shop_refunds if refund.state is RefundState.SUCCEEDED)
+    pending = sum(refund.amount for refund in shop_refunds if refund.state is RefundState.PENDING)
+    external = charge.refunded - succeeded
     before = draft.order
-    _compare_refunds(draft, attempt, by_others - pending, by_others)
+    _compare_refunds(draft, attempt, external - pending, external)
     _compare_disputes(draft, charge)
     if not pending:
-        _count_twice(draft, attempt, charge)
+        _record_double_refund(draft, attempt, charge)
     if draft.order.refunded > before.refunded or draft.order.disputes.taken > before.disputes.taken:
-        refund_rules.hold_if_given_twice(draft)
-    refund_rules.balance(draft)
+        refund_rules.hold_if_refunded_twice(draft)
+    refund_rules.rebalance(draft)
     settle(draft)
 
 
-def doubtful_refunds(refunds: Iterable[Refund], attempt: int, charge: Charge, named: int) -> list[Refund]:
+def refunds_to_recheck(refunds: Iterable[Refund], attempt: int, charge: Charge, number: int) -> list[Refund]:
     """Return the shop's successful refunds that may have since failed.
 
     This means all of them if the charge's refund total differs from ours, and otherwise only refund `number`. Check
     them with the provider before calling `reconcile`, which would mistake the difference for an external change.
     """
-    known = [one for one in _of_charge(refunds, attempt) if one.state is RefundState.SUCCEEDED]
-    differs = charge.refunded != sum(one.amount for one in known)
-    return [one for one in known if one.origin is RefundOrigin.SHOP and (differs or one.number == named)]
+    succeeded = [refund for refund in _charge_refunds(refunds, attempt) if refund.state is RefundState.SUCCEEDED]
+    differs = charge.refunded != sum(refund.amount for refund in succeeded)
+    return [
+        refund for refund in succeeded if refund.origin is RefundOrigin.SHOP and (differs or refund.number == number)
+    ]
 
 
-def _of_charge(refunds: Iterable[Refund], attempt: int) -> list[Refund]:
+def _charge_refunds(refunds: Iterable[Refund], attempt: int) -> list[Refund]:
     """Return a payment's refunds, excluding store credit, which does not involve the provider."""
-    return [one for one in refunds if one.attempt == attempt and not one.to_credit]
+    return [refund for refund in refunds if refund.attempt == attempt and not refund.to_credit]
 
 
 def _compare_disputes(draft: Draft, charge: Charge) -> None:
     """Record the disputes that were opened, won or lost, and flag the order for staff."""
-    news = set_disputes(draft, charge.charged_back, charge.lost)
-    if "dispute_opened" in news:
+    events = set_disputes(draft, charge.charged_back, charge.lost)
+    if "dispute_opened" in events:
         draft.hold(HoldReason.CHARGED_BACK)
-    if "dispute_won" in news:
-        draft.want_attention("dispute_won")
+    if "dispute_won" in events:
+        draft.flag_for_review("dispute_won")
         if not charge.charged_back and not draft.order.is_in_progress:  # otherwise staff decide whether to ship
-            draft.mark_attended(HoldReason.CHARGED_BACK)
-    if "dispute_lost" in news:
-        draft.want_attention("dispute_lost")
+            draft.clear_flags(HoldReason.CHARGED_BACK)
+    if "dispute_lost" in events:
+        draft.flag_for_review("dispute_lost")
 
 
 def set_disputes(draft: Draft, taken: int, lost: int) -> list[str]:
@@ -91,49 +95,51 @@ def set_disputes(draft: Draft, taken: int, lost: int) -> list[str]:
     after = Disputes(taken - lost, before.won + max(0, before.taken - taken), lost)
     if after != before:
         draft.set(disputes=after)
-    news = dict(after.news_since(before))
-    for name, amount in news.items():
+    events = dict(after.news_since(before))
+    for name, amount in events.items():
         draft.add_event(f"order.{name}", amount=amount)
-    return list(news)
+    return list(events)
 
 
-def _compare_refunds(draft: Draft, attempt: int, least: int, most: int) -> None:
+def _compare_refunds(draft: Draft, attempt: int, minimum: int, maximum: int) -> None:
     """Record external refunds, which total between `minimum` and `maximum` minor units according to the charge."""
     origin, reason = RefundOrigin.PROVIDER, HoldReason.REFUNDED_AT_PROVIDER
-    known = [
-        one
-        for one in draft.refunds.values()
-        if one.attempt == attempt and one.origin is origin and one.state is RefundState.SUCCEEDED
+    recorded = [
+        refund
+        for refund in draft.refunds.values()
+        if refund.attempt == attempt and refund.origin is origin and refund.state is RefundState.SUCCEEDED
     ]
-    total = sum(one.amount for one in known)
-    while total > most and known:
-        newest = known.pop()
+    total = sum(refund.amount for refund in recorded)
+    while total > maximum and recorded:
+        newest = recorded.pop()
         total -= newest.amount
         reverse(draft, newest, MONEY_CAME_BACK)
-        draft.want_attention("money_came_back")
+        draft.flag_for_review("money_came_back")
     payment = draft.payments[attempt]
     # Cap at the unrefunded amount. `_record_double_refund` handles any overlap with the shop's own refunds.
-    amount = min(least - total, payment.captured - payment.refunded)
-    if least > total and (amount > 0 or draft.order.refunds_pending):
+    amount = min(minimum - total, payment.captured - payment.refunded)
+    if minimum > total and (amount > 0 or draft.order.refunds_pending):
         draft.hold(reason)
     if amount > 0:
         refund_rules.add_refund(draft, RefundEvent.FIND, amount, reason.value, origin=origin)
 
 
-def _count_twice(draft: Draft, attempt: int, charge: Charge) -> None:
+def _record_double_refund(draft: Draft, attempt: int, charge: Charge) -> None:
     """Record the amount refunded both by the shop and externally. Notify staff only when it changes."""
     payment = draft.payments[attempt]
-    known = (one for one in _of_charge(draft.refunds.values(), attempt) if one.state is RefundState.SUCCEEDED)
-    twice = max(0, charge.refunded - sum(one.amount for one in known))
-    if twice > payment.given_twice:
+    succeeded = (
+        refund for refund in _charge_refunds(draft.refunds.values(), attempt) if refund.state is RefundState.SUCCEEDED
+    )
+    excess = max(0, charge.refunded - sum(refund.amount for refund in succeeded))
+    if excess > payment.given_twice:
         draft.hold(HoldReason.GIVEN_TWICE)
-    elif twice < payment.given_twice and not charge.charged_back:  # otherwise it may have become a dispute
-        draft.want_attention("money_came_back")
-    if twice != payment.given_twice:
-        draft.put(payment, given_twice=twice)
+    elif excess < payment.given_twice and not charge.charged_back:  # otherwise it may have become a dispute
+        draft.flag_for_review("money_came_back")
+    if excess != payment.given_twice:
+        draft.put(payment, given_twice=excess)
 
 
 def reverse(draft: Draft, refund: Refund, failure: str) -> None:
     """Record that an external refund was reversed."""
     draft.move(refund, RefundEvent.REVERSE, failure=failure)
-    refund_rules.count_refunded(draft, refund.attempt, -refund.amount)
+    refund_rules.adjust_refunded(draft, refund.attempt, -refund.amount)

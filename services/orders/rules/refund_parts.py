@@ -56,7 +56,7 @@ class Purpose(Struct, frozen=True):
 NO_PURPOSE: Final = Purpose()
 
 
-class Granted:
+class GrantTotals:
     """Totals of an order's grants, excluding provisional ones, which a new grant replaces.
 
     `ungranted` is the captured amount that can still be granted. `manual` and `manual_units` are the amounts and units,
@@ -65,7 +65,7 @@ class Granted:
 
     def __init__(self, order: Order, grants: Iterable[Grant]) -> None:
         self._order = order
-        self._grants = [one for one in grants if one.is_valid and one.origin is not GrantOrigin.PROVIDER]
+        self._grants = [grant for grant in grants if grant.is_valid and grant.origin is not GrantOrigin.PROVIDER]
         self._amounts: Counter[str] = Counter()
         self._units, self.manual, self.manual_units = Counter[str](), Counter[str](), Counter[str]()
         for grant in self._grants:
@@ -75,11 +75,13 @@ class Granted:
                 if grant.origin is GrantOrigin.STAFF:
                     self.manual[line.sku] += line.amount
                     self.manual_units[line.sku] += line.quantity
-        self._shipping = less(order.quote.shipping, (part for one in self._grants for part in one.shipping))
+        self._shipping = subtract_by_rate(
+            order.quote.shipping, (part for grant in self._grants for part in grant.shipping)
+        )
         self.shipping_left = sum(part.gross for part in self._shipping)
-        self.ungranted = order.captured - sum(one.amount for one in self._grants)
+        self.ungranted = order.captured - sum(grant.amount for grant in self._grants)
         self._has_ended = order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED)
-        self._is_all_gone = all(line.cancelled_or_returned == line.quantity for line in order.lines)
+        self._no_units_remain = all(line.cancelled_or_returned == line.quantity for line in order.lines)
 
     def left(self, line: OrderLine) -> int:
         """Return the part of a line's total that can still be granted."""
@@ -102,48 +104,52 @@ class Granted:
         """Return the line's open units, or 0 if the line is fully refunded or the whole payment was reversed."""
         if not line.total:
             return line.open
-        is_taken_back = self.ungranted and not self._order.refundable
-        is_reduced_to_nothing = self._amounts[line.sku] and not self.left(line)
+        is_reversed = self.ungranted and not self._order.refundable
+        is_fully_granted = self._amounts[line.sku] and not self.left(line)
         is_refunded = (
             self.manual_units[line.sku] + (0 if self.ungranted else line.cancelled_or_returned) >= line.quantity
         )
-        return 0 if is_taken_back or is_reduced_to_nothing or is_refunded else line.open
+        return 0 if is_reversed or is_fully_granted or is_refunded else line.open
 
     def everything(self, *, is_cancelled: bool) -> Purpose:
         """Return everything that can still be granted."""
         lines = []
         for line in self._order.lines:
-            if left := self.left(line):
+            if remaining := self.left(line):
                 count = line.quantity - line.cancelled - self.shipped_units(line)
-                lines.append(RefundLine(line.sku, count, left, is_cancelled))
+                lines.append(RefundLine(line.sku, count, remaining, is_cancelled))
         return Purpose(tuple(lines), self.shipping_left)
 
-    def due(self, before: Granted) -> Purpose:
+    def due(self, before: GrantTotals) -> Purpose:
         """Return the refund due for units cancelled or returned since `before`."""
         lines = []
-        for was, line in zip(before._order.lines, self._order.lines, strict=True):
-            if (price := min(_price_of_gone(line) - _price_of_gone(was), self.left(line))) > 0:
+        for previous, line in zip(before._order.lines, self._order.lines, strict=True):
+            if (
+                price := min(
+                    _cancelled_or_returned_value(line) - _cancelled_or_returned_value(previous), self.left(line)
+                )
+            ) > 0:
                 lines.append(
                     RefundLine(
                         line.sku,
-                        line.cancelled_or_returned - was.cancelled_or_returned,
+                        line.cancelled_or_returned - previous.cancelled_or_returned,
                         price,
-                        line.cancelled > was.cancelled,
+                        line.cancelled > previous.cancelled,
                     )
                 )
         lines.sort(key=lambda line: self.manual[line.sku])  # a reduced refund cuts previously refunded lines first
-        return Purpose(tuple(lines), self.shipping_due() if self._is_all_gone else 0)
+        return Purpose(tuple(lines), self.shipping_due() if self._no_units_remain else 0)
 
     def shortfall(self, line: OrderLine) -> int:
         """Return the value of cancelled and returned units that has been neither granted nor deducted."""
-        price = line.total - line.uncharged if self._has_ended else _price_of_gone(line)
+        price = line.total - line.uncharged if self._has_ended else _cancelled_or_returned_value(line)
         return price - (self._amounts[line.sku] - self.manual[line.sku]) - line.deducted
 
     def unpaid(self) -> Purpose:
         """Return the shortfall for each line and for shipping, capped at what can still be granted."""
         order = self._order
         lines = (RefundLine(line.sku, 0, min(self.shortfall(line), self.left(line))) for line in order.lines)
-        shipping = self.shipping_left if self._has_ended else self.shipping_due() if self._is_all_gone else 0
+        shipping = self.shipping_left if self._has_ended else self.shipping_due() if self._no_units_remain else 0
         return Purpose(tuple(line for line in lines if line.amount > 0), max(0, shipping - order.shipping_deducted))
 
     @property
@@ -161,7 +167,7 @@ class Granted:
         manual = sum(Purpose.of(grant).shipping for grant in self._grants if grant.origin is GrantOrigin.STAFF)
         return max(0, self.shipping_left - (max(0, order.quote.shipping_surcharge - manual) if is_withdrawal else 0))
 
-    def split(self, amount: int, purpose: Purpose, beside: Iterable[Grant] = ()) -> tuple[tuple[Taxed, ...], ...]:
+    def split(self, amount: int, purpose: Purpose, provisional: Iterable[Grant] = ()) -> tuple[tuple[Taxed, ...], ...]:
         """Return `shipping` and `by_rate` for a new grant. `provisional` lists the provisional grants that stay valid.
 
         Lines and shipping use their own tax rates. Goodwill is spread over the remaining balance at each rate, as is
@@ -171,47 +177,51 @@ class Granted:
         order = self._order
         lines = {line.sku: line for line in order.lines}
         paid = (part_of(whole_line(line), line.uncharged, line.total - line.uncharged) for line in order.lines)
-        left = less([*paid, *order.quote.shipping], (part for one in (*self._grants, *beside) for part in one.by_rate))
+        remaining = subtract_by_rate(
+            [*paid, *order.quote.shipping], (part for grant in (*self._grants, *provisional) for part in grant.by_rate)
+        )
         shipping = _spread_over(self._shipping, purpose.shipping)
-        named = list(shipping)
-        for one in purpose.lines:
-            line = lines[one.sku]
-            named.append(part_of(whole_line(line), line.total - self.left(line), one.amount))
-        return shipping, taken_from(left, amount, named if order.captured >= order.owed else ())
+        itemised = list(shipping)
+        for refund_line in purpose.lines:
+            line = lines[refund_line.sku]
+            itemised.append(part_of(whole_line(line), line.total - self.left(line), refund_line.amount))
+        return shipping, allocate_by_rate(remaining, amount, itemised if order.captured >= order.owed else ())
 
 
-def _price_of_gone(line: OrderLine) -> int:
+def _cancelled_or_returned_value(line: OrderLine) -> int:
     return first_units(line, line.cancelled_or_returned) - line.uncharged
 
 
-def less(whole: Iterable[Taxed], taken: Iterable[Taxed]) -> tuple[Taxed, ...]:
+def subtract_by_rate(whole: Iterable[Taxed], deductions: Iterable[Taxed]) -> tuple[Taxed, ...]:
     """Return the difference at each tax rate, clamping the net amount and the tax at 0."""
-    rests = by_rate([*whole, *(Taxed(part.rate, -part.net, -part.tax, -part.gross) for part in taken)])
-    return by_rate(Taxed(one.rate, net := max(0, one.net), tax := max(0, one.tax), net + tax) for one in rests)
+    differences = by_rate([*whole, *(Taxed(part.rate, -part.net, -part.tax, -part.gross) for part in deductions)])
+    return by_rate(
+        Taxed(part.rate, net := max(0, part.net), tax := max(0, part.tax), net + tax) for part in differences
+    )
 
 
-def taken_from(left: Sequence[Taxed], amount: int, named: Iterable[Taxed] = ()) -> tuple[Taxed, ...]:
+def allocate_by_rate(remaining: Sequence[Taxed], amount: int, itemised: Iterable[Taxed] = ()) -> tuple[Taxed, ...]:
     """Split `amount` by tax rate, drawing on the `remaining` balances.
 
     `itemised` amounts are allocated first, up to the balance at their rate, and the rest is spread proportionally. If
     the provider captured more than the order total, the excess is refunded without tax.
     """
-    most = {part.rate: part for part in left}
-    parts = [_within(part, most[part.rate]) for part in by_rate(named) if part.rate in most]
-    excess = max(0, amount - sum(part.gross for part in left))
-    parts += _spread_over(less(left, parts), amount - excess - sum(part.gross for part in parts))
+    balances = {part.rate: part for part in remaining}
+    parts = [_clamp(part, balances[part.rate]) for part in by_rate(itemised) if part.rate in balances]
+    excess = max(0, amount - sum(part.gross for part in remaining))
+    parts += _spread_over(subtract_by_rate(remaining, parts), amount - excess - sum(part.gross for part in parts))
     parts.append(Taxed(0, excess, 0, excess))
     return by_rate(part for part in parts if part.gross)
 
 
-def _spread_over(left: Sequence[Taxed], amount: int) -> tuple[Taxed, ...]:
+def _spread_over(remaining: Sequence[Taxed], amount: int) -> tuple[Taxed, ...]:
     """Split `amount` and its tax in proportion to the remaining balance at each rate."""
-    shares = spread(amount, [part.gross for part in left])
-    return tuple(part_of(part, 0, share) for part, share in zip(left, shares, strict=True) if share)
+    shares = spread(amount, [part.gross for part in remaining])
+    return tuple(part_of(part, 0, share) for part, share in zip(remaining, shares, strict=True) if share)
 
 
-def _within(part: Taxed, left: Taxed) -> Taxed:
+def _clamp(part: Taxed, remaining: Taxed) -> Taxed:
     """Cap `part` at the remaining balance for its rate, so that the final part receives exactly the remaining tax."""
-    gross = min(part.gross, left.gross)
-    tax = min(max(part_of(part, 0, gross).tax, gross - left.net), left.tax)
+    gross = min(part.gross, remaining.gross)
+    tax = min(max(part_of(part, 0, gross).tax, gross - remaining.net), remaining.tax)
     return Taxed(part.rate, gross - tax, tax, gross)

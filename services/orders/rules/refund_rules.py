@@ -30,7 +30,7 @@ from services.contracts.states import GRANT, REFUND, GrantEvent, GrantState, Ord
 from services.orders.providers.provider import DeclineCode, Operation, request_key
 from services.orders.records.orders import Grant, Order, Refund
 from services.orders.rules.draft import REFUND_JOB, Draft, payment_subject, reconcile_soon, settle
-from services.orders.rules.refund_parts import NO_PURPOSE, Granted, Purpose
+from services.orders.rules.refund_parts import NO_PURPOSE, GrantTotals, Purpose
 from services.shared.problems import Problem, field_problem
 
 # Bounded because an order is always read with all its parts. Grants for cancellations may exceed the limit.
@@ -41,15 +41,15 @@ _GRANTED_LINES_MAX: Final = 8 * LINES_MAX
 
 REASON_CANCELLED: Final = "order_cancelled"
 MONEY_CAME_BACK: Final = "money_came_back"
-OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK, SOLD_OUT)  # generated codes, not free text
+SYSTEM_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK, SOLD_OUT)  # generated codes, not free text
 # Attention codes, cleared once no grant is open.
 REFUND_FAILED: Final = "refund_failed"
 REFUND_BY_HAND: Final = "refund_by_hand"
 REFUND_INCOMPLETE: Final = "refund_incomplete"  # see rule 5
 
 
-def granted_of(draft: Draft) -> Granted:
-    return Granted(draft.order, draft.grants.values())
+def grant_totals(draft: Draft) -> GrantTotals:
+    return GrantTotals(draft.order, draft.grants.values())
 
 
 # --- grants -----------------------------------------------------------------------------------------------------------
@@ -73,7 +73,7 @@ def refund(
     Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `amount_too_large`, `too_many_refunds`,
     `refund_outstanding`, and those of `pay_out`.
     """
-    order, granted, purpose = draft.order, granted_of(draft), NO_PURPOSE
+    order, granted, purpose = draft.order, grant_totals(draft), NO_PURPOSE
     if order.outstanding and not in_addition:
         owed = amount_text(order.outstanding, order.currency)
         raise Problem("refund_outstanding", f"The shop still owes {owed}: pay that grant, or send in_addition")
@@ -83,125 +83,129 @@ def refund(
     if lines or shipping:
         if amount is not None:
             raise field_problem("/amount", "not_combinable", "amount cannot be combined with lines or shipping")
-        purpose = _named(draft, lines, shipping)
+        purpose = _build_purpose(draft, lines, shipping)
         # Earlier goodwill may leave less than the units cost. Cap computed amounts, but never those entered by staff.
-        is_typed = shipping or any(line.amount for line in lines)
-        amount = purpose.amount if is_typed else min(purpose.amount, granted.ungranted)
+        is_explicit = shipping or any(line.amount for line in lines)
+        amount = purpose.amount if is_explicit else min(purpose.amount, granted.ungranted)
     elif amount is None:
         amount, purpose = granted.ungranted, granted.everything(is_cancelled=False)
     check_grant(draft, amount)
-    return pay_new(draft, add_grant(draft, GrantOrigin.STAFF, amount, reason, purpose).number, to_credit=to_credit)
+    return pay_new_grant(
+        draft, add_grant(draft, GrantOrigin.STAFF, amount, reason, purpose).number, to_credit=to_credit
+    )
 
 
-def pay_new(draft: Draft, number: int, *, to_credit: bool) -> Grant:
+def pay_new_grant(draft: Draft, number: int, *, to_credit: bool) -> Grant:
     """Refund a grant that was just added. Raises `Problem` as `pay_out` does."""
-    set_off(draft)
+    apply_offsets(draft)
     if to_credit and draft.grants[number].outstanding:
         pay_out(draft, number, Payout.STORE_CREDIT)
-    balance(draft)
+    rebalance(draft)
     return draft.grants[number]
 
 
-def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
+def _build_purpose(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
     """Validate and price the requested lines and shipping. Raises `Problem` as `refund` does."""
-    order, granted = draft.order, granted_of(draft)
+    order, granted = draft.order, grant_totals(draft)
 
-    def check(pointer: str, amount: int, left: int, what: str) -> None:
-        if not 0 < amount <= left:
-            detail = f"At most {amount_text(left, order.currency)} may still be refunded for {what}"
+    def check(pointer: str, amount: int, remaining: int, label: str) -> None:
+        if not 0 < amount <= remaining:
+            detail = f"At most {amount_text(remaining, order.currency)} may still be refunded for {label}"
             raise field_problem(pointer, "amount_too_large", detail, problem="amount_too_large")
 
-    named: dict[str, RefundLine] = {}
-    for position, one in enumerate(lines):
-        line, at = draft.line(one.sku), f"/lines/{position}"
+    priced: dict[str, RefundLine] = {}
+    for position, item in enumerate(lines):
+        line, path = draft.line(item.sku), f"/lines/{position}"
         if line is None:
-            detail = f"The order does not contain {one.sku}"
-            raise field_problem(f"{at}/sku", "unknown_product", detail, problem="not_in_order")
-        if line.sku in named:
-            raise field_problem(f"{at}/sku", "duplicate", f"{one.sku} is listed twice")
-        if bool(one.quantity) == bool(one.amount):
-            raise field_problem(at, "not_combinable", "Specify either a quantity or an amount")
-        if one.quantity and line.missed:
-            detail = f"Some units of {one.sku} did not arrive: first reship them, or cancel them for a refund"
-            raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")
-        if one.quantity > (most := line.shipped - granted.shipped_units(line)):
-            detail = f"Only {most} shipped unit(s) of {one.sku} can be refunded: cancel unshipped units instead"
-            raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")
-        amount = one.amount or granted.price_of(line, one.quantity)
-        if one.amount:
-            check(f"{at}/amount", amount, granted.left(line), line.sku)
-        named[line.sku] = RefundLine(line.sku, one.quantity, amount)
+            detail = f"The order does not contain {item.sku}"
+            raise field_problem(f"{path}/sku", "unknown_product", detail, problem="not_in_order")
+        if line.sku in priced:
+            raise field_problem(f"{path}/sku", "duplicate", f"{item.sku} is listed twice")
+        if bool(item.quantity) == bool(item.amount):
+            raise field_problem(path, "not_combinable", "Specify either a quantity or an amount")
+        if item.quantity and line.missed:
+            detail = f"Some units of {item.sku} did not arrive: first reship them, or cancel them for a refund"
+            raise field_problem(f"{path}/quantity", "quantity_too_large", detail, problem="not_in_order")
+        if item.quantity > (limit := line.shipped - granted.shipped_units(line)):
+            detail = f"Only {limit} shipped unit(s) of {item.sku} can be refunded: cancel unshipped units instead"
+            raise field_problem(f"{path}/quantity", "quantity_too_large", detail, problem="not_in_order")
+        amount = item.amount or granted.price_of(line, item.quantity)
+        if item.amount:
+            check(f"{path}/amount", amount, granted.left(line), line.sku)
+        priced[line.sku] = RefundLine(line.sku, item.quantity, amount)
     if shipping:
         check("/shipping", shipping, granted.shipping_left, "shipping")
-    return Purpose(tuple(named.values()), shipping)
+    return Purpose(tuple(priced.values()), shipping)
 
 
 def check_grant(draft: Draft, amount: int) -> None:
     """Check that staff may grant `amount`. Raises `Problem`: `order_state`, `amount_too_large`, `too_many_refunds`."""
-    order, left = draft.order, granted_of(draft).ungranted
-    if order.grants >= GRANTS_MAX or sum(len(one.lines) for one in draft.grants.values()) > _GRANTED_LINES_MAX:
+    order, remaining = draft.order, grant_totals(draft).ungranted
+    if order.grants >= GRANTS_MAX or sum(len(grant.lines) for grant in draft.grants.values()) > _GRANTED_LINES_MAX:
         raise Problem(
             "too_many_refunds", f"An order is limited to {GRANTS_MAX} refunds and {_GRANTED_LINES_MAX} refund lines"
         )
     if not order.captured:
         raise Problem("order_state", "Nothing was captured for this order")
-    if not 0 < amount <= left:
-        most = amount_text(left, order.currency)
-        detail = f"At most {most} may be refunded" if amount else "Nothing is left to refund for these units"
+    if not 0 < amount <= remaining:
+        limit = amount_text(remaining, order.currency)
+        detail = f"At most {limit} may be refunded" if amount else "Nothing is left to refund for these units"
         raise field_problem("/amount", "amount_too_large", detail, problem="amount_too_large")
 
 
-def amount_for(draft: Draft, due: Purpose, chosen: int | None, *, needs_decision: bool) -> int:
+def resolve_refund_amount(draft: Draft, due: Purpose, chosen: int | None, *, needs_decision: bool) -> int:
     """Return the amount to grant for cancelled or returned goods.
 
     If `chosen` is less than `due`, record the difference as a deduction. Raises `Problem` `refund_amount_required`.
     """
     if chosen is not None:
         deduct(draft, due, chosen)
-        balance(draft)
+        rebalance(draft)
         return chosen
     if needs_decision:
         price = amount_text(due.amount, draft.order.currency)
         detail = f"An earlier refund may cover these units: specify refund_amount ({price} if it does not)"
         raise field_problem("/refund_amount", "missing", detail, problem="refund_amount_required")
-    return min(due.amount, granted_of(draft).ungranted)
+    return min(due.amount, grant_totals(draft).ungranted)
 
 
 def deduct(draft: Draft, due: Purpose, granted: int = 0) -> None:
     """Record that staff chose to refund only `granted` out of `due`. Call this before adding the grant."""
-    order, paid, sums = draft.order, due.up_to(granted), granted_of(draft)
-    kept = Counter({line.sku: line.amount for line in due.lines})
+    order, paid, totals = draft.order, due.up_to(granted), grant_totals(draft)
+    withheld = Counter({line.sku: line.amount for line in due.lines})
     # A decision on a line's entire remaining balance also covers the part already consumed by manual grants.
-    kept |= Counter({line.sku: sums.shortfall(line) for line in order.lines if 0 < sums.left(line) == kept[line.sku]})
-    kept.subtract({line.sku: line.amount for line in paid.lines})
-    draft.set_lines(replace(line, deducted=line.deducted + kept[line.sku]) for line in order.lines)
+    withheld |= Counter(
+        {line.sku: totals.shortfall(line) for line in order.lines if 0 < totals.left(line) == withheld[line.sku]}
+    )
+    withheld.subtract({line.sku: line.amount for line in paid.lines})
+    draft.set_lines(replace(line, deducted=line.deducted + withheld[line.sku]) for line in order.lines)
     draft.set(shipping_deducted=order.shipping_deducted + due.shipping - paid.shipping)
 
 
 def flag_if_underpaid(draft: Draft) -> None:
-    if granted_of(draft).is_underpaid:
-        draft.want_attention(REFUND_INCOMPLETE)
+    if grant_totals(draft).is_underpaid:
+        draft.flag_for_review(REFUND_INCOMPLETE)
 
 
 def grant_cancelled(draft: Draft, purpose: Purpose, amount: int) -> None:
     """Grant and refund `amount` for cancelled goods, capped at the captured amount not yet granted."""
-    if (amount := min(amount, granted_of(draft).ungranted)) > 0:
+    if (amount := min(amount, grant_totals(draft).ungranted)) > 0:
         add_grant(draft, GrantOrigin.CANCELLATION, amount, REASON_CANCELLED, purpose)
-        balance(draft)
+        rebalance(draft)
 
 
-def add_grant(draft: Draft, origin: GrantOrigin, amount: int, reason: str, purpose: Purpose, **more: Any) -> Grant:
+def add_grant(draft: Draft, origin: GrantOrigin, amount: int, reason: str, purpose: Purpose, **fields: Any) -> Grant:
     """Record that the shop owes `amount`, allocated to `purpose`. Any remainder is goodwill.
 
     The caller must validate the amount first and call `rebalance` afterwards.
     """
     order, purpose, now_ms = draft.order, purpose.up_to(amount), draft.now_ms
-    beside = _provisional(draft) if origin is GrantOrigin.PROVIDER else ()
-    shipping, by_rate = granted_of(draft).split(amount, purpose, beside)
+    provisional = _provisional_grants(draft) if origin is GrantOrigin.PROVIDER else ()
+    shipping, by_rate = grant_totals(draft).split(amount, purpose, provisional)
     draft.set(grants=order.grants + 1)
     state = GRANT.next(None, GrantEvent.APPROVE)
-    new = Grant(order.id, order.grants + 1, state, origin, amount, order.currency, reason, now_ms, now_ms)
-    return _update(draft, draft.put(new, lines=purpose.lines, shipping=shipping, by_rate=by_rate, **more))
+    grant = Grant(order.id, order.grants + 1, state, origin, amount, order.currency, reason, now_ms, now_ms)
+    return _update_grant(draft, draft.put(grant, lines=purpose.lines, shipping=shipping, by_rate=by_rate, **fields))
 
 
 def withdraw_grant(draft: Draft, number: int, note: str) -> Grant:
@@ -209,86 +213,88 @@ def withdraw_grant(draft: Draft, number: int, note: str) -> Grant:
 
     A partly settled grant is replaced by one for the settled amount. Raises `Problem`: `not_found`, `order_state`.
     """
-    grant = _outstanding(draft, number)
+    grant = _find_outstanding(draft, number)
     withdrawn = draft.move(grant, GrantEvent.WITHDRAW, note=note, paid_out=0, set_off=0)
     if grant.origin is GrantOrigin.STAFF:  # earlier deductions may have relied on it
         draft.set_lines(replace(line, deducted=0) for line in draft.order.lines)
         draft.set(shipping_deducted=0)
     else:
         deduct(draft, Purpose.of(grant), grant.paid_out + grant.set_off)
-    if kept := grant.paid_out + grant.set_off:
-        for one in [one for one in draft.refunds.values() if one.grant == number]:
-            draft.put(one, grant=draft.order.grants + 1)
-        purpose = replace(Purpose.of(grant), lines=tuple(replace(one, quantity=0) for one in grant.lines))
-        same = {"paid_out": grant.paid_out, "set_off": grant.set_off, "return_number": grant.return_number}
-        add_grant(draft, grant.origin, kept, grant.reason, purpose, **same)
+    if settled := grant.paid_out + grant.set_off:
+        for payout in [payout for payout in draft.refunds.values() if payout.grant == number]:
+            draft.put(payout, grant=draft.order.grants + 1)
+        purpose = replace(Purpose.of(grant), lines=tuple(replace(line, quantity=0) for line in grant.lines))
+        carried_over = {"paid_out": grant.paid_out, "set_off": grant.set_off, "return_number": grant.return_number}
+        add_grant(draft, grant.origin, settled, grant.reason, purpose, **carried_over)
     flag_if_underpaid(draft)
-    balance(draft)
+    rebalance(draft)
     settle(draft)
     return withdrawn
 
 
-def balance(draft: Draft) -> None:
+def rebalance(draft: Draft) -> None:
     """Apply rules 2 to 4. Call this after any change to grants, refunds or disputes."""
-    set_off(draft)
-    for grant in [one for one in draft.grants.values() if one.state is GrantState.APPROVED and one.outstanding]:
+    apply_offsets(draft)
+    for grant in [grant for grant in draft.grants.values() if grant.state is GrantState.APPROVED and grant.outstanding]:
         if draft.payments[draft.order.live_payment].flow.is_by_hand:
             draft.move(grant, GrantEvent.OPEN)
-            draft.want_attention(REFUND_BY_HAND)
+            draft.flag_for_review(REFUND_BY_HAND)
         elif not draft.order.has_open_dispute:
             _pay(draft, grant, RefundEvent.REQUEST)
     if not has_open_grant(draft):
-        draft.mark_attended(REFUND_FAILED, REFUND_BY_HAND)
-    if REFUND_INCOMPLETE in draft.order.attention_codes and not granted_of(draft).is_underpaid:
-        draft.mark_attended(REFUND_INCOMPLETE)
+        draft.clear_flags(REFUND_FAILED, REFUND_BY_HAND)
+    if REFUND_INCOMPLETE in draft.order.attention_codes and not grant_totals(draft).is_underpaid:
+        draft.clear_flags(REFUND_INCOMPLETE)
 
 
 def has_open_grant(draft: Draft) -> bool:
-    return any(one.state is GrantState.OPEN for one in draft.grants.values())
+    return any(grant.state is GrantState.OPEN for grant in draft.grants.values())
 
 
 def unassigned(order: Order, grants: Sequence[Grant]) -> int:
     """Return the amount from lost disputes and dashboard refunds that no regular grant has absorbed."""
-    settled = sum(one.paid_out + one.set_off for one in grants if one.origin is not GrantOrigin.PROVIDER)
+    settled = sum(grant.paid_out + grant.set_off for grant in grants if grant.origin is not GrantOrigin.PROVIDER)
     return order.refunded + order.disputes.lost - settled
 
 
-def set_off(draft: Draft) -> None:
+def apply_offsets(draft: Draft) -> None:
     """Apply rule 4. If offset money has returned to the shop, reopen the grants that it settled, newest first."""
-    grants = [one for one in draft.grants.values() if one.origin is not GrantOrigin.PROVIDER]
-    spare = unassigned(draft.order, grants)
-    for grant in grants if spare > 0 else reversed(grants):
-        if change := max(-grant.set_off, min(spare, grant.outstanding)):
-            _update(draft, grant, set_off=grant.set_off + change)
-            spare -= change
-    from_dashboard = max(0, spare - draft.order.disputes.lost)
-    if from_dashboard < sum(one.amount for one in _provisional(draft)):
-        for grant in _provisional(draft):
+    grants = [grant for grant in draft.grants.values() if grant.origin is not GrantOrigin.PROVIDER]
+    surplus = unassigned(draft.order, grants)
+    for grant in grants if surplus > 0 else reversed(grants):
+        if change := max(-grant.set_off, min(surplus, grant.outstanding)):
+            _update_grant(draft, grant, set_off=grant.set_off + change)
+            surplus -= change
+    from_dashboard = max(0, surplus - draft.order.disputes.lost)
+    if from_dashboard < sum(grant.amount for grant in _provisional_grants(draft)):
+        for grant in _provisional_grants(draft):
             draft.move(grant, GrantEvent.WITHDRAW, set_off=0)
-    if more := from_dashboard - sum(one.amount for one in _provisional(draft)):
-        add_grant(draft, GrantOrigin.PROVIDER, more, HoldReason.REFUNDED_AT_PROVIDER.value, NO_PURPOSE, set_off=more)
+    if uncovered := from_dashboard - sum(grant.amount for grant in _provisional_grants(draft)):
+        add_grant(
+            draft, GrantOrigin.PROVIDER, uncovered, HoldReason.REFUNDED_AT_PROVIDER.value, NO_PURPOSE, set_off=uncovered
+        )
 
 
-def _provisional(draft: Draft) -> list[Grant]:
-    return [one for one in draft.grants.values() if one.origin is GrantOrigin.PROVIDER and one.is_valid]
+def _provisional_grants(draft: Draft) -> list[Grant]:
+    return [grant for grant in draft.grants.values() if grant.origin is GrantOrigin.PROVIDER and grant.is_valid]
 
 
-def _outstanding(draft: Draft, number: int) -> Grant:
+def _find_outstanding(draft: Draft, number: int) -> Grant:
     grant = draft.find(Grant, number)
     if not grant.outstanding:
         raise Problem("order_state", "This grant is already paid, being paid, or withdrawn")
     return grant
 
 
-def _update(draft: Draft, before: Grant, **changes: int) -> Grant:
+def _update_grant(draft: Draft, before: Grant, **changes: int) -> Grant:
     """Update a grant's settled amounts, and its state to match."""
     after, event = replace(before, **changes), None
     if after.outstanding > before.outstanding:
         event = GrantEvent.OPEN
-        draft.want_attention(REFUND_FAILED)
+        draft.flag_for_review(REFUND_FAILED)
     elif not after.outstanding:
         is_paying = any(
-            one.grant == after.number and one.state is RefundState.PENDING for one in draft.refunds.values()
+            payout.grant == after.number and payout.state is RefundState.PENDING for payout in draft.refunds.values()
         )
         event = GrantEvent.APPROVE if is_paying else GrantEvent.SETTLE
     return draft.move(after, event) if event and GRANT.allows(after.state, event) else draft.put(after)
@@ -302,7 +308,7 @@ def pay_out(draft: Draft, number: int, via: Payout, note: str = "") -> Refund:
 
     Raises `Problem`: `not_found`, `order_state`, `too_many_refunds`, `customer_erased`, `payment_method_unavailable`.
     """
-    grant, order = _outstanding(draft, number), draft.order
+    grant, order = _find_outstanding(draft, number), draft.order
     if order.refunds >= REFUNDS_MAX:
         raise Problem("too_many_refunds", f"An order may have at most {REFUNDS_MAX} payouts: withdraw the grant")
     if grant.outstanding > order.refundable:
@@ -314,33 +320,33 @@ def pay_out(draft: Draft, number: int, via: Payout, note: str = "") -> Refund:
     if via is Payout.STORE_CREDIT and order.forget_by_ms:
         raise Problem("customer_erased", "An erased account cannot receive store credit: refund the payment instead")
     event = RefundEvent.SETTLE_OUTSIDE if via is Payout.OUTSIDE else RefundEvent.REQUEST
-    paid = _pay(draft, grant, event, note=note, to_credit=via is Payout.STORE_CREDIT)
-    balance(draft)
+    payout = _pay(draft, grant, event, note=note, to_credit=via is Payout.STORE_CREDIT)
+    rebalance(draft)
     settle(draft)
-    return paid
+    return payout
 
 
-def _pay(draft: Draft, grant: Grant, event: RefundEvent, **more: Any) -> Refund:
-    paid = add_refund(draft, event, grant.outstanding, grant.reason, grant=grant.number, **more)
-    if paid.state is RefundState.PENDING:
-        draft.set(refunds_pending=draft.order.refunds_pending + paid.amount)
-        draft.schedule(REFUND_JOB, payment_subject(paid.order_id, paid.number))
-    _update(draft, grant, paid_out=grant.paid_out + paid.amount)
-    return paid
+def _pay(draft: Draft, grant: Grant, event: RefundEvent, **fields: Any) -> Refund:
+    payout = add_refund(draft, event, grant.outstanding, grant.reason, grant=grant.number, **fields)
+    if payout.state is RefundState.PENDING:
+        draft.set(refunds_pending=draft.order.refunds_pending + payout.amount)
+        draft.schedule(REFUND_JOB, payment_subject(payout.order_id, payout.number))
+    _update_grant(draft, grant, paid_out=grant.paid_out + payout.amount)
+    return payout
 
 
-def add_refund(draft: Draft, event: RefundEvent, amount: int, reason: str, **more: Any) -> Refund:
+def add_refund(draft: Draft, event: RefundEvent, amount: int, reason: str, **fields: Any) -> Refund:
     """Add a refund to the live payment, the only one that can hold captured money. `event` sets the initial state."""
     order, now_ms = draft.order, draft.now_ms
     number, attempt, state = order.refunds + 1, order.live_payment, REFUND.next(None, event)
     draft.set(refunds=number)
-    count_refunded(draft, attempt, amount)
+    adjust_refunded(draft, attempt, amount)
     key = request_key(order.id, attempt, Operation.REFUND, number)
-    new = Refund(order.id, number, attempt, state, amount, order.currency, reason, key, now_ms, now_ms)
-    return draft.put(new, **more)
+    payout = Refund(order.id, number, attempt, state, amount, order.currency, reason, key, now_ms, now_ms)
+    return draft.put(payout, **fields)
 
 
-def count_refunded(draft: Draft, attempt: int, amount: int) -> None:
+def adjust_refunded(draft: Draft, attempt: int, amount: int) -> None:
     """Add `amount` to the refunded totals of a payment and its order. It is negative for a reversal."""
     payment = draft.payments[attempt]
     draft.put(payment, refunded=payment.refunded + amount)
@@ -349,11 +355,11 @@ def count_refunded(draft: Draft, attempt: int, amount: int) -> None:
 
 def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
     """Record a successful refund and the provider's id for it."""
-    paid = draft.move(draft.find(Refund, number), RefundEvent.SUCCEED, provider_id=provider_id)
-    draft.set(refunds_pending=draft.order.refunds_pending - paid.amount)
-    _update(draft, draft.grants[paid.grant])
-    hold_if_given_twice(draft)
-    reconcile_soon(draft, paid.attempt)
+    payout = draft.move(draft.find(Refund, number), RefundEvent.SUCCEED, provider_id=provider_id)
+    draft.set(refunds_pending=draft.order.refunds_pending - payout.amount)
+    _update_grant(draft, draft.grants[payout.grant])
+    hold_if_refunded_twice(draft)
+    reconcile_soon(draft, payout.attempt)
     settle(draft)
 
 
@@ -361,28 +367,28 @@ def refund_failed(draft: Draft, number: int, code: str) -> None:
     """Record a failed refund and reopen its grant. This can happen days after the provider reported success."""
     before = draft.find(Refund, number)
     draft.move(before, RefundEvent.FAIL, failure=code)
-    count_refunded(draft, before.attempt, -before.amount)
+    adjust_refunded(draft, before.attempt, -before.amount)
     if before.state is RefundState.PENDING:
         draft.set(refunds_pending=draft.order.refunds_pending - before.amount)
     grant = draft.grants[before.grant]
-    _update(draft, grant, paid_out=grant.paid_out - before.amount)
-    balance(draft)
+    _update_grant(draft, grant, paid_out=grant.paid_out - before.amount)
+    rebalance(draft)
     reconcile_soon(draft, before.attempt)
     settle(draft)
 
 
 def mark_failed(draft: Draft, number: int, note: str) -> Refund:
     """Record that a manual refund bounced. Raises `Problem`: `not_found`, `order_state`."""
-    sent = draft.find(Refund, number)
+    payout = draft.find(Refund, number)
     # Up to 2.0.0, manual refunds were stored in the `succeeded` state.
-    is_by_hand = draft.payments[sent.attempt].flow.is_by_hand and not sent.to_credit
-    if not (sent.state is RefundState.SETTLED_OUTSIDE or (sent.state is RefundState.SUCCEEDED and is_by_hand)):
+    is_manual = draft.payments[payout.attempt].flow.is_by_hand and not payout.to_credit
+    if not (payout.state is RefundState.SETTLED_OUTSIDE or (payout.state is RefundState.SUCCEEDED and is_manual)):
         raise Problem("order_state", "Only a refund that staff have marked as paid can be marked as failed")
     refund_failed(draft, number, DeclineCode.REFUND_FAILED)
     return draft.put(draft.refunds[number], note=note)
 
 
-def hold_if_given_twice(draft: Draft) -> None:
+def hold_if_refunded_twice(draft: Draft) -> None:
     """Put the order on hold if the same money was both refunded and charged back."""
     order = draft.order
     if order.refunded - order.refunds_pending + order.disputes.taken > order.captured:

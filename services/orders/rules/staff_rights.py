@@ -27,21 +27,21 @@ OWN_ORDER: Final = "own_order"  # an attention code, and a field in the audit lo
 
 def check(before: FullOrder, draft: Draft, role: Role, *, is_own: bool) -> bool:
     """Authorise a staff update and return whether rule 3 flags it. Raises `Problem` `forbidden`."""
-    is_decision = is_own and decides_on_money(before, draft)
+    is_own_decision = is_own and is_financial_decision(before, draft)
     if role is not Role.ADMIN:
-        if is_decision:
+        if is_own_decision:
             raise Problem("forbidden", "This is your own order: ask an admin or a colleague to do this")
         for number, refund in draft.refunds.items():
             if refund.to_credit and number not in before.refunds and draft.payments[refund.attempt].flow.is_by_hand:
                 raise Problem("forbidden", "Only an admin may refund a bank transfer or cash as store credit")
-    is_flagged = is_decision or (is_own and draft.order.shipments > before.order.shipments)
+    is_flagged = is_own_decision or (is_own and draft.order.shipments > before.order.shipments)
     # Admins may clear their own flag, because a shop may have no other staff. The audit log retains it.
     if is_flagged and OWN_ORDER not in before.order.attention_codes:
-        draft.want_attention(OWN_ORDER)
+        draft.flag_for_review(OWN_ORDER)
     return is_flagged
 
 
-def decides_on_money(before: FullOrder, draft: Draft) -> bool:
+def is_financial_decision(before: FullOrder, draft: Draft) -> bool:
     """Return whether an update moves money, changes what is owed, writes off goods or clears a warning.
 
     The refund for a cancellation before handover does not count, because any customer may cancel at that point.
@@ -50,15 +50,15 @@ def decides_on_money(before: FullOrder, draft: Draft) -> bool:
     is_cancelled = new.state is OrderState.CANCELLING and old.state is not OrderState.CANCELLING
     is_refund_changed = before.grants != draft.grants or before.refunds != draft.refunds
     return (
-        (_figures(old), old.waits_for_stock) != (_figures(new), new.waits_for_stock)
+        (_sensitive_fields(old), old.waits_for_stock) != (_sensitive_fields(new), new.waits_for_stock)
         or (is_refund_changed and (old.may_have_left or not is_cancelled))
         or any(parcel.replacements for number, parcel in draft.shipments.items() if number > old.shipments)
-        or any(line.shipped < was.shipped for was, line in zip(old.lines, new.lines, strict=True))
+        or any(line.shipped < previous.shipped for previous, line in zip(old.lines, new.lines, strict=True))
         or not set(old.attention_codes) <= set(new.attention_codes)
     )
 
 
-def _figures(order: Order) -> tuple[object, ...]:
+def _sensitive_fields(order: Order) -> tuple[object, ...]:
     goods = [(line.cancelled, line.returned, line.written_off) for line in order.lines]
     money = order.captured, order.disputes, order.is_written_off
     return money, order.is_cancelled_by_shop, order.email_changed_ms, goods

@@ -46,10 +46,10 @@ def declare(draft: Draft, name: str, items: tuple[LineItem, ...], *, needs_staff
     `too_many_withdrawals`.
     """
     source, quantities = WithdrawalSource.CUSTOMER, _quantities(draft, items)
-    own = [one for one in draft.order.withdrawals if one.source is source]
-    if not items and (earlier := next((old for old in reversed(own) if not old.quantities), None)):
+    previous = [withdrawal for withdrawal in draft.order.withdrawals if withdrawal.source is source]
+    if not items and (earlier := next((old for old in reversed(previous) if not old.quantities), None)):
         is_settled = earlier.state is WithdrawalState.APPLIED and not withdrawable(draft.order)
-        if earlier.state is WithdrawalState.OPEN or is_settled or len(own) >= _LIMITS[source]:
+        if earlier.state is WithdrawalState.OPEN or is_settled or len(previous) >= _LIMITS[source]:
             return earlier
     _check_units(draft, items)
     if items:
@@ -63,15 +63,15 @@ def record_unconfirmed(
     """Record an unauthenticated withdrawal (rule 3). Raises `Problem` `too_many_withdrawals`."""
     _check_limit(draft, source)
     _add(draft, source, received_ms, name, email=draft.seal(email), items=draft.seal(items))
-    draft.want_attention(PENDING)
+    draft.flag_for_review(PENDING)
 
 
 def confirm(draft: Draft, number: int, items: tuple[LineItem, ...], *, needs_staff: bool) -> Withdrawal:
     """Treat an unconfirmed withdrawal as the customer's own, with its original time. Raises `Problem`: `not_found`,
     `order_state`, `not_in_order`, `invalid_body`."""
-    one = _pending(draft, number, is_staff=False)
+    withdrawal = _find_pending(draft, number, is_staff=False)
     _check_units(draft, items)
-    return _apply_or_refer(draft, replace(one, quantities=_quantities(draft, items)), needs_staff)
+    return _apply_or_refer(draft, replace(withdrawal, quantities=_quantities(draft, items)), needs_staff)
 
 
 def apply(draft: Draft, number: int, items: tuple[LineItem, ...]) -> Withdrawal:
@@ -79,11 +79,11 @@ def apply(draft: Draft, number: int, items: tuple[LineItem, ...]) -> Withdrawal:
 
     Raises the problems of `confirm` and of the cancellation and return rules.
     """
-    one = _pending(draft, number, is_staff=True)
+    withdrawal = _find_pending(draft, number, is_staff=True)
     _check_units(draft, items)
-    one = replace(one, quantities=_quantities(draft, items) or one.quantities)
-    _cancel_and_return(draft, one)
-    return _decide(draft, one, WithdrawalState.APPLIED)
+    withdrawal = replace(withdrawal, quantities=_quantities(draft, items) or withdrawal.quantities)
+    _cancel_and_return(draft, withdrawal)
+    return _decide(draft, withdrawal, WithdrawalState.APPLIED)
 
 
 def close(draft: Draft, number: int, note: str, *, is_staff: bool) -> Withdrawal:
@@ -91,94 +91,104 @@ def close(draft: Draft, number: int, note: str, *, is_staff: bool) -> Withdrawal
 
     Raises `Problem`: `not_found`, `order_state`, `invalid_body`.
     """
-    one = _pending(draft, number, is_staff=is_staff)
+    withdrawal = _find_pending(draft, number, is_staff=is_staff)
     if is_staff and not note:
         raise field_problem("/note", "missing", "Tell the customer why the withdrawal has no effect")
-    return _decide(draft, replace(one, note=draft.seal(note)), WithdrawalState.CLOSED)
+    return _decide(draft, replace(withdrawal, note=draft.seal(note)), WithdrawalState.CLOSED)
 
 
 def _quantities(draft: Draft, items: tuple[LineItem, ...]) -> tuple[int, ...]:
-    counts = {one.sku: one.quantity for one in items}
+    counts = {item.sku: item.quantity for item in items}
     return tuple(counts.get(line.sku, 0) for line in draft.order.lines) if items else ()
 
 
 def _check_units(draft: Draft, items: tuple[LineItem, ...]) -> None:
-    fulfilment_rules.checked(draft, items, lambda line: line.open + line.returnable, "can be withdrawn")
+    fulfilment_rules.resolve_lines(draft, items, lambda line: line.open + line.returnable, "can be withdrawn")
 
 
 def _check_limit(draft: Draft, source: WithdrawalSource) -> None:
-    if sum(one.source is source for one in draft.order.withdrawals) >= _LIMITS[source]:
+    if sum(withdrawal.source is source for withdrawal in draft.order.withdrawals) >= _LIMITS[source]:
         raise Problem("too_many_withdrawals", "Withdraw from the whole order, or contact the shop")
 
 
 def _add(
-    draft: Draft, source: WithdrawalSource, received_ms: int, name: str, reason: str = "", **more: Any
+    draft: Draft, source: WithdrawalSource, received_ms: int, name: str, reason: str = "", **fields: Any
 ) -> Withdrawal:
     number = len(draft.order.withdrawals) + 1
-    new = Withdrawal(number, WithdrawalState.UNCONFIRMED, source, received_ms, draft.seal(name), **more)
-    draft.set(withdrawals=(*draft.order.withdrawals, new))
+    withdrawal = Withdrawal(number, WithdrawalState.UNCONFIRMED, source, received_ms, draft.seal(name), **fields)
+    draft.set(withdrawals=(*draft.order.withdrawals, withdrawal))
     draft.add_event("order.withdrawal_received", **({"reason": reason} if reason else {}))
-    return new
+    return withdrawal
 
 
-def _pending(draft: Draft, number: int, *, is_staff: bool) -> Withdrawal:
+def _find_pending(draft: Draft, number: int, *, is_staff: bool) -> Withdrawal:
     if number > len(draft.order.withdrawals):
         raise Problem("not_found", "The order has no such withdrawal")
-    one = draft.order.withdrawals[number - 1]
-    if not (one.state.is_pending if is_staff else one.state is WithdrawalState.UNCONFIRMED):
-        raise Problem("order_state", f"This withdrawal is already {one.state}: reload the order")
-    return one
+    withdrawal = draft.order.withdrawals[number - 1]
+    if not (withdrawal.state.is_pending if is_staff else withdrawal.state is WithdrawalState.UNCONFIRMED):
+        raise Problem("order_state", f"This withdrawal is already {withdrawal.state}: reload the order")
+    return withdrawal
 
 
-def _apply_or_refer(draft: Draft, one: Withdrawal, needs_staff: bool) -> Withdrawal:
+def _apply_or_refer(draft: Draft, withdrawal: Withdrawal, needs_staff: bool) -> Withdrawal:
     """Apply the withdrawal or refer it to staff (rule 2)."""
     is_shipped = bool(draft.shipments) and not any(line.open for line in draft.order.lines)
-    may_be_late = is_shipped and all(one.received_ms > p.updated_ms + _PERIOD_MS for p in draft.shipments.values())
+    may_be_late = is_shipped and all(
+        withdrawal.received_ms > parcel.updated_ms + _PERIOD_MS for parcel in draft.shipments.values()
+    )
     needs_staff = needs_staff or may_be_late or draft.order.may_have_left
-    if needs_staff or not draft.allows(lambda trial: _cancel_and_return(trial, one)):
-        return _decide(draft, one, WithdrawalState.OPEN)
-    _cancel_and_return(draft, one)
-    return _decide(draft, one, WithdrawalState.APPLIED)
+    if needs_staff or not draft.allows(lambda trial: _cancel_and_return(trial, withdrawal)):
+        return _decide(draft, withdrawal, WithdrawalState.OPEN)
+    _cancel_and_return(draft, withdrawal)
+    return _decide(draft, withdrawal, WithdrawalState.APPLIED)
 
 
-def _cancel_and_return(draft: Draft, one: Withdrawal) -> None:
+def _cancel_and_return(draft: Draft, withdrawal: Withdrawal) -> None:
     """Cancel the withdrawn units that are not shipped, and approve the return of the others."""
     order = draft.order
     if order.state not in _ACTIVE:
         return
-    wanted = list(zip(order.lines, one.quantities or [line.quantity for line in order.lines], strict=True))
-    if all(count >= line.open and not line.shipped for line, count in wanted):
+    withdrawn = list(zip(order.lines, withdrawal.quantities or [line.quantity for line in order.lines], strict=True))
+    if all(count >= line.open and not line.shipped for line, count in withdrawn):
         cancellation_rules.cancel(draft, "")
         return
-    unshipped = [(line, min(count, line.open)) for line, count in wanted if count and line.open]
-    shipped = (LineItem(line.sku, min(count - line.open, line.returnable)) for line, count in wanted)
-    back = tuple(item for item in shipped if item.quantity > 0)
+    unshipped = [(line, min(count, line.open)) for line, count in withdrawn if count and line.open]
+    shipped = (LineItem(line.sku, min(count - line.open, line.returnable)) for line, count in withdrawn)
+    to_return = tuple(item for item in shipped if item.quantity > 0)
     # A full withdrawal covers earlier return requests, so staff can no longer reject them.
-    requested = [old for old in draft.returns.values() if old.state is ReturnState.REQUESTED and not one.quantities]
-    if len(unshipped) + len(back) + sum(len(old.lines) for old in requested) > LINES_MAX:  # must fit in one transaction
+    requested = [
+        return_
+        for return_ in draft.returns.values()
+        if return_.state is ReturnState.REQUESTED and not withdrawal.quantities
+    ]
+    if (
+        len(unshipped) + len(to_return) + sum(len(return_.lines) for return_ in requested) > LINES_MAX
+    ):  # must fit in one transaction
         raise Problem("order_state", "Too many lines for one update: cancel unshipped units and approve returns first")
-    for old in requested:
-        fulfilment_rules.approve_return(draft, old.number, "")
+    for return_ in requested:
+        fulfilment_rules.approve_return(draft, return_.number, "")
     if unshipped:
         in_stock = tuple(LineItem(line.sku, count - line.unheld) for line, count in unshipped if count > line.unheld)
-        cancellation_rules.cancel_lines(draft, tuple(LineItem(line.sku, n) for line, n in unshipped), "", in_stock)
-    if back:
-        fulfilment_rules.approve_return(draft, fulfilment_rules.request_return(draft, back, "").number, "")
+        cancellation_rules.cancel_lines(
+            draft, tuple(LineItem(line.sku, count) for line, count in unshipped), "", in_stock
+        )
+    if to_return:
+        fulfilment_rules.approve_return(draft, fulfilment_rules.request_return(draft, to_return, "").number, "")
         if order.quote.is_pickup and any(line.shipped > line.delivered for line in order.lines):
-            draft.want_attention(PICKUP_WITHDRAWN)
+            draft.flag_for_review(PICKUP_WITHDRAWN)
 
 
-def _decide(draft: Draft, one: Withdrawal, state: WithdrawalState) -> Withdrawal:
+def _decide(draft: Draft, withdrawal: Withdrawal, state: WithdrawalState) -> Withdrawal:
     """Store the new state, and flag the order for as long as a withdrawal is pending."""
-    decided = replace(one, state=state)
-    draft.set(withdrawals=tuple(decided if old.number == one.number else old for old in draft.order.withdrawals))
+    decided = replace(withdrawal, state=state)
+    draft.set(withdrawals=tuple(decided if old.number == withdrawal.number else old for old in draft.order.withdrawals))
     if state is not WithdrawalState.OPEN:
         draft.add_event("order.withdrawal_decided")
     elif draft.order.is_in_progress and any(line.open for line in draft.order.lines):
         draft.hold(HoldReason.WITHDRAWN)
     else:
-        draft.want_attention(PENDING)
+        draft.flag_for_review(PENDING)
     states = {other.state for other in draft.order.withdrawals}
     if WithdrawalState.OPEN not in states:
-        draft.mark_attended(HoldReason.WITHDRAWN, *(() if WithdrawalState.UNCONFIRMED in states else (PENDING,)))
+        draft.clear_flags(HoldReason.WITHDRAWN, *(() if WithdrawalState.UNCONFIRMED in states else (PENDING,)))
     return decided

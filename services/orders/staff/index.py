@@ -54,7 +54,7 @@ from services.orders.records.orders import (
 )
 from services.orders.records.public_events import EVENT_LOG, parse_order_ids
 from services.orders.records.texts import decrypt_strings
-from services.orders.rules.refund_parts import Granted
+from services.orders.rules.refund_parts import GrantTotals
 from services.orders.staff.search_terms import FORM, Terms, forms_of_words, line_of
 from services.shared.events.envelope import sequence_of
 from services.shared.store.ids import ID_MAX
@@ -368,7 +368,7 @@ class OrderIndex:
         for order in orders:
             if (order.grants or order.disputes.taken) and marks[order.id] & BITS[WaitsFor.SHIPMENT]:
                 keys = [part_key("grant", order.id, number + 1) for number in range(order.grants)]
-                granted = Granted(order, await read_values(self._store, keys, decode_grant))
+                granted = GrantTotals(order, await read_values(self._store, keys, decode_grant))
                 if not any(map(granted.shippable, order.lines)):
                     marks[order.id] -= BITS[WaitsFor.SHIPMENT]
                 if any(granted.shippable(line) < line.open for line in order.lines) and not order.has_open_dispute:

@@ -33,7 +33,7 @@ from services.orders.records.id_indexes import order_id_at, position_range, read
 from services.orders.records.invoices import decode_summary, summary_key
 from services.orders.records.orders import ATTENTION, Order, decode_order, inverted, order_key, user_orders_prefix
 from services.orders.records.restores import read_restore
-from services.orders.rules.bodies import order_of
+from services.orders.rules.bodies import build_order_body
 from services.orders.staff.index import OrderIndex, Snapshot
 from services.shared.api.paging import Page, PageQuery, encode_cursor, key_after_cursor, parse_time_parameter
 from services.shared.auth.tokens import Caller
@@ -218,7 +218,7 @@ class OrderSearch:
         if not index.is_complete:
             raise Problem("store_unavailable", "The index of orders is being built. Try again in a minute")
         page = await self._orders(wanted, index, await self._candidates(wanted, index))
-        return page.with_items(map(order_of, page.data))
+        return page.with_items(map(build_order_body, page.data))
 
     async def with_contacts(self, query: StaffQuery, staff: StaffRequest) -> OrderListBody:
         """Return a page of orders with their contacts. Raises `Problem`: `invalid_parameter`, `invalid_token`."""
@@ -230,7 +230,7 @@ class OrderSearch:
         if customers or query.q is not None:
             await self._audit.record_view(staff, *customers)
         listed = [
-            ListedOrderBody(order_of(order), contacts.get(order.id), order.attention_codes, order.version)
+            ListedOrderBody(build_order_body(order), contacts.get(order.id), order.attention_codes, order.version)
             for order in page.data
         ]
         counts = index.counts()

@@ -16,7 +16,7 @@ from services.orders.records.damage import decode_intact
 from services.orders.records.products import decode_item, item_key
 from services.orders.records.restores import Restore
 from services.orders.rules import withdrawal_rules
-from services.orders.rules.actions import to_pack
+from services.orders.rules.actions import lines_to_pack
 from services.orders.rules.draft import FullOrder
 from services.shared.spreadsheets import escape_formulas
 from services.shared.store.ids import now_ms
@@ -57,7 +57,7 @@ def for_carrier(found: FullOrder, at_ms: int, restore: Restore) -> list[LineItem
     if found.order.is_due_on_delivery and any(line.shipped and line.needs_shipping for line in found.order.lines):
         return []
     physical = {line.sku for line in found.order.lines if line.needs_shipping}
-    return [line for line in to_pack(found, at_ms, restore) if line.sku in physical]
+    return [line for line in lines_to_pack(found, at_ms, restore) if line.sku in physical]
 
 
 def csv_file(rows: Sequence[Sequence[str]]) -> bytes:

@@ -12,7 +12,7 @@ from services.contracts.events import ORDER_TYPES
 from services.contracts.orders import EventDetails
 from services.orders.records.orders import DECODERS, Part
 from services.orders.records.public_events import EVENT_LOG
-from services.orders.rules.bodies import order_of, part_body
+from services.orders.rules.bodies import build_order_body, part_body
 from services.orders.rules.draft import Draft, parts_of
 from tests.support.shop.event_history import assert_has_type
 
@@ -34,7 +34,7 @@ def checked_operations(draft: Draft) -> list[kvstore.Operation]:
     for entry in draft._events:
         assert_has_type(entry.data, EventDetails)
     assert not any("reason" in event.data for event in events)
-    if order_of(draft.order) != order_of(before.order):
+    if build_order_body(draft.order) != build_order_body(before.order):
         assert any(event.subject.startswith("orders/") for event in events)
     if draft.order.state is not before.order.state:
         assert f"order.{draft.order.state}" in [event.type for event in events]

@@ -12,7 +12,7 @@ from services.contracts.orders import CaptureMode
 from services.contracts.states import OrderState, PaymentState
 from services.orders.records.orders import Order, Payment, order_key
 from services.orders.records.texts import with_metadata
-from services.orders.rules.draft import creation
+from services.orders.rules.draft import new_order_writes
 from services.shared.store.sealing import DataKey
 from tests.services.orders.catalogue.import_export.files import imported
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
@@ -104,7 +104,7 @@ def test_the_job_of_a_payment_has_no_copy_of_the_key_of_the_metadata() -> None:
     shop_key = DataKey(0, bytes(32))
     order = with_metadata(shop_key, Order(1, "1", 1, OrderState.PENDING_PAYMENT, "EUR", (), 1, 1), {"a": "1"})
     payment = Payment(1, 1, 1, PaymentState.AUTHORISING, 1, "EUR", "tok_ok", CaptureMode.MANUAL, "", 1, 1, "sandbox")
-    puts = [one for one in creation(order, b"", payment) if isinstance(one, kvstore.Put)]
+    puts = [one for one in new_order_writes(order, b"", payment) if isinstance(one, kvstore.Put)]
     assert [one.key for one in puts if b"text_key" in one.value] == [order_key(1)]
 
 

@@ -46,7 +46,7 @@ async def charge_back_as_in_1_0_0(store: kvstore.Client, order_id: int, *amounts
     def record(draft: Draft) -> None:
         for amount in amounts:
             refund_rules.add_refund(draft, RefundEvent.FIND, amount, "charged_back", origin=RefundOrigin.PROVIDER)
-            refund_rules.balance(draft)
+            refund_rules.rebalance(draft)
 
     await OrderStore(store).apply(order_id, record)
     await without_grants(store, order_id, origin="chargeback")

@@ -16,7 +16,7 @@ from services.orders.emails.sending import job_of
 from services.orders.order.order_store import OrderStore
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.settings import UNSENT_KEY
-from services.orders.rules.notifications import Notice, OrderEmail, due_email, is_outdated, news_for_customer
+from services.orders.rules.notifications import Notice, OrderEmail, due_email, is_outdated, new_customer_notices
 from services.shared.emails.mailers import EmailMessage, NotSent
 from services.shared.events.records import prefix_range
 from services.shared.store.owners import Service
@@ -130,7 +130,7 @@ async def test_a_guest_is_told_of_each_step(store: kvstore.Client, tmp_path: Pat
     assert found is not None
     paid_again = replace(found, refunds={1: replace(found.refunds[1], state=RefundState.FAILED)})
     failed = replace(paid_again, order=replace(found.order, outstanding=500))
-    assert news_for_customer(found, failed) == [Notice(OrderEmail.REFUND_FAILED, 1)]
+    assert new_customer_notices(found, failed) == [Notice(OrderEmail.REFUND_FAILED, 1)]
     # Emails may be late, and overtake each other. The last one that the customer gets must be true.
     assert [is_outdated(one, Notice(OrderEmail.REFUNDED, 1)) for one in (found, failed)] == [False, True]
     assert [is_outdated(one, Notice(OrderEmail.REFUND_FAILED, 1)) for one in (paid_again, failed)] == [True, False]

@@ -26,8 +26,8 @@ from services.orders.emails.seller import Papers
 from services.orders.emails.template_values import EXAMPLES, values_of
 from services.orders.records.orders import Grant, Order, OrderLine, Payment, Refund, Return, Shipment, Withdrawal
 from services.orders.rules.draft import FullOrder
-from services.orders.rules.next_steps import turns_of
-from services.orders.rules.notifications import Notice, OrderEmail, news_for_customer, news_for_shop
+from services.orders.rules.next_steps import pending_steps
+from services.orders.rules.notifications import Notice, OrderEmail, new_customer_notices, new_shop_notices
 from services.shared.emails.writing import Templates
 
 AT_THE_PROVIDER = "it is the provider's turn, and the customer waits at the checkout"
@@ -144,7 +144,7 @@ def changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
 def test_each_change_tells_somebody_or_has_a_reason() -> None:
     silent, used = [], set()
     for event, source, before, after in changes():
-        if not (news_for_customer(before, after) or news_for_shop(before, after)):
+        if not (new_customer_notices(before, after) or new_shop_notices(before, after)):
             reasons = {event, f"{event} after {source}"} & SILENT.keys()
             used |= reasons
             silent += [] if reasons else [f"{event} after {source}"]
@@ -154,25 +154,25 @@ def test_each_change_tells_somebody_or_has_a_reason() -> None:
 
 def test_whoever_gets_a_turn_is_the_one_who_is_told() -> None:
     for event, source, before, after in changes():
-        for turn in set(turns_of(after)) - set(turns_of(before) if before else ()):
+        for turn in set(pending_steps(after)) - set(pending_steps(before) if before else ()):
             is_at_checkout = turn.step is Step.PAY and {event, f"{event} after {source}"} & SILENT.keys()
             if turn.step.party is Party.CUSTOMER and not is_at_checkout:
-                assert news_for_customer(before, after), (event, turn)
-            assert turn.step.party is not Party.SHOP or turn.step in news_for_shop(before, after), (event, turn)
+                assert new_customer_notices(before, after), (event, turn)
+            assert turn.step.party is not Party.SHOP or turn.step in new_shop_notices(before, after), (event, turn)
 
 
 def test_a_hold_reaches_the_owner_and_never_the_customer() -> None:
     for reason in HoldReason:
         held = changed(PAID, needs_attention=reason)
-        assert (news_for_shop(PAID, held), news_for_customer(PAID, held)) == ([reason], [])
-        assert (news_for_shop(held, PAID), news_for_customer(held, PAID)) == ([Step.SHIP], [])
+        assert (new_shop_notices(PAID, held), new_customer_notices(PAID, held)) == ([reason], [])
+        assert (new_shop_notices(held, PAID), new_customer_notices(held, PAID)) == ([Step.SHIP], [])
 
 
 def test_new_attention_codes_reach_the_owners_summary() -> None:
     for code in ("refund_incomplete", "paid_without_stock", "pickup_withdrawn", "email_correction_lost"):
         flagged, unsent = changed(PAID, needs_attention=code), Unsent()
-        collect(unsent, list(OwnerMailKind), [(1, name) for name in news_for_shop(PAID, flagged)])
-        assert (len(unsent.news), news_for_customer(PAID, flagged)) == (1, [])
+        collect(unsent, list(OwnerMailKind), [(1, name) for name in new_shop_notices(PAID, flagged)])
+        assert (len(unsent.news), new_customer_notices(PAID, flagged)) == (1, [])
 
 
 def test_paying_does_not_let_an_attacker_email_a_link_to_an_unverified_mailbox() -> None:
@@ -195,13 +195,13 @@ def test_each_dispute_reaches_the_owner_once() -> None:
         changed(PAID, needs_attention="charged_back", disputes=one)
         for one in (Disputes(open=3), Disputes(lost=3), Disputes(open=4, lost=3), Disputes(won=4, lost=3))
     )
-    assert list(map(news_for_shop, (first, lost, second), (lost, second, won))) == [[], ["charged_back"], []]
+    assert list(map(new_shop_notices, (first, lost, second), (lost, second, won))) == [[], ["charged_back"], []]
 
 
 def test_the_owner_reads_of_an_open_grant_once() -> None:
     owing, unsent = example("grant", GrantState.OPEN), Unsent()
     assert owing is not None
-    news = news_for_shop(PAID, changed(owing, needs_attention="refund_failed"))
+    news = new_shop_notices(PAID, changed(owing, needs_attention="refund_failed"))
     collect(unsent, list(OwnerMailKind), [(order_id, name) for order_id in range(12) for name in news])
     assert {heading: orders.count for heading, orders in unsent.news.items()} == {Step.SEND_REFUND: 12}
 
@@ -216,20 +216,20 @@ def test_a_failed_refund_promises_only_money_that_is_owed() -> None:
 
 
 def test_a_customer_who_keeps_unpaid_goods_is_not_told_that_nothing_is_due() -> None:
-    assert news_for_customer(NEW, changed(NEW, state=OrderState.CANCELLED, is_written_off=True)) == []
+    assert new_customer_notices(NEW, changed(NEW, state=OrderState.CANCELLED, is_written_off=True)) == []
 
 
 def test_a_checkout_that_was_left_tells_nobody() -> None:
     declined = changed(paying(PaymentState.FAILED), with_payment=True)
     for state in (OrderState.EXPIRED, OrderState.CANCELLED):
         ended = changed(declined, state=state)
-        assert (news_for_customer(declined, ended), news_for_shop(declined, ended)) == ([], [])
+        assert (new_customer_notices(declined, ended), new_shop_notices(declined, ended)) == ([], [])
 
 
 def test_each_email_can_be_written_and_has_the_address_only_if_paid_or_proved() -> None:
     templates, address, kinds = Templates(), PostalAddress("Jackpot", "1 Street", "", "1", "Town", "", "DE", ""), set()
     for _, _, before, after in changes():
-        for notice in news_for_customer(before, after):
+        for notice in new_customer_notices(before, after):
             kinds.add(notice.kind)
             for language, found in (("en", changed(after, is_proved=False)), ("zh", after)):
                 values = values_of(found, notice, language, "https://shop.example/orders/1", address, Papers(), "")

@@ -78,7 +78,7 @@ async def sold(paid: PaidShop, charge: str = "ch_1") -> int:
 async def record_money(paid: PaidShop, order_id: int, charge: str = "ch_1") -> None:
     def pay(draft: Draft) -> None:
         payment_rules.pay(draft, CARD, "tok_ok", CaptureMode.AUTOMATIC)
-        payment_rules.authorised(draft, 1, Charge(charge, "EUR", 2870, 2870, 0))
+        payment_rules.on_authorised(draft, 1, Charge(charge, "EUR", 2870, 2870, 0))
 
     await OrderStore(paid.shop.store).apply(order_id, pay)
 
@@ -240,7 +240,7 @@ async def test_one_invoice_replaces_the_parts_also_if_two_number_them_at_once(
 
     def pay_a_part(draft: Draft) -> None:
         payment_rules.pay(draft, CARD, "tok_ok", CaptureMode.AUTOMATIC)
-        payment_rules.authorised(draft, 1, Charge("ch_1", "EUR", 2870, 1000, 0))
+        payment_rules.on_authorised(draft, 1, Charge("ch_1", "EUR", 2870, 1000, 0))
 
     await OrderStore(store).apply(order_id, pay_a_part)
     assert await issuing.issue_some(store)

@@ -39,7 +39,7 @@ def _parcels(draft: Draft) -> None:
     """Ship one more parcel, but not the last one. It loses units. The first arrives, and the others come back."""
     for number in range(draft.order.shipments + 1, SHIPMENTS_MAX)[:1]:
         rules.ship(draft, _all(40_000), LONGEST_NAME, LONGEST_NAME)
-        rules.lose(draft, number, _all(10_000), WHY)
+        rules.mark_lost(draft, number, _all(10_000), WHY)
         if number == 1:
             rules.deliver(draft, number)
         else:

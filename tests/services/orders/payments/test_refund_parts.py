@@ -16,7 +16,7 @@ from services.orders.prices.calculation import Discount, Item, calculate
 from services.orders.records.orders import OrderLine
 from services.orders.rules import cancellation_rules, fulfilment_rules, refund_rules
 from services.orders.rules.draft import Draft
-from services.orders.rules.refund_parts import Granted
+from services.orders.rules.refund_parts import GrantTotals
 from services.shared.problems import Problem
 from tests.services.orders.rules.order_rules import SKUS, OrderRules
 from tests.support.length import length
@@ -117,7 +117,7 @@ def test_refunds_of_all_parts_in_any_order_give_back_exactly_what_was_paid(
         rules.money_moves_without_us(1, "win")  # the bank must return what it has, before the shop can refund it
         rules.work_off()
         if kinds is NAMED:
-            left = Granted(rules.order, rules.full_order().grants.values())
+            left = GrantTotals(rules.order, rules.full_order().grants.values())
             for line in data.draw(st.permutations(rules.order.lines)):
                 if left.left(line):
                     refund(RefundLine(line.sku, 0, left.left(line)))
@@ -162,7 +162,7 @@ def test_a_broken_unit_that_was_refunded_does_not_pay_for_a_cancelled_one() -> N
 
 
 def lose(rules: OrderRules, number: int, count: int) -> None:
-    assert rules.command(lambda draft: fulfilment_rules.lose(draft, number, (LineItem("cup", count),), ""))
+    assert rules.command(lambda draft: fulfilment_rules.mark_lost(draft, number, (LineItem("cup", count),), ""))
 
 
 def test_a_refunded_unit_that_is_lost_and_cancelled_is_refunded_once() -> None:

@@ -20,7 +20,7 @@ from services.contracts.prices import PriceMode
 from services.orders.prices.calculation import Item
 from services.orders.records.restores import Restore
 from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, refund_rules, withdrawal_rules
-from services.orders.rules.actions import to_pack
+from services.orders.rules.actions import lines_to_pack
 from services.orders.rules.fulfilment_rules import SHIPMENTS_MAX
 from services.shared.problems import Problem
 from tests.services.orders.rules.sale import Sale
@@ -315,7 +315,7 @@ class Refunds(RuleBasedStateMachine):
     @precondition(lambda self: self.model.shortfall)
     @rule()
     def accept_the_shortfall(self) -> None:
-        self.sale.do(payment_rules.attend, "refund_incomplete")
+        self.sale.do(payment_rules.dismiss_flags, "refund_incomplete")
         self.model.waive(self.model.shortfall, Counter())
 
     @precondition(lambda self: self.model.delivered)
@@ -327,10 +327,12 @@ class Refunds(RuleBasedStateMachine):
         assert self.sale.accepts(fulfilment_rules.send_replacement, (LineItem(sku, count),), "", "") == is_allowed
         assert self.sale.found.order.lines == order.lines
 
-    @precondition(lambda self: len(self.sale.found.order.withdrawals) < 5 and to_pack(self.sale.found, 1, Restore()))
+    @precondition(
+        lambda self: len(self.sale.found.order.withdrawals) < 5 and lines_to_pack(self.sale.found, 1, Restore())
+    )
     @rule(has_left=st.booleans())
     def withdraw_after_the_handover(self, has_left: bool) -> None:
-        model, sale, packed = self.model, self.sale, to_pack(self.sale.found, 1, Restore())[0]
+        model, sale, packed = self.model, self.sale, lines_to_pack(self.sale.found, 1, Restore())[0]
         sale.do(fulfilment_rules.hand_over)
         sale.do(withdrawal_rules.declare, "Ada", (LineItem(packed.sku, 1),), needs_staff=False)
         self.compare_money()

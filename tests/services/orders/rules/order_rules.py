@@ -48,7 +48,7 @@ from services.orders.rules import (
     reconciliation_rules,
     refund_rules,
 )
-from services.orders.rules.actions import overview_of, to_pack
+from services.orders.rules.actions import build_overview, lines_to_pack
 from services.orders.rules.draft import Draft, FullOrder
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
@@ -202,7 +202,7 @@ class OrderRules(RuleBasedStateMachine):
     def the_actions_can_be_told(self) -> None:
         """Rules are tried in states in which nobody would give their command. They must refuse, and not fail."""
         found = self.full_order()
-        overview_of(found, self.now_ms, Restore(), is_staff=True)
+        build_overview(found, self.now_ms, Restore(), is_staff=True)
         assert found == self.full_order()
 
     @rule(capture=st.sampled_from(CaptureMode), card=st.sampled_from(["tok", "tok", "another"]))
@@ -304,7 +304,7 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule()
     def hand_over(self) -> None:
-        if to_pack(self.full_order(), self.now_ms, Restore()):
+        if lines_to_pack(self.full_order(), self.now_ms, Restore()):
             self.apply(fulfilment_rules.hand_over)
 
     @precondition(lambda self: self.shelf.records and self.order.is_handed_over)
@@ -323,8 +323,8 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule()
     def attend(self) -> None:
-        self.command(lambda draft: draft.mark_attended(*draft.order.holds))
-        self.command(payment_rules.attend)
+        self.command(lambda draft: draft.clear_flags(*draft.order.holds))
+        self.command(payment_rules.dismiss_flags)
 
     @rule()
     def say_where_to(self) -> None:
@@ -362,7 +362,7 @@ class OrderRules(RuleBasedStateMachine):
         before = self.full_order()
         sent = before.shipments.get(number)
         lost = None if some is None or sent is None else (LineItem((sent.lines or sent.replacements)[0].sku, some),)
-        if self.command(lambda draft: fulfilment_rules.lose(draft, number, lost, "nobody has seen it")):
+        if self.command(lambda draft: fulfilment_rules.mark_lost(draft, number, lost, "nobody has seen it")):
             assert sent is not None
             self.is_to_be_shipped_again(before, sent.goods if lost is None else lost)
 
@@ -444,7 +444,7 @@ class OrderRules(RuleBasedStateMachine):
         lost=st.booleans(), twice=st.booleans(),
     )  # fmt: skip
     def work(self, choice: int, outcome: str, less: int, lost: bool, twice: bool) -> None:
-        """Let a worker do a job that is due. With `lost` the bank acts, but its response is lost. With `twice` the job
+        """Let a worker do a job that is due. With `on_no_response` the bank acts, but its response is lost. With `twice` the job
         comes again, as after a webhook."""
         due = [job for job in self.jobs() if job.due_ms <= self.now_ms]
         if due:
@@ -528,7 +528,7 @@ class OrderRules(RuleBasedStateMachine):
                 at_once = self.captures_at_once and payment.capture is CaptureMode.AUTOMATIC
                 account = self.bank.authorise(payment.request_key, payment.amount, outcome, less, at_once=at_once)
                 if lost:
-                    self.apply(lambda draft: payment_rules.lost(draft, attempt))
+                    self.apply(lambda draft: payment_rules.on_no_response(draft, attempt))
                 else:
                     self.told(job, payment, account)
             case "requires_action":
@@ -539,22 +539,22 @@ class OrderRules(RuleBasedStateMachine):
                 and payment.request_key not in self.account(payment).done
             ):
                 if not lost:
-                    self.finish(job, lambda draft: payment_rules.capture_refused(draft, attempt))
+                    self.finish(job, lambda draft: payment_rules.on_capture_rejected(draft, attempt))
             case "capturing":
                 account = self.account(payment)
                 charge = self.bank.capture(payment.request_key, account, payment.capture_amount)
                 if charge is None and not lost:
                     now = self.bank.charge(account)
-                    self.finish(job, lambda draft: payment_rules.capture_refused(draft, attempt, now))
+                    self.finish(job, lambda draft: payment_rules.on_capture_rejected(draft, attempt, now))
                 elif charge is not None and not lost:
-                    self.finish(job, lambda draft: payment_rules.captured(draft, attempt, charge))
+                    self.finish(job, lambda draft: payment_rules.on_captured(draft, attempt, charge))
             case "voiding":
                 account = self.account(payment)
                 if not self.bank.void(account) and account.captured:
                     taken = self.bank.charge(account)
-                    self.finish(job, lambda draft: payment_rules.captured(draft, attempt, taken))
+                    self.finish(job, lambda draft: payment_rules.on_captured(draft, attempt, taken))
                 elif not lost:
-                    self.finish(job, lambda draft: payment_rules.voided(draft, attempt))
+                    self.finish(job, lambda draft: payment_rules.on_voided(draft, attempt))
             case "authorised" | "partially_captured" | "captured":
                 now = self.bank.charge_now(self.account(payment))
                 self.finish(job, lambda draft: reconciliation_rules.reconcile(draft, attempt, now))
@@ -567,18 +567,18 @@ class OrderRules(RuleBasedStateMachine):
         def decide(draft: Draft) -> None:
             match account.state:
                 case "authorised" | "lapsed":
-                    payment_rules.authorised(draft, attempt, self.bank.charge(account))
+                    payment_rules.on_authorised(draft, attempt, self.bank.charge(account))
                 case "declined":
-                    payment_rules.declined(draft, attempt, "insufficient_funds", "")
+                    payment_rules.on_declined(draft, attempt, "insufficient_funds", "")
                 case "action":
                     if payment.state != "requires_action":
-                        payment_rules.action_required(
+                        payment_rules.on_action_required(
                             draft, attempt, RequiresAction(account.id, "https://bank.example")
                         )
                     else:
                         payment_rules.wait_for_customer(draft, attempt, job.due_ms)
                 case "pending" if draft.payments[attempt].is_unwanted:
-                    payment_rules.give_up_pending(draft, attempt, account.id)
+                    payment_rules.void_pending(draft, attempt, account.id)
                 case state:
                     assert state == "pending"
                     draft.schedule("payment", job.subject, at_ms=draft.now_ms + 1)  # do the job again
@@ -629,24 +629,24 @@ class OrderRules(RuleBasedStateMachine):
         charge = self.bank.charge(Account("ch-x", "authorised", 9, 9))
         hold = self.bank.charge(Account("ch-x", "authorised", 9))
         response, expected = [
-            (lambda draft: payment_rules.hold_lost(draft, attempt), {"authorised", "capturing"}),
+            (lambda draft: payment_rules.on_authorisation_lost(draft, attempt), {"authorised", "capturing"}),
             (
-                lambda draft: payment_rules.action_required(draft, attempt, RequiresAction("ch-x", "u")),
+                lambda draft: payment_rules.on_action_required(draft, attempt, RequiresAction("ch-x", "u")),
                 {"authorising", "unknown"},
             ),
             (
-                lambda draft: payment_rules.authorised(draft, attempt, hold),
+                lambda draft: payment_rules.on_authorised(draft, attempt, hold),
                 {"authorising", "unknown", "requires_action"},
             ),
             (
-                lambda draft: payment_rules.declined(draft, attempt, "c", ""),
+                lambda draft: payment_rules.on_declined(draft, attempt, "c", ""),
                 {"authorising", "unknown", "requires_action"},
             ),
             (
-                lambda draft: payment_rules.captured(draft, attempt, charge),
+                lambda draft: payment_rules.on_captured(draft, attempt, charge),
                 {"authorising", "unknown", "requires_action", "capturing", "voiding"},
             ),
-            (lambda draft: payment_rules.voided(draft, attempt), {"voiding"}),
+            (lambda draft: payment_rules.on_voided(draft, attempt), {"voiding"}),
             (lambda draft: refund_rules.refund_succeeded(draft, number, "re"), {"pending"}),
         ][what]
         subject = refund if what == 6 else payment

@@ -23,7 +23,7 @@ from services.orders.records.invoices import WAITING, Counter, decode_cause
 from services.orders.records.orders import OrderLine, order_key
 from services.orders.records.restores import Restore
 from services.orders.rules import fulfilment_rules, payment_rules, reconciliation_rules, refund_rules
-from services.orders.rules.actions import overview_of
+from services.orders.rules.actions import build_overview
 from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 from services.shared.store.records import encode
@@ -54,11 +54,11 @@ class Sale:
         method = CashOnDelivery().method if on_delivery else _TRANSFER if by_transfer else CARD
         self.do(payment_rules.pay, method, "", CaptureMode.AUTOMATIC)
         if by_transfer:
-            self.do(payment_rules.action_required, 1, RequiresAction("ch", instructions="IBAN"))
+            self.do(payment_rules.on_action_required, 1, RequiresAction("ch", instructions="IBAN"))
             if is_paid:
                 self.do(payment_rules.mark_paid, 1, None, "statement 1")
         else:
-            self.do(payment_rules.authorised, 1, replace(self._charge, captured=0) if on_delivery else self._charge)
+            self.do(payment_rules.on_authorised, 1, replace(self._charge, captured=0) if on_delivery else self._charge)
 
     def do(self, rule: Callable[..., object], *arguments: Any, **options: Any) -> None:
         """Apply a rule, store the change, and issue its documents. Raises the rule's `Problem`."""
@@ -116,7 +116,7 @@ class Sale:
 
     @property
     def balance(self) -> Balance:
-        return overview_of(self.found, self._shop.now_ms, Restore(), is_staff=False).balance
+        return build_overview(self.found, self._shop.now_ms, Restore(), is_staff=False).balance
 
     def books(self, field: str) -> dict[int, int]:
         """Return, by tax rate, the `net`, `tax` or `gross` of the invoice less its credit notes."""

@@ -12,7 +12,7 @@ from services.contracts.orders import LineItem, OrderAction, Payout, RefundLine
 from services.orders.prices.calculation import Item
 from services.orders.records.restores import Restore
 from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, refund_rules, withdrawal_rules
-from services.orders.rules.actions import overview_of, to_pack
+from services.orders.rules.actions import build_overview, lines_to_pack
 from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 from tests.services.orders.rules.money_model import Refunds
@@ -132,7 +132,7 @@ def test_a_failed_refund_is_retried_and_not_entered_again(sell: Sell) -> None:
     with pytest.raises(Problem) as refused:
         sale.do(refund_rules.refund, 10_000, "again")
     assert refused.value.code == "refund_outstanding"
-    actions = overview_of(sale.found, 1, Restore(), is_staff=True).actions
+    actions = build_overview(sale.found, 1, Restore(), is_staff=True).actions
     assert [(one.number, one.amount) for one in actions if one.name is OrderAction.RETRY_REFUND] == [(1, 10_000)]
     sale.do(refund_rules.pay_out, 1, Payout.PROVIDER)
     sale.succeed()
@@ -194,16 +194,16 @@ def test_withdrawn_goodwill_that_reduced_a_return_needs_a_decision(sell: Sell, i
     sale.fail()
     sale.receive("lamp")
     sale.do(refund_rules.withdraw_grant, 1, "a mistake")
-    sale.do(payment_rules.attend)
+    sale.do(payment_rules.dismiss_flags)
     assert sale.found.order.needs_attention == "refund_incomplete"
-    sale.do(Draft.mark_attended, "refund_incomplete")
+    sale.do(Draft.clear_flags, "refund_incomplete")
     with pytest.raises(AssertionError, match="grant_too_small"):
         sale.audit()
     sale.do(refund_rules.flag_if_underpaid)
     if is_refunded:
         sale.refund()
     else:
-        sale.do(payment_rules.attend, "refund_incomplete")
+        sale.do(payment_rules.dismiss_flags, "refund_incomplete")
     assert (sale.balance.granted, sale.found.order.needs_attention) == (10_490 if is_refunded else 8490, "")
 
 
@@ -215,7 +215,7 @@ def test_the_amount_of_a_mixed_return_goes_to_the_line_that_was_not_refunded(sel
     sale.do(fulfilment_rules.approve_return, 1, "")
     sale.do(fulfilment_rules.receive_return, 1, None, (), 2000, "")
     assert [part.rate for part in sale.found.grants[2].by_rate] == [7000]
-    assert to_pack(sale.found, 1, Restore()) == LAMP
+    assert lines_to_pack(sale.found, 1, Restore()) == LAMP
     sale.do(cancellation_rules.cancel_lines, LAMP, "sold out")
     assert sale.balance.granted == sale.balance.paid
 
@@ -223,7 +223,7 @@ def test_the_amount_of_a_mixed_return_goes_to_the_line_that_was_not_refunded(sel
 def lose_a_refunded_lamp(sale: Sale) -> Sale:
     sale.do(fulfilment_rules.ship, LAMP, "Post", "P")
     sale.refund(None, RefundLine("lamp", 1, 0))
-    sale.do(fulfilment_rules.lose, sale.found.order.shipments, None, "lost")
+    sale.do(fulfilment_rules.mark_lost, sale.found.order.shipments, None, "lost")
     assert sale.found.order.holds == ("lost_after_refund",)
     return sale
 

@@ -15,9 +15,9 @@ from services.contracts.prices import Taxed
 from services.contracts.states import OrderState
 from services.orders.records.restores import Restore
 from services.orders.rules import fulfilment_rules, payment_rules, refund_rules
-from services.orders.rules.actions import overview_of
+from services.orders.rules.actions import build_overview
 from services.orders.rules.draft import Draft
-from services.orders.rules.refund_parts import NO_PURPOSE, taken_from
+from services.orders.rules.refund_parts import NO_PURPOSE, allocate_by_rate
 from tests.services.orders.rules.order_rules import ADDRESS, OrderRules
 from tests.support.length import length
 
@@ -428,7 +428,7 @@ def test_a_refund_that_a_dispute_has_made_fail_is_retried_after_the_decision(
         rules.work_off()
         assert (rules.order.refunds, rules.order.refunded) == (1, 0)
         assert refund_rules.REFUND_FAILED in rules.order.attention_codes
-    actions = overview_of(rules.full_order(), rules.now_ms, Restore(), is_staff=True).actions
+    actions = build_overview(rules.full_order(), rules.now_ms, Restore(), is_staff=True).actions
     assert [one.amount for one in actions if one.name is OrderAction.RETRY_REFUND] == [refunded]
     rules.retry(1)
     rules.work_off()
@@ -477,4 +477,4 @@ def test_a_failed_refund_is_owed_unless_a_later_one_counts_for_it(shipped: Order
 
 
 def test_money_beyond_the_price_goes_back_without_tax() -> None:
-    assert taken_from([Taxed(1900, 100, 19, 119)], 120) == (Taxed(1900, 100, 19, 119), Taxed(0, 1, 0, 1))
+    assert allocate_by_rate([Taxed(1900, 100, 19, 119)], 120) == (Taxed(1900, 100, 19, 119), Taxed(0, 1, 0, 1))

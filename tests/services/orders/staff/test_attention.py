@@ -37,7 +37,7 @@ def written(draft: Draft) -> dict[bytes, bytes | None]:
 
 def test_each_reason_for_attention_is_kept_once(draft: Draft) -> None:
     for code in ("refund_failed", "void_refused", "refund_failed", "void_refused"):
-        draft.want_attention(code)
+        draft.flag_for_review(code)
     assert draft.order.attention_codes == ("refund_failed", "void_refused")
     assert draft.order.events == 2
     assert written(draft)[attention_key(12)] == b"refund_failed void_refused"
@@ -45,16 +45,16 @@ def test_each_reason_for_attention_is_kept_once(draft: Draft) -> None:
 
 def test_only_the_reason_that_was_dealt_with_is_removed(draft: Draft) -> None:
     for code in ("refund_failed", "void_refused", "late_capture"):
-        draft.want_attention(code)
-    draft.mark_attended("void_refused")
+        draft.flag_for_review(code)
+    draft.clear_flags("void_refused")
     assert draft.order.attention_codes == ("refund_failed", "late_capture")
     events = draft.order.events
-    draft.mark_attended("void_refused", "contended")
+    draft.clear_flags("void_refused", "contended")
     assert draft.order.events == events
-    draft.want_attention("void_refused")  # the same reason again
+    draft.flag_for_review("void_refused")  # the same reason again
     assert draft.order.attention_codes == ("refund_failed", "late_capture", "void_refused")
     after = Draft(full_order(draft.order), 3)
-    after.mark_attended(*after.order.attention_codes)
+    after.clear_flags(*after.order.attention_codes)
     assert after.order.attention_codes == ()
     assert written(after)[attention_key(12)] is None
 
@@ -62,11 +62,11 @@ def test_only_the_reason_that_was_dealt_with_is_removed(draft: Draft) -> None:
 def test_the_number_of_reasons_is_bounded_and_the_newest_stays(draft: Draft) -> None:
     codes = [f"code_{number}" for number in range(ATTENTION_CODES_MAX + 3)]
     for code in codes:
-        draft.want_attention(code)
+        draft.flag_for_review(code)
     assert draft.order.attention_codes == tuple(codes[3:])
     for no_code in ("", "two codes"):
         with pytest.raises(AssertionError):
-            draft.want_attention(no_code)
+            draft.flag_for_review(no_code)
 
 
 # --- over HTTP --------------------------------------------------------------------------------------------------------
@@ -75,7 +75,7 @@ def test_the_number_of_reasons_is_bounded_and_the_newest_stays(draft: Draft) -> 
 async def order_with(shop: Shop, buyer: Person, *codes: str) -> int:
     order_id: int = (await (await shop.order(buyer, {"cup": 1})).json())["id"]
     for code in codes:
-        assert await OrderStore(shop.store).apply(order_id, lambda draft, code=code: draft.want_attention(code))  # type: ignore[misc]
+        assert await OrderStore(shop.store).apply(order_id, lambda draft, code=code: draft.flag_for_review(code))  # type: ignore[misc]
     return order_id
 
 
@@ -128,7 +128,7 @@ async def test_staff_can_see_search_and_remove_reasons_for_attention(shop: Shop)
     assert await details(both) == ("refund_failed", ["refund_failed"])
     assert await found("attention_code=void_refused") == [one]
     assert await found("needs_attention=true") == [old, one, both]
-    await OrderStore(shop.store).apply(both, lambda draft: draft.want_attention("void_refused"))
+    await OrderStore(shop.store).apply(both, lambda draft: draft.flag_for_review("void_refused"))
     assert await say("/void_refused", "k") == 200  # the same request, sent again later, does not remove newer reasons
     assert await details(both) == ("void_refused", ["refund_failed", "void_refused"])
     assert await say("/contended") == 200

@@ -19,7 +19,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.privacy.erasure import FORGET_CUSTOMER, forget_customer
 from services.orders.records.orders import Order, OrderLine, ShipTo, address_key, order_key
 from services.orders.records.public_events import EVENT_LOG
-from services.orders.rules.draft import creation
+from services.orders.rules.draft import new_order_writes
 from services.orders.staff import index
 from services.orders.staff.index import BLOCKS, POSITION_KEY, Block, OrderIndex
 from services.shared.store.audit_log import entries_prefix
@@ -40,7 +40,7 @@ async def write_orders(store: kvstore.Client, ids: range) -> None:
         lines = (OrderLine("cup", "Cup", 1, 5, 5),)
         order = Order(one, order_number(one), 7, OrderState.CONFIRMED, "EUR", lines, 5, 0, captured=one % 2 * 5)
         ship_to = ShipTo(f"Name{one % 10} Smith", "", "", "", "", "", "GB", "")
-        writes += creation(order, await personal_data(store, Service.ORDERS).encode(ship_to, SHOP))
+        writes += new_order_writes(order, await personal_data(store, Service.ORDERS).encode(ship_to, SHOP))
     await store.txn(success=writes)
 
 

@@ -15,7 +15,7 @@ import kvstore
 from kvstore import unstable
 from services.orders.providers.provider import Charge
 from services.orders.records.orders import Part, Payment, decode_order
-from services.orders.rules.draft import FullOrder, full_order, other_parts, usual_keys
+from services.orders.rules.draft import FullOrder, base_reads, extra_part_prefixes, full_order
 
 
 class Shelf:
@@ -72,10 +72,10 @@ class Shelf:
 
     def full_order(self, order_id: int) -> FullOrder:
         """Read an order as `OrderStore.read` does."""
-        (record,), address, payment = (self.range(one).records for one in usual_keys(order_id))
+        (record,), address, payment = (self.range(one).records for one in base_reads(order_id))
         order = decode_order(record.value)
         parts: dict[type[Part], tuple[kvstore.Record, ...]] = {Payment: payment}
-        parts |= {kind: self.prefixed(prefix) for kind, prefix in other_parts(order).items()}
+        parts |= {kind: self.prefixed(prefix) for kind, prefix in extra_part_prefixes(order).items()}
         return full_order(order, record.mod_revision, parts, address[0].value if address else b"")
 
 

@@ -19,7 +19,7 @@ from services.orders.providers.provider import Ability, Charge, Succeeded
 from services.orders.records.orders import DECODERS, EVENTS, Order, OrderLine, Payment, decode_event, order_key
 from services.orders.records.restores import RESTORE_KEY
 from services.orders.rules import payment_rules
-from services.orders.rules.draft import Draft, FullOrder, creation, parts_of
+from services.orders.rules.draft import Draft, FullOrder, new_order_writes, parts_of
 from services.shared.auth.tokens import Caller, Role
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Prepare, Response
@@ -82,7 +82,7 @@ class OrderStory(Transcript):
         told = len(self._lines)
         self.now_ms, self.store = 100, _Store()
         order = Order(ORDER_ID, "7", 1, OrderState.PENDING_PAYMENT, "EUR", _LINES, TOTAL, 100, PAY_BY_MS, events=1)
-        self.store.write(creation(order, b"London"))
+        self.store.write(new_order_writes(order, b"London"))
         for name, times in (("reserved", 1), ("on_hand", 1), ("total", 2)):
             self.store.write(
                 [kvstore.Add(f"orders/units/{one.sku}/{name}".encode(), times * one.quantity) for one in _LINES]
