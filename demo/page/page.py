@@ -40,9 +40,9 @@ _MARKS_MAX: Final = 20  # a killed node needs five seconds to come back, so a pl
 _HERE: Final = Path(__file__).parent
 TEST_CARDS: Final = {
     CARD.name: (
-        TestCard("tok_ok", "4242", N_("Pays at once")),
-        TestCard("tok_requires_action", "3220", N_("The bank asks you to confirm (3-D Secure)")),
-        TestCard("tok_declined", "0002", N_("The bank declines it")),
+        TestCard("tok_ok", "4242", N_("Payment succeeds")),
+        TestCard("tok_requires_action", "3220", N_("Requires authentication (3-D Secure)")),
+        TestCard("tok_declined", "0002", N_("Payment is declined")),
     ),
     PAGE.name: (),
     QR_CODE.name: (),
@@ -50,9 +50,11 @@ TEST_CARDS: Final = {
 _REFUSALS: Final = {
     "wrong_host": N_("The demo is available only at 127.0.0.1 or localhost."),
     "unknown_node": N_("The cluster has no such node."),
-    "node_down": N_("This node is down already."),
-    "would_lose_quorum": N_("Another node is still down. Wait until it is back, or the cluster loses its majority."),
-    "sale_running": N_("A flash sale is running already."),
+    "node_down": N_("This node is already down."),
+    "would_lose_quorum": N_(
+        "Another node is still down. Wait for it to rejoin, or the cluster will lose its majority."
+    ),
+    "sale_running": N_("A flash sale is already running."),
 }
 
 

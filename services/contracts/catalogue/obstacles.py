@@ -21,15 +21,15 @@ OF_SHIPPING: Final = frozenset({"no_shipping_currency", "too_heavy", "below_leas
 OF_TAX: Final = frozenset({"no_tax_rate", "standard_rate"})
 # The pages translate these sentences.
 OBSTACLES: Final[dict[ObstacleCode, str]] = {
-    "not_for_sale": "They are drafts or archived, or have no price. To sell one, tick “For sale” at the product.",
-    "sold_out": "They are sold out. Export the products, fill in the stock, and import that file.",
-    "no_shipping_currency": "The shop has no shipping costs in their currency. Add some.",
-    "too_heavy": "They exceed the maximum weight. Add a shipping rate without a weight limit.",
-    "below_least_price": "They cost less than the minimum order amount. Add a shipping rate without a minimum.",
+    "not_for_sale": "These are drafts, archived or unpriced. To sell one, tick “For sale” on its product page.",
+    "sold_out": "These are sold out. Export your products, fill in the stock and reimport the file.",
+    "no_shipping_currency": "No shipping rate is set up in their currency. Add one.",
+    "too_heavy": "These exceed the maximum weight. Add a shipping rate without a weight limit.",
+    "below_least_price": "These cost less than the minimum order amount. Add a shipping rate without a minimum.",
     "no_payment": "No payment method accepts their price or currency. Offer bank transfer as well.",
-    "no_tax_rate": "Nobody can order them to this country, because it has no rate for their tax class. Add one.",
-    "standard_rate": "They are sold with the standard tax rate, because their tax class has no rate here. Add one.",
-    "untaxed": "They are sold without VAT. If that is wrong, change their tax class, or “Variant Taxable” in the file.",
+    "no_tax_rate": "These cannot be sold to this country until you add a rate for their tax class.",
+    "standard_rate": "These are taxed at the standard rate until you add a rate for their tax class.",
+    "untaxed": "These are sold without VAT. To charge it, change their tax class, or “Variant Taxable” in the file.",
 }
 
 

@@ -76,17 +76,21 @@ def in_full(view: OrderView, reader: Reader) -> list[Wait]:
 def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[str, object]]]:
     for turn in view.turns:
         if view.shipping_hold is ShippingHold.RESTORED and turn.step in (Step.TRANSFER, Step.PAY):
-            yield Party.SHOP, N_("The shop is checking payments after a fault. If you have paid, do not pay again."), {}
+            yield (
+                Party.SHOP,
+                N_("We are checking payments after a technical problem. If you have already paid, do not pay again."),
+                {},
+            )
         elif turn.step.party is Party.CARRIER and view.order.quote.is_pickup:
             yield Party.CUSTOMER, *_words(view, reader, turn)
         else:
             yield turn.step.party, *_words(view, reader, turn)
     if view.disputes and view.disputes.open:
         disputed: dict[str, object] = {"amount": reader.money(view.disputes.open, view.order.currency)}
-        yield Party.PROVIDER, N_("The bank has not decided the dispute about %(amount)s yet."), disputed
+        yield Party.PROVIDER, N_("The bank is still reviewing the dispute over %(amount)s."), disputed
     if paused := sum(one.outstanding for one in view.grants if one.state is GrantState.APPROVED):
         amount: dict[str, object] = {"amount": reader.money(paused, view.order.currency)}
-        yield Party.PROVIDER, N_("A refund of %(amount)s is paused until the bank has decided the dispute."), amount
+        yield Party.PROVIDER, N_("A refund of %(amount)s is on hold until the dispute is resolved."), amount
 
 
 def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, object]]:
@@ -95,27 +99,27 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
     until: dict[str, object] = {"time": reader.deadline(order.expires_at) if order.expires_at else ""}
     match turn.step:
         case Step.PROCESS_PAYMENT if state is PaymentState.UNKNOWN:
-            return N_("The payment provider has not responded. We keep asking, and never charge twice."), {}
+            return N_("We are still waiting for the payment provider. The order will not be charged twice."), {}
         case Step.PROCESS_PAYMENT if state is PaymentState.VOIDING:
             return N_("The payment authorisation is being released."), {}
         case Step.PROCESS_PAYMENT:
             return N_("The payment is being processed. This usually takes a moment."), {}
         case Step.RESTOCK:
-            return N_("The payment has arrived. The order is waiting for new stock."), {}
+            return N_("Payment received. The order will ship once the items are back in stock."), {}
         case Step.SHIP if order.is_unreserved:
             return N_("The items are not reserved until the shop has accepted the order."), {}
         case Step.SHIP if order.may_have_left and any(sent.state == "open" for sent in view.withdrawals):
-            return N_("The shop is checking whether the parcel can still be stopped."), {}
+            return N_("We are checking whether the parcel can still be stopped."), {}
         case Step.SEND_GOODS_BACK if order.quote.is_pickup:
             return N_("If you have collected these items, please bring them back. Otherwise, no action is needed."), {}
         case Step.TRANSFER | Step.PAY if order.is_unreserved:
-            return N_("The order is not paid yet, and its goods are not reserved. It is open until %(time)s."), until
+            return N_("Payment is due by %(time)s. The items are not reserved."), until
         case Step.TRANSFER:
-            return N_("The bank transfer has not arrived yet. The goods are reserved until %(time)s."), until
+            return N_("The bank transfer has not arrived yet. The items are reserved until %(time)s."), until
         case Step.PAY if view.waiting_flow is PaymentFlow.TOKEN:
-            return N_("The bank needs a confirmation. The goods are reserved until %(time)s."), until
+            return N_("The payment must be confirmed with the bank. The items are reserved until %(time)s."), until
         case Step.PAY:
-            return N_("The order is not paid yet. The goods are reserved until %(time)s."), until
+            return N_("The order is awaiting payment. The items are reserved until %(time)s."), until
         case Step.CAPTURE if order.captured:
             return N_("The order is only partially paid. This must be resolved before shipping."), {}
         case Step.CAPTURE:
@@ -123,16 +127,16 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
         case Step.GIVE_ADDRESS:
             return N_("The order needs a delivery address before it can be shipped."), {}
         case Step.SHIP if view.shipping_hold is ShippingHold.RESTORED:
-            return N_("Shipping has stopped: the shop was restored from a backup."), {}
+            return N_("Shipping is paused because the shop was restored from a backup."), {}
         case Step.SHIP if view.shipping_hold is ShippingHold.HELD:
-            return N_("The order is on hold. Release it, or cancel it."), {}
+            return N_("The order is on hold. Release the hold or cancel the order."), {}
         case Step.SHIP if view.shipping_hold is ShippingHold.DISPUTED:
-            return N_("The payment was disputed at the bank, so the goods are not shipped."), {}
+            return N_("Shipping is on hold because the payment was disputed."), {}
         case Step.SHIP if view.shipping_hold is ShippingHold.REFUNDED:
-            return N_("Refunded goods cannot be shipped. The shop has to cancel them."), {}
+            return N_("Refunded items cannot be shipped and need to be cancelled."), {}
         case Step.SHIP if any(one.missing or one.state is ShipmentState.LOST for one in view.shipments):
             count: dict[str, object] = {"count": _to_ship(order)}
-            return N_("Units to ship: %(count)s. If a lost unit is out of stock, the shop cancels it."), count
+            return N_("Items to ship: %(count)s. Lost items that are out of stock will be cancelled."), count
         case Step.SHIP if order.quote.is_pickup:
             return N_("The order is being prepared for pickup."), {}
         case Step.DELIVER if order.quote.is_pickup:
@@ -151,7 +155,7 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
         case Step.DECIDE_RETURN:
             return N_("Return %(number)s is awaiting approval."), {"number": turn.number}
         case Step.SEND_GOODS_BACK:
-            return N_("The items of return %(number)s need to be sent back."), {"number": turn.number}
+            return N_("The items in return %(number)s need to be sent back."), {"number": turn.number}
         case Step.SEND_REFUND:
             due = next(one.outstanding for one in view.grants if one.number == turn.number)
             return N_("A refund of %(amount)s is pending."), {"amount": reader.money(due, order.currency)}

@@ -137,7 +137,7 @@ async def cancel_order(visit: Visit) -> None:
     body = {"reason": visit.text("reason") or None, "written_off": visit.quantities("written_off", may_be_none=True)}
     order = (await visit.command(order_path(visit, "/cancel"), body)).decoded(OrderBody)
     if order.may_have_left:
-        visit.say(N_("The shop is checking whether the parcel can still be stopped."))
+        visit.say(N_("We are checking whether the parcel can still be stopped."))
     else:
         visit.say(N_("The order is being cancelled."))
 
@@ -154,6 +154,6 @@ async def change_address(visit: Visit) -> None:
 
 
 async def request_return(visit: Visit) -> None:
-    reason = visit.text("reason") or visit.reader.text(N_("No reason was given"))
+    reason = visit.text("reason") or visit.reader.text(N_("No reason given"))
     await visit.command(order_path(visit, "/returns"), {"lines": visit.quantities(), "reason": reason})
     visit.say(N_("Your return has been requested."))

@@ -22,7 +22,7 @@ def N_(message: str) -> str:  # noqa: N802  # gettext's name for this
 BILLING: Final = "billing_"  # the names of the fields of a billing address begin with it
 # The name of a state, and the colour of its badge. Orders and their parts share some states.
 STATES: Final = {
-    "pending_payment": (N_("Not paid"), "warn"),
+    "pending_payment": (N_("Unpaid"), "warn"),
     "confirmed": (N_("Confirmed"), "info"),
     "completed": (N_("Completed"), "good"),
     "cancelling": (N_("Cancelling"), "warn"),
@@ -33,14 +33,14 @@ STATES: Final = {
     "unknown": (N_("No response yet"), "warn"),
     "requires_action": (N_("Not paid yet"), "warn"),
     "authorised": (N_("Authorised"), "info"),
-    "due_on_delivery": (N_("To be paid on delivery"), "info"),
+    "due_on_delivery": (N_("Due on delivery"), "info"),
     "capturing": (N_("Capturing"), "info"),
     "partially_captured": (N_("Partially paid"), "warn"),
     "captured": (N_("Paid"), "good"),
     "voiding": (N_("Releasing"), "warn"),
     "voided": (N_("Released"), "plain"),
     "failed": (N_("Failed"), "bad"),
-    "pending": (N_("On its way"), "info"),
+    "pending": (N_("In progress"), "info"),
     "open": (N_("Not sent yet"), "warn"),
     "settled": (N_("Refunded"), "good"),
     "withdrawn": (N_("Withdrawn"), "plain"),
@@ -69,26 +69,26 @@ PARTS: Final = {
 }
 ORDER_EVENTS: Final = {
     "order.pending_payment": N_("Awaiting payment"),
-    "order.confirmed": N_("The order is confirmed"),
-    "order.completed": N_("The order is completed"),
-    "order.cancelling": N_("The order is being cancelled"),
-    "order.cancelled": N_("The order is cancelled"),
+    "order.confirmed": N_("Order confirmed"),
+    "order.completed": N_("Order completed"),
+    "order.cancelling": N_("Cancellation started"),
+    "order.cancelled": N_("Order cancelled"),
     "order.expired": N_("The payment deadline has passed"),
-    "order.lines_cancelled": N_("Items were cancelled"),
-    "order.lines_lost": N_("Items were lost in transit"),
-    "order.invoice_reissued": N_("The invoice was cancelled and issued again"),
-    "order.dispute_opened": N_("The payment was disputed at the bank"),
-    "order.dispute_won": N_("The dispute was decided in the shop's favour"),
-    "order.dispute_lost": N_("The dispute was decided in the customer's favour"),
-    "order.email_changed": N_("The email address was corrected"),
-    "order.link_revoked": N_("The order link was replaced"),
-    "order.handed_over": N_("The order was passed to the warehouse"),
-    "order.address_changed": N_("The delivery address was changed"),
-    "order.needs_attention": N_("The order needs attention"),
-    "order.email_confirmed": N_("The email is confirmed"),
+    "order.lines_cancelled": N_("Items cancelled"),
+    "order.lines_lost": N_("Items lost in transit"),
+    "order.invoice_reissued": N_("Invoice cancelled and reissued"),
+    "order.dispute_opened": N_("Payment disputed"),
+    "order.dispute_won": N_("Dispute resolved in the shop's favour"),
+    "order.dispute_lost": N_("Dispute resolved in the customer's favour"),
+    "order.email_changed": N_("Email address corrected"),
+    "order.link_revoked": N_("Order link replaced"),
+    "order.handed_over": N_("Order sent to the warehouse"),
+    "order.address_changed": N_("Delivery address changed"),
+    "order.needs_attention": N_("Order flagged for review"),
+    "order.email_confirmed": N_("Email address confirmed"),
     "order.withdrawal_received": N_("Withdrawal received"),
     "order.withdrawal_decided": N_("Withdrawal processed"),
-    "order.attended": N_("Staff have handled the order"),
+    "order.attended": N_("Reviewed by staff"),
 }
 # These events would tell a customer nothing.
 EVENTS_FOR_STAFF: Final = frozenset(
@@ -96,11 +96,11 @@ EVENTS_FOR_STAFF: Final = frozenset(
     | {f"payment.{state}" for state in ("created", "authorising", "unknown", "authorised", "capturing", "voiding")}
 )
 SCOPES: Final = {
-    "events:read": N_("Follow events"),
-    "orders:read": N_("Read orders, with addresses and emails"),
+    "events:read": N_("Read events"),
+    "orders:read": N_("Read orders, including contact details"),
     "orders:ship": N_("Ship orders"),
-    "orders:metadata": N_("Read and change the metadata of orders"),
-    "stock:write": N_("Read and change stock"),
+    "orders:metadata": N_("Read and write order metadata"),
+    "stock:write": N_("Read and update stock"),
 }
 ROLES: Final = {"customer": N_("Customer"), "staff": N_("Staff"), "admin": N_("Admin")}
 SERVICES: Final = {"orders": N_("Orders"), "users": N_("Accounts")}
@@ -114,116 +114,112 @@ WORK_LISTS: Final = {
     "return_decision": N_("Return requests"),
     "capture": N_("Payments to capture"),
     "shipment": N_("Orders to ship"),
-    "cancellation": N_("Refunded goods to cancel"),
+    "cancellation": N_("Refunded items to cancel"),
     "transfer": N_("Pending bank transfers"),
     "return_goods": N_("Returns in transit"),
     "delivery": N_("Shipments in transit"),
 }
 ATTENTION: Final = {
-    "late_capture": N_("The money arrived after the order was closed. Check that it was refunded."),
-    "refund_failed": N_("A refund has failed. Retry it, pay it in another way, or withdraw it."),
-    "refund_by_hand": N_("Send the refund to the customer yourself. Then press “Mark as paid elsewhere” at the order."),
-    "refund_unclear": N_("The upgrade could not tell what this order still owes. Check its refunds, and correct them."),
+    "late_capture": N_("The payment arrived after the order was closed. Check that it was refunded."),
+    "refund_failed": N_("A refund failed. Retry it, pay it manually or withdraw it."),
+    "refund_by_hand": N_("Refund the customer manually, then select “Mark as paid elsewhere” on the order page."),
+    "refund_unclear": N_("The refund due could not be determined during the upgrade. Review and correct the refunds."),
     "refund_incomplete": N_("Cancelled or returned items may not be fully refunded. Refund any remainder first."),
     "lost_after_refund": N_("The missing items may already be refunded. Cancel them, or release the hold to reship."),
-    "unreserved": N_("This cash on delivery order exceeds the reservation limit. Accept it, or cancel it."),
-    "paid_without_stock": N_("The transfer arrived while the items were sold out. Mark it as paid, or refund it."),
-    "email_correction_lost": N_("A restore brought back a wrong email address. Correct it again to resume emails."),
-    "pickup_withdrawn": N_("The customer has withdrawn. If the items were never collected, receive the return now."),
+    "unreserved": N_("This cash on delivery order exceeds the reservation limit. Accept or cancel it."),
+    "paid_without_stock": N_("The items were sold out when the transfer arrived. Mark it as paid or refund it."),
+    "email_correction_lost": N_("A restore undid an email address correction. Correct it again to resume emails."),
+    "pickup_withdrawn": N_("The customer withdrew from the order. If it was never collected, receive the return now."),
     "replacement_failed": N_("A free replacement did not arrive. Send another one, or refund the items."),
-    "paid_twice": N_("The customer also paid an attempt that had ended. Refund that money at the provider."),
-    "own_order": N_("A member of staff has decided on their own order. Check its prices, coupon and payments."),
-    "partly_paid": N_("Only a part of the money was captured. Cancel the goods that are not paid, or the order."),
-    "capture_refused": N_("The provider refused to capture the money. Capture it again, or cancel the order."),
-    "hold_lost": N_("The payment authorisation has expired. The customer has to pay again."),
-    "refunded_at_provider": N_("Somebody refunded money at the provider. Check that before you ship."),
-    "charged_back": N_("The customer's bank took the money back. Check that before you ship."),
-    "given_twice": N_("The customer got the same money back twice. Ask the provider."),
-    "payment_risky": N_("The payment provider suspects fraud. Check the payment there before you ship."),
-    "fraud_warning": N_("The bank reports that the card may be stolen. If you refund now, you may avoid a chargeback."),
-    "payment_inquiry": N_("The customer's bank asks about the payment. Answer it at the provider before you ship."),
-    "customer_blocked": N_("The customer's account or email is blocked. Cancel the order, or release it."),
-    "held_by_staff": N_("Staff have put the order on hold. The notes may say why."),
-    "changed_after_release": N_(
-        "The address or the payment has changed since the order was released. Check it again before you ship."
+    "paid_twice": N_("The customer also paid a closed payment attempt. Refund it through your provider."),
+    "own_order": N_("A staff member processed their own order. Review its prices, coupon and payments."),
+    "partly_paid": N_("The payment was only partially captured. Cancel the unpaid items or the whole order."),
+    "capture_refused": N_("The provider declined the capture. Try again or cancel the order."),
+    "hold_lost": N_("The payment authorisation has expired. The customer must pay again."),
+    "refunded_at_provider": N_("A refund was issued directly through the provider. Review it before shipping."),
+    "charged_back": N_("The customer's bank issued a chargeback. Review it before shipping."),
+    "given_twice": N_("The customer was refunded twice. Contact your payment provider."),
+    "payment_risky": N_("The payment provider suspects fraud. Review the payment before shipping."),
+    "fraud_warning": N_("The bank reports that the card may be stolen. Refunding now may avoid a chargeback."),
+    "payment_inquiry": N_(
+        "The bank opened an inquiry into this payment. Respond through your provider before shipping."
     ),
-    "withdrawal": N_("A withdrawal needs a decision. Check its sender and the withdrawal period."),
-    "withdrawn_by_customer": N_("The customer has withdrawn. Confirm or close the withdrawal, or cancel the items."),
-    "money_came_back": N_("A refund that somebody made at the provider has failed. Check the refunds."),
-    "dispute_won": N_("You have won the dispute, and have the money again. Paused refunds are paid out now."),
-    "dispute_lost": N_("You have lost the dispute. Cancel unshipped goods, so that a credit note corrects their tax."),
-    "document_failed": N_("An invoice or a credit note could not be made. Have the cause removed, then run its job."),
-    "address_erased": N_("The customer's address is erased. Cancel any unshipped units, and check the refunds."),
+    "customer_blocked": N_("The customer's account or email is blocked. Cancel the order or release the hold."),
+    "held_by_staff": N_("A staff member put this order on hold. Check the notes."),
+    "changed_after_release": N_(
+        "The address or payment changed after the hold was released. Review the order before shipping."
+    ),
+    "withdrawal": N_("A withdrawal is awaiting review. Check the sender and the withdrawal period."),
+    "withdrawn_by_customer": N_("The customer submitted a withdrawal. Confirm it, close it or cancel the items."),
+    "money_came_back": N_("A refund issued directly through the provider failed. Review the refunds."),
+    "dispute_won": N_("You won the dispute and the funds were returned. Paused refunds will now be paid."),
+    "dispute_lost": N_("You lost the dispute. Cancel any unshipped items so that a credit note reverses their tax."),
+    "document_failed": N_("An invoice or credit note could not be issued. Fix the cause, then retry the job."),
+    "address_erased": N_("The customer's address was erased. Cancel any unshipped items and review the refunds."),
 }
 OWNER_EMAILS: Final = {
     "orders": N_("New orders"),
     "cancellations": N_("Cancelled orders"),
     "returns": N_("Return requests"),
-    "attention": N_("Chargebacks, holds, and other orders that need attention"),
-    "alarms": N_("Alerts about the whole shop"),
+    "attention": N_("Chargebacks, holds and other orders that need attention"),
+    "alarms": N_("System alerts"),
 }
 ALERTS: Final = {
-    "unpaid_orders": N_("Unpaid orders kept a customer from buying. Cancel those that look fake."),
+    "unpaid_orders": N_("Unpaid orders are tying up stock and prevented a sale. Cancel any that look fake."),
     "damaged_record": N_(
-        "A stored record is damaged, so a list, an export or a figure may lack it. The service's log names the record."
+        "A damaged record may be missing from lists, exports or statistics. See the service log for details."
     ),
-    "unpaid_mails": N_(
-        "There were too many emails about unpaid orders, so the shop held some back. Check these orders."
-    ),
-    "unknown_payment": N_("A payment provider has money for an order that the shop does not know."),
-    "backup_failed": N_(
-        "The backup has stopped, or its check has failed. Check the disk of the backups, and read their log."
-    ),
+    "unpaid_mails": N_("Some emails about unpaid orders were held back by the sending limit. Review these orders."),
+    "unknown_payment": N_("A payment provider received a payment that does not match any order."),
+    "backup_failed": N_("Backups have stopped or failed verification. Check the backup disk and the backup log."),
     "backup_on_same_disk": N_(
-        "The backups are on the shop's own disk. Set BACKUP_DIRECTORY to another disk, and check that it is mounted."
+        "Backups are on the same disk as the shop. Point BACKUP_DIRECTORY to another disk and check that it is mounted."
     ),
-    "disk_full": N_("The disk of the shop or of its backups is nearly full. Free some space."),
+    "disk_full": N_("The data disk or backup disk is nearly full. Free up some space."),
     "declined_cards": N_(
-        "Unusually many cards were declined within an hour. Somebody may be testing stolen cards: check the payments"
-        " at your provider."
+        "An unusually high number of cards were declined within an hour. Someone may be testing stolen cards. Review "
+        "the payments with your provider."
     ),
     "account_emails": N_(
-        "Unusually many emails about accounts were sent within an hour. Somebody may be using the shop to send spam:"
-        " check the newest accounts."
+        "An unusually high number of account emails were sent within an hour. Someone may be using the shop to send "
+        "spam. Review the newest accounts."
     ),
-    "stock_short": N_(
-        "A stock count found fewer units than open orders need. Restock these products, or cancel orders."
-    ),
-    "api_key_created": N_("An admin has created an API key. If you did not expect this, check the list of keys."),
+    "stock_short": N_("The counted stock does not cover all open orders. Restock the products or cancel orders."),
+    "api_key_created": N_("An admin created an API key. If you did not expect this, review your API keys."),
     "owner_email_removed": N_(
-        "The address for emails to the owner was removed, because the person who saved it may no longer be an admin."
-        " Check it under “Setup”."
+        "The address for owner notifications was removed because the person who set it may no longer be an admin. Check"
+        " it under “Setup”."
     ),
     "unmatched_withdrawal": N_(
-        "A withdrawal could not be added to an order. Open “Withdrawals” in the back office, because a refund may be"
-        " due within 14 days."
+        "A withdrawal could not be matched to an order. A refund may be due within 14 days, so check “Withdrawals” in "
+        "the back office."
     ),
-    "restored": N_("The shop was restored from a backup. The changes since that backup are lost."),
+    "restored": N_("The shop was restored from a backup. Changes made after that backup were lost."),
 }
 JOB_KINDS: Final = {
     "payment": N_("Send a payment to the provider"),
     "refund": N_("Send a refund to the provider"),
-    "expire": N_("End an unpaid order"),
-    "trim-unreserved": N_("End an unpaid order"),
-    "failed-documents": N_("Issue an invoice or a credit note that has failed"),
-    "hold-blocked": N_("Put the orders of a blocked customer on hold"),
-    "match-withdrawal": N_("Add a withdrawal to its order"),
+    "expire": N_("Expire an unpaid order"),
+    "trim-unreserved": N_("Expire an unpaid order"),
+    "failed-documents": N_("Retry a failed invoice or credit note"),
+    "hold-blocked": N_("Hold orders from a blocked customer"),
+    "match-withdrawal": N_("Match a withdrawal to its order"),
     "old-parcels": N_("Mark old parcels as delivered"),
     "check-email-correction": N_("Check a corrected email address"),
-    "forget-guest": N_("Remove an erased customer from the orders"),
-    "forget-customer": N_("Remove an erased customer from the orders"),
-    "reconcile": N_("Compare payments with the provider's books"),
-    "unknown-payment": N_("Compare payments with the provider's books"),
-    "list-payments": N_("Compare payments with the provider's books"),
-    "changes": N_("Compare payments with the provider's books"),
-    "users.forget-activity": N_("Remove the activity of an erased customer"),
+    "forget-guest": N_("Erase customer data from orders"),
+    "forget-customer": N_("Erase customer data from orders"),
+    "reconcile": N_("Reconcile payments with the provider"),
+    "unknown-payment": N_("Reconcile payments with the provider"),
+    "list-payments": N_("Reconcile payments with the provider"),
+    "changes": N_("Reconcile payments with the provider"),
+    "users.forget-activity": N_("Erase customer activity"),
     **dict.fromkeys(("users.mail", "order-mail", "order-mails"), N_("Send an email")),
 }
 # The subject of these jobs begins with the id of an order.
 JOBS_OF_ORDERS: Final = ("payment", "refund", "expire", "failed-documents")
 PAYMENT_FAILURES: Final = {
     **dict.fromkeys(("other", "stolen_card"), N_("The bank declined the card.")),
-    "action_refused": N_("The payment was not confirmed at the bank."),
+    "action_refused": N_("The payment was not confirmed with the bank."),
     "insufficient_funds": N_("The card has insufficient funds."),
     "insufficient_credit": N_("Your store credit does not cover the total."),
     "expired_card": N_("The card has expired."),
@@ -247,159 +243,164 @@ PAYMENT_FLOWS: Final = {
 # The labels of the postal code and the region, by their kinds in google-i18n-address.
 ADDRESS_LABELS: Final = {"zip": N_("ZIP code"), "state": N_("State or territory"), "province": N_("Province")}
 LINE_PROBLEMS: Final = {
-    "product_unavailable": N_("This product is no longer for sale. Remove it."),
-    "product_changed": N_("This product has changed. Press Update if you still want it."),
+    "product_unavailable": N_("This product is no longer for sale. Please remove it."),
+    "product_changed": N_("This product has changed. Select “Update” to keep it in your cart."),
     "mixed_currencies": N_("This product is sold in a different currency. Please remove it."),
-    "total_too_large": N_("The total is too large for one order. Reduce the quantity."),
+    "total_too_large": N_("The total exceeds the maximum order value. Please reduce the quantity."),
     "too_many_pieces": N_("This quantity exceeds the limit per order. Please reduce it."),
     "insufficient_stock": N_("Not enough stock. Please reduce the quantity or remove the item."),
 }
 
-_UNAVAILABLE: Final = N_("The shop is unavailable at the moment. Try again in a few seconds.")
-_LATER: Final = N_("There were too many attempts. Wait a few minutes, then try again.")
+_UNAVAILABLE: Final = N_("The shop is temporarily unavailable. Please try again in a few seconds.")
+_LATER: Final = N_("Too many attempts. Please try again in a few minutes.")
 _OF_FIELDS: Final = ("invalid_body", "unusable_value")  # the error of each field says what is wrong
 _MARKED: Final = N_("Please correct the highlighted field.")
-_CHANGED: Final = N_("Your cart or a price has changed. Check the new total, then order again.")
+_CHANGED: Final = N_("Your cart or a price has changed. Please review the new total before placing your order.")
 _OUTDATED: Final = N_("This page was out of date. Please review it and try again.")
 REFUSALS: Final = {
     # of the pages themselves
-    "users_unavailable": N_(
-        "Accounts are not available at the moment. While you are still signed in, you can go on with orders."
-    ),
+    "users_unavailable": N_("Accounts are temporarily unavailable. You can still order as long as you are signed in."),
     "orders_unavailable": N_(
-        "Products, carts and orders are not available at the moment. You can still sign in and manage your account."
+        "Products, carts and orders are temporarily unavailable. You can still sign in and manage your account."
     ),
-    "foreign_form": N_("This form has expired. Reload the page, and make sure that cookies are enabled."),
-    "waited_form": N_("It is your turn now. Enter your password, and send the form again."),
-    "stale_form": N_(
-        "Nothing was done, because you have signed in or out meanwhile. Check the form, and send it again."
-    ),
-    "no_cookie": N_("Nothing was done, because your browser sent no cookie. Allow cookies, and send the form again."),
+    "foreign_form": N_("This form has expired. Please make sure cookies are enabled and reload the page."),
+    "waited_form": N_("Thank you for waiting. Please enter your password and submit the form again."),
+    "stale_form": N_("Your session changed, so we did not save this form. Please review it and submit it again."),
+    "no_cookie": N_("We could not process this form without cookies. Please enable cookies and submit it again."),
     "needs_https": N_(
-        "This address is not encrypted, so you cannot sign in or order here. Open the shop with https://, or at"
-        " 127.0.0.1 on its own computer."
+        "This connection is not encrypted, so you cannot sign in or order. Use https://, or 127.0.0.1 if the shop runs "
+        "on this computer."
     ),
-    "held_form": N_("Here is what you have typed. Check it, choose any files again, and send the form."),
+    "held_form": N_("We have restored your entries. Please review them, reattach any files and submit the form."),
     "outdated_form": _OUTDATED,
     "no_quantity": N_("Choose at least one item."),
     "sku_taken": N_("A product with this SKU already exists."),
     "handle_taken": N_("Another product already uses this URL handle."),
-    "no_variants": N_("A product needs at least one variant. To stop selling it, switch off “For sale”."),
+    "no_variants": N_("A product needs at least one variant. To stop selling it, untick “For sale”."),
     "product_too_large": N_(
-        "The product would be too large. Shorten its description, or use fewer variants or images."
+        "This product exceeds the size limit. Shorten the description, or remove variants or images."
     ),
     "category_taken": N_("A category with this name already exists here."),
     "category_not_empty": N_("This category has subcategories. Move or delete them first."),
-    "too_many_categories": N_("There would be too many categories, or too many levels of them."),
+    "too_many_categories": N_("This exceeds the maximum number or depth of categories."),
     "invalid_link": N_(
-        "This link is not complete, is too old, or was replaced. Open the link in the newest email about your order."
-        " A new one may take some minutes to come. If that does not help, please contact the shop."
+        "This link is incomplete, has expired or has been replaced. Please use the link in your latest order email, "
+        "which may take a few minutes to arrive. If you still need help, contact us."
     ),
-    "refund_owed": N_("Nothing is erased, because we may have to ask you about a refund. Try again when it is paid."),
+    "refund_owed": N_(
+        "We cannot delete your details while a refund is outstanding. Please try again once it has been paid."
+    ),
     "not_quoted": N_("We have updated your total. Please review it and place your order."),
     "shipping_not_quoted": N_(
         "We have updated the total for your shipping method. Please check it and place your order."
     ),
     # of the services
     "shipping_method_unavailable": N_(
-        "Your shipping method has changed or is no longer available. Nothing has been ordered. Please choose again."
+        "Your shipping method has changed or is no longer available. Please select a method to complete your order."
     ),
-    "country_not_served": N_("We do not deliver to this country. Choose another one."),
-    "no_tax_rate": N_("We cannot sell one of these products to this country. Choose another country, or ask the shop."),
+    "country_not_served": N_("We do not deliver to this country. Please choose another."),
+    "no_tax_rate": N_(
+        "One of these items is not available in this country. Please choose another country or contact us."
+    ),
     "no_shipping_rate": N_(
-        "We cannot ship these goods to this country. Reduce the quantity, or choose another country."
+        "We cannot ship these items to this country. Please reduce the quantity or choose another country."
     ),
     "coupon_unknown": N_("This coupon code is not valid."),
     "coupon_expired": N_("This coupon is not valid at this time."),
     "coupon_used_up": N_("This coupon has reached its usage limit."),
     "coupon_not_applicable": N_("This coupon does not apply to your cart. It may require a higher order amount."),
     "coupon_needs_account": N_("Sign in to use this coupon."),
-    "coupon_throttled": N_("You have tried too many codes. Wait a few minutes, or order without a coupon."),
+    "coupon_throttled": N_("Too many coupon attempts. Please wait a few minutes or check out without a coupon."),
     "payment_needs_account": N_("Sign in to use this payment method."),
-    "amount_too_small": N_("The total is too low for this payment method. Choose another one."),
-    "payment_method_unavailable": N_("This payment method is not available for this order. Choose another one."),
+    "amount_too_small": N_("The total is too low for this payment method. Please choose another."),
+    "payment_method_unavailable": N_("This payment method is not available for this order. Please choose another."),
     "not_found": N_("This page does not exist, or you do not have access to it."),
     "forbidden": N_("You do not have permission to do this."),
-    "malformed_request": N_("The request is not valid. Open the page again."),
+    "malformed_request": N_("Invalid request. Please reload the page."),
     **dict.fromkeys(_OF_FIELDS, _MARKED),
     "invalid_parameter": N_("This search is not valid. Please check your entries."),
-    "body_too_large": N_("This is too large. An image may have at most 8 MiB, and a file of products 64 MiB."),
+    "body_too_large": N_("The upload is too large. The limit is 8 MiB for images and 64 MiB for product files."),
     "invalid_file": N_(
-        "This is not a product file of Shopify, of WooCommerce, or of this shop. Choose a CSV file whose first row "
-        "names the columns."
+        "Unrecognised file format. Upload a product CSV file with a header row, exported from Shopify, WooCommerce or "
+        "this shop."
     ),
-    "import_running": N_("Another import is running. Wait until it has finished, or stop it."),
-    "invalid_picture": N_("This file cannot be used. Choose a JPEG, PNG or WebP image of at most 25 megapixels."),
+    "import_running": N_("Another import is running. Stop it or wait for it to finish."),
+    "invalid_picture": N_("Unsupported file. Choose a JPEG, PNG or WebP image of up to 25 megapixels."),
     "order_changed": N_(
-        "The order has changed since you opened it, so nothing was done. Check it as it is now, and send the form"
-        " again."
+        "The order has changed since you opened it, so your request was not applied. Please review it and try again."
     ),
-    "refund_unclear": N_("Choose one: products and shipping costs, or goodwill, or all that is left."),
+    "refund_unclear": N_("Choose one refund type: items and shipping, goodwill, or the remaining balance."),
     "precondition_failed": N_(
-        "Somebody else has changed this meanwhile, so nothing was saved. Open the page in another tab to see that"
-        " change. If you send the form again, it replaces the change."
+        "Your changes were not saved because someone else edited this page. Open it in a new tab to see their changes, "
+        "or save again to overwrite them."
     ),
     "idempotency_key_reused": _OUTDATED,
     "order_state": N_("This is no longer possible for this order."),
     "wrong_credentials": N_("Incorrect email or password."),
     "wrong_password": N_("Incorrect password."),
-    "code_required": N_("Type your password again, and the code from your authenticator app."),
-    "wrong_code": N_("The code is wrong, or it was used before. Wait for the next one."),
+    "code_required": N_("Re-enter your password, along with the code from your authenticator app."),
+    "wrong_code": N_("This code is incorrect or has already been used. Please wait for the next one."),
     "no_enrolment": N_("The setup has expired. Set up two-factor authentication again."),
-    "own_account": N_("Another admin has to do this."),
-    "common_password": N_("This password is too easy to guess. Choose another one."),
+    "own_account": N_("Ask another admin to make this change."),
+    "common_password": N_("This password is too easy to guess. Please choose another."),
     "email_taken": N_("An account with this email already exists."),
     "account_blocked": N_("This account has been suspended. Please contact us."),
-    "invalid_mail_token": N_("This link was used or has expired, or it is for another account. Ask for a new one."),
-    "too_many_addresses": N_("You cannot save more addresses. Delete one first."),
-    "email_not_confirmed": N_("This person must first set a new password with a link from an email."),
+    "invalid_mail_token": N_(
+        "This link has expired, has already been used or belongs to another account. Please request a new one."
+    ),
+    "too_many_addresses": N_("Your address book is full. Please delete an address first."),
+    "email_not_confirmed": N_("This user must first reset their password by email."),
     "last_admin": N_("The shop needs at least one admin."),
-    "admin_account": N_("This account is an admin. Give it another role first."),
+    "admin_account": N_("This is an admin account. Change its role first."),
     "product_unavailable": N_("This product is no longer for sale."),
     "insufficient_stock": N_("The requested quantity is not available."),
     "too_many_pieces": N_("This quantity exceeds the limit per order. Please reduce it."),
     "too_many_lines": N_("Your cart is full. Please check out or remove an item."),
-    "unpaid_limit": N_("One of these products is limited for each customer. Pay or cancel your open order first."),
+    "unpaid_limit": N_("One of these items has a limit per customer. Please pay for or cancel your open order first."),
     "email_not_verified": N_(
         "To use this payment method, verify your email address in your account settings and order with that address."
     ),
-    "mixed_currencies": N_("All products of a cart must have the same currency."),
-    "cart_ordered": N_("This cart has already been ordered. You can find the order in your account."),
+    "mixed_currencies": N_("All items in your cart must be priced in the same currency."),
+    "cart_ordered": N_("You have already placed this order. You can find it in your account."),
     "payment_in_progress": N_("A payment is already in progress. Please wait for it to finish."),
-    "too_many_declines": N_("Too many cards were declined. Try again in an hour, or pay in another way."),
-    "too_many_payments": N_("There were too many attempts to pay. Cancel the order, and order again."),
-    "not_in_order": N_("A quantity is too large. Check the numbers in the form."),
-    "too_many_reissues": N_("This invoice cannot be issued again. Correct it outside the shop."),
-    "no_e_invoice": N_("There is no e-invoice for this document. Please print its page."),
-    "documents_waiting": N_("Some invoices of these days have no number yet. Check that a worker is running."),
-    "limit_below_uses": N_("More orders have this coupon already. To end it, switch it off."),
-    "country_fixed": N_("Tax and shipping were calculated for another country. Cancel the order, and order again."),
+    "too_many_declines": N_("Too many cards were declined. Please try again in an hour or use another payment method."),
+    "too_many_payments": N_("Too many payment attempts. Please cancel this order and place a new one."),
+    "not_in_order": N_("One of the quantities is too high. Please check your entries."),
+    "too_many_reissues": N_("This invoice has been reissued too many times. Correct it manually."),
+    "no_e_invoice": N_("No e-invoice is available for this document. Please print it instead."),
+    "documents_waiting": N_("Some invoices in this period are not numbered yet. Check that a worker is running."),
+    "limit_below_uses": N_("This coupon has already been used more times than that. Deactivate it instead."),
+    "country_fixed": N_(
+        "Tax and shipping were calculated for a different country. Please cancel this order and place a new one."
+    ),
     "unknown_product": N_("Product not found."),
-    "stock_too_large": N_("The stock cannot be this large."),
+    "stock_too_large": N_("The stock quantity is too high."),
     "total_too_large": LINE_PROBLEMS["total_too_large"],
     "cart_empty": N_("Your cart is empty."),
-    "too_many_carts": N_("You have too many carts. Order one of them first."),
+    "too_many_carts": N_("You have too many open carts. Please check out with one of them first."),
     "refund_amount_required": N_("An earlier refund may cover these items. Enter the amount to refund now."),
     "invalid_tracking_file": N_("Upload a CSV file with a column named “Tracking number” and 1 to 1,000 rows."),
     "nothing_selected": N_("Select at least one order."),
-    "refund_outstanding": N_("The shop still owes an earlier refund. Pay that one, or confirm that this is another."),
-    "too_many_pages": N_("The shop cannot have more pages. Remove one first."),
-    "too_many_refunds": N_("The order cannot have more refunds."),
-    "customer_erased": N_("The customer's data is erased, so nothing can be added to it."),
-    "order_in_doubt": N_(
-        "The shop is checking its orders after a fault. Try again later, or ask the shop to cancel this one."
+    "refund_outstanding": N_(
+        "An earlier refund is still outstanding. Pay it, or confirm that this is an additional refund."
     ),
-    "restore_changed": N_("This restore is confirmed, or another one has followed. Check the page again."),
+    "too_many_pages": N_("You have reached the page limit. Remove a page first."),
+    "too_many_refunds": N_("This order has reached the maximum number of refunds."),
+    "customer_erased": N_("This customer's data has been erased and cannot be updated."),
+    "order_in_doubt": N_(
+        "We are checking orders after a technical problem. Please try again later, or contact us to cancel."
+    ),
+    "restore_changed": N_("This restore has already been confirmed or superseded. Review the page again."),
     "order_held": N_("The order is on hold. Open it to see why."),
-    "not_paid": N_("These goods are not paid yet."),
+    "not_paid": N_("These items have not been paid for."),
     "no_delivery_address": N_("The order has no delivery address. Add one first."),
-    "too_many_api_keys": N_("There are too many keys. Revoke one first."),
+    "too_many_api_keys": N_("You have reached the API key limit. Revoke a key first."),
     "no_scope": N_("Select at least one permission."),
     "too_many_withdrawals": N_("Please withdraw from the entire order, or send us your withdrawal by email."),
-    "too_many_notes": N_("The order cannot have more notes."),
+    "too_many_notes": N_("This order has reached the maximum number of notes."),
     "amount_not_due": N_(
-        "Another amount is due. If more has come, send the difference back. If less has come, wait for the rest."
-        " Then mark the amount that is due."
+        "This does not match the amount due. Refund any overpayment or wait for the balance, then enter the exact "
+        "amount due."
     ),
     "amount_too_large": N_("The amount is too large."),
     "outcome_unknown": N_("The request timed out, but it may still have been processed."),
@@ -411,20 +412,20 @@ REFUSALS: Final = {
 }
 _FIELD_ERRORS: Final = {
     "no_house_number": N_("Is the house number missing? Add it, or confirm the address."),
-    "invalid_name": N_("Use letters from A to Z, digits, dots and hyphens. At most 64."),
+    "invalid_name": N_("Use up to 64 letters (A–Z), digits, dots and hyphens."),
     "invalid_percent": N_("Enter a number such as 19 or 5.5."),
     "invalid_countries": N_("Choose the countries from the list."),
-    "no_such_product": N_("No product for sale has this name or SKU."),
+    "no_such_product": N_("No active product matches this name or SKU."),
     "too_many_featured": N_("The list is full. Remove an entry first."),
-    "rate_twice": N_("One of these countries has a rate of this class with the same start already."),
-    "taxed_export": N_("A country has either tax rates, or is for export."),
+    "rate_twice": N_("One of these countries already has a rate with this tax class and start date."),
+    "taxed_export": N_("An export country cannot have tax rates."),
     "days_reversed": N_("The longest delivery time cannot be less than the shortest."),
-    "pickup_abroad": N_("Local pickup is only possible in the shop's own country."),
+    "pickup_abroad": N_("Local pickup is only available in the shop country."),
     "period_too_long": N_("Choose a shorter period."),
-    "needs_home_tax": N_("First add a tax rate. The shop's own country cannot be for export."),
+    "needs_home_tax": N_("Add a tax rate first. The shop country cannot be an export country."),
     "percent_or_amount": N_("Enter either a percentage or an amount."),
-    "ends_too_early": N_("The end must come after the start."),
-    "invalid_code": N_("Use letters from A to Z, digits and hyphens. At most 40."),
+    "ends_too_early": N_("The end date must be after the start date."),
+    "invalid_code": N_("Use up to 40 letters (A–Z), digits and hyphens."),
     "code_taken": N_("A coupon with this code already exists."),
     "needs_responsible_person": N_("The responsible person must be in the EU."),
     "invalid_net_quantity": N_("Enter a number and a unit, such as 750 ml, 1.5 kg, 20 m or 2 m²."),
@@ -433,23 +434,26 @@ _FIELD_ERRORS: Final = {
     "invalid_amount": N_("Enter an amount such as 12.50, without thousands separators."),
     "invalid_phone": N_("Enter a phone number with its area code. Start international numbers with +."),
     "invalid_postal_code": N_("Enter a valid postal code for this country."),
-    "other_region": N_("This postal code belongs to another state or province. Check both."),
+    "other_region": N_("This postal code does not match the state or province."),
     "invalid_region": N_("Enter a valid region for this country."),
-    "duplicate": N_("This is there twice. Each option needs its own name, and each variant its own SKU and values."),
+    "duplicate": N_("Duplicate value. Option names, SKUs and option combinations must be unique."),
     "too_many_variants": N_("A product can have at most 250 variants."),
     "count_and_delta": N_("Enter either a quantity to add or a count, not both."),
-    "stock_of_variants": N_("Each variant has its own stock. Empty this field and save. Then add units to each."),
-    "other_digits": N_("This currency has another number of decimals. Type one price for all variants."),
+    "stock_of_variants": N_("Stock is tracked per variant. Clear this field and save, then add stock to each variant."),
+    "other_digits": N_("This currency uses a different number of decimal places. Enter one price for all variants."),
 }
 # These refusals are about one field, though they do not name it.
 _FIELD_OF: Final = {"email_taken": "email"}
 
 # For each legal page: its title, and what its writer should put into it.
 LEGAL_TEXTS: Final = {
-    "terms": (N_("Terms of sale"), N_("Say when a sale is binding, how customers pay, and when you deliver.")),
-    "returns": (N_("Returns policy"), N_("Say how long customers can return goods, and who pays the postage.")),
-    "privacy": (N_("Privacy policy"), N_("Say which data you keep, why and how long, and who else gets it.")),
-    "imprint": (N_("Legal notice"), N_("Say who runs the shop: name, address, email, phone and register number.")),
+    "terms": (
+        N_("Terms of sale"),
+        N_("Explain when an order becomes binding, how customers pay and when you deliver."),
+    ),
+    "returns": (N_("Returns policy"), N_("Explain how long customers have to return items and who pays the postage.")),
+    "privacy": (N_("Privacy policy"), N_("Explain what data you store, why, for how long and who you share it with.")),
+    "imprint": (N_("Legal notice"), N_("Provide your business name, address, email, phone and registration number.")),
 }
 
 
@@ -470,7 +474,7 @@ def failure_text(flow: str, failure: str) -> str:
     failures = (
         {"insufficient_funds": N_("Your credit does not cover the amount.")} if flow == "account" else PAYMENT_FAILURES
     )
-    return failures.get(failure, N_("The payment has failed."))
+    return failures.get(failure, N_("The payment failed."))
 
 
 def field_text(refusal: Refusal, name: str, typed: str) -> str:
@@ -511,18 +515,24 @@ def device_name(user_agent: str) -> str:
     return ", ".join(found) if all(found) else user_agent
 
 
-_ADJUSTMENT: Final = N_("This books the amount of a credit note where its money really went.")
+_ADJUSTMENT: Final = N_("This entry reallocates a credit note to the payment method actually used.")
 # The name of each kind of document, and the sentence below its sums.
 DOCUMENTS: Final = {
-    "invoice": (N_("Invoice"), N_("This amount is paid. Thank you.")),
+    "invoice": (N_("Invoice"), N_("Paid in full. Thank you.")),
     "cancellation": (N_("Invoice cancellation"), N_("A new invoice replaces the cancelled one. No refund is due.")),
     "credit_note": (N_("Credit note"), N_("This amount is credited to you.")),
-    "correction": (N_("Correction"), N_("This cancels the credit note that it refers to.")),
+    "correction": (N_("Correction"), N_("This cancels the credit note referenced above.")),
     "loss": (N_("Loss"), N_("This amount was refunded twice.")),
     "recovery": (N_("Recovery"), N_("This duplicate refund has been recovered.")),
-    "dispute_opened": (N_("Dispute opened"), N_("The customer's bank has taken this amount back. It is not a refund.")),
+    "dispute_opened": (
+        N_("Dispute opened"),
+        N_("The customer's bank has charged back this amount. This is not a refund."),
+    ),
     "dispute_won": (N_("Dispute won"), N_("The customer's bank has returned this amount to the shop.")),
-    "dispute_lost": (N_("Dispute lost"), N_("The bank keeps this amount, which it took when the dispute was opened.")),
+    "dispute_lost": (
+        N_("Dispute lost"),
+        N_("The amount charged back when the dispute was opened will not be returned."),
+    ),
     "adjustment_in": (N_("Adjustment"), _ADJUSTMENT),
     "adjustment_out": (N_("Adjustment"), _ADJUSTMENT),
 }

@@ -105,12 +105,12 @@ async def change_password(visit: Visit) -> None:
 
 async def change_email(visit: Visit) -> None:
     await visit.users.send("POST", f"{_ME}/email", {"email": visit.text("email"), "password": visit.password()})
-    visit.say(N_("An email with a link is on its way to the new address."))
+    visit.say(N_("We have sent a confirmation link to your new email address."))
 
 
 async def verify_email(visit: Visit) -> None:
     await visit.users.send("POST", "/v1/email-verifications")
-    visit.say(N_("An email with a link is on its way."))
+    visit.say(N_("We have emailed you a confirmation link."))
 
 
 async def show_confirmation(visit: Visit) -> View:
@@ -121,18 +121,18 @@ async def show_confirmation(visit: Visit) -> View:
 async def confirm_email(visit: Visit) -> str:
     await visit.users.send("POST", "/v1/email-confirmations", {"token": visit.text("token")})
     await visit.renew(is_optional=True)  # the order service learns of it from the new token
-    visit.say(N_("Your email is confirmed."))
+    visit.say(N_("Your email address has been verified."))
     return "/account/settings"
 
 
 async def end_session(visit: Visit) -> None:
     await visit.users.send("DELETE", f"/v1/sessions/{visit.name('session')}")
-    visit.say(N_("The device is signed out."))
+    visit.say(N_("The device has been signed out."))
 
 
 async def end_other_sessions(visit: Visit) -> None:
     await visit.users.send("DELETE", "/v1/sessions")
-    visit.say(N_("Your other devices are signed out."))
+    visit.say(N_("Your other devices have been signed out."))
 
 
 # --- export and erasure -----------------------------------------------------------------------------------------------
@@ -149,8 +149,8 @@ async def erase(visit: Visit) -> str:
     erased = (await visit.users.send("POST", f"{_ME}/erasure", {"password": visit.password()})).decoded(ErasureBody)
     visit.forget_user()
     message = N_(
-        "Your account is erased. By %(time)s it is also gone from our backups. The hidden proofs of your paid orders "
-        "are gone by %(later)s, unless a dispute is still open then."
+        "Your account has been deleted and will be removed from our backups by %(time)s. Details retained as "
+        "evidence of paid orders will be deleted by %(later)s, unless a dispute is still open."
     )
     visit.say(message, time=visit.reader.moment(erased.free_by), later=visit.reader.moment(erased.orders_free_by))
     return "/"

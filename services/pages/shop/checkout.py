@@ -170,7 +170,7 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         with suppress(Refusal):
             saved = await visit.optional(visit.users, visit.users.send("POST", "/v1/users/me/addresses", ship_to))
         if saved is None:
-            visit.say(N_("Your order is placed, but the address could not be saved in your account."))
+            visit.say(N_("Your order has been placed, but we could not save the address to your account."))
     if order.total and order.state is not OrderState.CONFIRMED:
         if "payment" in body:
             return await after_paying(visit, order.id, 1, wait_s=0)

@@ -50,7 +50,7 @@ async def erase_contact(visit: Visit) -> None:
         if refusal.code == "order_state":  # the page offers this only for an order that has ended
             raise Refusal("refund_owed", refusal.status) from refusal
         raise
-    visit.say(N_("Your addresses and your email are erased from this order."))
+    visit.say(N_("Your contact details have been deleted from this order."))
 
 
 _ORDER_ACTIONS: Final = {

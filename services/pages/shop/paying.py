@@ -58,7 +58,7 @@ async def ways_to_pay(visit: Visit, amount: int, currency: str, *, as_guest: boo
         elif one.provider == credit.PROVIDER and (available := await _credit(visit, currency)) < amount:
             if available > 0:
                 has = visit.reader.money(available, currency)
-                effect = text(N_("You have %(amount)s. Store credit can only pay for a whole order."), amount=has)
+                effect = text(N_("Your balance is %(amount)s. Store credit must cover the whole order."), amount=has)
                 too_small.append(Way(one.provider, title, effect, is_usable=False))
         elif one.flow is not PaymentFlow.TOKEN and not (as_guest and one.flow.needs_account):
             ways.append(Way(one.provider, title, text(PAYMENT_FLOWS[one.flow]), is_test=cards is not None))
@@ -171,5 +171,5 @@ async def come_from_bank(visit: Visit) -> web.Response:
             await visit.orders.send("POST", path, headers={"Idempotency-Key": visit.new_key()})
         result = await _result(visit, payment.order_id, payment.attempt, _RESULT_WITHIN_S, was_at_bank=True)
         if result is not None and result.state is PaymentState.CAPTURED:
-            visit.say(N_("Thank you. Your order is paid."))
+            visit.say(N_("Thank you! We have received your payment."))
     return redirect(f"/orders/{visit.part('id')}")

@@ -65,13 +65,16 @@ async def register(visit: Visit) -> str | web.Response:
 
 async def sign_out(visit: Visit) -> str:
     """Revoke the session. Even if the user service is unavailable, the browser must forget its tokens."""
-    notice = N_("You are signed out.")
+    notice = N_("You have been signed out.")
     try:
         if visit.user is not None:
             await visit.users.send("DELETE", "/v1/sessions/current")
     except Refusal as refusal:
         if refusal.status != 401 or not visit.has_token:  # a token that has expired could not be renewed
-            notice = N_("This browser is signed out. The session stays in your list until you end it there.")
+            notice = N_(
+                "You have been signed out of this browser, but the session is still active. You can end it in your "
+                "account settings."
+            )
     visit.forget_user()
     visit.say(notice)
     return "/"
@@ -79,7 +82,7 @@ async def sign_out(visit: Visit) -> str:
 
 async def ask_for_link(visit: Visit) -> None:
     await visit.users.send("POST", "/v1/password-resets", {"email": visit.text("email")})
-    visit.say(N_("If an account exists for this email address, we have sent it a link."))
+    visit.say(N_("If an account exists for this email address, we have sent you a reset link."))
 
 
 async def set_password(visit: Visit) -> str:

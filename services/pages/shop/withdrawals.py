@@ -81,13 +81,13 @@ async def declare_for_order(visit: Visit) -> str | web.Response:
 async def apply(visit: Visit) -> None:
     lines = _chosen_lines(visit, await read_order(visit))
     await visit.command(order_path(visit, f"/withdrawals/{visit.number('number')}/apply"), {"lines": lines})
-    visit.say(N_("The withdrawal is confirmed."))
+    visit.say(N_("Withdrawal confirmed."))
 
 
 async def close(visit: Visit) -> None:
     body = {"note": visit.text("note") or None}
     await visit.command(order_path(visit, f"/withdrawals/{visit.number('number')}/close"), body)
-    visit.say(N_("The withdrawal is closed."))
+    visit.say(N_("Withdrawal closed."))
 
 
 async def show_unmatched(visit: Visit) -> View:

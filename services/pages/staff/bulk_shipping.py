@@ -33,7 +33,7 @@ _TRACKING_COLUMN: Final = (
 )
 _CARRIER_COLUMN: Final = r"carrier|trackingcompany|versanddienstleister|快递公司"
 _INVALID_ROW: Final = N_("The order number or the tracking number is missing or invalid.")
-_INTERRUPTED: Final = N_("Interrupted. Submit the same orders again; nothing is shipped twice.")
+_INTERRUPTED: Final = N_("Interrupted. Submit the same orders again; none will be shipped twice.")
 
 
 class Parcel(NamedTuple):

@@ -70,11 +70,11 @@ class _Acknowledged(Struct):
 def _say(visit: Visit, reply: Reply, done: str) -> None:
     """Say what is done, and whether the order service knows that the account's sessions are revoked."""
     if reply.decoded(_Acknowledged).orders_acknowledged:
-        message = N_("%(done)s The order service has confirmed it.")
+        message = N_("%(done)s The change is now in effect.")
     else:
         message = N_(
-            "%(done)s The order service has not confirmed it yet, and may accept this person as before for up to ten "
-            "minutes. To check again, repeat this step."
+            "%(done)s The order service has not confirmed the change, so this user may keep their access for up to "
+            "ten minutes. Repeat this step to check again."
         )
     visit.say(message, done=visit.reader.text(done))
 
@@ -88,22 +88,22 @@ async def change_role(visit: Visit) -> None:
 
 async def reset_second_factor(visit: Visit) -> None:
     reply = await visit.users.send("POST", _path(visit, "/second-factor-reset"), {"password": visit.password()})
-    _say(visit, reply, N_("The second factor is reset. All devices of this account are signed out."))
+    _say(visit, reply, N_("Two-factor authentication reset, and all devices signed out."))
 
 
 async def block(visit: Visit) -> None:
     reply = await visit.users.send("PUT", _path(visit, "/block"), {"reason": visit.text("reason")})
-    _say(visit, reply, N_("The account is blocked."))
+    _say(visit, reply, N_("Account blocked."))
 
 
 async def unblock(visit: Visit) -> None:
     await visit.users.send("DELETE", _path(visit, "/block"))
-    visit.say(N_("The account is no longer blocked."))
+    visit.say(N_("Account unblocked."))
 
 
 async def end_sessions(visit: Visit) -> None:
     reply = await visit.users.send("DELETE", _path(visit, "/sessions"))
-    _say(visit, reply, N_("All devices of this account are signed out."))
+    _say(visit, reply, N_("All devices have been signed out."))
 
 
 async def _verified_email(visit: Visit) -> str:
@@ -120,12 +120,12 @@ async def erase(visit: Visit) -> str:
     email = await _verified_email(visit)
     reply = await visit.users.send("POST", _path(visit, "/erasure"), {"password": visit.password()})
     moment = visit.reader.moment(reply.decoded(ErasureBody).free_by)
-    visit.say(N_("The account is erased. By %(time)s it is also gone from the backups."), time=moment)
+    visit.say(N_("Account erased. It will be removed from backups by %(time)s."), time=moment)
     try:
         if email:
             await _erase_orders(visit, email)
     except Refusal:  # the account is gone, so its form cannot be sent again
-        message = N_("%(done)s Some orders as a guest may be left. Erase them later by their email: %(email)s")
+        message = N_("%(done)s Some guest orders may remain. Erase them later using this address: %(email)s")
         visit.say(message, done=visit.memory.notice, email=email)
     return "/staff/customers"
 
@@ -169,13 +169,13 @@ async def erase_guest(visit: Visit) -> None:
     erased, left = await _erase_orders(visit, _guests_email(visit))
     if left:
         message = N_(
-            "Orders whose personal data is erased: %(erased)s. Orders that are still open or owe a refund: %(left)s. "
-            "Their personal data is erased when that has ended."
+            "Orders with personal data erased: %(erased)s. Still open or awaiting a refund: %(left)s. Their "
+            "personal data will be erased once they are settled."
         )
     elif erased:
-        message = N_("Orders whose personal data is erased: %(erased)s. The orders stay in the books.")
+        message = N_("Orders with personal data erased: %(erased)s. The orders are kept for accounting.")
     else:
-        message = N_("No guest has an order with this email.")
+        message = N_("No guest orders match this email address.")
     visit.say(message, erased=erased, left=left)
 
 

@@ -25,7 +25,7 @@ _FIELDS: Final = {
     "pictures": N_("Images"), "picture_texts": N_("Alt texts"), "categories": N_("Categories"),
     "price": N_("Price"), "former_price": N_("Regular price"), "barcode": N_("Barcode"), "tax_class": N_("Tax class"),
     "weight_g": N_("Weight in grams"), "customer_limit": N_("Limit per order"), "picture": N_("Image"),
-    "is_counted": N_("Track quantity"), "needs_shipping": N_("Needs shipping"), "stock": N_("Stock"),
+    "is_counted": N_("Track quantity"), "needs_shipping": N_("Requires shipping"), "stock": N_("Stock"),
     "net_quantity": N_("Net quantity"), "safety_information": N_("Warnings and safety information"),
 }  # fmt: skip
 

@@ -45,7 +45,7 @@ _ORDERS_SHOWN: Final = 25
 _UNPAID_SHOWN: Final = 100  # the most that one form cancels
 _SELECTED: Final = re.compile(r"order-([0-9]{1,16})")
 _EMAIL: Final = re.compile(r"[^\s@]+@[^\s@]+")
-_TO_CREDIT: Final = N_("The refund goes to the customer's store credit.")
+_TO_CREDIT: Final = N_("The refund will be issued as store credit.")
 _JOBS_READ: Final = 100  # if more jobs have failed, an order's page may miss its own. The page of jobs has all
 
 
@@ -172,13 +172,13 @@ async def mark_paid(visit: Visit) -> None:
     body["if_sold_out"] = visit.text("if_sold_out") or "reject"
     payment = (await visit.command(_part(visit, "payments", "mark-paid"), body)).decoded(PaymentBody)
     if payment.captured:
-        visit.say(N_("The payment is marked as paid."))
+        visit.say(N_("Marked as paid."))
 
 
 async def accept_late(visit: Visit) -> None:
     body = {"amount": _money(visit), "reference": visit.text("reference")}
     await visit.command(_part(visit, "payments", "accept-late"), body)
-    visit.say(N_("The order is open again, and paid."))
+    visit.say(N_("Order reopened and marked as paid."))
 
 
 async def refund(visit: Visit) -> None:
@@ -199,7 +199,7 @@ async def refund(visit: Visit) -> None:
         fields = {f"/lines/{place}/amount": pointer_to(f"reduction:{line['sku']}") for place, line in enumerate(lines)}
         refusal.errors = tuple(replace(one, pointer=fields.get(one.pointer, one.pointer)) for one in refusal.errors)
         raise
-    visit.say(_TO_CREDIT if body["to_credit"] else N_("The refund is recorded."))
+    visit.say(_TO_CREDIT if body["to_credit"] else N_("Refund recorded."))
 
 
 async def ship(visit: Visit) -> None:
@@ -214,27 +214,27 @@ async def send_replacement(visit: Visit) -> None:
 
 async def correct_email(visit: Visit) -> None:
     await visit.command(order_path(visit, "/email"), {"email": visit.text("email")})
-    visit.say(N_("The link no longer works. The guest gets a new one by email."))
+    visit.say(N_("Order link revoked. The customer will receive a new one by email."))
 
 
 async def hold(visit: Visit) -> None:
     await visit.command(order_path(visit, "/hold"))
-    visit.say(N_("The order is on hold. Say why in a note."))
+    visit.say(N_("Order put on hold. Add a note with the reason."))
 
 
 async def release(visit: Visit) -> None:
     await visit.command(order_path(visit, "/release"))
-    visit.say(N_("The hold is released."))
+    visit.say(N_("Hold released."))
 
 
 async def block_email(visit: Visit) -> None:
     await visit.command(order_path(visit, "/block-email"), for_any_version=True)
-    visit.say(N_("Orders with this email are put on hold."))
+    visit.say(N_("Orders from this email are put on hold."))
 
 
 async def unblock_email(visit: Visit) -> None:
     await visit.command(order_path(visit, "/unblock-email"), for_any_version=True)
-    visit.say(N_("The email is unblocked. Orders that are on hold stay so."))
+    visit.say(N_("Email unblocked. Existing holds remain in place."))
 
 
 async def change_tracking(visit: Visit) -> None:
@@ -244,13 +244,13 @@ async def change_tracking(visit: Visit) -> None:
 
 async def deliver(visit: Visit) -> None:
     await visit.command(_part(visit, "shipments", "deliver"))
-    visit.say(N_("The parcel is marked as delivered."))
+    visit.say(N_("Marked as delivered."))
 
 
 async def lose(visit: Visit) -> None:
     lines = None if "whole" in visit.form else visit.quantities()
     await visit.command(_part(visit, "shipments", "lose"), {"lines": lines, "reason": visit.text("reason")})
-    visit.say(N_("The units are marked as lost. Ship them again, or cancel them."))
+    visit.say(N_("Items marked as lost. Reship or cancel them."))
 
 
 async def take_back(visit: Visit) -> None:
@@ -277,12 +277,12 @@ async def reissue_invoice(visit: Visit) -> None:
     except Refusal as refusal:  # otherwise it would mark a field of the delivery address
         refusal.errors = tuple(replace(one, pointer=f"/{BILLING}{one.pointer[1:]}") for one in refusal.errors)
         raise
-    visit.say(N_("The invoice is cancelled and issued again."))
+    visit.say(N_("Invoice cancelled and reissued."))
 
 
 async def withdraw_link(visit: Visit) -> None:
     await visit.command(order_path(visit, "/withdraw-link"))
-    visit.say(N_("The link no longer works. The guest gets a new one by email."))
+    visit.say(N_("Order link revoked. The customer will receive a new one by email."))
 
 
 async def receive(visit: Visit) -> None:
@@ -329,11 +329,11 @@ _ACTIONS: Final[dict[str, Action]] = {
     "mark-paid": mark_paid,
     "accept-late": accept_late,
     "refund": refund,
-    "retry-refund": _with_note("grants", "pay", N_("The refund is being sent again."), via=Payout.PROVIDER),
+    "retry-refund": _with_note("grants", "pay", N_("Retrying the refund."), via=Payout.PROVIDER),
     "pay-as-credit": _with_note("grants", "pay", _TO_CREDIT, via=Payout.STORE_CREDIT),
-    "settle": _with_note("grants", "pay", N_("The refund is marked as paid."), via=Payout.OUTSIDE),
-    "withdraw": _with_note("grants", "withdraw", N_("The refund is withdrawn.")),
-    "mark-failed": _with_note("refunds", "mark-failed", N_("The refund is marked as failed.")),
+    "settle": _with_note("grants", "pay", N_("Refund marked as paid."), via=Payout.OUTSIDE),
+    "withdraw": _with_note("grants", "withdraw", N_("Refund withdrawn.")),
+    "mark-failed": _with_note("refunds", "mark-failed", N_("Refund marked as failed.")),
     "hold": hold,
     "release": release,
     "block-email": block_email,
@@ -352,9 +352,9 @@ _ACTIONS: Final[dict[str, Action]] = {
     "withdraw-link": withdraw_link,
     "address": change_address,
     "return": request_return,
-    "approve": _with_note("returns", "approve", N_("The return is approved.")),
-    "reject": _with_note("returns", "reject", N_("The return is rejected.")),
-    "close": _with_note("returns", "close", N_("The return is closed.")),
+    "approve": _with_note("returns", "approve", N_("Return approved.")),
+    "reject": _with_note("returns", "reject", N_("Return rejected.")),
+    "close": _with_note("returns", "close", N_("Return closed.")),
     "receive": receive,
     "attend": attend,
     "note": add_note,

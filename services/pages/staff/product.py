@@ -172,7 +172,7 @@ async def save(visit: Visit) -> str:
     except Refusal as refusal:
         if is_new:  # its page has another address
             reason = visit.reader.text(refusal_text(refusal))
-            visit.say(N_("The product is created, but an image or its stock is missing. %(reason)s"), reason=reason)
+            visit.say(N_("Product created, but an image or the stock could not be saved. %(reason)s"), reason=reason)
         else:
             visit.form = {}  # all that was typed is stored
             raise
@@ -183,7 +183,7 @@ async def save(visit: Visit) -> str:
 
 
 async def _adjust_stock(visit: Visit, row: Row, stock_key: str) -> None:
-    reason = visit.text("reason") or visit.reader.text(N_("Changed in the back office"))
+    reason = visit.text("reason") or visit.reader.text(N_("Manual adjustment"))
     body: dict[str, object]
     if row.on_shelf is None:
         field, path, body = "delta", f"{sku_path(row.variant.sku)}/stock", {"delta": row.delta}

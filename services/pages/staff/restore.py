@@ -38,7 +38,7 @@ async def record_parcel(visit: Visit) -> None:
 
 async def confirm(visit: Visit) -> str:
     await visit.command("/v1/restore/confirm", {"noticed_at": visit.text("noticed_at")})
-    visit.say(N_("Orders can be shipped again."))
+    visit.say(N_("Shipping has resumed."))
     return "/staff/packing"
 
 

@@ -57,7 +57,7 @@ async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
         Step("shipping", N_("Shipping costs"), "/staff/prices", setup.has_shipping),
         *([times] if visit.shop.is_in_eu else []),
         Step("tax", N_("Tax rates"), "/staff/prices", setup.has_tax),
-        Step("invoices", N_("Seller's details"), "/staff/invoices", setup.writes_invoices),
+        Step("invoices", N_("Seller details"), "/staff/invoices", setup.writes_invoices),
         Step("payment", N_("Payment"), "/staff/setup#step-payment", takes_money),
         Step("email", N_("Email"), "/staff/setup#step-email", has_email),
         Step("owner", N_("Owner notifications"), "/staff/setup#step-owner", setup.has_owner_email),
@@ -70,7 +70,7 @@ def _eu_steps(eu: EuDuties) -> list[Step]:
     duties = (
         ("manufacturers", N_("Manufacturers"), eu.without_manufacturer == 0),
         ("prior-prices", N_("Crossed-out prices"), eu.with_unconfirmed_price == 0),
-        ("guarantee", N_("Notice of the legal guarantee"), eu.has_guarantee_notice),
+        ("guarantee", N_("Legal guarantee notice"), eu.has_guarantee_notice),
     )
     steps = [Step(name, title, f"/staff/eu-law#{name}", is_done, is_eu_duty=True) for name, title, is_done in duties]
     if eu.has_net_prices:

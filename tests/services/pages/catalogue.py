@@ -6,6 +6,7 @@ A text is for customers unless this file says that only staff read it.
 
 from __future__ import annotations
 
+import json
 import re
 import sys
 from functools import cache
@@ -46,19 +47,7 @@ _STAFF_WORDING = {
     *(advice for _, advice in wording.LEGAL_TEXTS.values()),
 }
 # Owners may have copied the email templates of an earlier release, which must keep their translations.
-_RETIRED = [
-    (
-        "These goods are not reserved for you. If they are sold out when your payment arrives, "
-        "we cancel the order and refund you in full.",
-        "order-payment-due.txt",
-    ),
-    ("See the order page", "order-withdrawal.txt"),
-    (
-        "Unpaid orders kept a customer from buying, or there were so many that some expired early. Cancel those that"
-        " look fake.",
-        "owner-summary.txt",
-    ),
-]
+_RETIRED = json.loads(Path(__file__).with_name("retired_messages.json").read_text(encoding="utf-8"))
 
 
 def _marked(folder: str) -> list[tuple[str, str]]:
@@ -73,7 +62,7 @@ def messages() -> dict[Path, dict[str, str]]:
     """Return the texts of each folder of catalogues, each with a file that has it."""
     marked = _marked("services/pages") + _marked("services/shared/emails/templates")
     marked += [(f"{name}.txt", "the attachments of an email") for name in _ATTACHED]
-    marked += _RETIRED
+    marked += [(text, file) for file, texts in _RETIRED.items() for text in texts]
     customers = {
         text: file
         for text, file in marked
