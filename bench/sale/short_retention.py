@@ -22,7 +22,7 @@ if __name__ == "__main__":
     short = {
         (idempotency, "_TTL"): kvstore.lease_for(retention_s),
         (inbox, "INBOX_KEPT_S"): retention_s,
-        (log, "KEPT_S"): retention_s,
+        (log, "RETENTION_S"): retention_s,
         (delivery, "_FIRST_SWEEP_S"): 0,
         (delivery, "_SWEEP_EVERY_S"): retention_s / _SWEEPS_IN_A_RETENTION,
     }

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 _BYTES_MAX: Final = 100 * 2**20  # stops sparse files from exhausting memory; matches the backup limit
-_NOT_REGULAR: Final = "Is a link or a special file. Replace it with a copy"
+_NOT_REGULAR: Final = "File is a link or a special file. Replace it with a copy"
 
 
 def open_inside(directory: Path, name: str | Path, *, mkdir: bool = False) -> int:

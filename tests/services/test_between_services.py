@@ -63,7 +63,7 @@ CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rounds, "_PAUSE_S", 0.02)
+    monkeypatch.setattr(rounds, "_BACKOFF_S", 0.02)
     monkeypatch.setattr(delivery, "PING_EVERY_S", 0.05)
     monkeypatch.setattr(ended_sessions, "POLL_EVERY_S", 0.0)
 

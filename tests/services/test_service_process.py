@@ -40,7 +40,7 @@ async def test_sigterm_lets_running_requests_finish(tmp_path: Path) -> None:
         assert code == 0
         log = [json.loads(line) for line in users.log().splitlines()]
         events = [line["event"] for line in log if line["event"] != "request"]
-        assert events == ["listening", "clients cannot be told apart", "stopping", "stopped"]
+        assert events == ["listening", "cannot determine client addresses", "stopping", "stopped"]
         assert all(line["service"] == "users" for line in log)
         requests = [line for line in log if line["event"] == "request" and line["path"] == "/v1/users"]
         assert len(requests) == 16
@@ -161,7 +161,7 @@ async def test_a_public_address_needs_insecure(service: str, option: str) -> Non
 @pytest.mark.parametrize("option", ["--workers=1", "--workers=2"])
 async def test_metrics_need_a_port_of_their_own(option: str) -> None:
     code, output = await command("orders", "--port", "8002", "--metrics-port", "8002", option)
-    assert (code, "choose another --metrics-port" in output) == (1, True)
+    assert (code, "choose a different --metrics-port" in output) == (1, True)
 
 
 @pytest.mark.slow

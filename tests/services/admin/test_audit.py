@@ -167,7 +167,7 @@ async def test_over_two_stores_an_event_may_be_on_its_way_but_not_lost(
     split_shop: Shop, monkeypatch: pytest.MonkeyPatch, trace: str
 ) -> None:
     shop = split_shop
-    monkeypatch.setattr("services.shared.events.log.recorded", lambda: trace)
+    monkeypatch.setattr("services.shared.events.log.sampled_traceparent", lambda: trace)
 
     async def found() -> tuple[dict[str, int], int]:
         report = await audit(shop.store, store_of_users=shop.store_of_users)

@@ -169,7 +169,7 @@ async def test_a_stream_ends_with_its_token(paid: PaidShop, monkeypatch: pytest.
     async def later(tokens: Tokens, caller: Caller) -> bool:
         return await is_still_good(tokens, caller._replace(valid_until_s=caller.valid_until_s - ahead_s))
 
-    monkeypatch.setattr(Tokens, "is_still_good", later)
+    monkeypatch.setattr(Tokens, "is_still_valid", later)
     async with paid.shop.orders.get(url_of(order), headers=paid.buyer.headers) as response:
         async with asyncio.timeout(HEARTBEAT_S / 3):
             while await response.content.readline() != b"\n":

@@ -32,7 +32,7 @@ async def test_a_worker_makes_no_master_key_and_ends_without_the_right_one(
         return any("first start of the order service" in line["event"] for line in lines)
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(worker, "PAUSE_S", 0.01)
+    monkeypatch.setattr(worker, "RESTART_DELAY_S", 0.01)
     monkeypatch.delenv(MASTER_KEY[Service.ORDERS])
     with capture_logs() as lines:
         working = started(store)

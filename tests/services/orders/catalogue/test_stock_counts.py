@@ -34,7 +34,7 @@ async def racing(request: Awaitable[ClientResponse], other: Callable[[], Awaitab
             await others.pop()()
         return await puts_by(*arguments)
 
-    with patch.object(AuditLog, "puts_by", late):
+    with patch.object(AuditLog, "staff_puts", late):
         return await request
 
 

@@ -71,7 +71,7 @@ async def test_a_test_email_counts_only_for_the_server_that_took_it(store: kvsto
 
         await shop.orders.put("/v1/shop", json={"name": "Tea"}, headers=admin)
         await shop.orders.put("/v1/shop/logo", data=saved(plain(RED)), headers=admin)
-        for response, failure in (("550 no", "the server refuses the receiver with 550"), (TAKEN, "")):
+        for response, failure in (("550 no", "the server rejected the recipient with 550"), (TAKEN, "")):
             server.answer = response.__str__
             await shop.orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=admin)
             assert (await newest(shop))["failure"] == failure

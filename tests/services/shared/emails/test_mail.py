@@ -150,7 +150,7 @@ def test_the_name_of_the_sender_may_contain_an_ampersand(query: str, name: str) 
 
 
 def test_an_address_of_the_shop_that_makes_no_link_is_refused() -> None:
-    with pytest.raises(CannotServe, match="SHOP_URL must be"):
+    with pytest.raises(CannotServe, match="SHOP_URL must look like"):
         configure_email({"shop_url": "lamps.example", "email_directory": "", "overlay": ""}, {})
 
 

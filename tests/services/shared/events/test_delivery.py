@@ -97,7 +97,7 @@ async def test_a_refused_event_holds_only_its_subject_until_it_is_given_up_and_c
 async def test_after_an_outage_each_subject_gets_all_its_events_once_and_in_order(
     publisher: Publisher, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rounds, "_PAUSE_S", 0.0)
+    monkeypatch.setattr(rounds, "_BACKOFF_S", 0.0)
     monkeypatch.setattr(rounds, "_EVENTS_MAX", 10)
     monkeypatch.setattr(rounds, "_SUBJECTS_MAX", 5)
     number = (await publisher.subscribe(url=receiver.url))["id"]
@@ -117,7 +117,7 @@ async def test_after_an_outage_each_subject_gets_all_its_events_once_and_in_orde
 async def test_large_events_are_held_and_given_up_though_one_transaction_cannot_take_all(
     publisher: Publisher, receiver: Receiver, monkeypatch: pytest.MonkeyPatch, subjects: int
 ) -> None:
-    monkeypatch.setattr(rounds, "_PAUSE_S", 0.0)
+    monkeypatch.setattr(rounds, "_BACKOFF_S", 0.0)
     number = (await publisher.subscribe(url=receiver.url))["id"]
     receiver.refused = set(range(80))
     for n in range(80):
@@ -145,7 +145,7 @@ async def test_a_slow_receiver_loses_nothing_when_rounds_end_early(
 async def test_all_events_for_a_dead_receiver_are_given_up_though_few_get_their_turn(
     publisher: Publisher, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rounds, "_PAUSE_S", 0.0)
+    monkeypatch.setattr(rounds, "_BACKOFF_S", 0.0)
     number = (await publisher.subscribe(url=receiver.url))["id"]
     receiver.refused = set(range(20))
     await publisher.emit(*((n, n) for n in range(20)))
@@ -336,7 +336,7 @@ async def running(made: Delivery) -> AsyncIterator[Delivery]:
 async def test_a_configured_subscriber_loses_nothing_and_can_ask_for_events_again(
     store: kvstore.Client, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rounds, "_PAUSE_S", 0.01)
+    monkeypatch.setattr(rounds, "_BACKOFF_S", 0.01)
     secret = new_secret()
     subscriber = Subscriber(name="other", url=receiver.url, secrets=lambda: [secret], types=("a.b",))
     made = Delivery(store, EVENT_LOG, [subscriber])

@@ -77,7 +77,7 @@ async def test_concurrent_scripts_create_one_subscription_and_the_limit_applies(
     assert set(map(type, results)) == {str, ValueError}
     for number in range(1, SUBSCRIPTIONS_MAX):
         await provision(store, name=str(number))
-    with pytest.raises(Problem, match="at most"):
+    with pytest.raises(Problem, match="At most"):
         await provision(store, name="extra")
 
 
@@ -91,7 +91,7 @@ def test_the_command_keeps_its_token_in_a_private_file(
     def subscribe(*options: str) -> str:
         return CliRunner().invoke(main, [service, "subscribe", "books", "--token-file", str(file), *options]).output
 
-    assert "no events of the type" in subscribe("--type", "misspelt")
+    assert "Unknown event type" in subscribe("--type", "misspelt")
     assert "Saved" in subscribe()
     assert file.stat().st_mode & 0o777 == 0o600
     assert "--rotate" in subscribe("--type", event_type)

@@ -77,7 +77,7 @@ def test_a_network_that_names_nobody_or_everybody_is_refused(network: str) -> No
 @pytest.mark.parametrize(
     ("remote", "forwarded", "proxies", "cure"),
     [
-        ("127.0.0.1", [], [], "let it set X-Forwarded-For, and add --trusted-proxy"),
+        ("127.0.0.1", [], [], "configure it to set X-Forwarded-For and add --trusted-proxy"),
         ("127.0.0.1", ["198.51.100.1"], [], "add --trusted-proxy 127.0.0.1"),
         ("10.1.2.3", ["198.51.100.1"], ["127.0.0.1"], "add --trusted-proxy 10.1.2.3"),
         ("10.1.2.3", [], ["10.0.0.0/8"], "the trusted proxy 10.1.2.3 sends no X-Forwarded-For"),

@@ -53,5 +53,5 @@ def test_without_a_certificate_only_this_machine_is_served() -> None:
 
 
 def test_a_key_without_its_certificate_is_refused() -> None:
-    with pytest.raises(CannotServe, match="also give --certificate"):
+    with pytest.raises(CannotServe, match="requires --certificate"):
         Serving(endpoints=None, host="127.0.0.1", port=0, key="shop.key").check()

@@ -79,7 +79,7 @@ async def test_too_many_requests_are_refused_also_if_their_bodies_come_late(monk
 
 
 async def test_headers_have_a_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "HEADERS_S", 0.05)
+    monkeypatch.setattr(connections, "HEADERS_TIMEOUT_S", 0.05)
     async with service() as things:
         assert await (await things.client(b"GET /livez HTTP/1.1\r\nHost:")).status() == 0
 

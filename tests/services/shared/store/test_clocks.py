@@ -32,7 +32,7 @@ async def test_a_worker_waits_until_its_clock_is_right(store: kvstore.Client, mo
         return now_ms() + ahead_ms
 
     monkeypatch.setattr(clocks, "now_ms", clock)
-    monkeypatch.setattr(clocks, "_AGAIN_S", 0.01)
+    monkeypatch.setattr(clocks, "_RETRY_DELAY_S", 0.01)
     waiting = asyncio.create_task(wait_for_correct_clock(store))
     for _ in range(2):
         looked.clear()

@@ -193,5 +193,5 @@ async def test_the_record_of_a_command_does_not_betray_its_body(store: kvstore.C
     digest = hashlib.blake2b(msgspec.msgpack.encode(address), digest_size=16).hexdigest()
     assert digest.encode() not in record.value
     assert (await send(address)).is_repeated
-    with pytest.raises(Problem, match="another request"):
+    with pytest.raises(Problem, match="each distinct request"):
         await send(msgspec.structs.replace(address, line1="13 Bell Yard"))
