@@ -1,24 +1,25 @@
-"""The inbox for the events of the user service. These are all that the order service knows of accounts.
+"""The inbox for user service events, which are the order service's only source of account changes.
 
-| event | is written, below `orders/` |
+| event | what it writes under `orders/` |
 |---|---|
 | `session.ended` | the session's revocation markers (`services/shared/auth/ended_sessions.py`) |
-| `session.all_ended` | the markers that refuse all older tokens, and the restore (`records/restores.py`) |
-| `account.role_changed` | a former admin's marker, and the revocation of their grants |
-| `account.blocked`, `account.unblocked` | the marker of the mailbox, and the job of `fulfilment/blocked_customers.py` |
-| `account.erased` | `erased-user/{id}`, which orders and notes compare, and the job of `erasure.py` |
-| `guest.erased`, `contact.erased` | the job of `erasure.py` for one order. It needs no marker: it may run twice |
+| `session.all_ended` | markers that revoke all older tokens, and the restore record (`records/restores.py`) |
+| `account.role_changed` | a marker for a former admin, and revocations of the access that they granted |
+| `account.blocked`, `account.unblocked` | the mailbox's block marker, and a job (`fulfilment/blocked_customers.py`) |
+| `account.erased` | `erased-user/{id}`, which guards new orders and notes, and an erasure job (`erasure.py`) |
+| `guest.erased`, `contact.erased` | an erasure job for one order, which is idempotent and needs no marker |
 | `contact.corrected` | a job that checks whether a restore has undone the correction |
 | `email.surge` | an alert for the owner |
 
-Rules
-1. An event is accepted only with a valid signature, and is applied by one transaction.
-2. An event is applied only if its marker is missing, so duplicate, late and reordered events are harmless. A block and
-   an unblock undo each other, as roles do, so they are not applied a second time.
-3. An event of an unknown type is acknowledged, and has no effect.
-4. `orders/user-events` has the id of the event up to which none is missing. Each request names the last event that we
-   have acknowledged. Example: we have event 40, and a request says that we acknowledged 50. Our store was restored, so
-   the response asks for everything after 40. The user service also asks while it has nothing to send
+Rules:
+
+1. An event must have a valid signature, and is applied in a single transaction.
+2. An event is applied only if its marker is missing, so duplicate, late and reordered events are harmless. Blocks and
+   role changes can be reversed by later events, so they are deduplicated by position instead.
+3. Events of unknown types are acknowledged and ignored.
+4. `orders/user-events` holds our position, the id up to which we have received every event. Each request states the
+   last event that we acknowledged. If it says 50 and our position is 40, our store must have been restored, so the
+   response asks for everything after 40. The user service also checks this while it is idle
    (`services/shared/events/rounds.py`).
 """
 
@@ -103,15 +104,14 @@ class UserEventEndpoints:
         problems=("invalid_webhook", "events_missing", "body_timeout", "body_too_large"),
     )
     async def take_user_event(self, call: Call) -> web.Response:
-        """Receive an event of the user service
+        """Receive an event from the user service
 
-        Only for the user service: the request must have its signature. If an event comes twice, the second one has no
-        effect.
+        The request must be signed by the user service. Duplicate events are ignored.
         """
         event, data = self._checked(call.request, await read_body(call.request))
         after = call.request.headers.get(AFTER_HEADER, "")
         if isinstance(data, events.AllSessionsEnded):
-            await read_restore(self._store)  # our write of its record must not hide a restore of our own store
+            await read_restore(self._store)  # detect a restore of our own store before overwriting the record
 
         async def body(txn: kvstore.Transaction) -> str | None:
             """Apply the event. Return our position if earlier events are missing."""
@@ -126,7 +126,7 @@ class UserEventEndpoints:
             if isinstance(data, events.EmailSurge) and not _has(position, event.id):
                 write(txn, [put_alert(Alarm.ACCOUNT_EMAILS), use_reserve(Service.ORDERS)])
             if after != NO_EVENT and not is_event_id(after):
-                return None  # nobody says what came before this event
+                return None  # the preceding event is unknown, so the position cannot advance
             if not _has(position, after):
                 return position
             if not _has(position, event.id):
@@ -139,12 +139,12 @@ class UserEventEndpoints:
         elif isinstance(data, events.AllSessionsEnded):
             self._ended.mark_all_revoked(_issued_before_s(data))
         if missing_after is not None:
-            detail = f"Send the events after the one in {REWIND_HEADER} again"
+            detail = f"Resend all events after the one in {REWIND_HEADER}"
             raise Problem("events_missing", detail, headers={REWIND_HEADER: missing_after})
         return web.Response(status=204)
 
     def _checked(self, request: web.Request, body: bytes) -> tuple[Event, Data | None]:
-        """Return the event, and its data if we know its type. Raises `Problem` `invalid_webhook`."""
+        """Verify and decode an event. Its data is None if the type is unknown. Raises `Problem` `invalid_webhook`."""
         try:
             signed_id = verify(request.headers, self._secrets(), body, time.time())
             event = decode_event(body)
@@ -153,9 +153,9 @@ class UserEventEndpoints:
         except BadSignature as error:
             raise Problem("invalid_webhook", str(error)) from None
         except (ValueError, RecursionError):
-            raise Problem("invalid_webhook", "The body is not an event, or its data does not fit its type") from None
+            raise Problem("invalid_webhook", "The body is not an event, or its data does not match its type") from None
         if event.source != f"/{Service.USERS}" or event.id != signed_id or not is_event_id(event.id):
-            raise Problem("invalid_webhook", "This is not an event of the user service")
+            raise Problem("invalid_webhook", "This event is not from the user service")
         return event, data
 
     async def _apply(self, txn: kvstore.Transaction, data: Data | None) -> None:
@@ -166,7 +166,8 @@ class UserEventEndpoints:
             write(txn, self._ended.revoke_all_writes(_issued_before_s(data)))
             restore = restore_from_record(await txn.get(RESTORE_KEY))
             is_new = data.ended_ms > (restore.accounts.until_ms if restore.accounts else restore.confirmed_ms)
-            # An admin of the lost period may be none any more, and we have accepted their tokens until this event came.
+            # Someone who was an admin during the lost period may no longer be one, yet their tokens were accepted until
+            # this event arrived.
             period = range(data.known_until_ms, sys.maxsize if is_new else data.ended_ms)
             await self._revoke(txn, ApiKeyState.RESTORED, lambda grant: grant.at_ms in period)
             if is_new:
@@ -178,7 +179,7 @@ class UserEventEndpoints:
                 gone_ms, by_ms = data.tokens_gone_ms, data.addresses_until_ms
                 job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(data.user_id), by_ms=by_ms, tokens_gone_ms=gone_ms)
                 write(txn, [kvstore.Put(mark, b""), job, use_reserve(Service.ORDERS)])
-                # An admin loses the role first. But a restore of the accounts repeats only the erasure.
+                # Admins are normally demoted before erasure, but after a restore only the erasure is replayed.
                 await self._revoke(txn, ApiKeyState.ADMIN_LEFT, lambda grant: grant.admin == data.user_id)
         elif isinstance(data, events.GuestErased):
             job = jobs.put(Service.ORDERS, FORGET_ORDER, str(data.order_id), by_ms=data.addresses_until_ms)
@@ -203,23 +204,24 @@ class UserEventEndpoints:
             await self._revoke(txn, ApiKeyState.ADMIN_LEFT, is_void)
 
     async def _revoke(self, txn: kvstore.Transaction, why: ApiKeyState, is_void: Callable[[Grant], bool]) -> None:
-        """Revoke all access that depends on a void grant, within `txn`."""
+        """Revoke the API keys, subscriptions and owner notifications whose grant matches `should_revoke`."""
         await self._api_keys.disable(txn, why, is_void)
         await suspend_subscriptions(txn, Service.ORDERS, is_void)
         owner = await txn.range(OWNER_KEY)
         for record in owner.records:
             if why is ApiKeyState.RESTORED and owner.is_from_backup(record):
-                continue  # it was restored with the accounts, and the owner must get the alert of that
-            with suppress(*DECODE_ERRORS):  # a damaged record gets no emails, and `emails/following.py` reports it
+                continue  # restored along with the accounts, and needed to alert the owner to the restore
+            # No emails are sent for a damaged record, and `emails/following.py` reports it.
+            with suppress(*DECODE_ERRORS):
                 if is_void(decode_redacted(StoredOwner, record.value).grant):
                     write(txn, [kvstore.Delete(OWNER_KEY), put_alert(Alarm.OWNER_EMAIL_REMOVED)])
 
 
 def _has(position: str, event_id: str) -> bool:
-    """Return whether an inbox at this position has got the event."""
+    """Return whether an inbox at `position` has already received the event."""
     return event_id == NO_EVENT or (position != NO_EVENT and is_at_or_after(position, event_id))
 
 
 def _issued_before_s(data: events.AllSessionsEnded) -> int:
-    """Return the time of the event, but none in the future: a wrong clock must not lock everybody out."""
+    """Return the event's time, capped at the present so that a wrong clock cannot lock everyone out."""
     return min(data.ended_ms // 1000, int(time.time()))

@@ -1,8 +1,10 @@
-"""A process that does the order service's durable jobs: `python -m services worker`. Any number may run. It is a part
-of that service, and has its master key. It also keeps the index for staff up to date (`staff/index.py`).
+"""The order service's background worker: `python -m services worker`.
 
-It serves no customers. With a `Listener` it serves the same three paths for monitoring as the services do: `/livez`,
-`/readyz` (200 while the worker has its lease and reaches the store) and `/metrics` (`services.shared.work.metrics`).
+Workers run durable jobs and maintain the order search index (`staff/index.py`). Any number can run, and they share the
+service's master key.
+
+With a `Listener`, a worker serves the same monitoring endpoints as the services: `/livez`, `/readyz` (200 while it
+holds its lease and can reach the store) and `/metrics` (`services.shared.work.metrics`).
 """
 
 from __future__ import annotations
@@ -57,8 +59,11 @@ class Listener(Struct, frozen=True):
 def run_worker(
     endpoints: str | None, providers: Sequence[OpenProvider], stop_s: float, listener: Listener | None = None
 ) -> None:
-    """Work until SIGTERM or SIGINT. Then running jobs get `stop_s` seconds to end, or until a second signal. Other
-    workers continue the rest. Raises `CannotServe`, `StartupError`, and ValueError for malformed `endpoints`."""
+    """Run jobs until SIGTERM or SIGINT.
+
+    Running jobs then have `stop_s` seconds to finish, unless a second signal arrives. Other workers pick up any that
+    remain. Raises `CannotServe`, `StartupError`, or `ValueError` if `endpoints` is malformed.
+    """
     if listener is not None:
         check_host(listener.host, listener.insecure)
     raise_descriptor_limit()
@@ -72,7 +77,7 @@ async def _work(
     async with (
         connect_service(endpoints, Service.ORDERS) as store,
         monitor_clock_skew(store),
-        # The worker bounds its jobs, and so its connections.
+        # No connection limit is needed, because the number of concurrent jobs is bounded.
         aiohttp.ClientSession(connector=create_connector(limit=0), cookie_jar=aiohttp.DummyCookieJar()) as session,
         AsyncExitStack() as stack,
     ):
@@ -128,11 +133,11 @@ async def _check_master_key(store: kvstore.Client) -> None:
     """Wait until the master key can be checked. Raises `kvstore.StartupError` if it is missing or wrong."""
     while True:
         try:
-            # A worker never makes the first key: the service may have been given another one.
+            # Never create the initial key here, because the service may be configured with a different one.
             if has_master_key(Service.ORDERS) or await store.get(shop_keys_key(Service.ORDERS)):
                 await personal_data(store, Service.ORDERS).poll()
                 return
-            log.info("waiting for the first start of the order service, which makes the master key")
+            log.info("waiting for the order service to create the master key on its first start")
         except kvstore.StartupError:
             raise
         except kvstore.KvError as error:
@@ -141,13 +146,13 @@ async def _check_master_key(store: kvstore.Client) -> None:
 
 
 async def _begin_rounds(store: kvstore.Client, providers: Sequence[Provider]) -> None:
-    """Begin the reconciliation of payments. If the store is unavailable, wait for it."""
+    """Create the recurring reconciliation jobs, retrying until the store is available."""
     while True:
         try:
             await begin_rounds(store)
             await begin_changes(store, providers)
         except kvstore.KvError as error:
-            log.warning("the reconciliation of payments waits for the store", code=error.code)
+            log.warning("cannot schedule payment reconciliation yet", code=error.code)
             await asyncio.sleep(RESTART_DELAY_S)
         else:
             return

@@ -205,7 +205,7 @@ class ComplianceApi:
 
     @get("/v1/shop/guarantee-notices/{language}", {200: Media(_WEBP)}, reads_token=False)
     async def read_guarantee_notice(self, call: Call, language: Language) -> web.Response:
-        """Read the notice of the legal guarantee"""
+        """Read the legal guarantee notice"""
         record = await self._store.get(GUARANTEE_NOTICES + language.encode())
         if record is None:
             raise Problem("not_found", "The shop has no notice in this language")
@@ -219,7 +219,7 @@ class ComplianceApi:
         problems=("invalid_picture",),
     )
     async def put_guarantee_notice(self, call: Call, language: Language, body: bytes) -> web.Response:
-        """Set the notice of the legal guarantee in one language
+        """Set the legal guarantee notice in one language
 
         The body is the official artwork of Regulation (EU) 2025/1960 in colour, as a JPEG, PNG or WebP file.
         """
@@ -229,7 +229,7 @@ class ComplianceApi:
 
     @delete("/v1/shop/guarantee-notices/{language}", {204: None}, access=Access.ADMIN)
     async def delete_guarantee_notice(self, call: Call, language: Language) -> web.Response:
-        """Remove the notice of the legal guarantee in one language"""
+        """Remove the legal guarantee notice in one language"""
         return await self._change_notice(call, language, b"", "")
 
     async def _change_notice(self, call: Call, language: str, file: bytes, image_hash: str) -> web.Response:

@@ -485,7 +485,7 @@ class PaymentEndpoints:
     async def withdraw_grant(self, call: Call, id: Id, number: Number, body: WithdrawalInput) -> Response:
         """Withdraw the outstanding amount of a grant
 
-        A correction cancels its credit note. If a part is paid already, a new grant for that part replaces it.
+        Its credit note is cancelled by a correction. A partly paid grant is replaced with one for the paid part.
         """
         return await self._orders.change(call.command, call.caller, id, refund_rules.withdraw_grant, number, body.note)
 

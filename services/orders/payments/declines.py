@@ -1,22 +1,21 @@
-"""A rate limit on declined cards, against card testing. Without it, a fraudster could use the shop to find out which
-stolen cards still work.
+"""Rate-limits declined cards, so that fraudsters cannot use the shop to test stolen ones.
 
-Each customer and each IP address may have some declined cards in an hour. Then no card is taken from them for a
-while. A guest counts as a customer, by the IP address (`order/contacts.py`).
+Each customer and each IP address is allowed a number of declines per hour, after which their card payments are
+temporarily rejected. Guests are identified by IP address (`order/contacts.py`).
 
-- A card counts from the moment when it is sent. Concurrent attempts therefore cannot bypass the limit.
-- A card that pays takes one declined card off the count. So somebody who buys a lot may also mistype more often. That
-  can only double the limit: a thief could pay with a good card after each test, and then cancel these orders.
-- The shop does not see the cards on a provider's own page. So each page counts as one card, which is declined if the
-  page ends without a payment. The provider limits the attempts on one page.
+- An attempt counts as soon as it is submitted, so concurrent attempts cannot bypass the limit.
+- A successful payment forgives one decline, so frequent buyers can mistype more often. This can at most double the
+  limit, because a fraudster could follow each test with a good card and then cancel those orders.
+- The shop cannot see attempts on a provider's hosted page, which the provider limits itself. Each page counts as one
+  attempt, which is declined if the page closes without a payment.
 
-An attacker with many IP addresses stays below these limits. A limit for the whole shop would let them stop all card
-sales, so the owner gets an alert instead, when the shop has as many declines in an hour as one IP address may have.
+An attacker with many IP addresses can stay below these limits. A shop-wide limit would let them block all card sales,
+so instead the owner is alerted when the shop's hourly declines reach the limit for one IP address.
 
-Each process counts in its memory. It watches the store's list of all declines (`records/declined_cards.py`), but knows
-only the open cards that it has taken itself. It learns their results from waiting requests, or reads them before it
-refuses a card. So a card that pays costs the other processes nothing. Cards that reach several processes before the
-first ones are declined may pass together. The sender's wait is then longer by the same amount.
+Counts are kept in memory. Each process watches the shared list of declines (`records/declined_cards.py`), but tracks
+only its own open attempts, so a successful payment costs other processes nothing. It gets their results from
+long-polling requests, or reads them before rejecting a card. A burst spread across processes can exceed the limit, in
+which case the sender has to wait correspondingly longer.
 """
 
 from __future__ import annotations
@@ -49,19 +48,22 @@ from services.shared.store.idempotency import Response
 from services.shared.store.ids import now_ms
 from services.shared.store.records import revision_of
 
-DECLINED_CARDS: Final = 10  # of a customer in an hour, unless the operator sets another limit
-_CUSTOMERS_AT_AN_ADDRESS: Final = 5  # who pay in the same hour, and have all their cards declined
+DECLINED_CARDS: Final = 10  # the default limit per customer per hour
+_CUSTOMERS_AT_AN_ADDRESS: Final = 5  # an IP address gets the allowance of this many customers
 _HOUR_S: Final = DECLINE_WINDOW_MS / 1000
-_OPEN_MAX: Final = 25_000  # cards without a known result, some 25 MB. Past this, the oldest ones are not counted
-# The newest declined cards that are read when the watch begins, some 20 MB. The first card waits for this read.
+_OPEN_MAX: Final = 25_000  # attempts awaiting a result, about 25 MB. Beyond this, the oldest are dropped
+# How many recent declines to load when the watch starts, about 20 MB. The first card payment waits for this read.
 _RECALLED_MAX: Final = 100_000
 
 log = structlog.get_logger("services.orders")
 
 
 class Declines:
-    """Counts declined cards, without any I/O. An IP address has the negative of its number as its name here, because a
-    guest has the same number."""
+    """Counts declined cards, without doing any I/O.
+
+    A sender is a user id or a network number. Network numbers are negated, because a guest's user id is the same
+    number.
+    """
 
     def __init__(self, of_customer: int, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._clock_s = clock_s
@@ -71,15 +73,15 @@ class Declines:
             self._of_customer: Limit("forgiven", of_customer, _HOUR_S, clock_s),
             self._of_network: Limit("forgiven", of_customer * _CUSTOMERS_AT_AN_ADDRESS, _HOUR_S, clock_s),
         }
-        # Since when a card is open, and who has sent it. Its name is the key of its payment, or stands for a request
-        # that may write one.
+        # The start time and senders of each open attempt, by payment key. A placeholder object stands in for the key
+        # until the payment has been created.
         self._open: OrderedDict[object, tuple[float, tuple[int, ...]]] = OrderedDict()
         self._open_of: dict[int, set[object]] = {}
-        self._listed_to = 0  # the revision of the newest entry of the store's list that is counted
+        self._listed_to = 0  # revision up to which the shared list has been counted
 
     def wait_s(self, user_id: int, network: int) -> int:
-        """Return in how many seconds this sender may send a card, or 0. `network` may be 0."""
-        while self._open:  # an open card counts no longer than a declined one
+        """Return the seconds until the next attempt is allowed, or 0 if it is allowed now. `network` may be 0."""
+        while self._open:  # open attempts expire after an hour, like declines
             name, (since_s, _) = next(iter(self._open.items()))
             if len(self._open) < _OPEN_MAX and self._clock_s() < since_s + _HOUR_S:
                 break
@@ -88,7 +90,7 @@ class Declines:
         return max(self._limit(who).wait_s(who, len(self._open_of.get(who, ())) + 1) for who in senders)
 
     def open(self, name: object, user_id: int, network: int) -> None:
-        """Count a card without a result."""
+        """Start counting an attempt that has no result yet."""
         self.close(name)
         senders = _senders(user_id, network)
         self._open[name] = self._clock_s(), senders
@@ -96,7 +98,7 @@ class Declines:
             self._open_of.setdefault(who, set()).add(name)
 
     def close(self, name: object) -> tuple[int, ...]:
-        """Stop counting an open card, and return its senders. There are none if it was not counted."""
+        """Stop counting an open attempt. Return its senders, or () if it was not open."""
         _, senders = self._open.pop(name, (0.0, ()))
         for who in senders:
             self._open_of[who].remove(name)
@@ -105,12 +107,12 @@ class Declines:
         return senders
 
     def open_payments(self, user_id: int, network: int) -> list[bytes]:
-        """Return the keys of the payments that count for this sender as open."""
+        """Return the payment keys of this user's and this network's open attempts."""
         names = {name for who in _senders(user_id, network) for name in self._open_of.get(who, ())}
         return [name for name in names if isinstance(name, bytes)]
 
     def learn(self, key: bytes, payment: Payment, revision: int) -> None:
-        """Close a card if its payment has a result. A declined card stays open until it counts as declined."""
+        """Close an attempt once its payment has a result. A declined one stays open until the decline is counted."""
         if payment.state in UNRESOLVED:
             return
         if payment.authorised and not payment.is_unwanted:
@@ -120,15 +122,17 @@ class Declines:
             self.close(key)
 
     def declined(self, key: bytes, revision: int) -> None:
-        """Count a new entry of the store's list."""
+        """Count a new entry in the shared list of declines."""
         self._listed_to = revision
         for who in _senders(*parse_payer(key)):
             self._limit(who).add(who, 1)
 
     def recall(self, keys: Iterable[bytes], revision: int) -> None:
-        """Rebuild the counters from the entries of the last hour, as they were at a revision. They count as if they
-        were new, so a restart never gives a fraudster more attempts. But they count only up to the limit: the cards
-        that paid in this hour are not known."""
+        """Rebuild the counters from the last hour's declines, as of `revision`.
+
+        They count as new, so that a restart never gives a fraudster extra attempts. Counts are capped at the limit,
+        because we do not know which declines were forgiven.
+        """
         self._listed_to = revision
         self._of_customer.clear()
         self._of_network.clear()
@@ -148,15 +152,14 @@ class Declines:
 
 
 class CardLimit:
-    """Applies the limit to requests, and keeps its counts up to date. One per process. `of_customer` is the number of
-    declined cards in an hour, or 0 for no limit."""
+    """Enforces the decline limit in one process. `customer_limit` is in declines per hour, and 0 disables it."""
 
     def __init__(self, store: kvstore.Client, of_customer: int) -> None:
         self._store = store
         self._declines = Declines(of_customer) if of_customer else None
         self._alert_at = of_customer * _CUSTOMERS_AT_AN_ADDRESS
         self._watching: asyncio.Task[None] | None = None
-        self._has_begun = asyncio.Event()  # the watch is established, or has failed
+        self._has_begun = asyncio.Event()  # also set if the watch fails
 
     async def send(
         self,
@@ -165,15 +168,18 @@ class CardLimit:
         command: Callable[[], Awaitable[Response]],
         payment_of: Callable[[Response], bytes],
     ) -> Response:
-        """Carry out a command that sends a card, or opens a page for one. `payment_of` returns the key of the payment
-        that it has made. Raises `Problem` `too_many_declines`, and `KvError`."""
+        """Run a command that submits a card or opens a hosted payment page, subject to the limit.
+
+        `get_payment_key` extracts the new payment's key from the response. Raises `Problem` `too_many_declines` or
+        `KvError`.
+        """
         if (declines := self._declines) is None:
             return await command()
         await self._begin(declines)
         if declines.wait_s(user_id, network):
             await self._read_results(declines, declines.open_payments(user_id, network))
             if wait_s := declines.wait_s(user_id, network):
-                detail = f"Wait {wait_s} s, or pay in another way"
+                detail = f"Wait {wait_s} s, or use another payment method"
                 raise Problem("too_many_declines", detail, headers={"Retry-After": str(wait_s)})
         declines.open(request := object(), user_id, network)
         try:
@@ -185,25 +191,25 @@ class CardLimit:
         return response
 
     def learn(self, key: bytes, payment: Payment, revision: int) -> None:
-        """Take note of a payment that a request has seen. That may save a read."""
+        """Record a payment that a request has just read, which may save a read later."""
         if self._declines is not None:
             self._declines.learn(key, payment, revision)
 
     async def close(self, _: web.Application) -> None:
-        """End the watch. For aiohttp's `on_shutdown`."""
+        """Stop the watch. This is an aiohttp `on_shutdown` handler."""
         if self._watching is not None:
             self._watching.cancel()
             await asyncio.wait((self._watching,))
 
     async def _read_results(self, declines: Declines, keys: list[bytes]) -> None:
         for key, record in zip(keys, await self._store.get_many(keys), strict=True):
-            if record is None:  # the order cost nothing, or the store was restored
+            if record is None:  # the order was free, or the store was restored
                 declines.close(key)
             for payment in await decode_intact(self._store, [record], decode_payment):
                 declines.learn(key, payment, revision_of(record))
 
     async def _begin(self, declines: Declines) -> None:
-        """Return when the watch is established, or has failed. After a failure, the next card begins a new one."""
+        """Start or restart the watch if necessary, and wait until it is established or has failed."""
         if self._watching is None or self._watching.done():
             has_begun = self._has_begun = asyncio.Event()
             self._watching = asyncio.create_task(self._watch(declines))
@@ -228,7 +234,7 @@ class CardLimit:
                     if len(newest_ms) == self._alert_at and now_ms() - newest_ms[0] < DECLINE_WINDOW_MS:
                         await raise_alert(self._store, Alarm.DECLINED_CARDS)
         except kvstore.KvError as error:
-            log.warning("the watch of declined cards has ended", code=error.code)
+            log.warning("watch on declined cards failed", code=error.code)
 
 
 def _senders(user_id: int, network: int) -> tuple[int, ...]:

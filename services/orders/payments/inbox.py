@@ -1,5 +1,4 @@
-"""The inbox for events of payment providers. It deduplicates them, whether they come by webhook or from the event
-feed."""
+"""The inbox for payment provider events, which arrive by webhook or from the provider's event feed."""
 
 from __future__ import annotations
 
@@ -19,23 +18,25 @@ from services.shared.store.records import encode
 from services.shared.store.sealing import DECODE_ERRORS
 from services.shared.work import jobs
 
-# Providers send a webhook again for up to three days. A month also helps to find out later what was received.
+# Providers retry webhooks for up to three days. Keeping the markers for a month also helps with troubleshooting.
 INBOX_KEPT_S: Final = 30 * 24 * 3600.0
 
 
 class Inbox:
-    """One per process."""
+    """Deduplicates provider events, and turns them into jobs."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._orders = OrderStore(store)
 
     async def take(self, provider: str, event: WebhookEvent) -> None:
-        """Enqueue a lookup at the provider, unless the event is a duplicate or reports a result that is already stored.
-        After a restore, the store may not know the event's request. Then the worker compares the charge with the
-        payment, or lists it as unknown.
+        """Enqueue a provider lookup, unless the event is a duplicate or its result is already stored.
 
-        A warning holds the order at once, also if the payment has no result yet. Raises `Again`."""
+        After a restore, the event may refer to a request that we have no record of. The worker then reconciles the
+        charge with its payment, or lists it as unknown.
+
+        A fraud warning puts the order on hold immediately, even if the payment has no result yet. Raises `Again`.
+        """
         order_id, attempt, name, count = parts_of_key(event.key)
         is_refund = name is Operation.REFUND
         number = count if is_refund else attempt
@@ -55,7 +56,7 @@ class Inbox:
         if (warning := event.warning) is not None:  # before the marker, so that a crash cannot lose it
             try:
                 await self._orders.apply(order_id, lambda draft: draft.hold(warning))
-            except DECODE_ERRORS:  # such an order cannot be shipped either
+            except DECODE_ERRORS:  # a damaged order cannot be shipped anyway
                 await report_damage(self._store, order_key(order_id))
         job = jobs.put(Service.ORDERS, kind, subject, once=True)
         if part is None and await self._store.get(part_key("payment", order_id, attempt)) is None:

@@ -1,10 +1,10 @@
-"""Recovers lost webhooks by polling the event feed of the providers that have one (`Changes`).
+"""Recovers lost webhooks by polling the event feed of each provider that has one (`Changes`).
 
-Each such provider has one recurring job. A run reads one page of events, and handles each one as if its webhook had
-come. So the cost follows the number of changes, and not the number of orders.
+A recurring job per provider reads one page of events per run, and handles them like webhooks. The cost is therefore
+proportional to the number of changes rather than the number of orders.
 
-The job's cursor is a timestamp. It does not advance while the provider is unavailable, and a restore from backup moves
-it back.
+The job's cursor is a timestamp. It does not advance while the provider is unavailable, and restoring a backup rewinds
+it.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 
 CHANGES_JOB: Final = "changes"  # its subject is the name of the provider
-# Goods are seldom packed sooner after a change, and it costs only 288 requests a day.
+# Usually soon enough to see a change before the goods are packed, at a cost of only 288 requests a day.
 EVERY_MS: Final = 300_000
-# Each poll overlaps the previous one by this much: clocks differ, and an event may appear late in the list.
+# Consecutive polls overlap to allow for clock skew, and for events that appear late in the feed.
 OVERLAP_MS: Final = 600_000
 
 log = structlog.get_logger("services.orders")
 
 
 async def begin_changes(store: kvstore.Client, providers: Iterable[Provider]) -> None:
-    """Write the job of each provider that lists its events, if that was never done. Call it when a worker starts."""
+    """Create the polling job for each provider with an event feed, unless it exists. Called at worker startup."""
     for name in (one.method.name for one in providers if isinstance(one, Changes)):
         begun = BEGUN + b"/" + name.encode()
         await store.txn(compare=[kvstore.absent(begun)], success=[kvstore.Put(begun, b""), _job(name, 0, since_ms=0)])
 
 
 async def read_changes(run: JobRun, provider: object, inbox: Inbox) -> None:
-    """Do one run of `CHANGES_JOB`. `provider` is None if this worker does not have it."""
+    """Process one page of events and schedule the next run. `provider` is None if this worker lacks it."""
     name, arguments, now = run.job.subject, run.job.arguments, now_ms()
     since_ms, began_ms = int(arguments["since_ms"]), int(arguments.get("began_ms", now))
     following = _job(name, EVERY_MS, since_ms=since_ms)  # after a failure, all pages are read again
@@ -48,7 +48,7 @@ async def read_changes(run: JobRun, provider: object, inbox: Inbox) -> None:
         try:
             page = await provider.changes(since_ms, str(arguments.get("after", "")))
         except ProviderUnknown as error:
-            log.warning("the provider's events could not be read", provider=name, code=error.code, detail=error.detail)
+            log.warning("failed to read the provider's event feed", provider=name, code=error.code, detail=error.detail)
         else:
             for event in page.events:
                 await inbox.take(name, event)

@@ -1,8 +1,9 @@
-"""Migrates the refunds of 1.0.0 and 2.0.0, which stored no grants. It never requests a refund.
+"""Migrates refunds from 1.0.0 and 2.0.0, which had no grants. The migration never initiates a refund.
 
-1. `to_grant` gives each refund a grant with the same number, so its credit note stays valid. If the money has not
-   reached the customer, the refund has no credit note, and the grant begins as withdrawn.
-2. `record_debts` opens the grants that the shop clearly owes. If a debt is ambiguous, it flags the order instead.
+1. `to_grant` gives each refund a grant with the same number, so that its credit note stays valid. A pending or failed
+   refund has no credit note, so its grant starts out withdrawn.
+
+2. `record_debts` opens the grants that the shop clearly owes, and flags the order if a debt is ambiguous.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _GOODS_GONE: Final = re.compile(rb'"(cancelled|returned)":|"state":"(cancelling|
 
 
 class _OldRefund(Refund, frozen=True):
-    """`repeats` has what it paid of failed refunds, each as their number, an item and an amount."""
+    """The legacy refund format. `repeats` lists the failed refunds that it made up for, as (number, item, amount)."""
 
     return_number: int = 0
     lines: tuple[RefundLine, ...] = ()
@@ -52,7 +53,7 @@ class _OldRefund(Refund, frozen=True):
 
 
 class _OldOrder(Order, frozen=True):
-    """`withheld` has the deductions on returns, each as the position of a line (or -1 for shipping) and an amount."""
+    """The legacy order format. `withheld` lists deductions from returns, as (line index or -1 for shipping, amount)."""
 
     withheld: tuple[tuple[int, int], ...] = ()
 
@@ -62,7 +63,7 @@ def has_no_grant(record: kvstore.Record) -> bool:
 
 
 async def to_grant(store: kvstore.Client, record: kvstore.Record) -> Conversion:
-    """Add the grant of one refund. The refund keeps its old fields, because `record_debts` reads them."""
+    """Create the grant for a refund. The refund keeps its legacy fields, because `record_debts` needs them."""
     old = msgspec.json.decode(record.value, type=_OldRefund)
     is_ours, is_paid = old.origin is RefundOrigin.SHOP, old.state not in (RefundState.PENDING, RefundState.FAILED)
     origin = GrantOrigin.CANCELLATION if any(line.is_cancelled for line in old.lines) else GrantOrigin.STAFF
@@ -83,7 +84,7 @@ async def to_grant(store: kvstore.Client, record: kvstore.Record) -> Conversion:
 
 
 def may_owe(record: kvstore.Record) -> bool:
-    """Return whether an order has refunds, deductions, or a dispute that may have prevented a refund, but no grants."""
+    """Return whether an order has no grants despite a refund, a deduction, or a dispute that may have blocked a refund."""
     value = record.value
     is_candidate = b'"refunds":' in value or (b'"disputes":' in value and _GOODS_GONE.search(value) is not None)
     return (is_candidate or b'"withheld":' in value) and b'"grants":' not in value
@@ -97,7 +98,7 @@ async def record_debts(store: kvstore.Client, record: kvstore.Record) -> Convers
         kind: [one async for one in store.scan(prefix=part_prefix(kind.machine.noun, order.id))] for kind in DECODERS
     }
     if len(parts[Grant]) != order.refunds:
-        raise LookupError("a refund of the order has no grant")
+        raise LookupError("one of the order's refunds has no grant")
     address = await store.get(address_key(order.id))
     draft = Draft(full_order(order, record.mod_revision, parts, address.value if address else b""), now_ms())
     refunds = [msgspec.json.decode(one.value, type=_OldRefund) for one in parts[Refund]]
@@ -113,13 +114,13 @@ async def record_debts(store: kvstore.Client, record: kvstore.Record) -> Convers
         if one.state is RefundState.FAILED and one.origin is RefundOrigin.SHOP:
             _reopen(draft, one, refunds, is_attended=is_attended)
     _grant_unpaid(draft)
-    refund_rules.rebalance(draft)  # each outstanding grant is open or waits for a dispute, so this pays nothing
+    refund_rules.rebalance(draft)  # pays nothing, because every outstanding grant is open or awaits a dispute
     settle(draft)
     return Conversion(draft.operations(), [draft.unchanged])
 
 
 def _chargebacks_to_disputes(draft: Draft) -> None:
-    """1.0.0 recorded a chargeback as a refund. Reverse it, correct its credit note, and open a dispute instead."""
+    """Replace the chargebacks that 1.0.0 recorded as refunds with a dispute, and correct their credit notes."""
     taken = 0
     for one in list(draft.refunds.values()):
         if one.origin is RefundOrigin.CHARGEBACK and one.state is RefundState.SUCCEEDED:
@@ -128,11 +129,11 @@ def _chargebacks_to_disputes(draft: Draft) -> None:
             taken += one.amount
     if taken:
         set_disputes(draft, taken, 0)
-        reconcile_soon(draft, draft.order.live_payment)  # the bank may have decided
+        reconcile_soon(draft, draft.order.live_payment)  # the dispute may already be resolved
 
 
 def _continue(draft: Draft, pending: Refund) -> None:
-    """Approve the grant of a pending refund. If the refund only waited for staff, an open grant replaces it."""
+    """Approve a pending refund's grant. A refund that was only waiting for staff is replaced by an open grant."""
     grant = draft.grants[pending.number]
     if draft.payments[pending.attempt].flow.is_by_hand and not pending.to_credit:
         draft.move(pending, RefundEvent.FAIL, failure=MIGRATED_TO_GRANT)
@@ -145,8 +146,10 @@ def _continue(draft: Draft, pending: Refund) -> None:
 
 
 def _reopen(draft: Draft, failed: _OldRefund, refunds: list[_OldRefund], *, is_attended: bool) -> None:
-    """Open the grant of a failed refund, unless a later refund may have been meant for the same thing, or staff have
-    attended to the failure and so may have paid it elsewhere."""
+    """Reopen a failed refund's grant, or flag the order if the debt may have been settled some other way.
+
+    A later refund may have covered it, or staff who cleared the failure may have paid it outside the shop.
+    """
     if sum(amount for one in refunds for number, _, amount in one.repeats if number == failed.number) >= failed.amount:
         return
     is_followed = any(one.number > failed.number and _may_repeat(one, failed) for one in refunds)
@@ -159,18 +162,24 @@ def _reopen(draft: Draft, failed: _OldRefund, refunds: list[_OldRefund], *, is_a
         draft.put(grant, state=GrantState.OPEN, shipping=shipping, by_rate=by_rate)
         draft.flag_for_review(refund_rules.REFUND_FAILED)
         if draft.order.disputes.taken or any(one.origin is not RefundOrigin.SHOP for one in refunds):
-            draft.flag_for_review(REFUND_UNCLEAR)  # 2.0.0 had another rule for setting such money off
+            draft.flag_for_review(REFUND_UNCLEAR)  # 2.0.0 offset such amounts differently
 
 
 def _may_repeat(later: _OldRefund, failed: _OldRefund) -> bool:
-    """Return whether the shop made both refunds for the same line or for shipping, or one of them for nothing."""
+    """Return whether `later` is a refund by the shop that may cover the same line or shipping costs as `failed`.
+
+    A refund that is not tied to any item matches everything.
+    """
     first, second = ({line.sku for line in one.lines} | ({""} if one.shipping else set()) for one in (later, failed))
     return later.origin is RefundOrigin.SHOP and (not (first and second) or bool(first & second))
 
 
 def _grant_unpaid(draft: Draft) -> None:
-    """Grant the money that was not refunded for cancelled and returned goods, because the customer had got it through
-    the provider, or a dispute was open. If the order has ended without goods, that is all the money."""
+    """Create a grant for cancelled or returned goods that the shop never refunded.
+
+    Earlier versions skipped the refund if the customer had been repaid through the provider, or a dispute was open. If
+    the order ended without a sale, the grant covers the whole remaining amount.
+    """
     order, granted = draft.order, refund_rules.grant_totals(draft)
     purpose, amount = granted.everything(is_cancelled=True), granted.ungranted
     is_paused = order.has_open_dispute
@@ -179,7 +188,7 @@ def _grant_unpaid(draft: Draft) -> None:
         purpose, is_paused = granted.unpaid(), False
         purpose = replace(purpose, lines=tuple(line for line in purpose.lines if not granted.manual[line.sku]))
         if external + order.disputes.won:
-            refund_rules.flag_if_underpaid(draft)  # `rebalance` clears this, unless such a line remains
+            refund_rules.flag_if_underpaid(draft)  # `balance` clears the flag unless a line is still under-refunded
         amount = min(amount, purpose.amount, external + order.disputes.won - order.outstanding)
         if amount > 0:
             draft.flag_for_review(REFUND_UNCLEAR)

@@ -1,20 +1,21 @@
-"""The handlers of payment jobs: they call the payment provider, and let unpaid orders expire. Begin at `do_payment`.
+"""Job handlers that call the payment provider and expire unpaid orders. Start with `handle_payment`.
 
-`services/orders/providers/provider.py` has the rules for callers of a provider. This module follows them:
-- A request's idempotency key and content are stored in the payment's record before the request is sent, and never
-  change after that. Only the buyer's email is read from the order's contact, which never changes until it is erased.
-- If a request may have been sent before, ask the provider for its result first. If there is none, retry with the same
-  key. A worker that crashes leaves no record, so any request that is not brand-new may have been sent (`_result_of`).
-- A refused request has had no effect, but an earlier attempt with the same key may have had one. Example: a charge
-  succeeds, its response is lost, and the retry is refused. The payment therefore fails only if the provider has no
+They follow the rules for callers in `services/orders/providers/provider.py`:
+
+- A request's idempotency key and content are stored in the payment before it is sent, and never change. The exception
+  is the buyer's email address, which is read from the order's contact details.
+- If a request may have been sent before, look up its result first, and retry with the same key if there is none. A
+  crashed worker leaves no trace, so this applies to any request that is not brand new (`_find_or_send`).
+- A rejected request has no effect, but an earlier attempt with the same key may have had one. For example, a charge
+  succeeds, its response is lost, and the retry is rejected. A payment therefore fails only if the provider has no
   result for the key.
 
-A typical payment needs one request to the provider, one transaction, and no read: its job has a copy of the order
+A typical payment takes one provider request, one transaction and no reads, because the job carries a copy of the order
 (`draft.py`). The transaction commits only if the order is unchanged.
 
-Only one worker at a time runs the job of a payment, but others can change the order meanwhile. Example: the customer
-cancels while the provider is being called. The handler then finds the payment in another state, writes nothing, and the
-job is retried immediately.
+Only one worker at a time runs a payment's job, but the order can still change, for example if the customer cancels
+during the provider call. If the payment's state has changed, the handler writes nothing and the job is retried
+immediately.
 """
 
 from __future__ import annotations
@@ -79,24 +80,24 @@ from services.shared.telemetry.tracing import client_span, join, traceparent
 from services.shared.work import jobs
 from services.shared.work.worker import Handler
 
-# Reason codes of jobs that are retried or dead-lettered. docs/shop/orders.md lists them.
+# Reason codes for retried and dead-lettered jobs, documented in docs/shop/orders.md.
 PROVIDER_UNKNOWN: Final = "provider_unknown"
 PROVIDER_BUSY: Final = "provider_busy"
 PROVIDER_PENDING: Final = "provider_pending"
 PROVIDER_MISSING: Final = "provider_missing"
 PAYMENT_MOVED: Final = "payment_moved"
 VOID_REFUSED: Final = "void_refused"
-PROVIDER_REFUSED: Final = "provider_refused"  # the `failure` of a payment or refund, and not a reason of a job
-KEY_REUSED: Final = "key_reused"  # the `failure` of a refund whose key was used by one that a restore lost
+PROVIDER_REFUSED: Final = "provider_refused"  # not a job reason, but the `failure` of a payment or refund
+KEY_REUSED: Final = "key_reused"  # a refund's `failure` if its key belongs to a refund lost in a restore
 
-# Each poll fails only if somebody changed the order while the provider was asked about the charge.
+# A poll is repeated only if the order changed during the provider lookup.
 _POLLS_MAX: Final = 8
-# Provider lookups that fail within this window share one retry job, which is due at its end. Otherwise each webhook,
-# and each customer who returns from the bank, would leave a job while the provider is unavailable.
+# A payment's lookups that fail within this window share one retry job, due when the window ends. Otherwise, during a
+# provider outage, every webhook and every returning customer would leave a job behind.
 POLL_AGAIN_MS: Final = 10_000
-# A request of at most this age is sent without asking the provider about it first. Another worker may have sent it, but
-# the provider still knows its key if it keeps idempotency keys for `_KEYS_KEPT_MS`. The difference allows for clock
-# skew and process pauses.
+# A request younger than `_NEW_REQUEST_MS` is sent without a lookup, provided that the provider retains idempotency keys
+# for at least `_KEY_RETENTION_MIN_MS`. If another worker has already sent it, the key prevents a duplicate. The margin
+# between the two allows for clock skew and process pauses.
 _KEYS_KEPT_MS: Final = 3_600_000
 _NEW_MS: Final = 60_000
 
@@ -104,8 +105,7 @@ log = structlog.get_logger("services.orders")
 
 
 class PaymentJobs:
-    """The handlers of all jobs about payments. One per worker process. `share` returns the worker's fair share of the
-    queue, from 0 to 1."""
+    """The payment job handlers of one worker. `share` returns the worker's fraction of the queue, from 0 to 1."""
 
     def __init__(self, store: kvstore.Client, providers: Sequence[Provider], share: Callable[[], float]) -> None:
         self._store = store
@@ -137,13 +137,16 @@ class PaymentJobs:
         return [draft.unchanged], draft.operations()
 
     async def do_expiry(self, run: JobRun) -> None:
-        """Let an order expire."""
+        """Expire an unpaid order."""
         if not await self._waits_for_admin(run, int(run.job.subject)):
             await self._orders.finish(run, int(run.job.subject), cancellation_rules.expire)
 
     async def _waits_for_admin(self, run: JobRun, order_id: int) -> bool:
-        """Postpone a job that could expire or cancel an unpaid order, if a restore may have lost its payment. Return
-        whether it was postponed."""
+        """Postpone the job if an unconfirmed restore may have lost the order's payment. Return whether it was
+        postponed.
+
+        This keeps a paid order from being expired or cancelled as unpaid.
+        """
         if not (await read_restore(self._store)).is_in_doubt(order_id):
             return False
         await run.finish(
@@ -160,9 +163,9 @@ class PaymentJobs:
     # --- payments -----------------------------------------------------------------------------------------------------
 
     async def do_payment(self, run: JobRun) -> None:
-        """Take the next step of a payment, according to its state: authorise, capture, void or reconcile it."""
-        order_id, attempt = _subject(run)  # the payment's number in its order; `run.job.attempt` counts retries
-        # A job with `once` is never retried. Webhooks and reconciliation write such jobs, to poll the provider.
+        """Authorise, capture, void or reconcile a payment, depending on its state."""
+        order_id, attempt = _subject(run)  # the payment's number, not the retry count `run.job.attempt`
+        # `once` jobs are polls enqueued by webhooks and reconciliation, and are never retried.
         is_new = not (run.job.attempt or run.job.once) and now_ms() - run.job.created_ms < _NEW_MS
         found = snapshot_from_job(run.job.arguments, run.revision) if is_new else None
         found = found or await self._orders.read(order_id)
@@ -192,9 +195,11 @@ class PaymentJobs:
                 await run.finish()
 
     def _wants_regular_poll(self, found: FullOrder, payment: Payment) -> bool:
-        """Return whether the periodic reconciliation should look up a payment. Calls for waiting customers have
-        priority. If the provider has an event feed, only orders that are still to be shipped are looked up
-        individually."""
+        """Return whether periodic reconciliation should look up this payment.
+
+        Polls are skipped while the rate limiter is congested, so that waiting customers go first. If the provider has
+        an event feed, only confirmed orders are polled.
+        """
         if payment.provider not in self._providers:
             return True
         is_listed = isinstance(self._providers[payment.provider], Changes)
@@ -202,15 +207,17 @@ class PaymentJobs:
         return is_needed and not self._paces[payment.provider].is_crowded
 
     async def _reconcile(self, run: JobRun, order_id: int, attempt: int, refund_number: int = 0) -> None:
-        """Reconcile a payment with the provider's charge, to find external changes such as a chargeback. The order must
-        not change between the read of the order and the provider's response. Otherwise a change by the shop would look
-        like one by somebody else. `refund_number` is a refund for which the provider has sent an event."""
+        """Reconcile a payment with the provider's charge, to detect external changes such as chargebacks.
+
+        The order must not change between our read and the provider's response, or the shop's own change would be
+        mistaken for an external one. `refund_number` identifies the refund that an event referred to, if any.
+        """
         for _ in range(_POLLS_MAX):
             found = await self._orders.read(order_id)
             assert found is not None  # orders are never deleted
             join(found.order.trace)
             payment = found.payments[attempt]
-            # Before its migration, an order would count a chargeback twice. The migration writes this job again.
+            # An unmigrated order would count a chargeback twice. The migration enqueues this job again.
             if not _may_change_at_provider(payment) or found.order.is_unmigrated:
                 break
             try:
@@ -219,22 +226,22 @@ class PaymentJobs:
             except Again:
                 if not run.job.once or run.job.arguments.get("is_regular"):
                     raise
-                # The provider sends a webhook only once, so retry until it responds. (The periodic reconciliation needs
-                # no retry: it runs again anyway.)
+                # An acknowledged webhook is not resent, so retry until the provider responds. Periodic polls need no
+                # retry, because they recur anyway.
                 again_ms = (now_ms() // POLL_AGAIN_MS + 1) * POLL_AGAIN_MS
                 await run.finish(success=[jobs.put(Service.ORDERS, run.job.kind, run.job.subject, due_ms=again_ms)])
                 return
             draft = Draft(found, now_ms())
             for number, code in failures.items():
                 refund_rules.refund_failed(draft, number, code)
-            if charge is not None and not failures:  # the charge may be older than a failure. Another job reads it anew
+            if charge is not None and not failures:  # the charge may predate a failure; another job rereads it
                 reconciliation_rules.reconcile(draft, attempt, charge)
             if await commit(run.finish, found, draft):
                 return
         raise Again(PAYMENT_MOVED, 0.0)
 
     async def _late_failures(self, found: FullOrder, payment: Payment, charge: Charge, named: int) -> dict[int, str]:
-        """Return the codes of the refunds that have failed after they had succeeded, by number. Raises `Again`."""
+        """Return `{refund number: code}` for refunds that failed after first succeeding. Raises `Again`."""
         failures: dict[int, str] = {}
         for one in reconciliation_rules.refunds_to_recheck(found.refunds.values(), payment.attempt, charge, named):
             result = await self._find(payment, Lookup(one.request_key, one.created_ms, payment.charge, one.provider_id))
@@ -243,17 +250,17 @@ class PaymentJobs:
         return failures
 
     async def _authorise(self, run: JobRun, payment: Payment) -> Result | ProviderRefused:
-        """Return the result of an authorisation. Send the request if the provider has no result yet. Raises `Again`."""
+        """Return the authorisation's result, sending the request if necessary. Raises `Again`."""
         provider = self._provider(payment)
         abilities = provider.method.abilities
         if payment.is_unwanted and Ability.VOID_UNSEEN in abilities:
-            # It need not be sent: the void that follows also cancels a request that another worker may have sent.
+            # No need to send it: the void that follows also cancels any request sent by another worker.
             return await self._find(payment, _lookup(payment)) or Pending("")
         contacts = await read_contacts(self._store, [payment.order_id]) if provider.method.wants_email else {}
         contact = contacts.get(payment.order_id)
         if provider.method.wants_email and contact is None and payment.is_unwanted:
-            # After an erasure a retry would differ from the first request, so none is sent. If that request is still on
-            # its way, it opens a page whose address nobody learns.
+            # After an erasure, a retry would differ from the original request, so do not send one. If the original is
+            # still in flight, it only creates a payment page whose URL nobody receives.
             return await self._find(payment, _lookup(payment)) or Declined(DeclineCode.VOIDED, "not sent", "")
         request = Authorise(
             key=payment.request_key,
@@ -273,7 +280,6 @@ class PaymentJobs:
     async def _record_authorisation(
         self, run: JobRun, found: FullOrder, payment: Payment, result: Result | ProviderRefused
     ) -> None:
-        """Record the result of an authorisation."""
         order_id, attempt = payment.order_id, payment.attempt
 
         def decide(draft: Draft) -> None:
@@ -321,7 +327,7 @@ class PaymentJobs:
         request = Void(key=payment.request_key, charge=payment.charge)
         result = last = await self._result_of(run, payment, self._provider(payment).void, request, _lookup(payment))
         if isinstance(result, ProviderRefused):
-            # Perhaps there is nothing to void: the customer refused the payment, or somebody captured it.
+            # There may be nothing to void, because the payment was declined or has already been captured.
             found = last = await self._current_result(payment)
             if isinstance(found, Succeeded) and found.charge.captured:
                 taken = found.charge
@@ -343,8 +349,7 @@ class PaymentJobs:
         await self._orders.finish(run, payment.order_id, decide)
 
     async def _current_result(self, payment: Payment) -> Result:
-        """Return the current state of the payment at the provider, including changes by others. Raises `Again` if there
-        is none now."""
+        """Fetch the payment's current state from the provider. Raises `Again` if it is unavailable."""
         key = request_key(payment.order_id, payment.attempt, Operation.AUTHORISE)
         found = await self._find(payment, Lookup(key, payment.created_ms, payment.charge))
         if found is None:
@@ -352,7 +357,7 @@ class PaymentJobs:
         return found
 
     async def _present_charge(self, payment: Payment) -> Charge | None:
-        """Return the charge of a payment that was authorised, or None if the provider's response does not tell."""
+        """Fetch an authorised payment's charge, or return None if the provider's response is inconclusive."""
         found = await self._current_result(payment)
         if isinstance(found, Succeeded):
             return found.charge
@@ -363,8 +368,7 @@ class PaymentJobs:
     # --- refunds ------------------------------------------------------------------------------------------------------
 
     async def do_refund(self, run: JobRun) -> None:
-        """Send a pending refund, and record the result. If the refund has succeeded, check that it has not failed
-        since."""
+        """Send a pending refund and record the result, or check that a successful one has not since failed."""
         order_id, number = _subject(run)
         found = await self._orders.read(order_id)
         asked = found.refunds.get(number) if found is not None else None
@@ -389,7 +393,7 @@ class PaymentJobs:
         def decide(draft: Draft) -> None:
             match result:
                 case Succeeded() | Pending() if result.refund_amount not in (None, asked.amount):
-                    refund_rules.refund_failed(draft, number, KEY_REUSED)  # the reconciliation records the other one
+                    refund_rules.refund_failed(draft, number, KEY_REUSED)  # reconciliation records the lost refund
                 case Succeeded():
                     refund_rules.refund_succeeded(draft, number, result.refund)
                 case Declined():
@@ -402,8 +406,10 @@ class PaymentJobs:
         await self._orders.finish(run, order_id, decide, found)
 
     async def _grant(self, payment: Payment, request: Refund) -> Result | ProviderRefused:
-        """Give a refund as store credit. The user service keeps idempotency keys for ever, so the request is sent
-        without asking first. Raises `Again`."""
+        """Pay a refund as store credit. Raises `Again`.
+
+        No lookup is needed first, because the user service retains idempotency keys forever.
+        """
         provider = self._providers.get(credit.PROVIDER)
         if not isinstance(provider, StoreCredit):
             raise Again(PROVIDER_MISSING)
@@ -412,10 +418,10 @@ class PaymentJobs:
     # --- requests to the provider -------------------------------------------------------------------------------------
 
     def _provider(self, payment: Payment) -> Provider:
-        """Return the provider of a payment. Raises `Again` if this worker does not have it: another one may."""
+        """Return the payment's provider. Raises `Again` if this worker lacks it, since another worker may have it."""
         provider = self._providers.get(payment.provider)
         if provider is None:
-            log.warning("this worker does not have the provider of a payment", provider=payment.provider)
+            log.warning("payment provider is not configured on this worker", provider=payment.provider)
             raise Again(PROVIDER_MISSING)
         return provider
 
@@ -429,10 +435,11 @@ class PaymentJobs:
         *,
         ask: bool = False,
     ) -> Result | ProviderRefused:
-        """Return the current result of a provider request, and send the request if it has none. All requests use this.
+        """Look up a request's result, and send the request if there is none. Raises `Again`.
 
-        The result is looked up first. The exception is the first attempt of a recent request: there the idempotency key
-        prevents a duplicate. With `ask` the lookup is never skipped. Raises `Again`."""
+        Unless `force_lookup` is set, the first attempt at a new request skips the lookup and relies on the idempotency
+        key.
+        """
         is_new = abs(now_ms() - lookup.sent_ms) < _NEW_MS and not (ask or run.job.attempt or run.job.once)
         if not is_new or self._provider(payment).method.keys_kept_ms < _KEYS_KEPT_MS:
             found = await self._find(payment, lookup)
@@ -440,7 +447,7 @@ class PaymentJobs:
                 return found
         await self._paces[payment.provider].acquire()
         result = await self._ask(payment, send, request)
-        # After a refused capture or void, the caller looks at the whole charge.
+        # For a rejected capture or void, the caller inspects the whole charge instead.
         if isinstance(result, ProviderRefused) and isinstance(request, Authorise | Refund):
             return await self._find(payment, lookup) or result
         return result
@@ -448,8 +455,10 @@ class PaymentJobs:
     async def _ask(
         self, payment: Payment, send: Callable[..., Awaitable[Result]], request: Struct
     ) -> Result | ProviderRefused:
-        """Send a request for a payment. Return the result, or the refusal of the request. Raises `Again` if the
-        provider gives no usable response, or if the same request may succeed later."""
+        """Send a request, and return its result or its final rejection.
+
+        Raises `Again` if the outcome is unknown or the rejection is retryable.
+        """
         try:
             with client_span(f"provider {type(request).__name__.lower()}", {}):
                 return await send(request, traceparent=traceparent() or None)
@@ -474,7 +483,7 @@ class PaymentJobs:
             raise await self._unknown(payment) from error
 
     async def _unknown(self, payment: Payment) -> Again:
-        """Record that the outcome of an authorisation is unknown. Return the exception for the job."""
+        """Mark an authorisation in flight as unknown, and return the exception that retries the job."""
         if payment.state is PaymentState.AUTHORISING:
             await self._orders.apply(
                 payment.order_id, lambda draft: payment_rules.on_no_response(draft, payment.attempt)
@@ -492,18 +501,18 @@ def _may_change_at_provider(payment: Payment) -> bool:
 
 
 def _lookup(payment: Payment) -> Lookup:
-    """Return what the shop knows of the current request of a payment."""
+    """Build the `Lookup` for the payment's current request."""
     return Lookup(payment.request_key, payment.requested_ms or payment.created_ms, payment.charge)
 
 
 def _check_state(draft: Draft, payment: Payment) -> None:
-    """Raises `Again` if the payment's state has changed since the provider was called."""
+    """Raise `Again` if the payment's state has changed since the provider was called."""
     if draft.payments[payment.attempt].state is not payment.state:
         raise Again(PAYMENT_MOVED, 0.0)
 
 
 def _store_new_key(payment: Payment, draft: Draft) -> None:
-    """Record that the provider refused to void the payment: the next request needs a new idempotency key."""
+    """Record a rejected void, so that the next one uses a new idempotency key."""
     _check_state(draft, payment)
     payment_rules.on_void_rejected(draft, payment.attempt)
 

@@ -1,17 +1,15 @@
-"""The reconciliation of payments: it compares the payments of all recent orders with the provider's charges.
+"""Periodically reconciles the payments of recent orders with the provider's charges (`reconciliation_rules.py`).
 
-Webhooks may be lost, and some providers send none for changes in their dashboard. So changes must also be found without
-them (`reconciliation_rules.py`).
+This is necessary because webhooks can be lost, and some providers send none for changes made in their dashboard.
 
-There are two recurring jobs. One goes through the confirmed orders, which are still to be shipped. The other one goes
-through the orders that ended in the last months: the completed, the cancelled, then the expired ones. Each run reads
-one page of orders, and writes a job for each order's payment, as a webhook does. Then the job is due again: after a
-short pause, or at the end of a round, an hour after the round began.
+There are two recurring jobs. One scans confirmed orders, which are still being fulfilled, and the other scans closed
+orders from the last few months. Each run reads one page of orders, enqueues a poll for each payment, and reschedules
+itself after a short delay. A new round starts at most once an hour.
 
-The request rate at the provider is thus bounded, however many orders there are. With more orders, a round only takes
-longer. A provider that lists its events does not depend on that: see `lost_webhooks.py`.
+This bounds the request rate at the provider: more orders only make a round take longer. Providers with an event feed do
+not depend on the length of a round (`lost_webhooks.py`).
 
-The same rounds find the parcels that were shipped long ago (`fulfilment/old_parcels.py`).
+The rounds also find parcels that were shipped long ago (`fulfilment/old_parcels.py`).
 """
 
 from __future__ import annotations
@@ -31,27 +29,28 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 
 RECONCILE_JOB: Final = "reconcile"
-# The subjects of the two jobs. (An order that waits for payment has a payment in progress, or none. A payment in
-# progress has a job of its own.)
+# The subjects of the two jobs. Unpaid orders need no round, because a payment in progress has its own job.
 ROUNDS: Final = (OrderState.CONFIRMED, OrderState.COMPLETED)
-# After the orders of one state, the same round goes through those of another. A cancelled order needs it as well: a
-# chargeback may be won, and then the money belongs to the customer. Or the bank takes back money that was refunded.
-# An order stays `cancelling` while staff owe a refund that has failed. An expired order may have got money late, and
-# its refund may fail later.
+# The states that the second job scans in turn. Money can still move in all of them:
+#
+# - An order stays `cancelling` while a failed refund is outstanding.
+# - For a cancelled order, the shop may win a dispute and then owe the money, or a bank may charge back a refunded
+#   amount.
+# - An expired order may have been paid late, and the resulting refund may fail.
 _THEN: Final = dict(pairwise((OrderState.COMPLETED, OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED)))
-# Both rounds together ask for at most ten charges a second. Large providers allow one account ten times as many.
+# Together, the two jobs poll at most ten charges a second, a tenth of what large providers allow per account.
 PAGE: Final = 10
 PAUSE_MS: Final = 2_000
-# One round an hour is enough: goods are seldom packed sooner after an order.
+# Hourly rounds are enough, because orders are rarely packed within an hour.
 ROUND_MS: Final = 3_600_000
-# Banks accept a chargeback for 120 days.
+# Banks accept chargebacks for 120 days.
 ENDED_FOR_MS: Final = 120 * 24 * 3_600_000
-# This key says that the two jobs exist. It is written once, because they recur for ever.
+# Marks that the two jobs have been created. They reschedule themselves from then on.
 BEGUN: Final = b"orders/reconcile/begun"
 
 
 async def begin_rounds(store: kvstore.Client) -> None:
-    """Write the two jobs, if that was never done. Call it when a worker starts."""
+    """Create the two recurring jobs, unless they exist. Called at worker startup."""
     first = [jobs.put(Service.ORDERS, RECONCILE_JOB, state, traceparent="") for state in ROUNDS]
     await store.txn(
         compare=[kvstore.absent(BEGUN)],
@@ -60,7 +59,7 @@ async def begin_rounds(store: kvstore.Client) -> None:
 
 
 async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
-    """The handler of `RECONCILE_JOB`: have workers reconcile the payments of the next page of orders."""
+    """Enqueue polls for the next page of orders, and schedule the next run."""
     arguments, now = run.job.arguments, now_ms()
     state = OrderState(arguments.get("state", run.job.subject))
     began_ms, after = int(arguments.get("began_ms", now)), str(arguments.get("after", ""))
@@ -70,8 +69,7 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
     records = await store.get_many(order_key(ID_MAX - int(place)) for place in places)
     read = await decode_intact(store, records, decode_order)
     recent = [one for one in read if state is OrderState.CONFIRMED or one.created_ms > now - ENDED_FOR_MS]
-    # `is_regular`: if the provider is unavailable, the payment's job is dropped. Otherwise there would be a waiting job
-    # for each order.
+    # With `is_regular`, a poll is dropped if the provider is unavailable, so that retries do not pile up.
     asked = [
         jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order.id, order.live_payment), once=True, is_regular=True)
         for order in recent
@@ -82,7 +80,7 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
         for order in recent
         if may_have_old_parcels(order, now)
     ]
-    if page.more and len(recent) == len(read):  # the newest orders come first, so the next page may have recent ones
+    if page.more and len(recent) == len(read):  # newest first, so stop at the first order that is too old
         after, due_ms = places[-1].decode() + "\0", now + PAUSE_MS
     elif state in _THEN:
         state, after, due_ms = _THEN[state], "", now + PAUSE_MS

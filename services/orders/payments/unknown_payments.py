@@ -1,11 +1,11 @@
-"""Finds the payments that a provider has taken for this shop, but of which the shop has no record.
+"""Finds payments that a provider has collected but that the shop has no record of.
 
-A restore loses the orders and payments since the backup, and the provider keeps their money. Such a payment is found by
-its next event (`inbox.py`), and by one pass through the providers' transaction lists after each restore
+A restore loses the orders and payments made since the backup, while the provider still has the money. Such a payment is
+discovered by its next event (`inbox.py`), or by a scan of the providers' charges after each restore
 (`records/restores.py`).
 
-`orders/unknown-payment/{order}/{attempt}` has an `UnknownPaymentBody`. It goes when an event says that the money went
-back, and otherwise when its TTL expires. The list leaves it out if the shop has learnt of the payment since.
+Each is stored as an `UnknownPaymentBody` at `orders/unknown-payment/{order}/{attempt}` until it is refunded or its TTL
+expires. It is hidden from the list if the shop has since recorded the payment.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ from services.shared.work import jobs
 UNKNOWN_PAYMENT_JOB: Final = "unknown-payment"  # its arguments are `provider`, `key` and `charge`
 UNKNOWN_PAYMENTS: Final = b"orders/unknown-payment/"
 _DAY_S: Final = 24 * 3600
-_KEPT_S: Final = 120 * _DAY_S  # by then the customer has asked the shop, or their bank
-PAGES_MAX: Final = 1000  # of one provider: 100,000 charges. The auditor has no such limit
+_KEPT_S: Final = 120 * _DAY_S  # by then, the customer will have contacted the shop or their bank
+PAGES_MAX: Final = 1000  # 100,000 charges per provider. The auditor has no such limit
 _PAID_WITHIN_MS: Final = 30 * _DAY_S * 1000  # an order from before the backup may have been paid after it
 decode_unknown: Final = msgspec.json.Decoder(UnknownPaymentBody).decode
 
 
 class UnknownPayments:
-    """The handlers of the two jobs. One per worker process."""
+    """The job handlers that find unknown payments."""
 
     def __init__(self, store: kvstore.Client, providers: Mapping[str, Provider], paces: Mapping[str, Pace]) -> None:
         self._store = store
@@ -60,7 +60,7 @@ class UnknownPayments:
         self._paces = paces
 
     async def look_up(self, run: JobRun) -> None:
-        """Ask the provider about the payment that an event has named."""
+        """Look up the payment that an event referred to."""
         name, key, charge = (str(run.job.arguments[one]) for one in ("provider", "key", "charge"))
         if name not in self._providers:
             raise Again("provider_missing")
@@ -73,7 +73,7 @@ class UnknownPayments:
         await run.finish(success=await self._compare(name, entries))
 
     async def list_page(self, run: JobRun) -> None:
-        """Compare the next page of the providers' books with the payments. The providers follow each other by name."""
+        """Compare the next page of charges with the shop's payments. Providers are scanned in alphabetical order."""
         arguments = run.job.arguments
         restore, unchanged = await read_stored_restore(self._store)
         if run.job.subject != str(restore.orders_ms):  # a newer restore has its own job
@@ -111,13 +111,16 @@ class UnknownPayments:
             raise Again("contended", 0.0)
 
     def _has_own_books(self, name: str) -> bool:
-        """Return whether a provider is external, and is the first of those that share its account."""
+        """Return whether a provider's charges need scanning: it is external, and the first by name on its account."""
         method = self._providers[name].method
         is_outside = not (method.flow.is_by_hand or method.flow.needs_account)
         return is_outside and name == min(method.names_on_books & self._providers.keys())
 
     async def _compare(self, provider: str, entries: Sequence[ChargeEntry]) -> list[kvstore.Operation]:
-        """Return the writes for these charges. If money of a known payment went back unnoticed, it is reconciled."""
+        """Return the writes that update the list of unknown payments for these charges.
+
+        If a known payment's refunded amount differs from the provider's, enqueue a job to reconcile it.
+        """
         numbers = [parts_of_key(entry.key)[:2] for entry in entries]
         known = await self._store.get_many([part_key("payment", *one) for one in numbers])
         writes: dict[tuple[int, int], kvstore.Operation] = {}
@@ -139,13 +142,13 @@ class UnknownPayments:
 
 
 def _goes_back_beyond(entries: Sequence[ChargeEntry], moment_ms: int) -> bool:
-    """Return whether a list has the newest charge first, and this page has only orders from before a moment."""
+    """Return whether the entries are sorted newest first, and all belong to orders placed before `cutoff_ms`."""
     ids = [parts_of_key(entry.key)[0] for entry in entries]
     return bool(ids) and ids[0] > ids[-1] and max(ids) < first_id(moment_ms)
 
 
 async def unknown_payments(store: kvstore.Client, query: PageQuery) -> Page[UnknownPaymentBody]:
-    """Return a page of the unknown payments, the newest order first. Raises `Problem` `invalid_parameter`."""
+    """Return a page of unknown payments, newest order first. Raises `Problem` `invalid_parameter`."""
     page = await read_page(store, UNKNOWN_PAYMENTS, query, reverse=True)
     found = await decode_intact(store, page.data, decode_unknown)
     known = await store.get_many([part_key("payment", one.order_id, one.attempt) for one in found])

@@ -1,8 +1,8 @@
-"""Lets requests wait for the result of a payment, by long polling.
+"""Long polling for payment results.
 
-Each waiting request watches its own payment, so a process does no work for the payments of other processes. The watch
-begins with the revision after the one at which the request has written or read the payment. So it misses no change,
-however late it is established. A follower serves it without asking the leader. If it fails, the request stops waiting.
+Each request watches only its own payment, so a process does no work for payments handled elsewhere. The watch starts
+right after the revision at which the request read or wrote the payment, so it misses no change however late it is
+established. A follower can serve it without contacting the leader. If the watch fails, the request stops waiting.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ from services.orders.records.orders import Payment, decode_payment
 from services.shared.http.connections import connections_max
 from services.shared.http.in_flight import STATE
 
-WAIT_MAX_S: Final = 15  # longer than a call to a provider may take, shorter than the patience of clients and proxies
-WAITING_MAX: Final = 4_000  # per process; each needs a connection, a watch and some 20 KB
-WAITING_EACH_MAX: Final = 10  # of one user, per process: a few windows on two devices
+WAIT_MAX_S: Final = 15  # above the provider timeout, and below typical client and proxy timeouts
+WAITING_MAX: Final = 4_000  # per process; each waiter needs a connection, a watch and about 20 KB
+WAITING_EACH_MAX: Final = 10  # per process; enough for a few tabs on two devices
 
 log = structlog.get_logger("services.orders")
 
 
 class PaymentResults:
-    """Reads payments, and waits for their changes. One per process. `cards` learns of the results."""
+    """Reads payments and waits for them to change, reporting each state that it sees to `cards`."""
 
     def __init__(self, store: kvstore.Client, cards: CardLimit) -> None:
         self.cards: Final = cards
         self._store = store
         self._watches: set[kvstore.Watch] = set()
         self._of_users: Counter[int] = Counter()
-        # If the process may have few connections, most of them stay free for other requests.
+        # Leave most connections free for other requests.
         self._count_max = min(WAITING_MAX, connections_max() // 4)
 
     async def wait(
@@ -49,12 +49,14 @@ class PaymentResults:
         is_enough: Callable[[Payment, int], bool],
         written_at: int = 0,
     ) -> tuple[Payment, int] | None:
-        """Return the payment with this key and its revision as soon as `is_enough` accepts them. Return them as they
-        are after `wait_s` seconds, or at once if too many requests wait. Return None if there is no such payment.
-        `user_id` is the caller. Raises `kvstore.KvError`.
+        """Wait until `is_ready(payment, revision)` is true for the payment at `key`, and return that pair.
 
-        If the request has written the payment, `written_at` is that revision. Then the payment is not read, and the
-        result is None unless it changes."""
+        Return the latest state after `wait_s` seconds, or immediately if too many requests are waiting, either in total
+        or for the caller `user_id`. Return None if the payment does not exist. Raises `kvstore.KvError`.
+
+        If the request has just written the payment, pass `write_revision` to skip the initial read. The result is then
+        None unless the payment changes.
+        """
         found, revision, state = None, written_at, request.app[STATE]
         if not written_at:
             read = await self._store.range(key)
@@ -72,13 +74,13 @@ class PaymentResults:
                         if is_enough(*(found := self._seen(change.record))):
                             break
         except kvstore.KvError as error:
-            log.warning("the watch of a payment has ended", code=error.code)
+            log.warning("watch on payment failed", code=error.code)
         except TimeoutError:
             return found
         return found
 
     async def close(self, _: web.Application) -> None:
-        """Respond to the waiting requests. For aiohttp's `on_shutdown`."""
+        """Release all waiting requests. This is an aiohttp `on_shutdown` handler."""
         for watch in tuple(self._watches):
             await watch.close()
 

@@ -1,4 +1,4 @@
-"""The contract tests of payment adapters: the checks that every `Provider` must pass, also one that you write.
+"""Contract tests that every payment adapter must pass, including your own.
 
     @pytest.mark.parametrize("check", CHECKS)
     async def test_my_adapter(check):
@@ -7,7 +7,7 @@
 
 `python -m services check-provider` runs the same checks without pytest. They move money, so use a test account.
 
-A check raises `ContractBroken`. If it does not apply to the provider, it returns the reason. Otherwise it returns None.
+A check returns None if it passes, returns a reason if it is skipped, and raises `ContractBroken` if it fails.
 """
 
 from __future__ import annotations
@@ -49,23 +49,27 @@ from services.orders.providers.provider import (
 )
 from services.shared.store.ids import ID_MAX, now_ms
 
-_POLL_S: Final = 0.2  # a provider's test system allows some 25 requests a second
+_POLL_S: Final = 0.2  # provider sandboxes allow about 25 requests a second
 _CLOCKS_MS: Final = 300_000  # the provider's clock may be this far behind
-_NO_BOOKS: Final = "staff record this money, and no provider knows of it"
+_NO_BOOKS: Final = "staff record these payments manually"
 T = TypeVar("T")
 
 
 class ContractBroken(AssertionError):
-    """The adapter does not keep a rule of `provider.py`."""
+    """The adapter violates a rule in `provider.py`."""
 
 
 class Rig:
-    """An adapter, and the things around it that the checks need. Override the methods that your test system allows.
+    """The adapter under test and its fixtures. Override the hooks that your provider's sandbox supports.
 
-    `token` is a card that succeeds at once, and `declined_token` one that is declined. Both are only for the flow
-    `token`. `amount` is in minor units, and must be at least four times the least amount. `user_id` is the customer.
-    A result that is pending must end within `patience_s` seconds. `reopen` makes a second adapter of the same account
-    with another HTTP client, so that a check can lose its responses."""
+    - `reopen` creates a second adapter for the same account with another HTTP client, so that a check can drop its
+      responses.
+    - `token` and `declined_token` are cards that succeed immediately and are declined, respectively. Only the `token`
+      flow uses them.
+    - `amount` is in minor units, and must be at least four times the provider's minimum.
+    - `user_id` identifies the customer.
+    - `patience_s` is how many seconds to wait for a pending result.
+    """
 
     def __init__(
         self,
@@ -85,28 +89,26 @@ class Rig:
         self.user_id, self.patience_s = user_id, patience_s
 
     async def pay(self, action: RequiresAction) -> None:
-        """Do what the customer does to pay: on the provider's page, or with the QR code."""
-        raise ContractBroken("the payment needs a customer: override `Rig.pay`")
+        """Complete the payment as a customer would, on the provider's page or by scanning the QR code."""
+        raise ContractBroken("the payment requires customer action: override `Rig.pay`")
 
     async def forget_keys(self) -> bool:
-        """Let the provider forget all idempotency keys. Return False if that is not possible."""
+        """Make the provider forget all idempotency keys. Return False if unsupported."""
         return False
 
     async def fail_refund(self, refund_id: str) -> bool:
-        """Let a refund that has succeeded fail after all. Return False if that is not possible."""
+        """Make a successful refund fail retroactively. Return False if unsupported."""
         return False
 
     async def webhook(self, key: str) -> tuple[Mapping[str, str], bytes] | None:
-        """Return the headers and the body of a webhook that the provider has sent for the payment with this key, or
-        None if webhooks cannot be received."""
+        """Return `(headers, body)` of a webhook sent for the payment with this key, or None if unsupported."""
         return None
 
 
 class _Payment:
-    """One payment of a new order, with the requests that a worker would send."""
+    """A test payment for a new order. Builds the requests that a worker would send."""
 
     def __init__(self, rig: Rig, *, later: bool = False) -> None:
-        """With `later` the amount is only held. Otherwise it is captured at once, if the provider can do that."""
         self._rig, self.provider = rig, rig.provider
         self.sent_ms = now_ms()
         method = self.provider.method
@@ -149,7 +151,7 @@ class _Payment:
         return result
 
     async def ended(self, result: Result | None, key: str = "") -> Result | None:
-        """Return the result of a request as soon as it is final."""
+        """Poll until the request's result is final, and return it."""
         deadline_s = time.monotonic() + self._rig.patience_s
         while isinstance(result, Pending | RequiresAction):
             _expect(time.monotonic() < deadline_s, f"a result within {self._rig.patience_s:g} s", result)
@@ -158,7 +160,7 @@ class _Payment:
         return result
 
     async def authorised(self) -> Charge:
-        """Send the payment, act as its customer, and return its charge."""
+        """Send the payment, complete any customer action, and return the charge."""
         result = await self.send()
         if isinstance(result, RequiresAction):
             await self._rig.pay(result)
@@ -167,7 +169,7 @@ class _Payment:
         return charge
 
     async def paid(self) -> None:
-        """Take the whole amount."""
+        """Authorise and capture the full amount."""
         if not (await self.authorised()).captured:
             await self.done(self.provider.capture, self.capture(self.request.amount))
 
@@ -175,14 +177,14 @@ class _Payment:
         return _is(Succeeded, await self.ended(await send(request), request.key), f"success of {request.key}")
 
     async def has(self, **amounts: int) -> None:
-        """Check fields of the charge, as `find` tells it now."""
+        """Check fields of the charge that `find` currently returns."""
         charge = _is(Succeeded, await self.find(), "the charge from `find`").charge
         _expect(all(getattr(charge, name) == value for name, value in amounts.items()), f"{amounts}", charge)
 
     async def holds_nothing(self) -> None:
         found = await self.find()
         is_voided = isinstance(found, Succeeded) and found.charge.is_voided and not found.charge.captured
-        _expect(is_voided or found is None or isinstance(found, Declined), "a payment that holds nothing", found)
+        _expect(is_voided or found is None or isinstance(found, Declined), "no funds to be held", found)
 
 
 def _expect(is_so: bool, expected: str, found: object) -> None:
@@ -202,7 +204,7 @@ async def _has_no_effect(response: Awaitable[Result], expected: str) -> None:
 
 
 def _lacks(rig: Rig, *abilities: Ability) -> str | None:
-    """Return why a check of the provider's money does not apply, or None if it does."""
+    """Return a reason to skip a check if the method is offline or lacks one of `abilities`, otherwise None."""
     method = rig.provider.method
     if method.flow.is_by_hand:
         return _NO_BOOKS
@@ -231,7 +233,7 @@ async def the_first_response_fits_the_flow(rig: Rig) -> str | None:
         charge = _is(Succeeded, result, "a promise to pay").charge
         _expect((charge.authorised, charge.captured) == (rig.amount, 0), "the amount authorised, none captured", charge)
     else:
-        _expect(isinstance(result, Succeeded | Pending), "a payment that needs no customer", result)
+        _expect(isinstance(result, Succeeded | Pending), "a payment without customer action", result)
     return None
 
 
@@ -278,8 +280,7 @@ async def a_copy_of_a_request_has_no_effect(rig: Rig) -> str | None:
 
 @_check
 async def a_request_whose_response_was_lost_is_found(rig: Rig) -> str | None:
-    """The shop knows only the request's idempotency key and time. The provider forgets its idempotency keys, if the rig
-    can make it."""
+    """Look up requests by key and time alone, after making the provider forget its keys if the rig supports that."""
     if reason := _lacks(rig):
         return reason
     lost, paid = _Payment(rig), _Payment(rig)
@@ -303,17 +304,17 @@ async def a_request_whose_response_was_lost_is_found(rig: Rig) -> str | None:
 
 @_check
 async def without_a_response_the_result_is_unknown(rig: Rig) -> str | None:
-    """If `find` returned None without a response, a worker would send a refund for the second time."""
+    """Ensure that `find` raises on a lost response. Returning None would make a worker send the refund twice."""
     if reason := _lacks(rig):
         return reason
     if rig.reopen is None:
-        return "the rig cannot open the adapter again"
+        return "the rig cannot reopen the adapter"
     lost: list[object] = []
 
     async def lose(_session: object, _context: object, ended: aiohttp.TraceRequestEndParams) -> None:
         lost.append(ended.url)
         ended.response.close()
-        raise aiohttp.ClientConnectionError("the contract test has dropped this response")
+        raise aiohttp.ClientConnectionError("response dropped by the contract test")
 
     await (payment := _Payment(rig)).paid()
     refund, tracing = payment.refund(rig.amount // 4), aiohttp.TraceConfig()
@@ -323,7 +324,7 @@ async def without_a_response_the_result_is_unknown(rig: Rig) -> str | None:
         calls = deaf.refund(refund), deaf.find(payment.lookup(refund.key)), deaf.find(payment.lookup())
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
     if not lost:
-        return "the adapter does not use the HTTP client that it gets"
+        return "the adapter does not use the HTTP client passed to it"
     for outcome in outcomes:
         _is(ProviderUnknown, outcome, "an error for a lost response")
     return None
@@ -337,18 +338,18 @@ async def a_refund_that_fails_later_counts_no_more(rig: Rig) -> str | None:
     refund = payment.refund(rig.amount // 4)
     refund_id = (await payment.done(rig.provider.refund, refund)).refund
     if not await rig.fail_refund(refund_id):
-        return "the rig cannot let a refund fail"
+        return "the rig cannot make a refund fail"
     for known in ("", refund_id):
         _is(Declined, await payment.find(refund.key, known), "a failed refund from `find`")
     await payment.has(captured=rig.amount, refunded=0)
-    if isinstance(rig.provider, Changes):  # the shop then does not ask about orders that have ended
+    if isinstance(rig.provider, Changes):  # closed orders are then not polled, so the feed must report it
         keys, after = set[str](), ""
         while True:
             page = await rig.provider.changes(payment.sent_ms - _CLOCKS_MS, after)
             keys |= {payment_key(event.key) for event in page.events}
             if not (after := page.after):
                 break
-        _expect(payment.request.key in keys, "an event of the payment in `changes`", keys)
+        _expect(payment.request.key in keys, "an event for the payment in `changes`", keys)
     return None
 
 
@@ -371,7 +372,7 @@ async def a_held_amount_is_captured_later(rig: Rig) -> str | None:
     await payment.authorised()
     await payment.has(authorised=rig.amount, captured=0)
     _expect((found := await payment.find(payment.key(Operation.CAPTURE))) is None, "None before the capture", found)
-    await _has_no_effect(rig.provider.capture(payment.capture(rig.amount + 1)), "a refusal of too large a capture")
+    await _has_no_effect(rig.provider.capture(payment.capture(rig.amount + 1)), "rejection of an excessive capture")
     await payment.done(rig.provider.capture, payment.capture(part, 2))
     await rig.forget_keys()
     _is(Succeeded, await payment.find(payment.key(Operation.CAPTURE, 2)), "the capture from `find`")
@@ -386,7 +387,7 @@ async def a_voided_amount_cannot_be_captured(rig: Rig) -> str | None:
     payment = _Payment(rig, later=True)
     await payment.authorised()
     await payment.done(rig.provider.void, payment.void())
-    await _has_no_effect(rig.provider.capture(payment.capture(rig.amount)), "a refusal of the capture")
+    await _has_no_effect(rig.provider.capture(payment.capture(rig.amount)), "rejection of the capture")
     await payment.holds_nothing()
     return None
 
@@ -421,7 +422,7 @@ async def a_payment_that_was_voided_unseen_has_no_effect(rig: Rig) -> str | None
         return reason
     payment = _Payment(rig)
     await payment.done(rig.provider.void, payment.void())
-    await _has_no_effect(payment.send(), "a refusal of the late payment")
+    await _has_no_effect(payment.send(), "rejection of the late payment")
     await payment.holds_nothing()
     return None
 
@@ -435,7 +436,7 @@ async def refunds_give_back_at_most_what_was_taken(rig: Rig) -> str | None:
         return None
     await payment.paid()
     await payment.done(rig.provider.refund, payment.refund(part))
-    await _has_no_effect(rig.provider.refund(payment.refund(rig.amount, 2)), "a refusal of too large a refund")
+    await _has_no_effect(rig.provider.refund(payment.refund(rig.amount, 2)), "rejection of an excessive refund")
     await payment.has(captured=rig.amount, refunded=part)
     await payment.done(rig.provider.refund, payment.refund(rig.amount - part, 3))
     await payment.has(captured=rig.amount, refunded=rig.amount)
@@ -461,8 +462,8 @@ async def a_webhook_names_its_payment(rig: Rig) -> str | None:
         return "the rig receives no webhooks"
     first, copy = [await rig.provider.verify(*sent, time.time()) for _ in range(2)]
     keys = {payment_key(event.key) for event in first.events}
-    _expect(keys == {payment.request.key} and first.status in range(200, 300), "an event of the payment", first)
-    _expect([one.id for one in first.events] == [one.id for one in copy.events], "the same ids for a copy", copy)
+    _expect(keys == {payment.request.key} and first.status in range(200, 300), "an event for the payment", first)
+    _expect([one.id for one in first.events] == [one.id for one in copy.events], "the same ids on redelivery", copy)
     return None
 
 

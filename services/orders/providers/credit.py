@@ -1,14 +1,14 @@
-"""Store credit as a payment method. The user service keeps it (`services/users/credit.py`), and is the provider.
+"""Store credit as a payment method, with the user service as the provider (`services/users/credit.py`).
 
-A payment holds the credit, and captures it when the order is confirmed. If the order ends before that, it releases the
-credit. The user service keeps idempotency keys for ever, so every request can be retried.
+A payment places a hold on the credit, which is captured when the order is confirmed, or released if the order ends
+first. The user service retains idempotency keys forever, so every request can be retried.
 
-| variable | says |
+| variable | meaning |
 |---|---|
-| STORE_CREDIT_URL | the address of the user service |
-| STORE_CREDIT_SECRET | signs requests and responses. The user service has the same |
+| STORE_CREDIT_URL | the URL of the user service |
+| STORE_CREDIT_SECRET | the shared secret that signs requests and responses |
 
-Only a response that is signed for this exact request is trusted. Anything else is `ProviderUnknown`.
+A response is trusted only if it is signed for this exact request. Anything else raises `ProviderUnknown`.
 """
 
 from __future__ import annotations
@@ -65,10 +65,10 @@ METHOD: Final = Method(
     title="Store credit",
     flow=PaymentFlow.ACCOUNT,
     abilities=frozenset({Ability.CAPTURE_LATER, Ability.VOID_UNSEEN}),
-    keys_kept_ms=ID_MAX,  # for ever
+    keys_kept_ms=ID_MAX,  # forever
 )
 _TIMEOUT_S: Final = 10.0  # longer than an election in the user service's store
-_RESPONSE_BYTES_MAX: Final = 4096  # a response has some 200 bytes
+_RESPONSE_BYTES_MAX: Final = 4096  # a typical response is about 200 bytes
 _DECLINES: Final = {
     CreditRefusal.NOT_ENOUGH: (DeclineCode.INSUFFICIENT_CREDIT, "The store credit does not cover the whole amount"),
     CreditRefusal.RELEASED: (DeclineCode.VOIDED, "The payment was withdrawn"),
@@ -83,7 +83,7 @@ class StoreCredit:
     method = METHOD
 
     def __init__(self, session: aiohttp.ClientSession, url: str, secrets: Callable[[], Sequence[str]]) -> None:
-        """`url` is the address of the user service, without a path."""
+        """`url` is the user service's base URL."""
         self._session = session
         self._url = url.rstrip("/") + REQUESTS_PATH
         self._secrets = secrets
@@ -104,7 +104,7 @@ class StoreCredit:
         return await self._do(refund, traceparent)
 
     async def grant(self, user_id: int, request: Refund, *, traceparent: str | None = None) -> Result:
-        """Give a user new credit, in place of a refund by the provider of the payment. Raises what `refund` raises."""
+        """Grant a user store credit instead of refunding the original payment. Raises the same errors as `refund`."""
         grant = CreditRequest(request.key, CreditOperation.GRANT, request.amount, request.currency, user_id)
         return await self._do(grant, traceparent)
 
@@ -124,7 +124,7 @@ class StoreCredit:
         return result
 
     async def _send(self, request: CreditRequest, traceparent: str | None) -> CreditResult:
-        """Return the response of the user service. Raises `ProviderUnknown`."""
+        """Send a signed request and return the verified response. Raises `ProviderUnknown`."""
         request_id, body, secrets = token_hex(16), encode(request), self._secrets()
         headers = {"Content-Type": "application/json", **sign(secrets, request_id, body, time.time())}
         if traceparent:
@@ -141,14 +141,16 @@ class StoreCredit:
                 raise ProviderUnknown("bad_answer", "The response belongs to another request")
             return msgspec.json.decode(content, type=CreditResult)
         except (aiohttp.ClientError, OSError) as error:
-            raise ProviderUnknown("no_answer", f"The user service does not respond: {error!r}") from error
+            raise ProviderUnknown("no_answer", f"The user service did not respond: {error!r}") from error
         except (BadSignature, msgspec.DecodeError) as error:
             raise ProviderUnknown("bad_answer", f"The response is not from the user service: {error}") from error
 
 
 def _result_of(key: str, response: CreditResult) -> Result | None:
-    """Return the result of a key, or None if its request was refused or has not arrived. The id of a charge is the key
-    of its hold, and the id of a refund is its own key."""
+    """Convert a response to a `Result`, or return None if the request was rejected or never received.
+
+    A charge's id is the key of its hold, and a refund's id is its own key.
+    """
     charge_id, operation, hold = payment_key(key), parts_of_key(key)[2], response.hold
     if not response.is_done:
         is_declined = operation is Operation.AUTHORISE and response.refusal in _DECLINES
@@ -161,7 +163,7 @@ def _result_of(key: str, response: CreditResult) -> Result | None:
 
 
 def open_store_credit(session: aiohttp.ClientSession) -> StoreCredit:
-    """Return the adapter with the settings of the environment. Raises `CannotServe` and `kvstore.StartupError`."""
+    """Create the adapter from environment variables. Raises `CannotServe` or `kvstore.StartupError`."""
     url = os.environ.get("STORE_CREDIT_URL") or USERS_URL
-    check_service_url("STORE_CREDIT_URL", url, insecure=True)  # the messages are signed, and have only ids and amounts
+    check_service_url("STORE_CREDIT_URL", url, insecure=True)  # messages are signed, and contain only ids and amounts
     return StoreCredit(session, url, configured_secrets(SECRET_VARIABLE))

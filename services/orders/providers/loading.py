@@ -1,7 +1,7 @@
-"""Loads the payment providers of a process: those that come with the shop, and functions named `module:function`.
+"""Loads payment providers, either built-in ones by name or custom factories given as `module:function`.
 
-Such a function takes an `aiohttp.ClientSession` and returns a `Provider` (`provider.py`). It reads the API keys from
-the place where the deployment keeps secrets.
+A factory takes an `aiohttp.ClientSession` and returns a `Provider` (`provider.py`). It is responsible for reading its
+own API keys.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from services.shared.serving.serve import CannotServe, load_function
 
 OpenProvider = Callable[[aiohttp.ClientSession], Provider]
 
-# The providers that come with the shop. A module is imported only if the shop uses it.
+# Built-in providers are imported only when used.
 _ADAPTERS: Final = "services.orders.providers"
 BUILT_IN: Final[dict[str, str]] = {
     "bank_transfer": "offline:open_bank_transfer",
@@ -28,28 +28,28 @@ BUILT_IN: Final[dict[str, str]] = {
 
 
 def default_providers() -> tuple[str, ...]:
-    """Return the providers of a shop that names none: bank transfer, as soon as the shop has a bank account."""
+    """Return the default providers: bank transfer if a bank account is configured, otherwise none."""
     return ("bank_transfer",) if os.environ.get("BANK_TRANSFER_INSTRUCTIONS") else ()
 
 
 def load_providers(names: Sequence[str]) -> tuple[OpenProvider, ...]:
-    """Return the functions that open the providers. Raises `CannotServe`."""
+    """Return the factories for the named providers. Raises `CannotServe`."""
     return tuple(map(_load, names))
 
 
 def _load(name: str) -> OpenProvider:
     if name not in BUILT_IN and ":" not in name:
         known = ", ".join(BUILT_IN)
-        raise CannotServe("unknown_provider", f"There is no provider {name}: name one of {known}, or module:function")
+        raise CannotServe("unknown_provider", f"Unknown provider {name}: use one of {known}, or module:function")
     opened: OpenProvider = load_function(f"{_ADAPTERS}.{BUILT_IN[name]}" if name in BUILT_IN else name)
     return opened
 
 
 def by_name(providers: Iterable[Provider]) -> dict[str, Provider]:
-    """Return the providers by their names, in the same order. Raises `CannotServe` if two have the same name."""
+    """Index providers by name, preserving their order. Raises `CannotServe` on a duplicate name."""
     found: dict[str, Provider] = {}
     for provider in providers:
         if provider.method.name in found:
-            raise CannotServe("provider_twice", f"Two providers have the name {provider.method.name}: name each once")
+            raise CannotServe("provider_twice", f"Provider {provider.method.name} is configured more than once")
         found[provider.method.name] = provider
     return found

@@ -1,4 +1,4 @@
-"""The payment providers of a process of the order service, and the customer's choice of one of them."""
+"""The configured payment methods, and validation of the customer's choice."""
 
 from __future__ import annotations
 
@@ -19,17 +19,21 @@ _OWN_MACHINE: Final = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:[0
 
 
 def _origin(url: str) -> str:
-    """Return scheme, host and port of a URL. Tricks such as `https://shop.example@evil.example` stay in the result, so
-    it differs from the origin that they imitate. All origins of the own machine count as one."""
+    """Return a URL's scheme, host and port, treating all localhost origins as the same.
+
+    User info is kept, so that `https://shop.example@evil.example` does not match the origin that it imitates.
+    """
     origin = re.split(r"(?<![:/])[/?#]", url, maxsplit=1)[0].lower()
     default_port = ":443" if origin.startswith("https:") else ":80"
     return "http://localhost" if _OWN_MACHINE.fullmatch(origin) else origin.removesuffix(default_port)
 
 
 class PaymentMethods:
-    """The payment methods. One per process. `providers` has them by name while the application runs. A `return_url`
-    must have the origin of one of `shop_urls`. Otherwise a thief could lead people from the shop's real payment page to
-    a false one."""
+    """The payment methods of one process. `providers` is populated when the application starts.
+
+    A `return_url` must share its origin with one of `shop_urls`. Otherwise an attacker could redirect customers from
+    the real payment page to a phishing site.
+    """
 
     def __init__(self, to_open: Sequence[OpenProvider], shop_urls: Sequence[str]) -> None:
         self._to_open = to_open
@@ -38,15 +42,14 @@ class PaymentMethods:
         self.longest_pay_within_ms = 0
 
     async def running(self, _: web.Application) -> AsyncIterator[None]:
-        """Open the providers with an HTTP client, and close the client at the end. For aiohttp's `cleanup_ctx`."""
+        """Create the providers and manage their shared HTTP client. This is an aiohttp `cleanup_ctx` handler."""
         async with aiohttp.ClientSession(connector=create_connector(), cookie_jar=aiohttp.DummyCookieJar()) as session:
             self.providers = by_name(open_provider(session) for open_provider in self._to_open)
             self.longest_pay_within_ms = max((one.method.pay_within_ms for one in self.providers.values()), default=0)
             yield
 
     def offered(self, amount: int | None = None, currency: str = "") -> list[PaymentMethodBody]:
-        """Return the payment methods for an amount of minor units, or all of them, in the order in which the deployment
-        names them."""
+        """Return the methods that accept `amount` minor units, or all methods if it is None, in configuration order."""
         methods = (provider.method for provider in self.providers.values())
         return [
             PaymentMethodBody(one.name, one.title, one.flow, one.pay_within_ms // 1000 or None)
@@ -55,13 +58,16 @@ class PaymentMethods:
         ]
 
     def flow_of(self, name: str) -> PaymentFlow | None:
-        """Return the flow of the provider of this name, or without a name that of the first one, if there is one."""
+        """Return the named provider's flow, or None if there is no such provider. An empty name selects the first."""
         provider = self.providers.get(name) if name else next(iter(self.providers.values()), None)
         return None if provider is None else provider.method.flow
 
     def chosen(self, name: str, token: str, capture: CaptureMode, return_url: str | None, pointer: str = "") -> Method:
-        """Return the method of this name, or without a name the first one. `pointer` is the place of the payment in the
-        request. Raises `Problem`: `payment_method_unavailable`, `unusable_value`."""
+        """Validate the payment options and return the named method. An empty name selects the first.
+
+        `pointer` is the JSON pointer to the payment in the request body. Raises `Problem`:
+        `payment_method_unavailable`, `unusable_value`.
+        """
         provider = self.providers.get(name) if name else next(iter(self.providers.values()), None)
         if provider is None:
             code = "payment_method_unavailable"
@@ -75,9 +81,9 @@ class PaymentMethods:
         if capture is CaptureMode.MANUAL and (method.flow.is_by_hand or Ability.CAPTURE_LATER not in method.abilities):
             raise unusable_value(f"{pointer}/capture", "invalid_value", f"{method.name} cannot capture later")
         if method.needs_return_url and not return_url:
-            detail = f"A payment with {method.name} needs the address to which the customer comes back"
+            detail = f"A payment with {method.name} requires a return URL"
             raise unusable_value(f"{pointer}/return_url", "invalid_value", detail)
         if return_url and _origin(return_url) not in self._origins:
-            detail = "This address is not the shop's own. The owner can allow it with SHOP_URL or --return-origin"
+            detail = "This URL does not belong to the shop. The owner can allow it with SHOP_URL or --return-origin"
             raise unusable_value(f"{pointer}/return_url", "invalid_value", detail)
         return method

@@ -4,11 +4,11 @@ These adapters are stateless, and make no external calls. The shop's own records
 payment as paid (`payment_rules.mark_paid`), and a grant stays open until they have sent the money
 (`refund_rules.pay_out`).
 
-| variable | says |
+| variable | meaning |
 |---|---|
-| BANK_TRANSFER_INSTRUCTIONS | the shop's bank account, as customers read it. Required |
+| BANK_TRANSFER_INSTRUCTIONS | the shop's bank account, as shown to customers. Required |
 | BANK_TRANSFER_DAYS | how many days a customer has to pay |
-| BANK_TRANSFER_MAX, CASH_ON_DELIVERY_MAX | the largest total, in minor units of the shop's currency |
+| BANK_TRANSFER_MAX, CASH_ON_DELIVERY_MAX | the maximum order total, in minor units of the shop's currency |
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ from services.orders.providers.provider import (
 )
 from services.shared.serving.serve import CannotServe
 
-TRANSFER_DAYS: Final = 7  # a transfer takes up to three working days, and staff have to see it
-_TRANSFER_DAYS_MAX: Final = 60  # the goods stay reserved in this time
-# Cash on delivery ships before anything is paid, so it has a default maximum: 500 units of the currency, times this
-# factor. That gives the order of magnitude of 500 euros.
+TRANSFER_DAYS: Final = 7  # up to three working days for the transfer, plus time for staff to record it
+_TRANSFER_DAYS_MAX: Final = 60  # limited because the stock stays reserved meanwhile
+# Cash-on-delivery orders ship unpaid, so they are capped by default at 500 major units times this factor, which is very
+# roughly 500 euros.
 _CASH_FACTORS: Final = {
     5: "AED BRL CNY DKK HKD ILS MYR PEN PLN QAR RON SAR",
     10: "CZK GHS MAD MDL MXN NOK SEK ZAR",
@@ -60,15 +60,15 @@ _CASH_FACTORS: Final = {
 _CASH_MAX: Final = {code: 500 * 10**digits for code, digits in MINOR_DIGITS.items()} | {
     code: 500 * factor * 10 ** MINOR_DIGITS[code] for factor, codes in _CASH_FACTORS.items() for code in codes.split()
 }
-_INSTRUCTIONS_CHARS_MAX: Final = 1000  # they are copied into each payment that waits
+_INSTRUCTIONS_CHARS_MAX: Final = 1000  # the text is copied into every pending payment
 _DAY_MS: Final = 24 * 3_600_000
 
 
 class _ByHand:
-    """The operations that both ways share. A response depends only on the request, so a copy gets the same one."""
+    """Base class for offline providers. Responses depend only on the request, so every operation is idempotent."""
 
     async def capture(self, request: Capture, *, traceparent: str | None = None) -> Result:
-        raise ProviderRefused("by_hand", "Staff mark this payment as paid")
+        raise ProviderRefused("by_hand", "This payment must be marked as paid by staff")
 
     async def void(self, request: Void, *, traceparent: str | None = None) -> Result:
         return Succeeded(Charge(request.charge, "", 0, 0, 0, is_voided=True))
@@ -84,7 +84,7 @@ class _ByHand:
 
 
 class BankTransfer(_ByHand):
-    """The customer gets `instructions`, and has `days` to transfer the money: at most `most` minor units."""
+    """Shows `instructions` to the customer, who has `days` days to pay. `amount_max` is in minor units."""
 
     def __init__(self, instructions: str, days: int = TRANSFER_DAYS, most: int = AMOUNT_MAX) -> None:
         self._instructions = instructions
@@ -107,8 +107,10 @@ class BankTransfer(_ByHand):
 
 
 class CashOnDelivery(_ByHand):
-    """The customer promises to pay the carrier. That counts as an authorisation, up to `most` minor units. With 0,
-    the maximum depends on the currency."""
+    """Treats the customer's promise to pay the carrier as an authorisation.
+
+    `amount_max` is in minor units, and 0 selects the default for each currency.
+    """
 
     def __init__(self, most: int = 0) -> None:
         self.method = Method(
@@ -125,7 +127,7 @@ class CashOnDelivery(_ByHand):
 
 
 def open_bank_transfer(_: aiohttp.ClientSession) -> BankTransfer:
-    """Return the adapter with the settings of the environment. Raises `CannotServe`."""
+    """Create the adapter from environment variables. Raises `CannotServe`."""
     instructions = os.environ.get("BANK_TRANSFER_INSTRUCTIONS", "").strip()
     if not 0 < len(instructions) <= _INSTRUCTIONS_CHARS_MAX:
         raise CannotServe(
@@ -137,7 +139,7 @@ def open_bank_transfer(_: aiohttp.ClientSession) -> BankTransfer:
 
 
 def open_cash_on_delivery(_: aiohttp.ClientSession) -> CashOnDelivery:
-    """Return the adapter with the settings of the environment. Raises `CannotServe`."""
+    """Create the adapter from environment variables. Raises `CannotServe`."""
     return CashOnDelivery(_number("CASH_ON_DELIVERY_MAX", 0, AMOUNT_MAX))
 
 

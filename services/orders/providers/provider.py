@@ -1,27 +1,31 @@
-"""The interface that every payment provider's adapter implements.
+"""The interface that every payment adapter implements.
 
-A shop may have several providers, and each payment names its own. `Method` says what a provider can do.
+A shop can have several providers, and each payment records which one it uses. `Method` declares a provider's
+capabilities.
 
-Rules for callers
-1. Each request has an idempotency key, `order:attempt:operation` (`request_key`). Store the key and the time **before**
-   you call the provider. For a retry, send the same key and the same content.
-2. A provider acts on a key only once, but it may forget keys (`Method.keys_kept_ms`). So if a request may have been
-   sent before, ask with `find` first. `find` does not forget.
-3. There are four results: `Succeeded`, `Declined`, `RequiresAction`, `Pending`. The last two later turn into one of the
-   first two. A refund that has succeeded may still fail. `find` tells the current state at any time.
-4. `ProviderUnknown` means that the outcome is unknown, as after a timeout. Ask with `find`. Never treat it as a
-   failure.
-5. `ProviderRefused` means that the request had no effect. An earlier attempt with the same key may have had one.
-6. A webhook is only a trigger to look up the state. Events may come twice, late, out of order, or never. The event
-   names a key: call `find` with it, as you would without the webhook. `WebhookEvent.news` says when that is not needed.
-   Only its `warning` is trusted directly, because a hold is always safe.
-7. After a restore, a new request may get the key of a forgotten one. So trust the amounts of a result, and not those of
-   the request. A result with another `refund_amount` belongs to another refund.
+Rules for callers:
 
-`find` returns None if the provider has not acted on the key. The request may still be on its way, so it may take effect
-later. To be certain, retry the request and use its response. Or void it, if the provider has `Ability.VOID_UNSEEN`.
+1. Every request has an idempotency key, `order:attempt:operation` (`request_key`). Store the key and the time
+   **before** calling the provider. A retry must send the same key and content.
+2. A provider acts on a key only once, but keys can expire (`Method.keys_kept_ms`). If a request may have been sent
+   before, call `find` first, which works even after the key has expired.
+3. There are four results: `Succeeded`, `Declined`, `RequiresAction` and `Pending`. The last two eventually resolve to
+   one of the first two. A successful refund can still fail later. `find` always returns the current state.
+4. `ProviderUnknown` means that the outcome is unknown, for example after a timeout. Resolve it with `find`, and never
+   treat it as a failure.
+5. `ProviderRefused` means that the request had no effect, although an earlier attempt with the same key may have had
+   one.
+6. A webhook only triggers a lookup, because events can be duplicated, delayed, reordered or lost. Call `find` with the
+   event's key, unless `WebhookEvent.news` shows that this is unnecessary. Only `warning` is trusted directly, because
+   putting an order on hold is always safe.
+7. After a restore, a new request may reuse the key of a lost one, so trust the amounts in the result rather than those
+   in the request. A result with a different `refund_amount` belongs to a different refund.
 
-Money is an integer of minor units (cents) and a currency. docs/shop/payments.md says what an adapter must do.
+`find` returns None if the provider has not acted on the key, but the request may still be in flight and take effect
+later. To be certain, either retry the request and use its response, or void it if the provider has
+`Ability.VOID_UNSEEN`.
+
+Amounts are integers in minor units, such as cents. See docs/shop/payments.md for how to write an adapter.
 """
 
 from __future__ import annotations
@@ -41,7 +45,7 @@ TOKEN_CHARS_MAX: Final = 200
 LIST_MAX: Final = 100
 
 _CURRENCY: Final = re.compile(r"\A[A-Z]{3}\Z")
-_EVENT_CHARS_MAX: Final = 255  # the id becomes a part of a key in the store. Real providers need some 40
+_EVENT_CHARS_MAX: Final = 255  # the id becomes part of a store key. Real ids have about 40 characters
 _NAME: Final = re.compile(r"\A[a-z][a-z0-9_]{0,39}\Z")
 _PLAIN_KEY: Final = re.compile(r"\A([0-9]{1,16})N([0-9]{1,6})([ACVR])([1-9][0-9]{0,5})\Z")
 _KEY: Final = re.compile(r"\A[0-9]{1,16}:[0-9]{1,6}:(authorise|capture|void|refund)(-[1-9][0-9]{0,5})?\Z")
@@ -55,28 +59,28 @@ class Operation(StrEnum):
 
 
 class Ability(StrEnum):
-    """Something that not every provider can do."""
+    """An optional capability of a provider."""
 
     CAPTURE_AT_ONCE = "capture_at_once"  # authorise and capture in one request: `Authorise.capture`
-    CAPTURE_LATER = "capture_later"  # hold an amount, and take it with `capture`
-    VOID_UNSEEN = "void_unseen"  # void a payment that has not arrived. If it arrives later, it has no effect
+    CAPTURE_LATER = "capture_later"  # authorise first, and call `capture` separately
+    VOID_UNSEEN = "void_unseen"  # void a payment before the provider receives it, so that it has no effect
 
 
 class Method(Struct, frozen=True, kw_only=True):
-    """A payment method, as its provider declares it. Amounts are in minor units, and times in milliseconds.
+    """A payment method, as declared by its provider. Amounts are in minor units, and durations in milliseconds.
 
-    - `name` is stored in each payment, and is part of the webhooks' path. So it must never change.
-    - `title` is for customers, in English: "Card".
-    - `abilities` has at least one of `CAPTURE_AT_ONCE` and `CAPTURE_LATER`.
-    - `currencies`: the currencies that the provider takes. If it is empty, it takes all.
-    - `least`, `most`: the smallest and the largest amount of a payment, by currency. "" stands for all others.
-    - `needs_return_url`: the provider refuses a payment without `Authorise.return_url`.
-    - `wants_email`: the provider gets `Authorise.email`, which costs a read. Only for the flow `redirect`.
-    - `keys_kept_ms`: how long the provider remembers an idempotency key, at least. 0 if it has no such keys.
-    - `pay_within_ms`: an order that is paid in this way may be paid for at least this long after it was placed.
-    - `calls_per_s`: all workers together call the adapter at most this often. 0 means no limit.
-    - `same_books`: the names of all providers that use the same account, if there are several. For the auditor.
-    - `is_test`: no real money moves. The back office warns of that.
+    - `name`: stored in each payment and used in the webhook path, so it must never change.
+    - `title`: the English label shown to customers, such as "Card".
+    - `abilities`: must include `CAPTURE_AT_ONCE`, `CAPTURE_LATER` or both.
+    - `currencies`: the accepted currencies. Empty means all.
+    - `least`, `most`: the minimum and maximum amount, by currency. The key "" sets the default.
+    - `needs_return_url`: whether `Authorise.return_url` is required.
+    - `wants_email`: whether to fill in `Authorise.email`, which costs a read. Only for the `redirect` flow.
+    - `keys_kept_ms`: the minimum time for which the provider retains idempotency keys, or 0 if it has none.
+    - `pay_within_ms`: the minimum time allowed for payment, counted from when the order is placed.
+    - `calls_per_s`: the rate limit on adapter calls across all workers, or 0 for no limit.
+    - `same_books`: the names of all providers that share this account, if there are several. Used by the auditor.
+    - `is_test`: true if no real money moves, in which case the back office shows a warning.
     """
 
     name: str
@@ -96,19 +100,19 @@ class Method(Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if not _NAME.match(self.name):
-            raise ValueError(f"a provider's name has at most 40 small letters, digits and _, not {self.name!r}")
+            raise ValueError(f"provider name must be 1 to 40 lowercase letters, digits or _, not {self.name!r}")
         if self.abilities.isdisjoint((Ability.CAPTURE_AT_ONCE, Ability.CAPTURE_LATER)):
-            raise ValueError(f"the provider {self.name} must be able to capture: at once, or later")
+            raise ValueError(f"provider {self.name} must support CAPTURE_AT_ONCE or CAPTURE_LATER")
         if self.wants_email and self.flow is not PaymentFlow.REDIRECT:
-            raise ValueError(f"the provider {self.name} can only get the buyer's email if its flow is redirect")
+            raise ValueError(f"provider {self.name} sets wants_email, which requires the redirect flow")
 
     @property
     def names_on_books(self) -> frozenset[str]:
-        """The names of the providers whose payments are on the books of this one."""
+        """The names of all providers that share this account, including this one."""
         return self.same_books | {self.name}
 
     def amounts(self, currency: str) -> range:
-        """Return the amounts that can be paid in a currency. There are none if the provider does not take it."""
+        """Return the range of accepted amounts in a currency, which is empty if the currency is unsupported."""
         if self.currencies and currency not in self.currencies:
             return range(0)
         least, most = self.least, self.most
@@ -116,8 +120,11 @@ class Method(Struct, frozen=True, kw_only=True):
 
 
 def request_key(order_id: int, attempt: int, operation: Operation, number: int = 1) -> str:
-    """Return the key `order:attempt:operation`. A payment may have several refunds, and a refused capture may be
-    retried. From the second one on, the key ends in its number: `12:1:refund-2`."""
+    """Return the idempotency key `order:attempt:operation`.
+
+    An operation can occur more than once, as with partial refunds or a retry of a rejected capture. From the second
+    time on, `number` is appended: `12:1:refund-2`.
+    """
     assert number >= 1, number
     key = f"{order_id}:{attempt}:{operation}" + (f"-{number}" if number > 1 else "")
     assert is_request_key(key), key
@@ -125,32 +132,31 @@ def request_key(order_id: int, attempt: int, operation: Operation, number: int =
 
 
 def next_request_key(key: str) -> str:
-    """Return the key with which to request the same operation again, after the provider has refused it under `key`. A
-    refusal is final for its key."""
+    """Return the key for retrying an operation that was rejected under `key`, since a rejection is final for its key."""
     order, attempt, operation, number = parts_of_key(key)
     return request_key(order, attempt, operation, number + 1)
 
 
 def parts_of_key(key: str) -> tuple[int, int, Operation, int]:
-    """Return the arguments with which `request_key` made a key."""
+    """Parse a key into `(order_id, attempt, operation, number)`. The inverse of `request_key`."""
     order, attempt, operation = key.split(":")
     name, _, number = operation.partition("-")
     return int(order), int(attempt), Operation(name), int(number or 1)
 
 
 def payment_key(key: str) -> str:
-    """Return the key of the authorisation of the payment to which a request belongs."""
+    """Return the authorisation key of the payment that a request belongs to."""
     return request_key(*parts_of_key(key)[:2], Operation.AUTHORISE)
 
 
 def plain_key(key: str) -> str:
-    """Return a key as at most 30 digits and capitals, for a provider that limits the form of keys: `12N1R2`."""
+    """Encode a key as at most 30 digits and capital letters (`12N1R2`), for providers with a restricted key format."""
     order, attempt, operation, number = parts_of_key(key)
     return f"{order}N{attempt}{operation[0].upper()}{number}"
 
 
 def key_from_plain(text: str) -> str | None:
-    """Return the key from which `plain_key` made `text`, or None if it did not make it."""
+    """Decode the output of `plain_key`, or return None if `text` is not in that format."""
     if (found := _PLAIN_KEY.match(text)) is None:
         return None
     operation = next(one for one in Operation if one[0].upper() == found[3])
@@ -169,7 +175,7 @@ class _Request(Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if not is_request_key(self.key):
-            raise ValueError(f"{self.key!r} is not the key of a request: use request_key")
+            raise ValueError(f"{self.key!r} is not a valid request key: use request_key")
 
 
 class _Amount(_Request, frozen=True, kw_only=True):
@@ -185,16 +191,18 @@ class _Amount(_Request, frozen=True, kw_only=True):
 
 
 class Authorise(_Amount, frozen=True, kw_only=True):
-    """Hold an amount on the customer's card or account. With `capture` the provider also takes the whole amount, as
-    soon as it is authorised. `capture` is always one that the provider's abilities allow.
+    """Hold an amount on the customer's card or account.
 
-    - `token` stands for the card, and is empty unless the flow is `token`. The customer's browser gets it from the
-      provider, so the shop never sees a card number.
-    - `reference` is shown to people. `user_id` is the owner of the order.
-    - After a `RequiresAction` the provider sends the customer to `return_url`.
-    - `expires_ms` is the end of the time to pay, or 0 if the flow is `token`. The provider's page may live longer: the
-      shop voids the payment then.
-    - `email` is the buyer's, if the order has one and the provider `wants_email`. Never log it.
+    - `capture`: also capture the full amount as soon as it is authorised. The value is always consistent with the
+      provider's abilities.
+    - `token`: the tokenised card for the `token` flow, otherwise empty. The browser obtains it from the provider, so
+      the shop never sees a card number.
+    - `reference`: a human-readable description.
+    - `user_id`: the owner of the order.
+    - `return_url`: where the provider redirects the customer after a `RequiresAction`.
+    - `expires_ms`: the payment deadline, or 0 for the `token` flow. The provider does not have to enforce it, because
+      the shop voids the payment at that time.
+    - `email`: the buyer's address, if the order has one and the method sets `wants_email`. Never log it.
     """
 
     reference: str
@@ -212,33 +220,36 @@ class Authorise(_Amount, frozen=True, kw_only=True):
 
 
 class Capture(_Amount, frozen=True, kw_only=True):
-    """Take the authorised amount, or less, and release the rest. `charge` is the provider's id of the charge."""
+    """Capture all or part of the authorised amount, and release the rest. `charge` is the provider's charge id."""
 
     charge: str
 
 
 class Void(_Request, frozen=True, kw_only=True):
-    """Cancel an authorisation of which nothing was captured, or one that still waits for the customer or is pending. If
-    the provider cannot cancel a pending one, it refuses. Then ask again later, with another key.
+    """Cancel an authorisation that is uncaptured, pending or awaiting customer action.
 
-    A provider with `Ability.VOID_UNSEEN` may get an empty `charge`. Then it voids the payment of `payment_key(key)`,
-    whether that has arrived or not."""
+    A provider that cannot cancel a pending authorisation rejects the request, and the caller retries later with a new
+    key.
+
+    With `Ability.VOID_UNSEEN`, `charge` may be empty. The provider must then void the payment identified by
+    `payment_key(key)`, whether or not it has received it yet.
+    """
 
     charge: str
 
 
 class Refund(_Amount, frozen=True, kw_only=True):
-    """Give back the captured amount, or part of it."""
+    """Refund all or part of the captured amount."""
 
     charge: str
 
 
 class Lookup(_Request, frozen=True):
-    """All that the shop knows of a request, so that an adapter can find it without the provider's idempotency keys.
+    """The details from which an adapter can find a request without relying on the provider's idempotency keys.
 
-    - `sent_ms`: the request was not sent before this time, in milliseconds since 1970 by the shop's clock.
-    - `charge`, `refund`: the provider's ids, as far as the shop knows them. With an id, retrieve the thing. Without
-      one, list what was made since `sent_ms`, and look for the key.
+    - `sent_ms`: the earliest time at which the request could have been sent, in Unix milliseconds by the shop's clock.
+    - `charge`, `refund`: the provider's ids, if known. Retrieve the object by id if possible. Otherwise, list the
+      objects created since `sent_ms` and search them for the key.
     """
 
     sent_ms: int = 0
@@ -250,17 +261,16 @@ class Lookup(_Request, frozen=True):
 
 
 class Charge(Struct, frozen=True):
-    """A charge as the provider's books show it now. It includes changes by the shop, by a person in the provider's
-    dashboard, and by a bank. Amounts are in minor units.
+    """The current state of a charge at the provider, with amounts in minor units.
 
-    - `authorised` ≥ `captured` ≥ `refunded`. A pending refund counts as refunded, a failed one does not.
-    - `captured` ≥ `charged_back`: the amount that the customer's bank has taken back. A chargeback counts while it is
-      open and when it is lost, but not when it is won. A bank may also take back money that was refunded before. So
-      `refunded` and `charged_back` together may be more than `captured`.
-    - `charged_back` ≥ `lost`: the part of it that the bank keeps for good. The rest is in open disputes.
-    - `is_voided`: the provider holds nothing any more, because the authorisation was voided or has expired.
-      `authorised` keeps its value.
-    - `is_risky`: the provider suspects fraud, but has let the payment through. The order is put on hold.
+    It reflects changes made by the shop, in the provider's dashboard, and by the customer's bank.
+
+    - `authorised` ≥ `captured` ≥ `refunded`. Pending refunds count as refunded, but failed ones do not.
+    - `captured` ≥ `charged_back`, the amount in open or lost disputes. A bank can charge back money that was already
+      refunded, so `refunded` plus `charged_back` may exceed `captured`.
+    - `charged_back` ≥ `lost`, the amount in lost disputes.
+    - `is_voided`: the authorisation was voided or has expired, so no funds are held. `authorised` keeps its value.
+    - `is_risky`: the provider accepted the payment but suspects fraud. The order is put on hold.
     """
 
     id: str
@@ -281,13 +291,15 @@ class Charge(Struct, frozen=True):
             or not max(gone) <= self.captured <= self.authorised
         ):
             # The numbers come from the provider, so this is not an assertion.
-            raise ValueError(f"the amounts of this charge contradict each other: {self}")
+            raise ValueError(f"the charge has inconsistent amounts: {self}")
 
 
 class Succeeded(Struct, frozen=True, tag_field="status", tag="succeeded"):
-    """The request has taken effect. `charge` is the charge at the time of the response, or from `find`, as it is now.
-    If the request was a refund, `refund` is the provider's id of it, and `refund_amount` its amount on the provider's
-    books."""
+    """The request has taken effect.
+
+    `charge` is the state of the charge at the time of the response. For a refund, `refund` and `refund_amount` are the
+    id and amount that the provider recorded.
+    """
 
     charge: Charge
     refund: str = ""
@@ -295,8 +307,10 @@ class Succeeded(Struct, frozen=True, tag_field="status", tag="succeeded"):
 
 
 class Declined(Struct, frozen=True, tag_field="status", tag="declined"):
-    """The provider said no. The request held, took or gave back nothing. `find` also returns this for a refund that had
-    succeeded, and has failed since."""
+    """The provider declined the request, and no money was held or moved.
+
+    `find` also returns this for a refund that succeeded at first but has since failed.
+    """
 
     code: DeclineCode
     detail: str
@@ -304,8 +318,12 @@ class Declined(Struct, frozen=True, tag_field="status", tag="declined"):
 
 
 class RequiresAction(Struct, frozen=True, tag_field="status", tag="requires_action"):
-    """The customer must act first: open `url` (the provider's page, or 3-D Secure), scan a QR code of the text `qr`, or
-    follow `instructions` (plain text, such as the shop's bank account). At least one of them is set."""
+    """The customer must act first. At least one of these fields is set:
+
+    - `url`: a page to open, such as a hosted checkout or 3-D Secure.
+    - `qr`: the content of a QR code to scan.
+    - `instructions`: plain text to follow, such as the shop's bank details.
+    """
 
     charge_id: str
     url: str = ""
@@ -325,8 +343,7 @@ Result = Succeeded | Declined | RequiresAction | Pending
 
 
 class ProviderUnknown(Exception):
-    """There was no usable response. The request may have taken effect, or may do so later, or never. `code` is
-    stable."""
+    """There was no usable response, so the request may or may not take effect. `code` is a stable error code."""
 
     def __init__(self, code: str, detail: str) -> None:
         super().__init__(f"{detail} [{code}]")
@@ -335,10 +352,11 @@ class ProviderUnknown(Exception):
 
 
 class ProviderRefused(Exception):
-    """The provider said clearly that the request had no effect. `code` is the provider's own code, or `refused`.
+    """The provider rejected the request, which had no effect. `code` is the provider's error code, or `refused`.
 
-    If `is_retryable`, the same request may succeed later: the provider is busy, or it does not accept the shop's API
-    key. Otherwise the refusal is final for this request."""
+    If `is_retryable` is true, the provider is overloaded or does not accept the shop's API key, and the same request
+    may succeed later. Otherwise the rejection is final.
+    """
 
     def __init__(self, code: str, detail: str, *, is_retryable: bool = False) -> None:
         super().__init__(f"{detail} [{code}]")
@@ -351,23 +369,24 @@ class ProviderRefused(Exception):
 
 
 class News(StrEnum):
-    """The kind of change that an event reports. If an adapter is not sure, it says `CHANGE`."""
+    """The kind of change that an event reports. If in doubt, use `CHANGE`."""
 
-    ANSWER = "answer"  # only what the provider's response to the request says as well
+    ANSWER = "answer"  # only repeats the provider's response to the request
     RESULT = "result"  # the result of a request that returned `RequiresAction` or `Pending`
     CHANGE = "change"  # anything else
 
 
 class WebhookEvent(Struct, frozen=True):
-    """The provider says that something has changed for the request with `key`.
+    """A notification that something has changed for the request identified by `key`.
 
-    A charge may also change without a request of the shop: by a refund or a void in the provider's dashboard, by a
-    chargeback, or because an authorisation expired. Then `key` is the key of the authorisation. `id` is the same each
-    time the event is delivered. `kind` is the provider's own word, for logs.
+    For changes that the shop did not request, such as a dashboard refund, a chargeback or an expired authorisation,
+    `key` is the authorisation's key. `id` must be the same on every delivery. `kind` is the provider's event type, for
+    logging.
 
-    If the event is a sign of fraud, `warning` is the reason for which the order is put on hold, and `news` is `CHANGE`.
+    If the event indicates fraud, `warning` is the reason for putting the order on hold, and `news` must be `CHANGE`.
 
-    Raises `InvalidWebhook` if the shop cannot store the event, whichever adapter makes it."""
+    The constructor raises `InvalidWebhook` if `id`, `kind` or `key` is invalid.
+    """
 
     id: str
     kind: str
@@ -380,15 +399,17 @@ class WebhookEvent(Struct, frozen=True):
     def __post_init__(self) -> None:
         texts = (self.id, self.kind)
         if not self.id or not all(len(text) <= _EVENT_CHARS_MAX and text.isprintable() for text in texts):
-            detail = f"An event has an id and a kind of at most {_EVENT_CHARS_MAX} printable characters each"
+            detail = f"An event needs an id and a kind of at most {_EVENT_CHARS_MAX} printable characters each"
             raise InvalidWebhook("body_invalid", detail)
         if not is_request_key(self.key):
-            raise InvalidWebhook("body_invalid", "The event is not about a request of this shop")
+            raise InvalidWebhook("body_invalid", "The event does not refer to a request from this shop")
 
 
 class Webhook(Struct, frozen=True):
-    """A webhook that comes from the provider. `events` are those that concern the shop. When they are stored, the shop
-    responds with `status` and with `body` as plain text."""
+    """A verified webhook, with the `events` that concern the shop.
+
+    Once they are stored, the shop responds with `status` and the plain-text `body`.
+    """
 
     events: tuple[WebhookEvent, ...] = ()
     status: int = 204
@@ -396,8 +417,7 @@ class Webhook(Struct, frozen=True):
 
 
 class InvalidWebhook(Exception):
-    """The webhook does not come from the provider, was changed on its way, or is too old. Respond with 400, and change
-    nothing."""
+    """The webhook is forged, malformed or too old. The shop responds with 400 and changes nothing."""
 
     def __init__(self, code: str, detail: str) -> None:
         super().__init__(f"{detail} [{code}]")
@@ -410,14 +430,15 @@ class InvalidWebhook(Exception):
 class Provider(Protocol):
     """The shop's account with one provider.
 
-    Methods may run at the same time. They never retry: the caller does that, in a durable job. Each method ends within
-    a time limit of the adapter. `traceparent` (W3C) is passed on if it is given.
+    Methods may be called concurrently. They must enforce a timeout and must not retry, because the caller retries from
+    a durable job. `traceparent` is an optional W3C trace context to propagate.
 
-    The four operations raise `ProviderUnknown` and `ProviderRefused`. `find` raises only `ProviderUnknown`."""
+    The four operations can raise `ProviderUnknown` or `ProviderRefused`. `find` raises only `ProviderUnknown`.
+    """
 
     @property
     def method(self) -> Method:
-        """The provider's name, and what it can do. It does not change while the process runs."""
+        """The provider's name and capabilities, which must not change while the process runs."""
 
     async def authorise(self, request: Authorise, *, traceparent: str | None = None) -> Result: ...
 
@@ -428,18 +449,24 @@ class Provider(Protocol):
     async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result: ...
 
     async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
-        """Return the current result of a request, or None if the provider refused it or has not acted on it. The
-        response must not come from a cache or a search index, and must be right after the provider has forgotten the
-        key."""
+        """Return a request's current result, or None if the provider rejected it or has not acted on it.
+
+        The result must not come from a cache or search index, and must be correct even after the idempotency key has
+        expired.
+        """
 
     async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
-        """Check a webhook, and return its events and its response. If the webhook has only an id, ask the provider
-        here. `headers` must find names in any case, as aiohttp's headers do. `now_s` is the time now, in seconds since
-        1970. Raises `InvalidWebhook`, and `ProviderUnknown` if the provider has to send it again later."""
+        """Verify a webhook, and return its events and the response to send.
+
+        If the webhook contains only an id, fetch the details from the provider here. `headers` is case-insensitive, and
+        `now_s` is the current Unix time in seconds.
+
+        Raises `InvalidWebhook`, or `ProviderUnknown` if the provider should resend the webhook later.
+        """
 
 
 class ChangesPage(Struct, frozen=True):
-    """Some events. If `after` is not empty, more pages follow: ask with it."""
+    """A page of events. `after` is the cursor for the next page, and is empty on the last one."""
 
     events: tuple[WebhookEvent, ...]
     after: str = ""
@@ -447,15 +474,17 @@ class ChangesPage(Struct, frozen=True):
 
 @runtime_checkable
 class Changes(Protocol):
-    """A provider with an event feed. Then the shop finds a lost webhook without asking about each payment."""
+    """A provider with an event feed, which lets the shop recover lost webhooks without polling every payment."""
 
     async def changes(self, since_ms: int, after: str = "") -> ChangesPage:
-        """Return a page of the events of `News.CHANGE` since a time, in milliseconds since 1970. They have the same ids
-        as in webhooks. Raises `ProviderUnknown`."""
+        """Return a page of `News.CHANGE` events since `since_ms`, in Unix milliseconds.
+
+        Events must have the same ids as in webhooks. Raises `ProviderUnknown`.
+        """
 
 
 class ChargeEntry(Struct, frozen=True):
-    """A charge with the key of the request that created it. `user_id` is its customer, if the provider knows that."""
+    """A charge with the key of the request that created it. `user_id` identifies the customer, if known."""
 
     key: str
     charge: Charge
@@ -463,7 +492,7 @@ class ChargeEntry(Struct, frozen=True):
 
 
 class RefundEntry(Struct, frozen=True):
-    """A refund with the key of the request that created it. `user_id` is its customer, if the provider knows that."""
+    """A refund with the key of the request that created it. `user_id` identifies the customer, if known."""
 
     id: str
     key: str
@@ -476,9 +505,11 @@ class RefundEntry(Struct, frozen=True):
 
 @runtime_checkable
 class Books(Protocol):
-    """The provider's lists of all charges and refunds, for the auditor. Lists come in the order of time, forwards or
-    backwards, in pages of at most `LIST_MAX`. `after` is the id of the last entry of the page before. An empty page is
-    the end. Raises `ProviderUnknown`."""
+    """A provider that can list all its charges and refunds, for the auditor.
+
+    Entries are in chronological or reverse chronological order, in pages of at most `LIST_MAX`. `after` is the last id
+    on the previous page, and an empty page marks the end. Both methods can raise `ProviderUnknown`.
+    """
 
     @property
     def method(self) -> Method: ...

@@ -1,9 +1,8 @@
-"""Client-side rate limit: keeps the calls to a provider below the rate that its adapter declares
-(`Method.calls_per_s`).
+"""Client-side rate limiting for provider calls (`Method.calls_per_s`).
 
-Each worker gets the fraction of the rate that equals its fair share of the queue. Example: with 100 calls a second and
-four workers, each makes at most 25. This needs no coordination through the store. A call waits inside its job, so
-waiting costs no attempt, and no more calls can wait than the worker has jobs.
+Each worker gets a share of the rate equal to its share of the job queue, so no coordination is needed. For example,
+with 100 calls a second and four workers, each makes at most 25. Calls wait inside their jobs, so waiting does not use
+up a retry, and the number of waiters is bounded by the worker's concurrency.
 """
 
 from __future__ import annotations
@@ -12,17 +11,16 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-# The burst size, in seconds of calls. Providers count by the second.
+# The burst size, in seconds' worth of calls. It is small because providers measure the rate per second.
 _BURST_S: Final = 0.2
-# With a longer queue, customers would notice the wait.
+# Customers would notice a longer queueing delay.
 _CROWDED_S: Final = 2.0
-# A worker that gives up its last partition still finishes its jobs. A queue has at most a hundred partitions.
+# Lets a worker finish its jobs after giving up its last partition. A queue has at most 100 partitions.
 _SHARE_MIN: Final = 0.01
 
 
 class Pace:
-    """The rate limiter of one worker for one provider. `share` returns the worker's fair share of the queue, from 0 to
-    1."""
+    """Limits one worker's calls to one provider. `share` returns the worker's fraction of the queue, from 0 to 1."""
 
     def __init__(self, calls_per_s: float, share: Callable[[], float]) -> None:
         self._calls_per_s, self._share = calls_per_s, share

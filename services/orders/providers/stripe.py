@@ -1,18 +1,17 @@
-"""The adapter of Stripe: the customer pays on Stripe's own page. docs/shop/stripe.md says how to set it up.
+"""The Stripe adapter, which uses Stripe's hosted Checkout page. See docs/shop/stripe.md for setup.
 
-A payment begins as a Checkout Session (`cs_…`). When the customer has paid, the session has a PaymentIntent (`pi_…`),
-and its id becomes the id of the charge. Sessions, intents and refunds have our key in their metadata. So they can be
-found after Stripe has forgotten its idempotency keys.
+A payment starts as a Checkout Session (`cs_…`). Once the customer has paid, the session gets a PaymentIntent (`pi_…`),
+whose id becomes the charge id. Sessions, intents and refunds carry our request key in their metadata, so that they can
+be found after Stripe's idempotency keys have expired.
 
-| response to a request that changes something | meaning |
+| error response to a write | exception |
 |---|---|
-| 400, 402 or 404 with Stripe's error body | `ProviderRefused`, unless the error is about the idempotency key |
-| 401, 403 or 429 with that body | `ProviderRefused`, retryable |
-| anything else, or no response | `ProviderUnknown`. So is each failure of a request that only reads |
+| 400, 402 or 404 with a Stripe error body | `ProviderRefused`, except for idempotency errors |
+| 401, 403 or 429 with a Stripe error body | `ProviderRefused`, retryable |
+| anything else, or no response | `ProviderUnknown`, as for every failed read |
 
-Stripe replays a 500 for the same idempotency key for a day. So only sessions and refunds are sent with our key. Stripe
-captures or cancels an intent only once, whatever the key is. Stripe takes no part in traces, so `traceparent` is not
-sent.
+Stripe replays a 500 for a day if the idempotency key is the same, so we send our key only when creating sessions and
+refunds. An intent can be captured or cancelled only once anyway. `traceparent` is not sent, because Stripe ignores it.
 """
 
 from __future__ import annotations
@@ -65,15 +64,15 @@ from services.orders.providers.provider import (
 )
 from services.shared.private_files import Reloadable, current_value, read_env, reloading_secret, secret_file
 
-API_VERSION: Final = "2026-08-26.dahlia"  # `make verify` checks requests and responses by the OpenAPI file of this one
-TIMEOUT_S: Final = 10.0  # no request waits for a bank: the customer does that, on Stripe's page
-RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024  # a page of a hundred intents with their charges has less than 1 MiB
-KEY_FIELD: Final = "shop_request"  # in the metadata
-# The events that the shop needs. It ignores all others.
+API_VERSION: Final = "2026-08-26.dahlia"  # `make verify` validates against this version's OpenAPI specification
+TIMEOUT_S: Final = 10.0  # API calls never wait for a bank, which only happens on the Checkout page
+RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024  # a page of 100 intents with their charges is under 1 MiB
+KEY_FIELD: Final = "shop_request"  # the metadata field that holds our request key
+# All other event types are ignored.
 EVENTS: Final = {
     "checkout.session.completed": News.RESULT,
     "checkout.session.expired": News.RESULT,
-    # The results of a delayed method. They may come after the shop has stopped asking, so the event feed has them too.
+    # Results of delayed methods can arrive after the shop has stopped polling, so they must be in the event feed too.
     "checkout.session.async_payment_succeeded": News.CHANGE,
     "checkout.session.async_payment_failed": News.CHANGE,
     "payment_intent.canceled": News.CHANGE,
@@ -92,8 +91,8 @@ _WARNINGS: Final = {
     "review.opened": HoldReason.PAYMENT_RISKY,
     "radar.early_fraud_warning.created": HoldReason.FRAUD_WARNING,
 }
-# Stripe's least amounts. In these currencies its unit is the minor unit of ISO 4217. In some others (ISK, UGX, MGA) it
-# is not, and a customer would pay a hundredth of the price, or a hundred times the price.
+# Stripe's minimum amounts. In these currencies, Stripe uses the ISO 4217 minor unit. In some others (ISK, UGX, MGA) it
+# does not, so charges would be off by a factor of 100.
 _LEAST: Final = {
     **dict.fromkeys(("AUD", "BRL", "CAD", "CHF", "EUR", "INR", "JPY", "NZD", "SGD", "USD"), 50),
     **dict.fromkeys(("ILS", "KRW", "ZAR"), 50),
@@ -107,18 +106,18 @@ _LEAST: Final = {
     "NOK": 300,
     "SEK": 300,
     "THB": 1000,
-    # Stripe names no least amount for these, and applies that of the account's currency. These are about 0.50 USD.
+    # Stripe publishes no minimum for these, and applies that of the account's currency. Each is about 0.50 USD.
     "CNY": 400,
     "TRY": 2500,
     "TWD": 1600,
 }
-# Debits, vouchers and transfers are confirmed days later, when the order's reservation has expired. The owner's
-# dashboard decides on all other methods.
+# Debits, vouchers and transfers are excluded because they take days to confirm, by which time the reservation has
+# expired. All other methods are controlled from the Stripe dashboard.
 DELAYED_METHODS: Final = (
     "acss_debit", "au_becs_debit", "bacs_debit", "boleto", "customer_balance", "konbini", "multibanco",
     "nz_bank_account", "oxxo", "pay_by_bank", "sepa_debit", "sofort", "us_bank_account",
 )  # fmt: skip
-# Stripe refuses the whole session for an email that it considers invalid. For an unusual one, its page asks instead.
+# Stripe rejects the whole session if it considers the email address invalid, so prefill only conventional addresses.
 _PLAIN_EMAIL: Final = re.compile(r"[\w.+-]+@[a-z0-9.-]+\.[a-z]{2,}", re.ASCII | re.IGNORECASE)
 _TITLE_CHARS_MAX: Final = 100  # two lines in the checkout on a phone
 STRIPE: Final = Method(
@@ -132,15 +131,15 @@ STRIPE: Final = Method(
     needs_return_url=True,
     wants_email=True,
     keys_kept_ms=24 * 3_600_000,
-    # Stripe allows an account about 100 requests a second. Most calls are one request, and a refund is three.
+    # Stripe allows about 100 requests a second per account. Most calls make one request, and a refund makes three.
     calls_per_s=25,
 )
-_TEST_CALLS_PER_S: Final = 6  # a test account has a quarter of the rate
+_TEST_CALLS_PER_S: Final = 6  # test accounts get a quarter of the rate limit
 
 _WEBHOOK_AGE_MAX_S: Final = 300
 _CLOCKS_S: Final = 300  # the shop's clock may be this far ahead of Stripe's
-_LISTED_LATE_S: Final = 30  # a session may appear in the list this long after its time of creation
-_PAGES_MAX: Final = 1000  # of one list. That takes some minutes, and their keys take some 30 MB
+_LISTED_LATE_S: Final = 30  # a new session may take this long to appear in lists
+_PAGES_MAX: Final = 1000  # per listing, which then takes a few minutes and about 30 MB for the keys
 _REFUND_STATES: Final = {
     "succeeded": "succeeded",
     "pending": "pending",
@@ -164,7 +163,7 @@ class _Object(Struct, frozen=True, kw_only=True):
 
     @property
     def key(self) -> str:
-        """Our key, or "" if the shop did not make the object."""
+        """Our request key, or "" if the shop did not create the object."""
         key = (self.metadata or {}).get(KEY_FIELD, "")
         return key if is_request_key(key) else ""
 
@@ -231,8 +230,11 @@ class _Dispute(_Object, frozen=True, kw_only=True):
 
     @property
     def taken(self) -> int:
-        """The part of `amount` that the bank has. Stripe may return a part even of a lost dispute, for example one that
-        was refunded before. Balance transactions are in the shop's currency, so only their proportion is used."""
+        """The part of `amount` that has been withdrawn from the shop and not reinstated.
+
+        Stripe may reinstate part of even a lost dispute, for example if it had already been refunded. Balance
+        transactions are in the account's currency, so only their ratio is used.
+        """
         withdrawn = -sum(one.amount for one in self.balance_transactions if one.amount < 0)
         if self.status in _DISPUTES_WITHOUT or not withdrawn:
             return self.amount if self.status in _DISPUTES_WITH_MONEY else 0
@@ -240,7 +242,7 @@ class _Dispute(_Object, frozen=True, kw_only=True):
 
 
 class _Subject(_Object, frozen=True, kw_only=True):
-    """The object of an event. These fields are the same in all versions of the API."""
+    """The object that an event refers to. These fields are the same in every API version."""
 
     id: str = ""
     status: str | None = None
@@ -258,7 +260,7 @@ class _Event(_Object, frozen=True, kw_only=True):
 
     @property
     def warning(self) -> HoldReason | None:
-        """The sign of fraud that the event is. A dispute that takes money shows in the charge instead."""
+        """The hold reason, if the event indicates fraud. Disputes that withdraw funds appear in the charge instead."""
         if self.type == "charge.dispute.created" and self.data.object.status in _DISPUTES_WITHOUT:
             return HoldReason.PAYMENT_INQUIRY
         return _WARNINGS.get(self.type)
@@ -274,18 +276,18 @@ class _Page(Struct, Generic[Listed], frozen=True):
 
     @property
     def after(self) -> str:
-        """The id after which the next page begins, or "" if this page is the last one."""
+        """The cursor for the next page, or "" on the last page."""
         return self.data[-1].id if self.has_more and self.data else ""
 
 
 _List = Callable[[Any], Awaitable[stripe.StripeObject]]
 
 
-# --- one request ------------------------------------------------------------------------------------------------------
+# --- HTTP requests----------------------------------------------------------------------------------------------------
 
 
 class _Transport(stripe.HTTPClient):
-    """Sends the package's requests. Its own client follows redirects, and reads responses of any size."""
+    """An HTTP client for the Stripe SDK. Unlike the default one, it ignores redirects and limits the response size."""
 
     name = "aiohttp"
 
@@ -304,14 +306,12 @@ class _Transport(stripe.HTTPClient):
                 async for part in response.content.iter_any():
                     body += part
                     if len(body) > RESPONSE_BYTES_MAX:
-                        raise ProviderUnknown(
-                            "answer_too_large", f"the response has more than {RESPONSE_BYTES_MAX} bytes"
-                        )
+                        raise ProviderUnknown("answer_too_large", f"the response exceeds {RESPONSE_BYTES_MAX} bytes")
         except TimeoutError:
             raise ProviderUnknown("timeout", f"no response within {self._timeout.total:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
             raise ProviderUnknown("connection_lost", str(error)[:200] or type(error).__name__) from None
-        _decode(body, dict)  # the package assumes an object
+        _decode(body, dict)  # the SDK assumes a JSON object
         if not 200 <= response.status < 300:
             raise _Failure(response.status, _decode(body, _ErrorBody).error, response.headers)
         return bytes(body), response.status, response.headers
@@ -328,10 +328,10 @@ class _ErrorBody(Struct, frozen=True):
 
 
 class _Failure(ProviderUnknown):
-    """A response with Stripe's own error body. `_change` decides whether it is a refusal."""
+    """An error response from Stripe. `_write` converts it to `ProviderRefused` where appropriate."""
 
     def __init__(self, status: int, error: _Error, headers: Mapping[str, str]) -> None:
-        message = re.sub(r"\S+@\S+", "(email)", (error.message or error.type)[:1000])  # the message is logged
+        message = re.sub(r"\S+@\S+", "(email)", (error.message or error.type)[:1000])  # redacted for logging
         super().__init__("provider_failed", f"Stripe responded with {status}: {message[:300]}")
         self.status, self.error = status, error
         self.is_replayed = headers.get("Idempotent-Replayed") == "true"
@@ -345,7 +345,7 @@ def _decode(raw: bytes | bytearray | str, kind: type[T]) -> T:
 
 
 async def _read(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
-    """Return the response to a request. Raises only `ProviderUnknown`."""
+    """Await a request and decode its response. Raises only `ProviderUnknown`."""
     try:
         response = (await request).last_response
     except stripe.StripeError as error:
@@ -355,7 +355,7 @@ async def _read(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
 
 
 async def _change(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
-    """Return the response to a request that changes something. Raises `ProviderRefused` and `ProviderUnknown`."""
+    """Await a write request and decode its response. Raises `ProviderRefused` or `ProviderUnknown`."""
     try:
         return await _read(request, kind)
     except _Failure as failure:
@@ -378,18 +378,18 @@ async def _each(
         yield page.data
         if not (after := page.after):
             return
-    raise ProviderUnknown("list_too_long", f"a list at Stripe has more than {_PAGES_MAX} pages")
+    raise ProviderUnknown("list_too_long", f"a Stripe list exceeds {_PAGES_MAX} pages")
 
 
 def _unknown_status(what: str, status: str | None) -> ProviderUnknown:
-    return ProviderUnknown("answer_invalid", f"the {what} has the unknown status {str(status)[:50]}")
+    return ProviderUnknown("answer_invalid", f"unknown {what} status: {str(status)[:50]}")
 
 
 # --- the adapter ------------------------------------------------------------------------------------------------------
 
 
 class StripeProvider:
-    """A `Provider`, its `Books` and its `Changes`. The caller closes the session."""
+    """Implements `Provider`, `Books` and `Changes`. The caller is responsible for closing the session."""
 
     def __init__(
         self,
@@ -401,7 +401,7 @@ class StripeProvider:
         timeout_s: float = TIMEOUT_S,
         method: Method = STRIPE,
     ) -> None:
-        stripe.enable_telemetry = False  # the package has this setting only for the whole process
+        stripe.enable_telemetry = False  # the SDK only offers this as a global setting
         self.method = method
         self._api_key, self._secrets, self._url = api_key, webhook_secrets, url
         self._transport = _Transport(session, timeout_s)
@@ -410,7 +410,7 @@ class StripeProvider:
 
     @property
     def _api(self) -> stripe.StripeClient:
-        """The client with the newest API key."""
+        """The SDK client, recreated whenever the API key changes."""
         key = current_value(self._api_key)
         if self._client is None or self._client[0] != key:
             client = stripe.StripeClient(
@@ -424,12 +424,12 @@ class StripeProvider:
         return self._client[1]
 
     async def authorise(self, request: Authorise, *, traceparent: str | None = None) -> Result:
-        # There is no `expires_at`. It must be 30 minutes ahead, so Stripe would refuse a request that is sent late. The
-        # shop closes the page when the time to pay is over.
+        # `expires_at` is omitted, because it must be at least 30 minutes ahead and Stripe would reject a delayed
+        # request. The shop expires the session itself at the payment deadline.
         parameters: stripe.params.checkout.SessionCreateParams = {
             "mode": "payment",
             "excluded_payment_method_types": list(DELAYED_METHODS),
-            # New accounts have this on. Then Stripe would be the seller and add tax.
+            # On by default for new accounts, which would make Stripe the merchant of record and add tax.
             "managed_payments": {"enabled": False},
             "success_url": request.return_url,
             "cancel_url": request.return_url,
@@ -451,7 +451,7 @@ class StripeProvider:
                 "metadata": {KEY_FIELD: request.key},
             },
         }
-        if request.currency == "CNY" and request.capture:  # WeChat Pay requires this, and cannot hold money
+        if request.currency == "CNY" and request.capture:  # required by WeChat Pay, which has no manual capture
             parameters["payment_method_options"] = {"wechat_pay": {"client": "web"}}
         if _PLAIN_EMAIL.fullmatch(request.email):
             parameters["customer_email"] = request.email
@@ -459,8 +459,9 @@ class StripeProvider:
         try:
             return await self._session_result(await _change(sent, _Session))
         except _Failure as failure:
-            # No retry can get a page's address if Stripe replays its failure, or knows the key with other parameters,
-            # as after an upgrade or a restore. Nobody can pay without that address.
+            # If Stripe replays a failure, or has seen the key with different parameters (after an upgrade or restore),
+            # no retry can obtain the Checkout URL. Nobody can pay without it, so it is safe to treat this as a
+            # rejection.
             is_reused = failure.status == 400 and failure.error.type == "idempotency_error"
             if is_reused or (failure.status >= 500 and failure.is_replayed):
                 raise ProviderRefused("stripe_failed", failure.detail) from None
@@ -483,12 +484,12 @@ class StripeProvider:
                 return _closed(session)
             if session.payment_intent is None:
                 raise _unknown_status("session", session.status)
-            intent_id = session.payment_intent  # the customer was faster
+            intent_id = session.payment_intent  # the customer completed the session first
         sent = self._api.v1.payment_intents.cancel_async(intent_id, {"expand": ["latest_charge"]})
         return Succeeded(await self._charge(await _change(sent, _Intent)))
 
     async def _expire(self, session_id: str) -> _Session:
-        """Close a page, and return its session. If the customer has paid in the last moment, it is complete."""
+        """Expire a session and return it. Its status is `complete` if the customer paid just in time."""
         try:
             return await _change(self._api.v1.checkout.sessions.expire_async(session_id), _Session)
         except ProviderRefused as refused:
@@ -536,11 +537,14 @@ class StripeProvider:
     async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
         header = headers.get("Stripe-Signature", "")
         if not any(_is_signed(body, header, secret) for secret in current_value(self._secrets)):
-            raise InvalidWebhook("signature_invalid", "The webhook has no valid signature of Stripe")
-        # The package would use its own clock, and accept any time in the future. It has checked the first `t`.
+            raise InvalidWebhook("signature_invalid", "The webhook has no valid Stripe signature")
+        # Check the timestamp here, because the SDK would use its own clock and accept any future time. The signature
+        # that it verified covers the first `t`.
         signed_s = int(next(part for part in header.split(",") if part.startswith("t=")).split("=")[1])
         if abs(now_s - signed_s) > _WEBHOOK_AGE_MAX_S:
-            raise InvalidWebhook("timestamp_invalid", f"The webhook was not signed within {_WEBHOOK_AGE_MAX_S} s")
+            raise InvalidWebhook(
+                "timestamp_invalid", f"The webhook timestamp is off by more than {_WEBHOOK_AGE_MAX_S} s"
+            )
         try:
             event = _decode(body, _Event)
         except ProviderUnknown as error:
@@ -554,7 +558,7 @@ class StripeProvider:
         return ChangesPage(tuple([one for event in page.data for one in await self._ours(event)]), page.after)
 
     async def _ours(self, event: _Event) -> tuple[WebhookEvent, ...]:
-        """Return the event as the shop needs it, or nothing if it does not concern the shop."""
+        """Convert a Stripe event to a tuple of one `WebhookEvent`, or to () if it does not concern the shop."""
         if event.type not in EVENTS:
             return ()
         subject = event.data.object
@@ -598,7 +602,7 @@ class StripeProvider:
         return [one async for page in pages for one in page]
 
     async def _session_result(self, session: _Session) -> Result:
-        if session.status == "open" and session.url:  # also after a declined card: the customer may try another one
+        if session.status == "open" and session.url:  # even after a decline, since the customer can try another card
             return RequiresAction(session.id, session.url)
         if session.status == "expired":
             return Declined(DeclineCode.VOIDED, "expired", session.id)
@@ -609,7 +613,7 @@ class StripeProvider:
     async def _intent_result(self, intent: _Intent) -> Result:
         if intent.was_authorised:
             return Succeeded(await self._charge(intent))
-        if intent.status in ("processing", "requires_action"):  # such as a debit, or a voucher that is not paid yet
+        if intent.status in ("processing", "requires_action"):  # for example, a direct debit or an unpaid voucher
             return Pending(intent.id)
         if intent.status in ("canceled", "requires_payment_method"):
             code = DeclineCode.VOIDED if intent.status == "canceled" else DeclineCode.OTHER
@@ -626,7 +630,7 @@ class StripeProvider:
     async def _charge(self, intent: _Intent) -> Charge:
         refunded = disputed = lost = 0
         if intent.latest_charge is not None and intent.amount_received:
-            if intent.latest_charge.amount_refunded:  # Stripe does not say whether that sum includes failed refunds
+            if intent.latest_charge.amount_refunded:  # Stripe does not document whether this includes failed refunds
                 refunded = sum(one.amount for one in await self._refunds_of(intent.id) if one.state != "failed")
             if intent.latest_charge.disputed:
                 pages = _each(self._api.v1.disputes.list_async, _Page[_Dispute], payment_intent=intent.id)
@@ -641,7 +645,7 @@ class StripeProvider:
                 intent.amount_received,
                 refunded,
                 is_voided=intent.status == "canceled",
-                charged_back=min(disputed, intent.amount_received),  # a bank may take more, by a rate of exchange
+                charged_back=min(disputed, intent.amount_received),  # exchange rates can make a dispute larger
                 lost=min(lost, intent.amount_received),
                 is_risky=intent.is_risky,
             )
@@ -650,16 +654,18 @@ class StripeProvider:
 
 
 class _SessionIndex:
-    """Finds a session by our key. Stripe can only list sessions by time, and its search may be an hour behind.
+    """Finds Checkout Sessions by our request key.
 
-    After an outage many payments are looked for at once. So they share the lists, and each list reads only the sessions
-    that are new. Only ids are kept, which never change."""
+    Stripe can only list sessions by time, and its search API can lag by an hour. After an outage, many payments are
+    looked up concurrently, so they share incremental scans of that list. Only ids are cached, because they never
+    change.
+    """
 
     def __init__(self, read: _List) -> None:
         self._read = read
         self._ids: dict[str, str] = {}
-        self._from_s = self._until_s = 0  # `_ids` has all sessions that were created in this time
-        self._begun = self._ended = 0  # the numbers of the last list that has begun, and that was read to its end
+        self._from_s = self._until_s = 0  # `_ids` contains every session created in this interval
+        self._begun = self._ended = 0  # scan sequence numbers
         self._listing = asyncio.Lock()
 
     async def find(self, lookup: Lookup) -> str | None:
@@ -701,11 +707,11 @@ def _is_signed(body: bytes, header: str, secret: str) -> bool:
 
 
 def open_stripe(session: aiohttp.ClientSession) -> StripeProvider:
-    """Return the adapter, with STRIPE_API_KEY and STRIPE_WEBHOOK_SECRETS. Raises `kvstore.StartupError`."""
-    api_key = _secret("STRIPE_API_KEY", r"[sr]k_\w+", "a secret key of your Stripe account, sk_… or rk_…")
-    secrets = _secret("STRIPE_WEBHOOK_SECRETS", r"whsec_\S+(\s+whsec_\S+)*", "the secret of your webhook, whsec_…")
+    """Create the adapter from the STRIPE_* environment variables. Raises `kvstore.StartupError`."""
+    api_key = _secret("STRIPE_API_KEY", r"[sr]k_\w+", "your Stripe secret key, sk_… or rk_…")
+    secrets = _secret("STRIPE_WEBHOOK_SECRETS", r"whsec_\S+(\s+whsec_\S+)*", "your webhook signing secret, whsec_…")
     if is_test := "_test_" in api_key():
-        log.warning("STRIPE_API_KEY is a test key: anybody can pay with a test card, and no money comes")
+        log.warning("STRIPE_API_KEY is a test key: anyone can pay with a test card, and no money is collected")
     rate = read_env("STRIPE_CALLS_PER_S") or str(_TEST_CALLS_PER_S if is_test else STRIPE.calls_per_s)
     if not re.fullmatch(r"[1-9][0-9]{0,4}", rate):
         raise kvstore.StartupError(f"STRIPE_CALLS_PER_S must be a whole number from 1 to 99999, not {rate!r}")
@@ -719,9 +725,9 @@ def open_stripe(session: aiohttp.ClientSession) -> StripeProvider:
 def _secret(name: str, form: str, what: str) -> Callable[[], str]:
     def checked(text: str) -> str:
         if not re.fullmatch(form, text.strip(), re.ASCII):
-            raise kvstore.StartupError(f"The provider stripe needs {name}: set it to {what}")
+            raise kvstore.StartupError(f"The stripe provider requires {name}: set it to {what}")
         return text.strip()
 
-    if not secret_file(name).exists():  # otherwise a random secret would be made
+    if not secret_file(name).exists():  # require the variable, or a random secret would be generated
         checked(read_env(name))
     return reloading_secret(name, checked)
