@@ -8,7 +8,7 @@ import aiohttp
 import click
 
 from services.orders.providers.contract_tests import CHECKS, ContractBroken, Rig
-from services.orders.providers.loading import OpenProvider
+from services.orders.providers.loading import ProviderFactory
 from services.orders.providers.provider import ProviderRefused, ProviderUnknown, RequiresAction
 from services.shared.http.connections import create_connector
 
@@ -20,7 +20,7 @@ class _InteractiveRig(Rig):
         click.echo(f"         pay here: {action.url or action.qr}")
 
 
-async def run_checks(open_provider: OpenProvider, **options: Any) -> bool:
+async def run_checks(open_provider: ProviderFactory, **options: Any) -> bool:
     """Run all checks, and return True if none failed. `options` are passed to `Rig`."""
     passed = True
     async with aiohttp.ClientSession(connector=create_connector()) as session:

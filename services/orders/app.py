@@ -53,7 +53,7 @@ from services.orders.prices.pricing import Pricing
 from services.orders.prices.unsellable import ShopSurvey
 from services.orders.privacy.erasure_reports import ErasureReports
 from services.orders.privacy.export import ExportEndpoints
-from services.orders.providers.loading import OpenProvider
+from services.orders.providers.loading import ProviderFactory
 from services.orders.providers.methods import PaymentMethods
 from services.orders.records.backups import watch_backups
 from services.orders.records.public_events import EVENT_LOG
@@ -105,7 +105,7 @@ class Settings(Struct, frozen=True, kw_only=True):
 
     users_url: str = ""
     users_secrets: Callable[[], Sequence[str]] = tuple
-    providers: Sequence[OpenProvider] = ()
+    providers: Sequence[ProviderFactory] = ()
     return_origins: Sequence[str] = ()  # allowed origins for `return_url`, in addition to the storefront
     cors_origins: Sequence[str] = ()  # also allowed for `return_url`
     pay_within_s: float = PAY_WITHIN_S

@@ -62,9 +62,9 @@ from services.shared.store.sealing import DECODE_ERRORS, decode_redacted
 from services.shared.store.sessions import former_admin_key, signed_out_key
 from services.shared.work import jobs
 
-POSITION: Final = b"orders/user-events"
+POSITION_KEY: Final = b"orders/user-events"
 
-Data = (
+EventData = (
     events.SessionEnded
     | events.AccountBlocked
     | events.RoleChanged
@@ -75,7 +75,7 @@ Data = (
     | events.ContactCorrected
     | events.EmailSurge
 )
-_DATA: Final[dict[str, type[Data]]] = {
+_DATA_TYPES: Final[dict[str, type[EventData]]] = {
     events.SESSION_ENDED: events.SessionEnded,
     events.ALL_SESSIONS_ENDED: events.AllSessionsEnded,
     events.ROLE_CHANGED: events.RoleChanged,
@@ -90,10 +90,12 @@ _DATA: Final[dict[str, type[Data]]] = {
 
 
 class UserEventEndpoints:
-    def __init__(self, store: kvstore.Client, ended: EndedSessions, secrets: Callable[[], Sequence[str]]) -> None:
+    def __init__(
+        self, store: kvstore.Client, ended_sessions: EndedSessions, secrets: Callable[[], Sequence[str]]
+    ) -> None:
         self._store = store
-        self._ended = ended
-        self._api_keys = ApiKeys(store, ended)
+        self._ended_sessions = ended_sessions
+        self._api_keys = ApiKeys(store, ended_sessions)
         self._secrets = secrets
 
     @post(
@@ -108,48 +110,48 @@ class UserEventEndpoints:
 
         The request must be signed by the user service. Duplicate events are ignored.
         """
-        event, data = self._checked(call.request, await read_body(call.request))
+        event, data = self._verify(call.request, await read_body(call.request))
         after = call.request.headers.get(AFTER_HEADER, "")
         if isinstance(data, events.AllSessionsEnded):
             await read_restore(self._store)  # detect a restore of our own store before overwriting the record
 
-        async def body(txn: kvstore.Transaction) -> str | None:
+        async def apply_event(txn: kvstore.Transaction) -> str | None:
             """Apply the event. Return our position if earlier events are missing."""
             await self._apply(txn, data)
-            record = await txn.get(POSITION)
+            record = await txn.get(POSITION_KEY)
             stored = record.value.decode(errors="replace") if record is not None else ""
             position = stored if is_event_id(stored) else NO_EVENT
-            if isinstance(data, events.AccountBlocked) and not _has(position, event.id):
+            if isinstance(data, events.AccountBlocked) and not _has_received(position, event.id):
                 await apply_block_event(self._store, txn, data)
-            if isinstance(data, events.RoleChanged) and not _has(position, event.id):
-                await self._follow_role(txn, data)
-            if isinstance(data, events.EmailSurge) and not _has(position, event.id):
+            if isinstance(data, events.RoleChanged) and not _has_received(position, event.id):
+                await self._apply_role_change(txn, data)
+            if isinstance(data, events.EmailSurge) and not _has_received(position, event.id):
                 write(txn, [put_alert(Alarm.ACCOUNT_EMAILS), use_reserve(Service.ORDERS)])
             if after != NO_EVENT and not is_event_id(after):
                 return None  # the preceding event is unknown, so the position cannot advance
-            if not _has(position, after):
+            if not _has_received(position, after):
                 return position
-            if not _has(position, event.id):
-                write(txn, [kvstore.Put(POSITION, event.id.encode()), use_reserve(Service.ORDERS)])
+            if not _has_received(position, event.id):
+                write(txn, [kvstore.Put(POSITION_KEY, event.id.encode()), use_reserve(Service.ORDERS)])
             return None
 
-        missing_after = await self._store.run_transaction(body)
+        missing_after = await self._store.run_transaction(apply_event)
         if isinstance(data, events.SessionEnded):
-            self._ended.mark_revoked([data.session_id])
+            self._ended_sessions.mark_revoked([data.session_id])
         elif isinstance(data, events.AllSessionsEnded):
-            self._ended.mark_all_revoked(_issued_before_s(data))
+            self._ended_sessions.mark_all_revoked(_issued_before_s(data))
         if missing_after is not None:
             detail = f"Resend all events after the one in {REWIND_HEADER}"
             raise Problem("events_missing", detail, headers={REWIND_HEADER: missing_after})
         return web.Response(status=204)
 
-    def _checked(self, request: web.Request, body: bytes) -> tuple[Event, Data | None]:
+    def _verify(self, request: web.Request, body: bytes) -> tuple[Event, EventData | None]:
         """Verify and decode an event. Its data is None if the type is unknown. Raises `Problem` `invalid_webhook`."""
         try:
             signed_id = verify(request.headers, self._secrets(), body, time.time())
             event = decode_event(body)
-            kind = _DATA.get(event.type)
-            data = msgspec.convert(event.data, kind) if kind is not None else None
+            data_type = _DATA_TYPES.get(event.type)
+            data = msgspec.convert(event.data, data_type) if data_type is not None else None
         except BadSignature as error:
             raise Problem("invalid_webhook", str(error)) from None
         except (ValueError, RecursionError):
@@ -158,12 +160,12 @@ class UserEventEndpoints:
             raise Problem("invalid_webhook", "This event is not from the user service")
         return event, data
 
-    async def _apply(self, txn: kvstore.Transaction, data: Data | None) -> None:
+    async def _apply(self, txn: kvstore.Transaction, data: EventData | None) -> None:
         if isinstance(data, events.SessionEnded):
             if await txn.get(signed_out_key(Service.ORDERS, data.session_id)) is None:
-                write(txn, self._ended.revoke_writes([data.session_id]))
+                write(txn, self._ended_sessions.revoke_writes([data.session_id]))
         elif isinstance(data, events.AllSessionsEnded):
-            write(txn, self._ended.revoke_all_writes(_issued_before_s(data)))
+            write(txn, self._ended_sessions.revoke_all_writes(_issued_before_s(data)))
             restore = restore_from_record(await txn.get(RESTORE_KEY))
             is_new = data.ended_ms > (restore.accounts.until_ms if restore.accounts else restore.confirmed_ms)
             # Someone who was an admin during the lost period may no longer be one, yet their tokens were accepted until
@@ -174,11 +176,13 @@ class UserEventEndpoints:
                 lost = LostInterval(data.known_until_ms, data.ended_ms).after(restore.accounts)
                 txn.put(RESTORE_KEY, encode(replace(restore, accounts=lost)))
         elif isinstance(data, events.AccountErased):
-            mark = erased_key(Service.ORDERS, data.user_id)
-            if await txn.get(mark) is None:
-                gone_ms, by_ms = data.tokens_gone_ms, data.addresses_until_ms
-                job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(data.user_id), by_ms=by_ms, tokens_gone_ms=gone_ms)
-                write(txn, [kvstore.Put(mark, b""), job, use_reserve(Service.ORDERS)])
+            marker = erased_key(Service.ORDERS, data.user_id)
+            if await txn.get(marker) is None:
+                tokens_gone_ms, deadline_ms = data.tokens_gone_ms, data.addresses_until_ms
+                job = jobs.put(
+                    Service.ORDERS, FORGET_CUSTOMER, str(data.user_id), by_ms=deadline_ms, tokens_gone_ms=tokens_gone_ms
+                )
+                write(txn, [kvstore.Put(marker, b""), job, use_reserve(Service.ORDERS)])
                 # Admins are normally demoted before erasure, but after a restore only the erasure is replayed.
                 await self._revoke(txn, ApiKeyState.ADMIN_LEFT, lambda grant: grant.admin == data.user_id)
         elif isinstance(data, events.GuestErased):
@@ -190,8 +194,8 @@ class UserEventEndpoints:
             job = jobs.put(Service.ORDERS, CHECK_CORRECTION_JOB, f"{data.order_id}-{data.corrected_ms}")
             write(txn, [job, use_reserve(Service.ORDERS)])
 
-    async def _follow_role(self, txn: kvstore.Transaction, data: events.RoleChanged) -> None:
-        def is_void(grant: Grant) -> bool:
+    async def _apply_role_change(self, txn: kvstore.Transaction, data: events.RoleChanged) -> None:
+        def should_revoke(grant: Grant) -> bool:
             return (
                 grant.may_belong_to(data.user_id) if data.previous_role is Role.ADMIN else grant.admin == data.user_id
             )
@@ -201,23 +205,25 @@ class UserEventEndpoints:
             txn.delete(marker)
         else:
             txn.put(marker, b"", lease=kvstore.lease_for(TOKEN_AGE_MAX_S))
-            await self._revoke(txn, ApiKeyState.ADMIN_LEFT, is_void)
+            await self._revoke(txn, ApiKeyState.ADMIN_LEFT, should_revoke)
 
-    async def _revoke(self, txn: kvstore.Transaction, why: ApiKeyState, is_void: Callable[[Grant], bool]) -> None:
+    async def _revoke(
+        self, txn: kvstore.Transaction, reason: ApiKeyState, should_revoke: Callable[[Grant], bool]
+    ) -> None:
         """Revoke the API keys, subscriptions and owner notifications whose grant matches `should_revoke`."""
-        await self._api_keys.disable(txn, why, is_void)
-        await suspend_subscriptions(txn, Service.ORDERS, is_void)
+        await self._api_keys.disable(txn, reason, should_revoke)
+        await suspend_subscriptions(txn, Service.ORDERS, should_revoke)
         owner = await txn.range(OWNER_KEY)
         for record in owner.records:
-            if why is ApiKeyState.RESTORED and owner.is_from_backup(record):
+            if reason is ApiKeyState.RESTORED and owner.is_from_backup(record):
                 continue  # restored along with the accounts, and needed to alert the owner to the restore
             # No emails are sent for a damaged record, and `emails/following.py` reports it.
             with suppress(*DECODE_ERRORS):
-                if is_void(decode_redacted(StoredOwner, record.value).grant):
+                if should_revoke(decode_redacted(StoredOwner, record.value).grant):
                     write(txn, [kvstore.Delete(OWNER_KEY), put_alert(Alarm.OWNER_EMAIL_REMOVED)])
 
 
-def _has(position: str, event_id: str) -> bool:
+def _has_received(position: str, event_id: str) -> bool:
     """Return whether an inbox at `position` has already received the event."""
     return event_id == NO_EVENT or (position != NO_EVENT and is_at_or_after(position, event_id))
 

@@ -24,9 +24,9 @@ from prometheus_client import CollectorRegistry
 import kvstore
 from services.orders.jobs import DEAD_LETTER_REASONS, OrderJobs
 from services.orders.migrations import MIGRATIONS
-from services.orders.payments.lost_webhooks import begin_changes
-from services.orders.payments.reconciliation_rounds import begin_rounds
-from services.orders.providers.loading import OpenProvider
+from services.orders.payments.lost_webhooks import ensure_polling_jobs
+from services.orders.payments.reconciliation_rounds import ensure_reconciliation_jobs
+from services.orders.providers.loading import ProviderFactory
 from services.orders.providers.provider import Provider
 from services.orders.staff.index import OrderIndex
 from services.shared.http.connections import create_connector, raise_descriptor_limit
@@ -57,7 +57,7 @@ class Listener(Struct, frozen=True):
 
 
 def run_worker(
-    endpoints: str | None, providers: Sequence[OpenProvider], stop_s: float, listener: Listener | None = None
+    endpoints: str | None, providers: Sequence[ProviderFactory], stop_s: float, listener: Listener | None = None
 ) -> None:
     """Run jobs until SIGTERM or SIGINT.
 
@@ -67,11 +67,11 @@ def run_worker(
     if listener is not None:
         check_host(listener.host, listener.insecure)
     raise_descriptor_limit()
-    uvloop.run(_work(endpoints, providers, stop_s, listener))
+    uvloop.run(_main(endpoints, providers, stop_s, listener))
 
 
-async def _work(
-    endpoints: str | None, providers: Sequence[OpenProvider], stop_s: float, listener: Listener | None
+async def _main(
+    endpoints: str | None, providers: Sequence[ProviderFactory], stop_s: float, listener: Listener | None
 ) -> None:
     loop = asyncio.get_running_loop()
     async with (
@@ -81,8 +81,8 @@ async def _work(
         aiohttp.ClientSession(connector=create_connector(limit=0), cookie_jar=aiohttp.DummyCookieJar()) as session,
         AsyncExitStack() as stack,
     ):
-        opened = [open_provider(session) for open_provider in providers]
-        jobs: OrderJobs = OrderJobs(store, *opened, share=lambda: worker.share)
+        adapters = [factory(session) for factory in providers]
+        jobs: OrderJobs = OrderJobs(store, *adapters, share=lambda: worker.share)
         registry = CollectorRegistry()
         metrics = WorkMetrics(
             registry, jobs.handlers, {*DEAD_LETTER_REASONS, Worker.INTERNAL, Worker.CONFLICT, Worker.INTERRUPTED}
@@ -98,21 +98,21 @@ async def _work(
         app = create_monitoring_app(store, metrics=Metrics(registry), readiness_error=lambda: worker.readiness_error)
         if listener is not None:
             await stack.enter_async_context(listening(ServiceRunner(app), listener.host, listener.port))
-        working = asyncio.create_task(_run(store, worker, app[STATE].migrated))
-        beginning = asyncio.create_task(_begin_rounds(store, opened))
+        worker_task = asyncio.create_task(_run(store, worker, app[STATE].migrated))
+        setup_task = asyncio.create_task(_schedule_reconciliation(store, adapters))
 
         def stop() -> None:
             app[STATE].stopping = True
-            working.cancel()
+            worker_task.cancel()
 
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, stop)
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(signum, stop)
         tune_gc()
         log.info("working", pid=os.getpid())
-        await asyncio.wait((working,))
-        beginning.cancel()
-        if not working.cancelled():
-            working.result()
+        await asyncio.wait((worker_task,))
+        setup_task.cancel()
+        if not worker_task.cancelled():
+            worker_task.result()
     log.info("stopped")
 
 
@@ -121,12 +121,12 @@ async def _run(store: kvstore.Client, worker: Worker, migrated: asyncio.Event) -
     await _check_master_key(store)
     async with MIGRATIONS.running(store, migrated):
         await migrated.wait()
-        indexing = asyncio.create_task(OrderIndex(store).keep_writing())
-        indexing.add_done_callback(log_failure)
+        index_task = asyncio.create_task(OrderIndex(store).keep_writing())
+        index_task.add_done_callback(log_failure)
         try:
             await worker.run()
         finally:
-            indexing.cancel()
+            index_task.cancel()
 
 
 async def _check_master_key(store: kvstore.Client) -> None:
@@ -145,12 +145,12 @@ async def _check_master_key(store: kvstore.Client) -> None:
         await asyncio.sleep(RESTART_DELAY_S)
 
 
-async def _begin_rounds(store: kvstore.Client, providers: Sequence[Provider]) -> None:
+async def _schedule_reconciliation(store: kvstore.Client, providers: Sequence[Provider]) -> None:
     """Create the recurring reconciliation jobs, retrying until the store is available."""
     while True:
         try:
-            await begin_rounds(store)
-            await begin_changes(store, providers)
+            await ensure_reconciliation_jobs(store)
+            await ensure_polling_jobs(store, providers)
         except kvstore.KvError as error:
             log.warning("cannot schedule payment reconciliation yet", code=error.code)
             await asyncio.sleep(RESTART_DELAY_S)

@@ -23,7 +23,7 @@ from demo.seed.prices import COUPONS, TABLES
 from services.admin.audit.run import audit
 from services.contracts.catalogue.products import escaped
 from services.orders.invoices.issuing import issue_all
-from services.orders.payments.reconciliation_rounds import begin_rounds
+from services.orders.payments.reconciliation_rounds import ensure_reconciliation_jobs
 from services.orders.privacy.erasure import FORGET_CUSTOMER
 from services.orders.records.orders import UNREPORTED
 from services.orders.records.withdrawals import DECLARATIONS
@@ -89,7 +89,7 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         with_programs(store),
         PaidShop(store, directory, with_users=True, all_methods=True, with_credit=True, mailer=Outbox()) as paid,
     ):
-        await begin_rounds(store)
+        await ensure_reconciliation_jobs(store)
         await create_staff(store, "owner@example.com", PASSWORD, "Owner", 0, Role.ADMIN, replace=False)
         paid.staff, paid.buyer = await paid.shop.sign_in("owner@example.com"), await paid.shop.register()
         orders = await be_busy(paid)

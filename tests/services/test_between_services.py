@@ -31,7 +31,7 @@ from services.orders.privacy.erasure import FORGET_CUSTOMER, forget_order
 from services.orders.records.orders import address_key
 from services.orders.records.restores import read_restore
 from services.orders.rules.draft import FORGET_ORDER
-from services.orders.user_events import POSITION
+from services.orders.user_events import POSITION_KEY
 from services.shared import private_files
 from services.shared.auth import ended_sessions
 from services.shared.auth.tokens import Role
@@ -115,7 +115,7 @@ async def jobs_of_guests(store: kvstore.Client) -> list[kvstore.Record]:
 async def revision_of(store: kvstore.Client) -> int:
     """Return the revision after the first write of the order service, which a background task makes at its start."""
     await read_restore(store)
-    return (await store.range(POSITION)).revision
+    return (await store.range(POSITION_KEY)).revision
 
 
 # --- the inbox --------------------------------------------------------------------------------------------------------
@@ -238,7 +238,7 @@ async def test_without_its_position_orders_gets_the_marks_back(shop: Shop, posit
     await erase(shop, ada)
     await shop.told_orders()
     marks = [erased_key(Service.ORDERS, ada.id), signed_out_key(Service.ORDERS, _session_of(ada))]
-    lost = kvstore.Delete(POSITION) if position is None else kvstore.Put(POSITION, position)
+    lost = kvstore.Delete(POSITION_KEY) if position is None else kvstore.Put(POSITION_KEY, position)
     await shop.store.txn(success=[*map(kvstore.Delete, marks), lost])
     for mark in marks:
         await soon(partial(shop.store.get, mark))

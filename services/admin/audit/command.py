@@ -18,7 +18,7 @@ from rich.text import Text
 import kvstore
 from services.admin.audit.findings import CODES
 from services.admin.audit.run import CannotAudit, Report, audit
-from services.orders.providers.loading import OpenProvider
+from services.orders.providers.loading import ProviderFactory
 from services.orders.providers.provider import Books, Provider, ProviderUnknown
 from services.shared.http.connections import create_connector
 from services.shared.store.connecting import connect_service
@@ -30,7 +30,7 @@ _WIDTH_UNBOUNDED: Final = 100_000  # avoids truncation when the output is not a 
 
 
 async def run_audit(
-    endpoints: str, users_endpoints: str, providers: Sequence[OpenProvider], *, as_json: bool, declined_cards: int
+    endpoints: str, users_endpoints: str, providers: Sequence[ProviderFactory], *, as_json: bool, declined_cards: int
 ) -> int:
     """Run the auditor, print its report, and return the exit code.
 

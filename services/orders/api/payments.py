@@ -551,7 +551,7 @@ class WebhookEndpoints:
         for event in webhook.events:
             if not (event.news is News.ANSWER and now_ms() - event.created_ms < _ECHO_AGE_MAX_MS):
                 try:
-                    await self._inbox.take(provider, event)
+                    await self._inbox.receive(provider, event)
                 except kvstore.Again:
                     raise Problem("contended", "Too many concurrent updates to the order: resend the event") from None
         if webhook.body:

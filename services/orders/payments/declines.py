@@ -49,124 +49,128 @@ from services.shared.store.ids import now_ms
 from services.shared.store.records import revision_of
 
 DECLINED_CARDS: Final = 10  # the default limit per customer per hour
-_CUSTOMERS_AT_AN_ADDRESS: Final = 5  # an IP address gets the allowance of this many customers
+_CUSTOMERS_PER_ADDRESS: Final = 5  # an IP address gets the allowance of this many customers
 _HOUR_S: Final = DECLINE_WINDOW_MS / 1000
 _OPEN_MAX: Final = 25_000  # attempts awaiting a result, about 25 MB. Beyond this, the oldest are dropped
 # How many recent declines to load when the watch starts, about 20 MB. The first card payment waits for this read.
-_RECALLED_MAX: Final = 100_000
+_PRELOAD_MAX: Final = 100_000
 
 log = structlog.get_logger("services.orders")
 
 
-class Declines:
+class DeclineCounter:
     """Counts declined cards, without doing any I/O.
 
     A sender is a user id or a network number. Network numbers are negated, because a guest's user id is the same
     number.
     """
 
-    def __init__(self, of_customer: int, clock_s: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, customer_limit: int, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._clock_s = clock_s
-        self._of_customer = Limit("declines", of_customer, _HOUR_S, clock_s)
-        self._of_network = Limit("declines", of_customer * _CUSTOMERS_AT_AN_ADDRESS, _HOUR_S, clock_s)
+        self._customer_limit = Limit("declines", customer_limit, _HOUR_S, clock_s)
+        self._network_limit = Limit("declines", customer_limit * _CUSTOMERS_PER_ADDRESS, _HOUR_S, clock_s)
         self._forgiven = {
-            self._of_customer: Limit("forgiven", of_customer, _HOUR_S, clock_s),
-            self._of_network: Limit("forgiven", of_customer * _CUSTOMERS_AT_AN_ADDRESS, _HOUR_S, clock_s),
+            self._customer_limit: Limit("forgiven", customer_limit, _HOUR_S, clock_s),
+            self._network_limit: Limit("forgiven", customer_limit * _CUSTOMERS_PER_ADDRESS, _HOUR_S, clock_s),
         }
         # The start time and senders of each open attempt, by payment key. A placeholder object stands in for the key
         # until the payment has been created.
         self._open: OrderedDict[object, tuple[float, tuple[int, ...]]] = OrderedDict()
-        self._open_of: dict[int, set[object]] = {}
-        self._listed_to = 0  # revision up to which the shared list has been counted
+        self._open_by_sender: dict[int, set[object]] = {}
+        self._counted_revision = 0  # revision up to which the shared list has been counted
 
     def wait_s(self, user_id: int, network: int) -> int:
         """Return the seconds until the next attempt is allowed, or 0 if it is allowed now. `network` may be 0."""
         while self._open:  # open attempts expire after an hour, like declines
-            name, (since_s, _) = next(iter(self._open.items()))
-            if len(self._open) < _OPEN_MAX and self._clock_s() < since_s + _HOUR_S:
+            attempt, (opened_s, _) = next(iter(self._open.items()))
+            if len(self._open) < _OPEN_MAX and self._clock_s() < opened_s + _HOUR_S:
                 break
-            self.close(name)
+            self.close(attempt)
         senders = _senders(user_id, network)
-        return max(self._limit(who).wait_s(who, len(self._open_of.get(who, ())) + 1) for who in senders)
+        return max(
+            self._limit(sender).wait_s(sender, len(self._open_by_sender.get(sender, ())) + 1) for sender in senders
+        )
 
-    def open(self, name: object, user_id: int, network: int) -> None:
+    def open(self, attempt: object, user_id: int, network: int) -> None:
         """Start counting an attempt that has no result yet."""
-        self.close(name)
+        self.close(attempt)
         senders = _senders(user_id, network)
-        self._open[name] = self._clock_s(), senders
-        for who in senders:
-            self._open_of.setdefault(who, set()).add(name)
+        self._open[attempt] = self._clock_s(), senders
+        for sender in senders:
+            self._open_by_sender.setdefault(sender, set()).add(attempt)
 
-    def close(self, name: object) -> tuple[int, ...]:
+    def close(self, attempt: object) -> tuple[int, ...]:
         """Stop counting an open attempt. Return its senders, or () if it was not open."""
-        _, senders = self._open.pop(name, (0.0, ()))
-        for who in senders:
-            self._open_of[who].remove(name)
-            if not self._open_of[who]:
-                del self._open_of[who]
+        _, senders = self._open.pop(attempt, (0.0, ()))
+        for sender in senders:
+            self._open_by_sender[sender].remove(attempt)
+            if not self._open_by_sender[sender]:
+                del self._open_by_sender[sender]
         return senders
 
     def open_payments(self, user_id: int, network: int) -> list[bytes]:
         """Return the payment keys of this user's and this network's open attempts."""
-        names = {name for who in _senders(user_id, network) for name in self._open_of.get(who, ())}
-        return [name for name in names if isinstance(name, bytes)]
+        attempts = {
+            attempt for sender in _senders(user_id, network) for attempt in self._open_by_sender.get(sender, ())
+        }
+        return [attempt for attempt in attempts if isinstance(attempt, bytes)]
 
-    def learn(self, key: bytes, payment: Payment, revision: int) -> None:
+    def observe(self, key: bytes, payment: Payment, revision: int) -> None:
         """Close an attempt once its payment has a result. A declined one stays open until the decline is counted."""
         if payment.state in UNRESOLVED:
             return
         if payment.authorised and not payment.is_unwanted:
-            for who in self.close(key):
-                self._forgive(who)
-        elif revision <= self._listed_to or payment.failure == WITHDRAWN:
+            for sender in self.close(key):
+                self._forgive(sender)
+        elif revision <= self._counted_revision or payment.failure == WITHDRAWN:
             self.close(key)
 
-    def declined(self, key: bytes, revision: int) -> None:
+    def record_decline(self, key: bytes, revision: int) -> None:
         """Count a new entry in the shared list of declines."""
-        self._listed_to = revision
-        for who in _senders(*parse_payer(key)):
-            self._limit(who).add(who, 1)
+        self._counted_revision = revision
+        for sender in _senders(*parse_payer(key)):
+            self._limit(sender).add(sender, 1)
 
-    def recall(self, keys: Iterable[bytes], revision: int) -> None:
+    def rebuild(self, keys: Iterable[bytes], revision: int) -> None:
         """Rebuild the counters from the last hour's declines, as of `revision`.
 
         They count as new, so that a restart never gives a fraudster extra attempts. Counts are capped at the limit,
         because we do not know which declines were forgiven.
         """
-        self._listed_to = revision
-        self._of_customer.clear()
-        self._of_network.clear()
+        self._counted_revision = revision
+        self._customer_limit.clear()
+        self._network_limit.clear()
         for key in keys:
-            for who in _senders(*parse_payer(key)):
-                if not self._limit(who).wait_s(who):
-                    self._limit(who).add(who, 1)
+            for sender in _senders(*parse_payer(key)):
+                if not self._limit(sender).wait_s(sender):
+                    self._limit(sender).add(sender, 1)
 
-    def _forgive(self, who: int) -> None:
-        limit = self._limit(who)
-        if limit.has_usage(who) and not self._forgiven[limit].wait_s(who):
-            self._forgiven[limit].add(who, 1)
-            limit.refund(who)
+    def _forgive(self, sender: int) -> None:
+        limit = self._limit(sender)
+        if limit.has_usage(sender) and not self._forgiven[limit].wait_s(sender):
+            self._forgiven[limit].add(sender, 1)
+            limit.refund(sender)
 
-    def _limit(self, who: int) -> Limit:
-        return self._of_customer if who > 0 else self._of_network
+    def _limit(self, sender: int) -> Limit:
+        return self._customer_limit if sender > 0 else self._network_limit
 
 
 class CardLimit:
     """Enforces the decline limit in one process. `customer_limit` is in declines per hour, and 0 disables it."""
 
-    def __init__(self, store: kvstore.Client, of_customer: int) -> None:
+    def __init__(self, store: kvstore.Client, customer_limit: int) -> None:
         self._store = store
-        self._declines = Declines(of_customer) if of_customer else None
-        self._alert_at = of_customer * _CUSTOMERS_AT_AN_ADDRESS
-        self._watching: asyncio.Task[None] | None = None
-        self._has_begun = asyncio.Event()  # also set if the watch fails
+        self._declines = DeclineCounter(customer_limit) if customer_limit else None
+        self._alert_threshold = customer_limit * _CUSTOMERS_PER_ADDRESS
+        self._watch_task: asyncio.Task[None] | None = None
+        self._watch_ready = asyncio.Event()  # also set if the watch fails
 
     async def send(
         self,
         user_id: int,
         network: int,
         command: Callable[[], Awaitable[Response]],
-        payment_of: Callable[[Response], bytes],
+        get_payment_key: Callable[[Response], bytes],
     ) -> Response:
         """Run a command that submits a card or opens a hosted payment page, subject to the limit.
 
@@ -175,7 +179,7 @@ class CardLimit:
         """
         if (declines := self._declines) is None:
             return await command()
-        await self._begin(declines)
+        await self._ensure_watch(declines)
         if declines.wait_s(user_id, network):
             await self._read_results(declines, declines.open_payments(user_id, network))
             if wait_s := declines.wait_s(user_id, network):
@@ -187,51 +191,54 @@ class CardLimit:
         finally:
             declines.close(request)
         if response.status == 201 and not response.is_repeated:
-            declines.open(payment_of(response), user_id, network)
+            declines.open(get_payment_key(response), user_id, network)
         return response
 
-    def learn(self, key: bytes, payment: Payment, revision: int) -> None:
+    def observe(self, key: bytes, payment: Payment, revision: int) -> None:
         """Record a payment that a request has just read, which may save a read later."""
         if self._declines is not None:
-            self._declines.learn(key, payment, revision)
+            self._declines.observe(key, payment, revision)
 
     async def close(self, _: web.Application) -> None:
         """Stop the watch. This is an aiohttp `on_shutdown` handler."""
-        if self._watching is not None:
-            self._watching.cancel()
-            await asyncio.wait((self._watching,))
+        if self._watch_task is not None:
+            self._watch_task.cancel()
+            await asyncio.wait((self._watch_task,))
 
-    async def _read_results(self, declines: Declines, keys: list[bytes]) -> None:
+    async def _read_results(self, declines: DeclineCounter, keys: list[bytes]) -> None:
         for key, record in zip(keys, await self._store.get_many(keys), strict=True):
             if record is None:  # the order was free, or the store was restored
                 declines.close(key)
             for payment in await decode_intact(self._store, [record], decode_payment):
-                declines.learn(key, payment, revision_of(record))
+                declines.observe(key, payment, revision_of(record))
 
-    async def _begin(self, declines: Declines) -> None:
+    async def _ensure_watch(self, declines: DeclineCounter) -> None:
         """Start or restart the watch if necessary, and wait until it is established or has failed."""
-        if self._watching is None or self._watching.done():
-            has_begun = self._has_begun = asyncio.Event()
-            self._watching = asyncio.create_task(self._watch(declines))
-            self._watching.add_done_callback(lambda _: has_begun.set())
-        await self._has_begun.wait()
+        if self._watch_task is None or self._watch_task.done():
+            ready = self._watch_ready = asyncio.Event()
+            self._watch_task = asyncio.create_task(self._watch(declines))
+            self._watch_task.add_done_callback(lambda _: ready.set())
+        await self._watch_ready.wait()
 
-    async def _watch(self, declines: Declines) -> None:
+    async def _watch(self, declines: DeclineCounter) -> None:
         try:
             revision, keys = (await self._store.range(DECLINED)).revision, []
             start, end = declined_since(now_ms()), kvstore.prefix_end(DECLINED)
             async for record in self._store.scan(start, end, revision=revision, keys_only=True, reverse=True):
                 keys.append(record.key)
-                if len(keys) == _RECALLED_MAX:
+                if len(keys) == _PRELOAD_MAX:
                     break
-            declines.recall(keys, revision)
-            newest_ms = deque(map(declined_ms, reversed(keys)), maxlen=self._alert_at)
+            declines.rebuild(keys, revision)
+            recent_times_ms = deque(map(declined_ms, reversed(keys)), maxlen=self._alert_threshold)
             async with self._store.watch(prefix=DECLINED, from_revision=revision + 1, deletes=False) as changes:
-                self._has_begun.set()
+                self._watch_ready.set()
                 async for change in changes:
-                    declines.declined(change.key, change.revision)
-                    newest_ms.append(declined_ms(change.key))
-                    if len(newest_ms) == self._alert_at and now_ms() - newest_ms[0] < DECLINE_WINDOW_MS:
+                    declines.record_decline(change.key, change.revision)
+                    recent_times_ms.append(declined_ms(change.key))
+                    if (
+                        len(recent_times_ms) == self._alert_threshold
+                        and now_ms() - recent_times_ms[0] < DECLINE_WINDOW_MS
+                    ):
                         await raise_alert(self._store, Alarm.DECLINED_CARDS)
         except kvstore.KvError as error:
             log.warning("watch on declined cards failed", code=error.code)

@@ -19,7 +19,7 @@ from services.shared.store.sealing import DECODE_ERRORS
 from services.shared.work import jobs
 
 # Providers retry webhooks for up to three days. Keeping the markers for a month also helps with troubleshooting.
-INBOX_KEPT_S: Final = 30 * 24 * 3600.0
+INBOX_TTL_S: Final = 30 * 24 * 3600.0
 
 
 class Inbox:
@@ -29,7 +29,7 @@ class Inbox:
         self._store = store
         self._orders = OrderStore(store)
 
-    async def take(self, provider: str, event: WebhookEvent) -> None:
+    async def receive(self, provider: str, event: WebhookEvent) -> None:
         """Enqueue a provider lookup, unless the event is a duplicate or its result is already stored.
 
         After a restore, the event may refer to a request that we have no record of. The worker then reconciles the
@@ -37,21 +37,23 @@ class Inbox:
 
         A fraud warning puts the order on hold immediately, even if the payment has no result yet. Raises `Again`.
         """
-        order_id, attempt, name, count = parts_of_key(event.key)
-        is_refund = name is Operation.REFUND
-        number = count if is_refund else attempt
+        order_id, attempt, operation, request_number = parts_of_key(event.key)
+        is_refund = operation is Operation.REFUND
+        number = request_number if is_refund else attempt
         key = inbox_key(provider, event.id)
-        mark, part = await self._store.get_many((key, part_key("refund" if is_refund else "payment", order_id, number)))
+        marker, record = await self._store.get_many(
+            (key, part_key("refund" if is_refund else "payment", order_id, number))
+        )
         kind, subject, is_stored = PAYMENT_JOB, payment_subject(order_id, attempt), False
-        for refund in await decode_intact(self._store, [part] if is_refund else [], decode_refund):
+        for refund in await decode_intact(self._store, [record] if is_refund else [], decode_refund):
             kind, subject, state = REFUND_JOB, payment_subject(order_id, number), refund.state
             may_fail = state is RefundState.SUCCEEDED and event.news is not News.ANSWER
             is_stored = state is not RefundState.PENDING and not may_fail
-        for payment in await decode_intact(self._store, [] if is_refund else [part], decode_payment):
-            is_known = name == Operation.AUTHORISE or event.key == payment.request_key
+        for payment in await decode_intact(self._store, [] if is_refund else [record], decode_payment):
+            is_known = operation == Operation.AUTHORISE or event.key == payment.request_key
             may_be_late = payment.flow.may_arrive_late and payment.state not in LIVE
             is_stored = is_known and payment.state not in IN_FLIGHT and not may_be_late
-        if mark is not None or (is_stored and event.news is not News.CHANGE):
+        if marker is not None or (is_stored and event.news is not News.CHANGE):
             return
         if (warning := event.warning) is not None:  # before the marker, so that a crash cannot lose it
             try:
@@ -59,10 +61,10 @@ class Inbox:
             except DECODE_ERRORS:  # a damaged order cannot be shipped anyway
                 await report_damage(self._store, order_key(order_id))
         job = jobs.put(Service.ORDERS, kind, subject, once=True)
-        if part is None and await self._store.get(part_key("payment", order_id, attempt)) is None:
-            about: dict[str, Any] = {"provider": provider, "key": payment_key(event.key), "charge": event.charge_id}
-            job = jobs.put(Service.ORDERS, UNKNOWN_PAYMENT_JOB, subject, **about)
-        received = kvstore.Put(
-            key, encode(InboxMark(event.kind, event.key, now_ms())), lease=kvstore.lease_for(INBOX_KEPT_S)
+        if record is None and await self._store.get(part_key("payment", order_id, attempt)) is None:
+            arguments: dict[str, Any] = {"provider": provider, "key": payment_key(event.key), "charge": event.charge_id}
+            job = jobs.put(Service.ORDERS, UNKNOWN_PAYMENT_JOB, subject, **arguments)
+        put_marker = kvstore.Put(
+            key, encode(InboxMark(event.kind, event.key, now_ms())), lease=kvstore.lease_for(INBOX_TTL_S)
         )
-        await self._store.txn(compare=[kvstore.absent(key)], success=[received, job])
+        await self._store.txn(compare=[kvstore.absent(key)], success=[put_marker, job])

@@ -17,7 +17,7 @@ import structlog
 import kvstore
 from kvstore.unstable import JobRun
 from services.orders.payments.inbox import Inbox
-from services.orders.payments.reconciliation_rounds import BEGUN
+from services.orders.payments.reconciliation_rounds import JOBS_CREATED_KEY
 from services.orders.providers.provider import Changes, Provider, ProviderUnknown
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -25,25 +25,25 @@ from services.shared.work import jobs
 
 CHANGES_JOB: Final = "changes"  # its subject is the name of the provider
 # Usually soon enough to see a change before the goods are packed, at a cost of only 288 requests a day.
-EVERY_MS: Final = 300_000
+POLL_INTERVAL_MS: Final = 300_000
 # Consecutive polls overlap to allow for clock skew, and for events that appear late in the feed.
 OVERLAP_MS: Final = 600_000
 
 log = structlog.get_logger("services.orders")
 
 
-async def begin_changes(store: kvstore.Client, providers: Iterable[Provider]) -> None:
+async def ensure_polling_jobs(store: kvstore.Client, providers: Iterable[Provider]) -> None:
     """Create the polling job for each provider with an event feed, unless it exists. Called at worker startup."""
-    for name in (one.method.name for one in providers if isinstance(one, Changes)):
-        begun = BEGUN + b"/" + name.encode()
-        await store.txn(compare=[kvstore.absent(begun)], success=[kvstore.Put(begun, b""), _job(name, 0, since_ms=0)])
+    for name in (provider.method.name for provider in providers if isinstance(provider, Changes)):
+        marker = JOBS_CREATED_KEY + b"/" + name.encode()
+        await store.txn(compare=[kvstore.absent(marker)], success=[kvstore.Put(marker, b""), _job(name, 0, since_ms=0)])
 
 
 async def read_changes(run: JobRun, provider: object, inbox: Inbox) -> None:
     """Process one page of events and schedule the next run. `provider` is None if this worker lacks it."""
     name, arguments, now = run.job.subject, run.job.arguments, now_ms()
-    since_ms, began_ms = int(arguments["since_ms"]), int(arguments.get("began_ms", now))
-    following = _job(name, EVERY_MS, since_ms=since_ms)  # after a failure, all pages are read again
+    since_ms, started_ms = int(arguments["since_ms"]), int(arguments.get("began_ms", now))
+    next_job = _job(name, POLL_INTERVAL_MS, since_ms=since_ms)  # after a failure, all pages are read again
     if isinstance(provider, Changes):
         try:
             page = await provider.changes(since_ms, str(arguments.get("after", "")))
@@ -51,13 +51,13 @@ async def read_changes(run: JobRun, provider: object, inbox: Inbox) -> None:
             log.warning("failed to read the provider's event feed", provider=name, code=error.code, detail=error.detail)
         else:
             for event in page.events:
-                await inbox.take(name, event)
+                await inbox.receive(name, event)
             if page.after:
-                following = _job(name, 0, since_ms=since_ms, began_ms=began_ms, after=page.after)
+                next_job = _job(name, 0, since_ms=since_ms, began_ms=started_ms, after=page.after)
             else:
-                following = _job(name, EVERY_MS, since_ms=began_ms - OVERLAP_MS)
-    await run.finish(success=[following])
+                next_job = _job(name, POLL_INTERVAL_MS, since_ms=started_ms - OVERLAP_MS)
+    await run.finish(success=[next_job])
 
 
-def _job(name: str, after_ms: int, **arguments: Any) -> kvstore.Put:
-    return jobs.put(Service.ORDERS, CHANGES_JOB, name, due_ms=now_ms() + after_ms, traceparent="", **arguments)
+def _job(name: str, delay_ms: int, **arguments: Any) -> kvstore.Put:
+    return jobs.put(Service.ORDERS, CHANGES_JOB, name, due_ms=now_ms() + delay_ms, traceparent="", **arguments)

@@ -38,8 +38,8 @@ from services.shared.store.migrations import Conversion
 from services.shared.store.records import encode
 
 REFUND_UNCLEAR: Final = "refund_unclear"  # an attention code
-_WITH_GOODS: Final = (OrderState.CONFIRMED, OrderState.COMPLETED)
-_GOODS_GONE: Final = re.compile(rb'"(cancelled|returned)":|"state":"(cancelling|cancelled|expired)"')
+_SOLD_STATES: Final = (OrderState.CONFIRMED, OrderState.COMPLETED)
+_CANCELLED_OR_RETURNED: Final = re.compile(rb'"(cancelled|returned)":|"state":"(cancelling|cancelled|expired)"')
 
 
 class _OldRefund(Refund, frozen=True):
@@ -86,7 +86,9 @@ async def to_grant(store: kvstore.Client, record: kvstore.Record) -> Conversion:
 def may_owe(record: kvstore.Record) -> bool:
     """Return whether an order has no grants despite a refund, a deduction, or a dispute that may have blocked a refund."""
     value = record.value
-    is_candidate = b'"refunds":' in value or (b'"disputes":' in value and _GOODS_GONE.search(value) is not None)
+    is_candidate = b'"refunds":' in value or (
+        b'"disputes":' in value and _CANCELLED_OR_RETURNED.search(value) is not None
+    )
     return (is_candidate or b'"withheld":' in value) and b'"grants":' not in value
 
 
@@ -95,24 +97,24 @@ async def record_debts(store: kvstore.Client, record: kvstore.Record) -> Convers
     order = decode_order(record.value)
     order = replace(order, grants=order.refunds)
     parts = {
-        kind: [one async for one in store.scan(prefix=part_prefix(kind.machine.noun, order.id))] for kind in DECODERS
+        kind: [part async for part in store.scan(prefix=part_prefix(kind.machine.noun, order.id))] for kind in DECODERS
     }
     if len(parts[Grant]) != order.refunds:
         raise LookupError("one of the order's refunds has no grant")
     address = await store.get(address_key(order.id))
     draft = Draft(full_order(order, record.mod_revision, parts, address.value if address else b""), now_ms())
-    refunds = [msgspec.json.decode(one.value, type=_OldRefund) for one in parts[Refund]]
+    refunds = [msgspec.json.decode(part.value, type=_OldRefund) for part in parts[Refund]]
     withheld = dict(msgspec.json.decode(record.value, type=_OldOrder).withheld)
-    draft.set_lines(replace(line, deducted=withheld.get(place, 0)) for place, line in enumerate(order.lines))
+    draft.set_lines(replace(line, deducted=withheld.get(index, 0)) for index, line in enumerate(order.lines))
     draft.set(shipping_deducted=withheld.get(-1, 0))
-    is_attended = order.state in _WITH_GOODS and refund_rules.REFUND_FAILED not in order.attention_codes
+    is_attended = order.state in _SOLD_STATES and refund_rules.REFUND_FAILED not in order.attention_codes
     _chargebacks_to_disputes(draft)
-    for one in refunds:
-        if one.state is RefundState.PENDING:
-            _continue(draft, draft.refunds[one.number])
-    for one in refunds:
-        if one.state is RefundState.FAILED and one.origin is RefundOrigin.SHOP:
-            _reopen(draft, one, refunds, is_attended=is_attended)
+    for refund in refunds:
+        if refund.state is RefundState.PENDING:
+            _migrate_pending(draft, draft.refunds[refund.number])
+    for refund in refunds:
+        if refund.state is RefundState.FAILED and refund.origin is RefundOrigin.SHOP:
+            _migrate_failed(draft, refund, refunds, is_attended=is_attended)
     _grant_unpaid(draft)
     refund_rules.rebalance(draft)  # pays nothing, because every outstanding grant is open or awaits a dispute
     settle(draft)
@@ -121,18 +123,18 @@ async def record_debts(store: kvstore.Client, record: kvstore.Record) -> Convers
 
 def _chargebacks_to_disputes(draft: Draft) -> None:
     """Replace the chargebacks that 1.0.0 recorded as refunds with a dispute, and correct their credit notes."""
-    taken = 0
-    for one in list(draft.refunds.values()):
-        if one.origin is RefundOrigin.CHARGEBACK and one.state is RefundState.SUCCEEDED:
-            reverse(draft, one, "now_a_dispute")
-            draft.move(draft.grants[one.number], GrantEvent.WITHDRAW, set_off=0)
-            taken += one.amount
-    if taken:
-        set_disputes(draft, taken, 0)
+    charged_back = 0
+    for refund in list(draft.refunds.values()):
+        if refund.origin is RefundOrigin.CHARGEBACK and refund.state is RefundState.SUCCEEDED:
+            reverse(draft, refund, "now_a_dispute")
+            draft.move(draft.grants[refund.number], GrantEvent.WITHDRAW, set_off=0)
+            charged_back += refund.amount
+    if charged_back:
+        set_disputes(draft, charged_back, 0)
         reconcile_soon(draft, draft.order.live_payment)  # the dispute may already be resolved
 
 
-def _continue(draft: Draft, pending: Refund) -> None:
+def _migrate_pending(draft: Draft, pending: Refund) -> None:
     """Approve a pending refund's grant. A refund that was only waiting for staff is replaced by an open grant."""
     grant = draft.grants[pending.number]
     if draft.payments[pending.attempt].flow.is_by_hand and not pending.to_credit:
@@ -145,23 +147,28 @@ def _continue(draft: Draft, pending: Refund) -> None:
         draft.put(grant, state=GrantState.APPROVED, paid_out=grant.amount)
 
 
-def _reopen(draft: Draft, failed: _OldRefund, refunds: list[_OldRefund], *, is_attended: bool) -> None:
+def _migrate_failed(draft: Draft, failed: _OldRefund, refunds: list[_OldRefund], *, is_attended: bool) -> None:
     """Reopen a failed refund's grant, or flag the order if the debt may have been settled some other way.
 
     A later refund may have covered it, or staff who cleared the failure may have paid it outside the shop.
     """
-    if sum(amount for one in refunds for number, _, amount in one.repeats if number == failed.number) >= failed.amount:
+    if (
+        sum(amount for refund in refunds for number, _, amount in refund.repeats if number == failed.number)
+        >= failed.amount
+    ):
         return
-    is_followed = any(one.number > failed.number and _may_repeat(one, failed) for one in refunds)
-    is_lost = any(one.missing or one.reason for one in draft.shipments.values())  # its units may have been replaced
+    may_be_repeated = any(refund.number > failed.number and _may_repeat(refund, failed) for refund in refunds)
+    is_lost = any(
+        shipment.missing or shipment.reason for shipment in draft.shipments.values()
+    )  # its units may have been replaced
     grant, granted = draft.grants[failed.number], refund_rules.grant_totals(draft)
-    if is_attended or is_followed or is_lost or failed.amount > granted.ungranted:
+    if is_attended or may_be_repeated or is_lost or failed.amount > granted.ungranted:
         draft.flag_for_review(REFUND_UNCLEAR)
     else:
         shipping, by_rate = granted.split(grant.amount, Purpose.of(grant))
         draft.put(grant, state=GrantState.OPEN, shipping=shipping, by_rate=by_rate)
         draft.flag_for_review(refund_rules.REFUND_FAILED)
-        if draft.order.disputes.taken or any(one.origin is not RefundOrigin.SHOP for one in refunds):
+        if draft.order.disputes.taken or any(refund.origin is not RefundOrigin.SHOP for refund in refunds):
             draft.flag_for_review(REFUND_UNCLEAR)  # 2.0.0 offset such amounts differently
 
 
@@ -170,8 +177,12 @@ def _may_repeat(later: _OldRefund, failed: _OldRefund) -> bool:
 
     A refund that is not tied to any item matches everything.
     """
-    first, second = ({line.sku for line in one.lines} | ({""} if one.shipping else set()) for one in (later, failed))
-    return later.origin is RefundOrigin.SHOP and (not (first and second) or bool(first & second))
+    later_items, failed_items = (
+        {line.sku for line in refund.lines} | ({""} if refund.shipping else set()) for refund in (later, failed)
+    )
+    return later.origin is RefundOrigin.SHOP and (
+        not (later_items and failed_items) or bool(later_items & failed_items)
+    )
 
 
 def _grant_unpaid(draft: Draft) -> None:
@@ -183,7 +194,7 @@ def _grant_unpaid(draft: Draft) -> None:
     order, granted = draft.order, refund_rules.grant_totals(draft)
     purpose, amount = granted.everything(is_cancelled=True), granted.ungranted
     is_paused = order.has_open_dispute
-    if order.state in _WITH_GOODS:
+    if order.state in _SOLD_STATES:
         external = refund_rules.unassigned(order, list(draft.grants.values())) + order.disputes.open
         purpose, is_paused = granted.unpaid(), False
         purpose = replace(purpose, lines=tuple(line for line in purpose.lines if not granted.manual[line.sku]))

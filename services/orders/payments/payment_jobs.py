@@ -62,7 +62,7 @@ from services.orders.providers.provider import (
     Void,
     request_key,
 )
-from services.orders.providers.rate_limit import Pace
+from services.orders.providers.rate_limit import RateLimiter
 from services.orders.records.orders import Payment
 from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_RETRY_MS, read_restore
 from services.orders.rules import cancellation_rules, payment_rules, reconciliation_rules, refund_rules
@@ -98,8 +98,8 @@ POLL_AGAIN_MS: Final = 10_000
 # A request younger than `_NEW_REQUEST_MS` is sent without a lookup, provided that the provider retains idempotency keys
 # for at least `_KEY_RETENTION_MIN_MS`. If another worker has already sent it, the key prevents a duplicate. The margin
 # between the two allows for clock skew and process pauses.
-_KEYS_KEPT_MS: Final = 3_600_000
-_NEW_MS: Final = 60_000
+_KEY_RETENTION_MIN_MS: Final = 3_600_000
+_NEW_REQUEST_MS: Final = 60_000
 
 log = structlog.get_logger("services.orders")
 
@@ -111,37 +111,39 @@ class PaymentJobs:
         self._store = store
         self._orders = OrderStore(store)
         self._providers = by_name(providers)
-        self._paces = {name: Pace(one.method.calls_per_s, share) for name, one in self._providers.items()}
+        self._limiters = {
+            name: RateLimiter(provider.method.calls_per_s, share) for name, provider in self._providers.items()
+        }
         self._inbox = Inbox(store)
-        unknown = UnknownPayments(store, self._providers, self._paces)
+        unknown_payments = UnknownPayments(store, self._providers, self._limiters)
         self.handlers: Final[dict[str, Handler]] = {
-            PAYMENT_JOB: self.do_payment,
-            REFUND_JOB: self.do_refund,
-            EXPIRY_JOB: self.do_expiry,
+            PAYMENT_JOB: self.handle_payment,
+            REFUND_JOB: self.handle_refund,
+            EXPIRY_JOB: self.handle_expiry,
             "trim-unreserved": _discard,  # 3.0.0 may have queued one
             RECONCILE_JOB: partial(reconcile_page, store),
-            CHANGES_JOB: self.do_changes,
-            UNKNOWN_PAYMENT_JOB: unknown.look_up,
-            LIST_PAYMENTS_JOB: unknown.list_page,
+            CHANGES_JOB: self.handle_changes,
+            UNKNOWN_PAYMENT_JOB: unknown_payments.look_up,
+            LIST_PAYMENTS_JOB: unknown_payments.list_page,
         }
 
     async def on_dead_letter(self, job: Job, code: str) -> tuple[list[kvstore.Compare], list[kvstore.Operation]]:
         """Flag an order for staff, in the transaction that dead-letters its job."""
         if job.kind not in (PAYMENT_JOB, REFUND_JOB, EXPIRY_JOB):
             return [], []
-        found = await self._orders.read(int(job.subject.partition("-")[0]))
-        if found is None:
+        full_order = await self._orders.read(int(job.subject.partition("-")[0]))
+        if full_order is None:
             return [], []
-        draft = Draft(found, now_ms())
+        draft = Draft(full_order, now_ms())
         draft.flag_for_review(code)
         return [draft.unchanged], draft.operations()
 
-    async def do_expiry(self, run: JobRun) -> None:
+    async def handle_expiry(self, run: JobRun) -> None:
         """Expire an unpaid order."""
-        if not await self._waits_for_admin(run, int(run.job.subject)):
+        if not await self._postpone_after_restore(run, int(run.job.subject)):
             await self._orders.finish(run, int(run.job.subject), cancellation_rules.expire)
 
-    async def _waits_for_admin(self, run: JobRun, order_id: int) -> bool:
+    async def _postpone_after_restore(self, run: JobRun, order_id: int) -> bool:
         """Postpone the job if an unconfirmed restore may have lost the order's payment. Return whether it was
         postponed.
 
@@ -154,39 +156,43 @@ class PaymentJobs:
         )
         return True
 
-    async def do_changes(self, run: JobRun) -> None:
+    async def handle_changes(self, run: JobRun) -> None:
         """Read a page of a provider's events."""
-        if run.job.subject in self._paces:
-            await self._paces[run.job.subject].acquire()
+        if run.job.subject in self._limiters:
+            await self._limiters[run.job.subject].acquire()
         await read_changes(run, self._providers.get(run.job.subject), self._inbox)
 
     # --- payments -----------------------------------------------------------------------------------------------------
 
-    async def do_payment(self, run: JobRun) -> None:
+    async def handle_payment(self, run: JobRun) -> None:
         """Authorise, capture, void or reconcile a payment, depending on its state."""
-        order_id, attempt = _subject(run)  # the payment's number, not the retry count `run.job.attempt`
+        order_id, attempt = _parse_subject(run)  # the payment's number, not the retry count `run.job.attempt`
         # `once` jobs are polls enqueued by webhooks and reconciliation, and are never retried.
-        is_new = not (run.job.attempt or run.job.once) and now_ms() - run.job.created_ms < _NEW_MS
-        found = snapshot_from_job(run.job.arguments, run.revision) if is_new else None
-        found = found or await self._orders.read(order_id)
-        payment = found.payments.get(attempt) if found is not None else None
-        if found is None or payment is None:
+        is_new = not (run.job.attempt or run.job.once) and now_ms() - run.job.created_ms < _NEW_REQUEST_MS
+        full_order = snapshot_from_job(run.job.arguments, run.revision) if is_new else None
+        full_order = full_order or await self._orders.read(order_id)
+        payment = full_order.payments.get(attempt) if full_order is not None else None
+        if full_order is None or payment is None:
             log.warning("no such payment", order_id=order_id, attempt=attempt)
             await run.finish()
             return
-        join(found.order.trace)
-        if run.job.arguments.get("is_regular") and not self._wants_regular_poll(found, payment):
+        join(full_order.order.trace)
+        if run.job.arguments.get("is_regular") and not self._should_poll(full_order, payment):
             await run.finish()
             return
         match payment.state:
             case PaymentState.AUTHORISING | PaymentState.UNKNOWN:
-                await self._record_authorisation(run, found, payment, await self._authorise(run, payment))
+                await self._record_authorisation(run, full_order, payment, await self._authorise(run, payment))
             case PaymentState.REQUIRES_ACTION:
-                if payment.flow.is_by_hand and not payment.is_unwanted and await self._waits_for_admin(run, order_id):
+                if (
+                    payment.flow.is_by_hand
+                    and not payment.is_unwanted
+                    and await self._postpone_after_restore(run, order_id)
+                ):
                     return
-                await self._record_authorisation(run, found, payment, await self._current_result(payment))
+                await self._record_authorisation(run, full_order, payment, await self._current_result(payment))
             case PaymentState.CAPTURING:
-                await self._capture(run, found, payment)
+                await self._capture(run, full_order, payment)
             case PaymentState.VOIDING:
                 await self._void(run, payment)
             case _ if _may_change_at_provider(payment):
@@ -194,7 +200,7 @@ class PaymentJobs:
             case _:
                 await run.finish()
 
-    def _wants_regular_poll(self, found: FullOrder, payment: Payment) -> bool:
+    def _should_poll(self, full_order: FullOrder, payment: Payment) -> bool:
         """Return whether periodic reconciliation should look up this payment.
 
         Polls are skipped while the rate limiter is congested, so that waiting customers go first. If the provider has
@@ -202,9 +208,9 @@ class PaymentJobs:
         """
         if payment.provider not in self._providers:
             return True
-        is_listed = isinstance(self._providers[payment.provider], Changes)
-        is_needed = found.order.state is OrderState.CONFIRMED or not is_listed
-        return is_needed and not self._paces[payment.provider].is_crowded
+        has_event_feed = isinstance(self._providers[payment.provider], Changes)
+        is_needed = full_order.order.state is OrderState.CONFIRMED or not has_event_feed
+        return is_needed and not self._limiters[payment.provider].is_congested
 
     async def _reconcile(self, run: JobRun, order_id: int, attempt: int, refund_number: int = 0) -> None:
         """Reconcile a payment with the provider's charge, to detect external changes such as chargebacks.
@@ -213,40 +219,46 @@ class PaymentJobs:
         mistaken for an external one. `refund_number` identifies the refund that an event referred to, if any.
         """
         for _ in range(_POLLS_MAX):
-            found = await self._orders.read(order_id)
-            assert found is not None  # orders are never deleted
-            join(found.order.trace)
-            payment = found.payments[attempt]
+            full_order = await self._orders.read(order_id)
+            assert full_order is not None  # orders are never deleted
+            join(full_order.order.trace)
+            payment = full_order.payments[attempt]
             # An unmigrated order would count a chargeback twice. The migration enqueues this job again.
-            if not _may_change_at_provider(payment) or found.order.is_unmigrated:
+            if not _may_change_at_provider(payment) or full_order.order.is_unmigrated:
                 break
             try:
-                charge = await self._present_charge(payment)
-                failures = await self._late_failures(found, payment, charge, refund_number) if charge else {}
+                charge = await self._current_charge(payment)
+                failures = await self._late_failures(full_order, payment, charge, refund_number) if charge else {}
             except Again:
                 if not run.job.once or run.job.arguments.get("is_regular"):
                     raise
                 # An acknowledged webhook is not resent, so retry until the provider responds. Periodic polls need no
                 # retry, because they recur anyway.
-                again_ms = (now_ms() // POLL_AGAIN_MS + 1) * POLL_AGAIN_MS
-                await run.finish(success=[jobs.put(Service.ORDERS, run.job.kind, run.job.subject, due_ms=again_ms)])
+                retry_at_ms = (now_ms() // POLL_AGAIN_MS + 1) * POLL_AGAIN_MS
+                await run.finish(success=[jobs.put(Service.ORDERS, run.job.kind, run.job.subject, due_ms=retry_at_ms)])
                 return
-            draft = Draft(found, now_ms())
+            draft = Draft(full_order, now_ms())
             for number, code in failures.items():
                 refund_rules.refund_failed(draft, number, code)
             if charge is not None and not failures:  # the charge may predate a failure; another job rereads it
                 reconciliation_rules.reconcile(draft, attempt, charge)
-            if await commit(run.finish, found, draft):
+            if await commit(run.finish, full_order, draft):
                 return
         raise Again(PAYMENT_MOVED, 0.0)
 
-    async def _late_failures(self, found: FullOrder, payment: Payment, charge: Charge, named: int) -> dict[int, str]:
+    async def _late_failures(
+        self, full_order: FullOrder, payment: Payment, charge: Charge, refund_number: int
+    ) -> dict[int, str]:
         """Return `{refund number: code}` for refunds that failed after first succeeding. Raises `Again`."""
         failures: dict[int, str] = {}
-        for one in reconciliation_rules.refunds_to_recheck(found.refunds.values(), payment.attempt, charge, named):
-            result = await self._find(payment, Lookup(one.request_key, one.created_ms, payment.charge, one.provider_id))
+        for refund in reconciliation_rules.refunds_to_recheck(
+            full_order.refunds.values(), payment.attempt, charge, refund_number
+        ):
+            result = await self._find(
+                payment, Lookup(refund.request_key, refund.created_ms, payment.charge, refund.provider_id)
+            )
             if isinstance(result, Declined):
-                failures[one.number] = result.code
+                failures[refund.number] = result.code
         return failures
 
     async def _authorise(self, run: JobRun, payment: Payment) -> Result | ProviderRefused:
@@ -274,15 +286,17 @@ class PaymentJobs:
             expires_ms=payment.expires_ms,
             email=(contact and contact.email) or "",
         )
-        is_doubtful = payment.is_unwanted or payment.state is PaymentState.UNKNOWN
-        return await self._result_of(run, payment, provider.authorise, request, _lookup(payment), ask=is_doubtful)
+        force_lookup = payment.is_unwanted or payment.state is PaymentState.UNKNOWN
+        return await self._find_or_send(
+            run, payment, provider.authorise, request, _lookup(payment), force_lookup=force_lookup
+        )
 
     async def _record_authorisation(
-        self, run: JobRun, found: FullOrder, payment: Payment, result: Result | ProviderRefused
+        self, run: JobRun, full_order: FullOrder, payment: Payment, result: Result | ProviderRefused
     ) -> None:
         order_id, attempt = payment.order_id, payment.attempt
 
-        def decide(draft: Draft) -> None:
+        def apply_result(draft: Draft) -> None:
             _check_state(draft, payment)
             match result:
                 case Succeeded():
@@ -301,98 +315,104 @@ class PaymentJobs:
                 case ProviderRefused():
                     payment_rules.on_declined(draft, attempt, PROVIDER_REFUSED, "The provider refused the request")
 
-        await self._orders.finish(run, order_id, decide, found)
+        await self._orders.finish(run, order_id, apply_result, full_order)
 
-    async def _capture(self, run: JobRun, found: FullOrder, payment: Payment) -> None:
+    async def _capture(self, run: JobRun, full_order: FullOrder, payment: Payment) -> None:
         request = Capture(
             key=payment.request_key, amount=payment.capture_amount, currency=payment.currency, charge=payment.charge
         )
-        result = await self._result_of(run, payment, self._provider(payment).capture, request, _lookup(payment))
-        now = await self._present_charge(payment) if isinstance(result, ProviderRefused) else None
+        result = await self._find_or_send(run, payment, self._provider(payment).capture, request, _lookup(payment))
+        charge = await self._current_charge(payment) if isinstance(result, ProviderRefused) else None
 
-        def decide(draft: Draft) -> None:
+        def apply_result(draft: Draft) -> None:
             _check_state(draft, payment)
             match result:
                 case Succeeded():
                     payment_rules.on_captured(draft, payment.attempt, result.charge)
                 case ProviderRefused() | Declined():
-                    payment_rules.on_capture_rejected(draft, payment.attempt, now)
+                    payment_rules.on_capture_rejected(draft, payment.attempt, charge)
                 case _:
                     raise Again(PROVIDER_PENDING)
 
-        await self._orders.finish(run, payment.order_id, decide, found)
+        await self._orders.finish(run, payment.order_id, apply_result, full_order)
 
     async def _void(self, run: JobRun, payment: Payment) -> None:
-        taken: Charge | None = None
+        captured_charge: Charge | None = None
         request = Void(key=payment.request_key, charge=payment.charge)
-        result = last = await self._result_of(run, payment, self._provider(payment).void, request, _lookup(payment))
+        result = latest = await self._find_or_send(
+            run, payment, self._provider(payment).void, request, _lookup(payment)
+        )
         if isinstance(result, ProviderRefused):
             # There may be nothing to void, because the payment was declined or has already been captured.
-            found = last = await self._current_result(payment)
-            if isinstance(found, Succeeded) and found.charge.captured:
-                taken = found.charge
-            elif not (isinstance(found, Declined) or (isinstance(found, Succeeded) and found.charge.is_voided)):
+            current = latest = await self._current_result(payment)
+            if isinstance(current, Succeeded) and current.charge.captured:
+                captured_charge = current.charge
+            elif not (isinstance(current, Declined) or (isinstance(current, Succeeded) and current.charge.is_voided)):
                 await self._orders.apply(payment.order_id, partial(_store_new_key, payment))
-                if isinstance(found, Pending):
+                if isinstance(current, Pending):
                     raise Again(PROVIDER_PENDING)
                 raise Park(VOID_REFUSED, f"{result.detail} [{result.code}]")
         elif isinstance(result, Pending | RequiresAction):
             raise Again(PROVIDER_PENDING)
 
-        def decide(draft: Draft) -> None:
+        def apply_result(draft: Draft) -> None:
             _check_state(draft, payment)
-            if taken is not None:
-                payment_rules.on_captured(draft, payment.attempt, taken)
+            if captured_charge is not None:
+                payment_rules.on_captured(draft, payment.attempt, captured_charge)
             else:
-                payment_rules.on_voided(draft, payment.attempt, last.charge.id if isinstance(last, Succeeded) else "")
+                payment_rules.on_voided(
+                    draft, payment.attempt, latest.charge.id if isinstance(latest, Succeeded) else ""
+                )
 
-        await self._orders.finish(run, payment.order_id, decide)
+        await self._orders.finish(run, payment.order_id, apply_result)
 
     async def _current_result(self, payment: Payment) -> Result:
         """Fetch the payment's current state from the provider. Raises `Again` if it is unavailable."""
         key = request_key(payment.order_id, payment.attempt, Operation.AUTHORISE)
-        found = await self._find(payment, Lookup(key, payment.created_ms, payment.charge))
-        if found is None:
+        result = await self._find(payment, Lookup(key, payment.created_ms, payment.charge))
+        if result is None:
             raise Again(PROVIDER_UNKNOWN)
-        return found
+        return result
 
-    async def _present_charge(self, payment: Payment) -> Charge | None:
+    async def _current_charge(self, payment: Payment) -> Charge | None:
         """Fetch an authorised payment's charge, or return None if the provider's response is inconclusive."""
-        found = await self._current_result(payment)
-        if isinstance(found, Succeeded):
-            return found.charge
-        if isinstance(found, Declined) and not payment.captured:  # some providers return this after expiry
+        result = await self._current_result(payment)
+        if isinstance(result, Succeeded):
+            return result.charge
+        if isinstance(result, Declined) and not payment.captured:  # some providers return this after expiry
             return Charge(payment.charge, payment.currency, payment.authorised, 0, 0, is_voided=True)
         return None
 
     # --- refunds ------------------------------------------------------------------------------------------------------
 
-    async def do_refund(self, run: JobRun) -> None:
+    async def handle_refund(self, run: JobRun) -> None:
         """Send a pending refund and record the result, or check that a successful one has not since failed."""
-        order_id, number = _subject(run)
-        found = await self._orders.read(order_id)
-        asked = found.refunds.get(number) if found is not None else None
-        if asked is not None and asked.state is RefundState.SUCCEEDED:
-            await self._reconcile(run, order_id, asked.attempt, number)
+        order_id, number = _parse_subject(run)
+        full_order = await self._orders.read(order_id)
+        refund = full_order.refunds.get(number) if full_order is not None else None
+        if refund is not None and refund.state is RefundState.SUCCEEDED:
+            await self._reconcile(run, order_id, refund.attempt, number)
             return
-        if found is None or asked is None or asked.state is not RefundState.PENDING:
+        if full_order is None or refund is None or refund.state is not RefundState.PENDING:
             await run.finish()
             return
-        if found.order.is_unmigrated:
+        if full_order.order.is_unmigrated:
             raise Again(PAYMENT_MOVED)
-        join(found.order.trace)
-        payment = found.payments[asked.attempt]
-        request = Refund(key=asked.request_key, amount=asked.amount, currency=asked.currency, charge=payment.charge)
-        lookup = Lookup(asked.request_key, asked.created_ms, payment.charge, asked.provider_id)
-        if asked.to_credit:
-            result = await self._grant(payment, request)
+        join(full_order.order.trace)
+        payment = full_order.payments[refund.attempt]
+        request = Refund(key=refund.request_key, amount=refund.amount, currency=refund.currency, charge=payment.charge)
+        lookup = Lookup(refund.request_key, refund.created_ms, payment.charge, refund.provider_id)
+        if refund.to_credit:
+            result = await self._refund_to_credit(payment, request)
         else:
             # After a restore, even a new refund may have been sent before, and the provider may have forgotten its key.
-            result = await self._result_of(run, payment, self._provider(payment).refund, request, lookup, ask=True)
+            result = await self._find_or_send(
+                run, payment, self._provider(payment).refund, request, lookup, force_lookup=True
+            )
 
-        def decide(draft: Draft) -> None:
+        def apply_result(draft: Draft) -> None:
             match result:
-                case Succeeded() | Pending() if result.refund_amount not in (None, asked.amount):
+                case Succeeded() | Pending() if result.refund_amount not in (None, refund.amount):
                     refund_rules.refund_failed(draft, number, KEY_REUSED)  # reconciliation records the lost refund
                 case Succeeded():
                     refund_rules.refund_succeeded(draft, number, result.refund)
@@ -403,9 +423,9 @@ class PaymentJobs:
                 case _:
                     raise Again(PROVIDER_PENDING)
 
-        await self._orders.finish(run, order_id, decide, found)
+        await self._orders.finish(run, order_id, apply_result, full_order)
 
-    async def _grant(self, payment: Payment, request: Refund) -> Result | ProviderRefused:
+    async def _refund_to_credit(self, payment: Payment, request: Refund) -> Result | ProviderRefused:
         """Pay a refund as store credit. Raises `Again`.
 
         No lookup is needed first, because the user service retains idempotency keys forever.
@@ -413,7 +433,7 @@ class PaymentJobs:
         provider = self._providers.get(credit.PROVIDER)
         if not isinstance(provider, StoreCredit):
             raise Again(PROVIDER_MISSING)
-        return await self._ask(payment, partial(provider.grant, payment.user_id), request)
+        return await self._send(payment, partial(provider.grant, payment.user_id), request)
 
     # --- requests to the provider -------------------------------------------------------------------------------------
 
@@ -425,7 +445,7 @@ class PaymentJobs:
             raise Again(PROVIDER_MISSING)
         return provider
 
-    async def _result_of(
+    async def _find_or_send(
         self,
         run: JobRun,
         payment: Payment,
@@ -433,26 +453,28 @@ class PaymentJobs:
         request: Struct,
         lookup: Lookup,
         *,
-        ask: bool = False,
+        force_lookup: bool = False,
     ) -> Result | ProviderRefused:
         """Look up a request's result, and send the request if there is none. Raises `Again`.
 
         Unless `force_lookup` is set, the first attempt at a new request skips the lookup and relies on the idempotency
         key.
         """
-        is_new = abs(now_ms() - lookup.sent_ms) < _NEW_MS and not (ask or run.job.attempt or run.job.once)
-        if not is_new or self._provider(payment).method.keys_kept_ms < _KEYS_KEPT_MS:
-            found = await self._find(payment, lookup)
-            if found is not None:
-                return found
-        await self._paces[payment.provider].acquire()
-        result = await self._ask(payment, send, request)
+        is_new = abs(now_ms() - lookup.sent_ms) < _NEW_REQUEST_MS and not (
+            force_lookup or run.job.attempt or run.job.once
+        )
+        if not is_new or self._provider(payment).method.keys_kept_ms < _KEY_RETENTION_MIN_MS:
+            existing = await self._find(payment, lookup)
+            if existing is not None:
+                return existing
+        await self._limiters[payment.provider].acquire()
+        result = await self._send(payment, send, request)
         # For a rejected capture or void, the caller inspects the whole charge instead.
         if isinstance(result, ProviderRefused) and isinstance(request, Authorise | Refund):
             return await self._find(payment, lookup) or result
         return result
 
-    async def _ask(
+    async def _send(
         self, payment: Payment, send: Callable[..., Awaitable[Result]], request: Struct
     ) -> Result | ProviderRefused:
         """Send a request, and return its result or its final rejection.
@@ -463,7 +485,7 @@ class PaymentJobs:
             with client_span(f"provider {type(request).__name__.lower()}", {}):
                 return await send(request, traceparent=traceparent() or None)
         except ProviderUnknown as error:
-            raise await self._unknown(payment) from error
+            raise await self._mark_unknown(payment) from error
         except ProviderRefused as refused:
             log.warning(
                 "provider refused a request", order_id=payment.order_id, code=refused.code, detail=refused.detail
@@ -475,14 +497,14 @@ class PaymentJobs:
     async def _find(self, payment: Payment, lookup: Lookup) -> Result | None:
         """Return the current result of a request, or None if the provider has none. Raises `Again`."""
         provider = self._provider(payment)
-        await self._paces[payment.provider].acquire()
+        await self._limiters[payment.provider].acquire()
         try:
             with client_span("provider find", {}):
                 return await provider.find(lookup, traceparent=traceparent() or None)
         except ProviderUnknown as error:
-            raise await self._unknown(payment) from error
+            raise await self._mark_unknown(payment) from error
 
-    async def _unknown(self, payment: Payment) -> Again:
+    async def _mark_unknown(self, payment: Payment) -> Again:
         """Mark an authorisation in flight as unknown, and return the exception that retries the job."""
         if payment.state is PaymentState.AUTHORISING:
             await self._orders.apply(
@@ -517,7 +539,7 @@ def _store_new_key(payment: Payment, draft: Draft) -> None:
     payment_rules.on_void_rejected(draft, payment.attempt)
 
 
-def _subject(run: JobRun) -> tuple[int, int]:
+def _parse_subject(run: JobRun) -> tuple[int, int]:
     order_id, _, number = run.job.subject.partition("-")
     return int(order_id), int(number)
 

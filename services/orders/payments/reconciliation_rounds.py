@@ -37,24 +37,26 @@ ROUNDS: Final = (OrderState.CONFIRMED, OrderState.COMPLETED)
 # - For a cancelled order, the shop may win a dispute and then owe the money, or a bank may charge back a refunded
 #   amount.
 # - An expired order may have been paid late, and the resulting refund may fail.
-_THEN: Final = dict(pairwise((OrderState.COMPLETED, OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED)))
+_NEXT_STATE: Final = dict(
+    pairwise((OrderState.COMPLETED, OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED))
+)
 # Together, the two jobs poll at most ten charges a second, a tenth of what large providers allow per account.
-PAGE: Final = 10
-PAUSE_MS: Final = 2_000
+PAGE_SIZE: Final = 10
+PAGE_DELAY_MS: Final = 2_000
 # Hourly rounds are enough, because orders are rarely packed within an hour.
 ROUND_MS: Final = 3_600_000
 # Banks accept chargebacks for 120 days.
-ENDED_FOR_MS: Final = 120 * 24 * 3_600_000
+CHARGEBACK_WINDOW_MS: Final = 120 * 24 * 3_600_000
 # Marks that the two jobs have been created. They reschedule themselves from then on.
-BEGUN: Final = b"orders/reconcile/begun"
+JOBS_CREATED_KEY: Final = b"orders/reconcile/begun"
 
 
-async def begin_rounds(store: kvstore.Client) -> None:
+async def ensure_reconciliation_jobs(store: kvstore.Client) -> None:
     """Create the two recurring jobs, unless they exist. Called at worker startup."""
-    first = [jobs.put(Service.ORDERS, RECONCILE_JOB, state, traceparent="") for state in ROUNDS]
+    initial_jobs = [jobs.put(Service.ORDERS, RECONCILE_JOB, state, traceparent="") for state in ROUNDS]
     await store.txn(
-        compare=[kvstore.absent(BEGUN)],
-        success=[kvstore.Put(BEGUN, b""), *first],
+        compare=[kvstore.absent(JOBS_CREATED_KEY)],
+        success=[kvstore.Put(JOBS_CREATED_KEY, b""), *initial_jobs],
     )
 
 
@@ -62,39 +64,41 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
     """Enqueue polls for the next page of orders, and schedule the next run."""
     arguments, now = run.job.arguments, now_ms()
     state = OrderState(arguments.get("state", run.job.subject))
-    began_ms, after = int(arguments.get("began_ms", now)), str(arguments.get("after", ""))
-    orders = STATE_INDEX + state.encode() + b"/"
-    page = await store.range(orders + after.encode(), kvstore.prefix_end(orders), limit=PAGE, keys_only=True)
-    places = [record.key[len(orders) :] for record in page.records]
-    records = await store.get_many(order_key(ID_MAX - int(place)) for place in places)
-    read = await decode_intact(store, records, decode_order)
-    recent = [one for one in read if state is OrderState.CONFIRMED or one.created_ms > now - ENDED_FOR_MS]
+    started_ms, after = int(arguments.get("began_ms", now)), str(arguments.get("after", ""))
+    prefix = STATE_INDEX + state.encode() + b"/"
+    page = await store.range(prefix + after.encode(), kvstore.prefix_end(prefix), limit=PAGE_SIZE, keys_only=True)
+    suffixes = [record.key[len(prefix) :] for record in page.records]
+    records = await store.get_many(order_key(ID_MAX - int(suffix)) for suffix in suffixes)
+    orders = await decode_intact(store, records, decode_order)
+    recent = [
+        order for order in orders if state is OrderState.CONFIRMED or order.created_ms > now - CHARGEBACK_WINDOW_MS
+    ]
     # With `is_regular`, a poll is dropped if the provider is unavailable, so that retries do not pile up.
-    asked = [
+    order_jobs = [
         jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order.id, order.live_payment), once=True, is_regular=True)
         for order in recent
         if order.live_payment
     ]
-    asked += [
+    order_jobs += [
         jobs.put(Service.ORDERS, OLD_PARCELS_JOB, str(order.id), once=True)
         for order in recent
         if may_have_old_parcels(order, now)
     ]
-    if page.more and len(recent) == len(read):  # newest first, so stop at the first order that is too old
-        after, due_ms = places[-1].decode() + "\0", now + PAUSE_MS
-    elif state in _THEN:
-        state, after, due_ms = _THEN[state], "", now + PAUSE_MS
+    if page.more and len(recent) == len(orders):  # newest first, so stop at the first order that is too old
+        after, due_ms = suffixes[-1].decode() + "\0", now + PAGE_DELAY_MS
+    elif state in _NEXT_STATE:
+        state, after, due_ms = _NEXT_STATE[state], "", now + PAGE_DELAY_MS
     else:
-        state, after, due_ms = OrderState(run.job.subject), "", max(now + PAUSE_MS, began_ms + ROUND_MS)
-        began_ms = due_ms
-    following = jobs.put(
+        state, after, due_ms = OrderState(run.job.subject), "", max(now + PAGE_DELAY_MS, started_ms + ROUND_MS)
+        started_ms = due_ms
+    next_job = jobs.put(
         Service.ORDERS,
         RECONCILE_JOB,
         run.job.subject,
         due_ms=due_ms,
         traceparent="",
-        began_ms=began_ms,
+        began_ms=started_ms,
         after=after,
         state=state,
     )
-    await run.finish(success=[following, *asked])
+    await run.finish(success=[next_job, *order_jobs])

@@ -30,7 +30,7 @@ from services.orders.providers.provider import (
     is_request_key,
     parts_of_key,
 )
-from services.orders.providers.rate_limit import Pace
+from services.orders.providers.rate_limit import RateLimiter
 from services.orders.records.alerts import raise_alert
 from services.orders.records.damage import decode_intact
 from services.orders.records.orders import decode_payment, part_key
@@ -45,26 +45,28 @@ from services.shared.work import jobs
 UNKNOWN_PAYMENT_JOB: Final = "unknown-payment"  # its arguments are `provider`, `key` and `charge`
 UNKNOWN_PAYMENTS: Final = b"orders/unknown-payment/"
 _DAY_S: Final = 24 * 3600
-_KEPT_S: Final = 120 * _DAY_S  # by then, the customer will have contacted the shop or their bank
+_TTL_S: Final = 120 * _DAY_S  # by then, the customer will have contacted the shop or their bank
 PAGES_MAX: Final = 1000  # 100,000 charges per provider. The auditor has no such limit
-_PAID_WITHIN_MS: Final = 30 * _DAY_S * 1000  # an order from before the backup may have been paid after it
+_LOOKBACK_MS: Final = 30 * _DAY_S * 1000  # an order from before the backup may have been paid after it
 decode_unknown: Final = msgspec.json.Decoder(UnknownPaymentBody).decode
 
 
 class UnknownPayments:
     """The job handlers that find unknown payments."""
 
-    def __init__(self, store: kvstore.Client, providers: Mapping[str, Provider], paces: Mapping[str, Pace]) -> None:
+    def __init__(
+        self, store: kvstore.Client, providers: Mapping[str, Provider], limiters: Mapping[str, RateLimiter]
+    ) -> None:
         self._store = store
         self._providers = providers
-        self._paces = paces
+        self._limiters = limiters
 
     async def look_up(self, run: JobRun) -> None:
         """Look up the payment that an event referred to."""
-        name, key, charge = (str(run.job.arguments[one]) for one in ("provider", "key", "charge"))
+        name, key, charge = (str(run.job.arguments[field]) for field in ("provider", "key", "charge"))
         if name not in self._providers:
             raise Again("provider_missing")
-        await self._paces[name].acquire()
+        await self._limiters[name].acquire()
         try:
             result = await self._providers[name].find(Lookup(key, charge=charge))
         except ProviderUnknown as error:
@@ -80,51 +82,51 @@ class UnknownPayments:
             await run.finish()
             return
         name, pages = str(arguments.get("provider", "")), int(arguments.get("pages", 0))
-        is_cut, from_ms = bool(arguments.get("is_cut")), int(arguments["from_ms"])
+        is_incomplete, from_ms = bool(arguments.get("is_cut")), int(arguments["from_ms"])
         writes: list[kvstore.Operation] = []
-        later = sorted(other for other in self._providers if other > name and self._has_own_books(other))
-        following: dict[str, Any] | None = {"provider": later[0]} if later else None
+        remaining = sorted(other for other in self._providers if other > name and self._should_scan(other))
+        next_page: dict[str, Any] | None = {"provider": remaining[0]} if remaining else None
         books: object = self._providers.get(name)
         if isinstance(books, Books):
-            await self._paces[name].acquire()
+            await self._limiters[name].acquire()
             try:
                 page = await books.charges(str(arguments.get("after", "")))
             except ProviderUnknown as error:
                 raise Again("provider_unknown") from error
-            ours = [entry for entry in page if is_request_key(entry.key)]
-            writes = await self._compare(name, ours)
-            if page and not _goes_back_beyond(ours, from_ms - _PAID_WITHIN_MS):
+            entries = [entry for entry in page if is_request_key(entry.key)]
+            writes = await self._compare(name, entries)
+            if page and not _is_past_cutoff(entries, from_ms - _LOOKBACK_MS):
                 if pages + 1 < PAGES_MAX:
-                    following = {"provider": name, "after": page[-1].charge.id, "pages": pages + 1}
+                    next_page = {"provider": name, "after": page[-1].charge.id, "pages": pages + 1}
                 else:
-                    is_cut = True
+                    is_incomplete = True
         elif name:
-            is_cut = True
-        if following is not None:
+            is_incomplete = True
+        if next_page is not None:
             job = jobs.put(
-                Service.ORDERS, LIST_PAYMENTS_JOB, run.job.subject, from_ms=from_ms, is_cut=is_cut, **following
+                Service.ORDERS, LIST_PAYMENTS_JOB, run.job.subject, from_ms=from_ms, is_cut=is_incomplete, **next_page
             )
             await run.finish(success=[*writes, job])
             return
-        done = kvstore.Put(RESTORE_KEY, encode(replace(restore, are_payments_listed=not is_cut)))
-        if not await run.finish([unchanged], [*writes, done]):
+        put_restore = kvstore.Put(RESTORE_KEY, encode(replace(restore, are_payments_listed=not is_incomplete)))
+        if not await run.finish([unchanged], [*writes, put_restore]):
             raise Again("contended", 0.0)
 
-    def _has_own_books(self, name: str) -> bool:
+    def _should_scan(self, name: str) -> bool:
         """Return whether a provider's charges need scanning: it is external, and the first by name on its account."""
         method = self._providers[name].method
-        is_outside = not (method.flow.is_by_hand or method.flow.needs_account)
-        return is_outside and name == min(method.names_on_books & self._providers.keys())
+        is_external = not (method.flow.is_by_hand or method.flow.needs_account)
+        return is_external and name == min(method.names_on_books & self._providers.keys())
 
     async def _compare(self, provider: str, entries: Sequence[ChargeEntry]) -> list[kvstore.Operation]:
         """Return the writes that update the list of unknown payments for these charges.
 
         If a known payment's refunded amount differs from the provider's, enqueue a job to reconcile it.
         """
-        numbers = [parts_of_key(entry.key)[:2] for entry in entries]
-        known = await self._store.get_many([part_key("payment", *one) for one in numbers])
+        payment_ids = [parts_of_key(entry.key)[:2] for entry in entries]
+        records = await self._store.get_many([part_key("payment", *payment_id) for payment_id in payment_ids])
         writes: dict[tuple[int, int], kvstore.Operation] = {}
-        for (order_id, attempt), entry, record in zip(numbers, entries, known, strict=True):
+        for (order_id, attempt), entry, record in zip(payment_ids, entries, records, strict=True):
             charge, key = entry.charge, b"%b%016d/%06d" % (UNKNOWN_PAYMENTS, order_id, attempt)
             amount = 0 if charge.is_voided else (charge.captured or charge.authorised)
             amount -= charge.refunded + charge.charged_back
@@ -132,7 +134,7 @@ class UnknownPayments:
             if record is None and amount > 0:
                 number = order_number(order_id)
                 body = UnknownPaymentBody(order_id, number, attempt, provider, charge.id, amount, charge.currency)
-                write = kvstore.Put(key, encode(body), lease=kvstore.lease_for(_KEPT_S))
+                write = kvstore.Put(key, encode(body), lease=kvstore.lease_for(_TTL_S))
                 await raise_alert(self._store, Alarm.UNKNOWN_PAYMENT)
             for payment in await decode_intact(self._store, [record], decode_payment):
                 if payment.refunded != charge.refunded + charge.charged_back:
@@ -141,15 +143,15 @@ class UnknownPayments:
         return list(writes.values())
 
 
-def _goes_back_beyond(entries: Sequence[ChargeEntry], moment_ms: int) -> bool:
+def _is_past_cutoff(entries: Sequence[ChargeEntry], cutoff_ms: int) -> bool:
     """Return whether the entries are sorted newest first, and all belong to orders placed before `cutoff_ms`."""
     ids = [parts_of_key(entry.key)[0] for entry in entries]
-    return bool(ids) and ids[0] > ids[-1] and max(ids) < first_id(moment_ms)
+    return bool(ids) and ids[0] > ids[-1] and max(ids) < first_id(cutoff_ms)
 
 
 async def unknown_payments(store: kvstore.Client, query: PageQuery) -> Page[UnknownPaymentBody]:
     """Return a page of unknown payments, newest order first. Raises `Problem` `invalid_parameter`."""
     page = await read_page(store, UNKNOWN_PAYMENTS, query, reverse=True)
-    found = await decode_intact(store, page.data, decode_unknown)
-    known = await store.get_many([part_key("payment", one.order_id, one.attempt) for one in found])
-    return page.with_items(one for one, record in zip(found, known, strict=True) if record is None)
+    payments = await decode_intact(store, page.data, decode_unknown)
+    records = await store.get_many([part_key("payment", payment.order_id, payment.attempt) for payment in payments])
+    return page.with_items(payment for payment, record in zip(payments, records, strict=True) if record is None)

@@ -24,7 +24,7 @@ from services.shared.http.in_flight import STATE
 
 WAIT_MAX_S: Final = 15  # above the provider timeout, and below typical client and proxy timeouts
 WAITING_MAX: Final = 4_000  # per process; each waiter needs a connection, a watch and about 20 KB
-WAITING_EACH_MAX: Final = 10  # per process; enough for a few tabs on two devices
+WAITING_PER_USER_MAX: Final = 10  # per process; enough for a few tabs on two devices
 
 log = structlog.get_logger("services.orders")
 
@@ -36,9 +36,9 @@ class PaymentResults:
         self.cards: Final = cards
         self._store = store
         self._watches: set[kvstore.Watch] = set()
-        self._of_users: Counter[int] = Counter()
+        self._waiting_by_user: Counter[int] = Counter()
         # Leave most connections free for other requests.
-        self._count_max = min(WAITING_MAX, connections_max() // 4)
+        self._waiting_max = min(WAITING_MAX, connections_max() // 4)
 
     async def wait(
         self,
@@ -46,8 +46,8 @@ class PaymentResults:
         user_id: int,
         key: bytes,
         wait_s: float,
-        is_enough: Callable[[Payment, int], bool],
-        written_at: int = 0,
+        is_ready: Callable[[Payment, int], bool],
+        write_revision: int = 0,
     ) -> tuple[Payment, int] | None:
         """Wait until `is_ready(payment, revision)` is true for the payment at `key`, and return that pair.
 
@@ -57,27 +57,27 @@ class PaymentResults:
         If the request has just written the payment, pass `write_revision` to skip the initial read. The result is then
         None unless the payment changes.
         """
-        found, revision, state = None, written_at, request.app[STATE]
-        if not written_at:
-            read = await self._store.range(key)
-            if not read.records:
+        latest, revision, state = None, write_revision, request.app[STATE]
+        if not write_revision:
+            result = await self._store.range(key)
+            if not result.records:
                 return None
-            found, revision = self._seen(read.records[0]), read.revision
-        is_full = len(self._watches) >= self._count_max or self._of_users[user_id] >= WAITING_EACH_MAX
-        if not wait_s or is_full or state.stopping or (found is not None and is_enough(*found)):
-            return found
+            latest, revision = self._observe(result.records[0]), result.revision
+        is_full = len(self._watches) >= self._waiting_max or self._waiting_by_user[user_id] >= WAITING_PER_USER_MAX
+        if not wait_s or is_full or state.stopping or (latest is not None and is_ready(*latest)):
+            return latest
         try:
             with state.waiting(request):
                 async with self._watch(key, revision, user_id) as changes, asyncio.timeout(wait_s):
                     async for change in changes:
                         assert change.record is not None  # deletes are not watched
-                        if is_enough(*(found := self._seen(change.record))):
+                        if is_ready(*(latest := self._observe(change.record))):
                             break
         except kvstore.KvError as error:
             log.warning("watch on payment failed", code=error.code)
         except TimeoutError:
-            return found
-        return found
+            return latest
+        return latest
 
     async def close(self, _: web.Application) -> None:
         """Release all waiting requests. This is an aiohttp `on_shutdown` handler."""
@@ -89,17 +89,17 @@ class PaymentResults:
         # With `future`, a follower need not ask the leader whether the revision exists.
         watch = self._store.watch(key, from_revision=after + 1, future=True, deletes=False)
         self._watches.add(watch)
-        self._of_users[user_id] += 1
+        self._waiting_by_user[user_id] += 1
         try:
             yield watch
         finally:
             self._watches.remove(watch)
-            self._of_users[user_id] -= 1
-            if not self._of_users[user_id]:
-                del self._of_users[user_id]
+            self._waiting_by_user[user_id] -= 1
+            if not self._waiting_by_user[user_id]:
+                del self._waiting_by_user[user_id]
             await watch.close()
 
-    def _seen(self, record: kvstore.Record) -> tuple[Payment, int]:
-        found = decode_payment(record.value), record.mod_revision
-        self.cards.learn(record.key, *found)
-        return found
+    def _observe(self, record: kvstore.Record) -> tuple[Payment, int]:
+        result = decode_payment(record.value), record.mod_revision
+        self.cards.observe(record.key, *result)
+        return result

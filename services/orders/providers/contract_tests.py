@@ -50,8 +50,8 @@ from services.orders.providers.provider import (
 from services.shared.store.ids import ID_MAX, now_ms
 
 _POLL_S: Final = 0.2  # provider sandboxes allow about 25 requests a second
-_CLOCKS_MS: Final = 300_000  # the provider's clock may be this far behind
-_NO_BOOKS: Final = "staff record these payments manually"
+_CLOCK_SKEW_MS: Final = 300_000  # the provider's clock may be this far behind
+_OFFLINE_REASON: Final = "staff record these payments manually"
 T = TypeVar("T")
 
 
@@ -108,7 +108,7 @@ class Rig:
 class _Payment:
     """A test payment for a new order. Builds the requests that a worker would send."""
 
-    def __init__(self, rig: Rig, *, later: bool = False) -> None:
+    def __init__(self, rig: Rig, *, capture_later: bool = False) -> None:
         self._rig, self.provider = rig, rig.provider
         self.sent_ms = now_ms()
         method = self.provider.method
@@ -119,7 +119,7 @@ class _Payment:
             token=rig.token,
             reference="Contract test",
             return_url="https://shop.example/back",
-            capture=not later and Ability.CAPTURE_AT_ONCE in method.abilities,
+            capture=not capture_later and Ability.CAPTURE_AT_ONCE in method.abilities,
             user_id=rig.user_id,
             expires_ms=0 if method.flow is PaymentFlow.TOKEN else self.sent_ms + max(method.pay_within_ms, 1_800_000),
         )
@@ -150,7 +150,7 @@ class _Payment:
         self.charge = result.charge.id if isinstance(result, Succeeded) else result.charge_id
         return result
 
-    async def ended(self, result: Result | None, key: str = "") -> Result | None:
+    async def final_result(self, result: Result | None, key: str = "") -> Result | None:
         """Poll until the request's result is final, and return it."""
         deadline_s = time.monotonic() + self._rig.patience_s
         while isinstance(result, Pending | RequiresAction):
@@ -164,51 +164,57 @@ class _Payment:
         result = await self.send()
         if isinstance(result, RequiresAction):
             await self._rig.pay(result)
-        charge = _is(Succeeded, await self.ended(result), "a payment that succeeds").charge
+        charge = _expect_type(Succeeded, await self.final_result(result), "a payment that succeeds").charge
         self.charge = charge.id
         return charge
 
-    async def paid(self) -> None:
+    async def pay(self) -> None:
         """Authorise and capture the full amount."""
         if not (await self.authorised()).captured:
-            await self.done(self.provider.capture, self.capture(self.request.amount))
+            await self.expect_success(self.provider.capture, self.capture(self.request.amount))
 
-    async def done(self, send: Callable[..., Awaitable[Result]], request: Capture | Void | Refund) -> Succeeded:
-        return _is(Succeeded, await self.ended(await send(request), request.key), f"success of {request.key}")
+    async def expect_success(
+        self, send: Callable[..., Awaitable[Result]], request: Capture | Void | Refund
+    ) -> Succeeded:
+        return _expect_type(
+            Succeeded, await self.final_result(await send(request), request.key), f"success of {request.key}"
+        )
 
-    async def has(self, **amounts: int) -> None:
+    async def expect_charge(self, **amounts: int) -> None:
         """Check fields of the charge that `find` currently returns."""
-        charge = _is(Succeeded, await self.find(), "the charge from `find`").charge
+        charge = _expect_type(Succeeded, await self.find(), "the charge from `find`").charge
         _expect(all(getattr(charge, name) == value for name, value in amounts.items()), f"{amounts}", charge)
 
-    async def holds_nothing(self) -> None:
-        found = await self.find()
-        is_voided = isinstance(found, Succeeded) and found.charge.is_voided and not found.charge.captured
-        _expect(is_voided or found is None or isinstance(found, Declined), "no funds to be held", found)
+    async def expect_no_funds_held(self) -> None:
+        result = await self.find()
+        is_voided = isinstance(result, Succeeded) and result.charge.is_voided and not result.charge.captured
+        _expect(is_voided or result is None or isinstance(result, Declined), "no funds to be held", result)
 
 
-def _expect(is_so: bool, expected: str, found: object) -> None:
-    if not is_so:
-        raise ContractBroken(f"expected {expected}, but found {found!r}")
+def _expect(condition: bool, expected: str, actual: object) -> None:
+    if not condition:
+        raise ContractBroken(f"expected {expected}, but found {actual!r}")
 
 
-def _is(kind: type[T], found: object, expected: str) -> T:
-    if not isinstance(found, kind):
-        raise ContractBroken(f"expected {expected} ({kind.__name__}), but found {found!r}")
-    return found
+def _expect_type(kind: type[T], actual: object, expected: str) -> T:
+    if not isinstance(actual, kind):
+        raise ContractBroken(f"expected {expected} ({kind.__name__}), but found {actual!r}")
+    return actual
 
 
-async def _has_no_effect(response: Awaitable[Result], expected: str) -> None:
+async def _expect_rejection(response: Awaitable[Result], expected: str) -> None:
     with suppress(ProviderRefused):
-        _is(Declined, await response, expected)
+        _expect_type(Declined, await response, expected)
 
 
-def _lacks(rig: Rig, *abilities: Ability) -> str | None:
+def _skip_reason(rig: Rig, *abilities: Ability) -> str | None:
     """Return a reason to skip a check if the method is offline or lacks one of `abilities`, otherwise None."""
     method = rig.provider.method
     if method.flow.is_by_hand:
-        return _NO_BOOKS
-    return next((f"the provider does not declare {one}" for one in abilities if one not in method.abilities), None)
+        return _OFFLINE_REASON
+    return next(
+        (f"the provider does not declare {ability}" for ability in abilities if ability not in method.abilities), None
+    )
 
 
 # --- the checks -------------------------------------------------------------------------------------------------------
@@ -223,14 +229,14 @@ def _check(check: Check) -> Check:
 
 
 @_check
-async def the_first_response_fits_the_flow(rig: Rig) -> str | None:
+async def first_response_matches_the_flow(rig: Rig) -> str | None:
     result, flow = await _Payment(rig).send(), rig.provider.method.flow
     field = {PaymentFlow.REDIRECT: "url", PaymentFlow.QR: "qr", PaymentFlow.TRANSFER: "instructions"}.get(flow)
     if field is not None:
-        action = _is(RequiresAction, result, f"an action for the flow {flow}")
+        action = _expect_type(RequiresAction, result, f"an action for the flow {flow}")
         _expect(bool(getattr(action, field) and action.charge_id), f"`{field}` and `charge_id`", action)
     elif flow is PaymentFlow.ON_DELIVERY:
-        charge = _is(Succeeded, result, "a promise to pay").charge
+        charge = _expect_type(Succeeded, result, "a promise to pay").charge
         _expect((charge.authorised, charge.captured) == (rig.amount, 0), "the amount authorised, none captured", charge)
     else:
         _expect(isinstance(result, Succeeded | Pending), "a payment without customer action", result)
@@ -238,30 +244,30 @@ async def the_first_response_fits_the_flow(rig: Rig) -> str | None:
 
 
 @_check
-async def a_request_that_was_never_sent_is_not_found(rig: Rig) -> str | None:
+async def unsent_request_is_not_found(rig: Rig) -> str | None:
     payment = _Payment(rig)
-    _expect((found := await payment.find()) is None, "None for a payment", found)
-    if not _lacks(rig):
-        await payment.paid()
-        _expect((found := await payment.find(payment.key(Operation.REFUND))) is None, "None for a refund", found)
-        _expect((found := await payment.find(payment.key(Operation.VOID))) is None, "None for a void", found)
+    _expect((result := await payment.find()) is None, "None for a payment", result)
+    if not _skip_reason(rig):
+        await payment.pay()
+        _expect((result := await payment.find(payment.key(Operation.REFUND))) is None, "None for a refund", result)
+        _expect((result := await payment.find(payment.key(Operation.VOID))) is None, "None for a void", result)
     return None
 
 
 @_check
-async def a_payment_takes_its_amount(rig: Rig) -> str | None:
-    if reason := _lacks(rig):
+async def payment_captures_the_full_amount(rig: Rig) -> str | None:
+    if reason := _skip_reason(rig):
         return reason
     payment = _Payment(rig)
-    await payment.paid()
-    await payment.has(authorised=rig.amount, captured=rig.amount, refunded=0, charged_back=0, is_voided=False)
-    currency = _is(Succeeded, await payment.find(), "the charge").charge.currency
+    await payment.pay()
+    await payment.expect_charge(authorised=rig.amount, captured=rig.amount, refunded=0, charged_back=0, is_voided=False)
+    currency = _expect_type(Succeeded, await payment.find(), "the charge").charge.currency
     _expect(currency == rig.currency, rig.currency, currency)
     return None
 
 
 @_check
-async def a_copy_of_a_request_has_no_effect(rig: Rig) -> str | None:
+async def duplicate_request_has_no_effect(rig: Rig) -> str | None:
     if not rig.provider.method.keys_kept_ms:
         return "the provider declares no idempotency keys"
     payment = _Payment(rig)
@@ -269,83 +275,83 @@ async def a_copy_of_a_request_has_no_effect(rig: Rig) -> str | None:
     first = payment.charge
     await payment.send()
     _expect(payment.charge == first, f"the charge {first} again", payment.charge)
-    if not _lacks(rig):
-        await (payment := _Payment(rig)).paid()
+    if not _skip_reason(rig):
+        await (payment := _Payment(rig)).pay()
         refund = payment.refund(rig.amount // 4)
-        ids = {(await payment.done(rig.provider.refund, refund)).refund for _ in range(2)}
+        ids = {(await payment.expect_success(rig.provider.refund, refund)).refund for _ in range(2)}
         _expect(len(ids) == 1, "one refund", ids)
-        await payment.has(refunded=refund.amount)
+        await payment.expect_charge(refunded=refund.amount)
     return None
 
 
 @_check
-async def a_request_whose_response_was_lost_is_found(rig: Rig) -> str | None:
+async def request_is_found_after_a_lost_response(rig: Rig) -> str | None:
     """Look up requests by key and time alone, after making the provider forget its keys if the rig supports that."""
-    if reason := _lacks(rig):
+    if reason := _skip_reason(rig):
         return reason
     lost, paid = _Payment(rig), _Payment(rig)
     await lost.send()
-    await paid.paid()
+    await paid.pay()
     refunds = [paid.refund(rig.amount // 4, number) for number in (1, 2)]
-    ids = [(await paid.done(rig.provider.refund, one)).refund for one in refunds]
+    ids = [(await paid.expect_success(rig.provider.refund, request)).refund for request in refunds]
     _expect(len(set(ids) - {""}) == len(ids), "an id for each refund", ids)
     await rig.forget_keys()
     charge, lost.charge = lost.charge, ""
-    found = await lost.find()
-    found_id = found.charge.id if isinstance(found, Succeeded) else found and found.charge_id
-    _expect(found_id == charge, f"the charge {charge}", found)
+    result = await lost.find()
+    result_id = result.charge.id if isinstance(result, Succeeded) else result and result.charge_id
+    _expect(result_id == charge, f"the charge {charge}", result)
     for refund, refund_id in zip(refunds, ids, strict=True):
-        for known in ("", refund_id):
-            found = _is(Succeeded, await paid.find(refund.key, known), f"the refund {refund.key}")
-            _expect(found.refund == refund_id, refund_id, found)
-            _expect(found.refund_amount == refund.amount, f"the `refund_amount` {refund.amount}", found)
+        for known_id in ("", refund_id):
+            result = _expect_type(Succeeded, await paid.find(refund.key, known_id), f"the refund {refund.key}")
+            _expect(result.refund == refund_id, refund_id, result)
+            _expect(result.refund_amount == refund.amount, f"the `refund_amount` {refund.amount}", result)
     return None
 
 
 @_check
-async def without_a_response_the_result_is_unknown(rig: Rig) -> str | None:
+async def lost_response_raises_provider_unknown(rig: Rig) -> str | None:
     """Ensure that `find` raises on a lost response. Returning None would make a worker send the refund twice."""
-    if reason := _lacks(rig):
+    if reason := _skip_reason(rig):
         return reason
     if rig.reopen is None:
         return "the rig cannot reopen the adapter"
-    lost: list[object] = []
+    dropped: list[object] = []
 
-    async def lose(_session: object, _context: object, ended: aiohttp.TraceRequestEndParams) -> None:
-        lost.append(ended.url)
-        ended.response.close()
+    async def drop_response(_session: object, _context: object, params: aiohttp.TraceRequestEndParams) -> None:
+        dropped.append(params.url)
+        params.response.close()
         raise aiohttp.ClientConnectionError("response dropped by the contract test")
 
-    await (payment := _Payment(rig)).paid()
+    await (payment := _Payment(rig)).pay()
     refund, tracing = payment.refund(rig.amount // 4), aiohttp.TraceConfig()
-    tracing.on_request_end.append(lose)
+    tracing.on_request_end.append(drop_response)
     async with aiohttp.ClientSession(trace_configs=[tracing]) as session:
-        deaf = rig.reopen(session)
-        calls = deaf.refund(refund), deaf.find(payment.lookup(refund.key)), deaf.find(payment.lookup())
+        adapter = rig.reopen(session)
+        calls = adapter.refund(refund), adapter.find(payment.lookup(refund.key)), adapter.find(payment.lookup())
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
-    if not lost:
+    if not dropped:
         return "the adapter does not use the HTTP client passed to it"
     for outcome in outcomes:
-        _is(ProviderUnknown, outcome, "an error for a lost response")
+        _expect_type(ProviderUnknown, outcome, "an error for a lost response")
     return None
 
 
 @_check
-async def a_refund_that_fails_later_counts_no_more(rig: Rig) -> str | None:
-    if reason := _lacks(rig):
+async def late_refund_failure_is_reported(rig: Rig) -> str | None:
+    if reason := _skip_reason(rig):
         return reason
-    await (payment := _Payment(rig)).paid()
+    await (payment := _Payment(rig)).pay()
     refund = payment.refund(rig.amount // 4)
-    refund_id = (await payment.done(rig.provider.refund, refund)).refund
+    refund_id = (await payment.expect_success(rig.provider.refund, refund)).refund
     if not await rig.fail_refund(refund_id):
         return "the rig cannot make a refund fail"
-    for known in ("", refund_id):
-        _is(Declined, await payment.find(refund.key, known), "a failed refund from `find`")
-    await payment.has(captured=rig.amount, refunded=0)
+    for known_id in ("", refund_id):
+        _expect_type(Declined, await payment.find(refund.key, known_id), "a failed refund from `find`")
+    await payment.expect_charge(captured=rig.amount, refunded=0)
     if isinstance(rig.provider, Changes):  # closed orders are then not polled, so the feed must report it
         keys, after = set[str](), ""
         while True:
-            page = await rig.provider.changes(payment.sent_ms - _CLOCKS_MS, after)
+            page = await rig.provider.changes(payment.sent_ms - _CLOCK_SKEW_MS, after)
             keys |= {payment_key(event.key) for event in page.events}
             if not (after := page.after):
                 break
@@ -354,97 +360,97 @@ async def a_refund_that_fails_later_counts_no_more(rig: Rig) -> str | None:
 
 
 @_check
-async def a_declined_card_holds_nothing(rig: Rig) -> str | None:
+async def declined_card_is_reported(rig: Rig) -> str | None:
     if not rig.declined_token:
         return "the rig has no declined card"
     payment = _Payment(rig)
     payment.request = replace(payment.request, token=rig.declined_token)
-    _is(Declined, await payment.ended(await payment.send()), "a declined payment")
-    _is(Declined, await payment.find(), "the same from `find`")
+    _expect_type(Declined, await payment.final_result(await payment.send()), "a declined payment")
+    _expect_type(Declined, await payment.find(), "the same from `find`")
     return None
 
 
 @_check
-async def a_held_amount_is_captured_later(rig: Rig) -> str | None:
-    if reason := _lacks(rig, Ability.CAPTURE_LATER):
+async def authorisation_can_be_captured_later(rig: Rig) -> str | None:
+    if reason := _skip_reason(rig, Ability.CAPTURE_LATER):
         return reason
-    payment, part = _Payment(rig, later=True), rig.amount // 2
+    payment, part = _Payment(rig, capture_later=True), rig.amount // 2
     await payment.authorised()
-    await payment.has(authorised=rig.amount, captured=0)
-    _expect((found := await payment.find(payment.key(Operation.CAPTURE))) is None, "None before the capture", found)
-    await _has_no_effect(rig.provider.capture(payment.capture(rig.amount + 1)), "rejection of an excessive capture")
-    await payment.done(rig.provider.capture, payment.capture(part, 2))
+    await payment.expect_charge(authorised=rig.amount, captured=0)
+    _expect((result := await payment.find(payment.key(Operation.CAPTURE))) is None, "None before the capture", result)
+    await _expect_rejection(rig.provider.capture(payment.capture(rig.amount + 1)), "rejection of an excessive capture")
+    await payment.expect_success(rig.provider.capture, payment.capture(part, 2))
     await rig.forget_keys()
-    _is(Succeeded, await payment.find(payment.key(Operation.CAPTURE, 2)), "the capture from `find`")
-    await payment.has(authorised=rig.amount, captured=part, is_voided=False)
+    _expect_type(Succeeded, await payment.find(payment.key(Operation.CAPTURE, 2)), "the capture from `find`")
+    await payment.expect_charge(authorised=rig.amount, captured=part, is_voided=False)
     return None
 
 
 @_check
-async def a_voided_amount_cannot_be_captured(rig: Rig) -> str | None:
-    if reason := _lacks(rig, Ability.CAPTURE_LATER):
+async def voided_authorisation_cannot_be_captured(rig: Rig) -> str | None:
+    if reason := _skip_reason(rig, Ability.CAPTURE_LATER):
         return reason
-    payment = _Payment(rig, later=True)
+    payment = _Payment(rig, capture_later=True)
     await payment.authorised()
-    await payment.done(rig.provider.void, payment.void())
-    await _has_no_effect(rig.provider.capture(payment.capture(rig.amount)), "rejection of the capture")
-    await payment.holds_nothing()
+    await payment.expect_success(rig.provider.void, payment.void())
+    await _expect_rejection(rig.provider.capture(payment.capture(rig.amount)), "rejection of the capture")
+    await payment.expect_no_funds_held()
     return None
 
 
 @_check
-async def a_payment_that_waits_for_the_customer_is_voided(rig: Rig) -> str | None:
+async def payment_awaiting_the_customer_can_be_voided(rig: Rig) -> str | None:
     payment = _Payment(rig)
     if not isinstance(await payment.send(), RequiresAction):
         return "the payment does not wait for the customer"
-    _is(RequiresAction, await payment.find(), "the action from `find`")
-    await payment.done(rig.provider.void, payment.void())
-    if not _lacks(rig):
-        await payment.holds_nothing()
+    _expect_type(RequiresAction, await payment.find(), "the action from `find`")
+    await payment.expect_success(rig.provider.void, payment.void())
+    if not _skip_reason(rig):
+        await payment.expect_no_funds_held()
     return None
 
 
 @_check
-async def money_that_was_taken_is_not_voided(rig: Rig) -> str | None:
-    if reason := _lacks(rig):
+async def captured_payment_cannot_be_voided(rig: Rig) -> str | None:
+    if reason := _skip_reason(rig):
         return reason
     payment = _Payment(rig)
-    await payment.paid()
+    await payment.pay()
     with suppress(ProviderRefused):
         raise ContractBroken(f"expected `ProviderRefused`, but found {await rig.provider.void(payment.void())!r}")
-    await payment.has(captured=rig.amount, is_voided=False)
+    await payment.expect_charge(captured=rig.amount, is_voided=False)
     return None
 
 
 @_check
-async def a_payment_that_was_voided_unseen_has_no_effect(rig: Rig) -> str | None:
-    if reason := _lacks(rig, Ability.VOID_UNSEEN):
+async def payment_voided_in_advance_has_no_effect(rig: Rig) -> str | None:
+    if reason := _skip_reason(rig, Ability.VOID_UNSEEN):
         return reason
     payment = _Payment(rig)
-    await payment.done(rig.provider.void, payment.void())
-    await _has_no_effect(payment.send(), "rejection of the late payment")
-    await payment.holds_nothing()
+    await payment.expect_success(rig.provider.void, payment.void())
+    await _expect_rejection(payment.send(), "rejection of the late payment")
+    await payment.expect_no_funds_held()
     return None
 
 
 @_check
-async def refunds_give_back_at_most_what_was_taken(rig: Rig) -> str | None:
+async def refunds_cannot_exceed_the_captured_amount(rig: Rig) -> str | None:
     payment, part = _Payment(rig), rig.amount // 4
-    if _lacks(rig):
+    if _skip_reason(rig):
         await payment.send()
-        _is(Pending, await rig.provider.refund(payment.refund(part)), "a refund that waits for staff")
+        _expect_type(Pending, await rig.provider.refund(payment.refund(part)), "a refund that waits for staff")
         return None
-    await payment.paid()
-    await payment.done(rig.provider.refund, payment.refund(part))
-    await _has_no_effect(rig.provider.refund(payment.refund(rig.amount, 2)), "rejection of an excessive refund")
-    await payment.has(captured=rig.amount, refunded=part)
-    await payment.done(rig.provider.refund, payment.refund(rig.amount - part, 3))
-    await payment.has(captured=rig.amount, refunded=rig.amount)
+    await payment.pay()
+    await payment.expect_success(rig.provider.refund, payment.refund(part))
+    await _expect_rejection(rig.provider.refund(payment.refund(rig.amount, 2)), "rejection of an excessive refund")
+    await payment.expect_charge(captured=rig.amount, refunded=part)
+    await payment.expect_success(rig.provider.refund, payment.refund(rig.amount - part, 3))
+    await payment.expect_charge(captured=rig.amount, refunded=rig.amount)
     return None
 
 
 @_check
-async def a_forged_webhook_has_no_events(rig: Rig) -> str | None:
+async def forged_webhook_yields_no_events(rig: Rig) -> str | None:
     for body in (b"", b"\xff", b"[]", b'{"id": "evt_1", "type": "charge.captured", "key": "1:1:authorise"}'):
         with suppress(InvalidWebhook):
             webhook = await rig.provider.verify({}, body, time.time())
@@ -453,36 +459,40 @@ async def a_forged_webhook_has_no_events(rig: Rig) -> str | None:
 
 
 @_check
-async def a_webhook_names_its_payment(rig: Rig) -> str | None:
-    if reason := _lacks(rig):
+async def webhook_identifies_its_payment(rig: Rig) -> str | None:
+    if reason := _skip_reason(rig):
         return reason
     payment = _Payment(rig)
-    await payment.paid()
-    if (sent := await rig.webhook(payment.request.key)) is None:
+    await payment.pay()
+    if (delivery := await rig.webhook(payment.request.key)) is None:
         return "the rig receives no webhooks"
-    first, copy = [await rig.provider.verify(*sent, time.time()) for _ in range(2)]
+    first, second = [await rig.provider.verify(*delivery, time.time()) for _ in range(2)]
     keys = {payment_key(event.key) for event in first.events}
     _expect(keys == {payment.request.key} and first.status in range(200, 300), "an event for the payment", first)
-    _expect([one.id for one in first.events] == [one.id for one in copy.events], "the same ids on redelivery", copy)
+    _expect(
+        [event.id for event in first.events] == [event.id for event in second.events],
+        "the same ids on redelivery",
+        second,
+    )
     return None
 
 
 @_check
-async def the_books_have_each_charge_and_refund_once(rig: Rig) -> str | None:
+async def each_charge_and_refund_is_listed_once(rig: Rig) -> str | None:
     books = rig.provider
     if not isinstance(books, Books):
         return "the provider has no `Books`"
     payment = _Payment(rig)
-    await payment.paid()
+    await payment.pay()
     refund = payment.refund(rig.amount // 4)
-    await payment.done(rig.provider.refund, refund)
-    found, after = [], ""
+    await payment.expect_success(rig.provider.refund, refund)
+    amounts, after = [], ""
     while charges := await books.charges(after):
-        found += [one.charge.captured for one in charges if one.key == payment.request.key]
+        amounts += [entry.charge.captured for entry in charges if entry.key == payment.request.key]
         after = charges[-1].charge.id
     after = ""
     while refunds := await books.refunds(after):
-        found += [one.amount for one in refunds if (one.key, one.charge_id) == (refund.key, payment.charge)]
+        amounts += [entry.amount for entry in refunds if (entry.key, entry.charge_id) == (refund.key, payment.charge)]
         after = refunds[-1].id
-    _expect(found == [rig.amount, refund.amount], "the amounts of the charge and the refund", found)
+    _expect(amounts == [rig.amount, refund.amount], "the amounts of the charge and the refund", amounts)
     return None

@@ -90,33 +90,33 @@ class StoreCredit:
 
     async def authorise(self, request: Authorise, *, traceparent: str | None = None) -> Result:
         hold = CreditRequest(request.key, CreditOperation.HOLD, request.amount, request.currency, request.user_id)
-        return await self._do(hold, traceparent)
+        return await self._execute(hold, traceparent)
 
     async def capture(self, request: Capture, *, traceparent: str | None = None) -> Result:
         capture = CreditRequest(request.key, CreditOperation.CAPTURE, request.amount, request.currency)
-        return await self._do(capture, traceparent)
+        return await self._execute(capture, traceparent)
 
     async def void(self, request: Void, *, traceparent: str | None = None) -> Result:
-        return await self._do(CreditRequest(request.key, CreditOperation.RELEASE), traceparent)
+        return await self._execute(CreditRequest(request.key, CreditOperation.RELEASE), traceparent)
 
     async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result:
         refund = CreditRequest(request.key, CreditOperation.REFUND, request.amount, request.currency)
-        return await self._do(refund, traceparent)
+        return await self._execute(refund, traceparent)
 
     async def grant(self, user_id: int, request: Refund, *, traceparent: str | None = None) -> Result:
         """Grant a user store credit instead of refunding the original payment. Raises the same errors as `refund`."""
         grant = CreditRequest(request.key, CreditOperation.GRANT, request.amount, request.currency, user_id)
-        return await self._do(grant, traceparent)
+        return await self._execute(grant, traceparent)
 
     async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
-        return _result_of(lookup.key, await self._send(CreditRequest(lookup.key), traceparent))
+        return _to_result(lookup.key, await self._send(CreditRequest(lookup.key), traceparent))
 
     async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
         raise InvalidWebhook("no_webhooks", "This payment method has no webhooks")
 
-    async def _do(self, request: CreditRequest, traceparent: str | None) -> Result:
+    async def _execute(self, request: CreditRequest, traceparent: str | None) -> Result:
         response = await self._send(request, traceparent)
-        result = _result_of(request.key, response)
+        result = _to_result(request.key, response)
         if result is None:
             raise ProviderRefused(
                 response.refusal or "refused", f"The user service refused to {request.operation} credit"
@@ -146,7 +146,7 @@ class StoreCredit:
             raise ProviderUnknown("bad_answer", f"The response is not from the user service: {error}") from error
 
 
-def _result_of(key: str, response: CreditResult) -> Result | None:
+def _to_result(key: str, response: CreditResult) -> Result | None:
     """Convert a response to a `Result`, or return None if the request was rejected or never received.
 
     A charge's id is the key of its hold, and a refund's id is its own key.

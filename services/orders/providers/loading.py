@@ -15,10 +15,10 @@ import aiohttp
 from services.orders.providers.provider import Provider
 from services.shared.serving.serve import CannotServe, load_function
 
-OpenProvider = Callable[[aiohttp.ClientSession], Provider]
+ProviderFactory = Callable[[aiohttp.ClientSession], Provider]
 
 # Built-in providers are imported only when used.
-_ADAPTERS: Final = "services.orders.providers"
+_ADAPTER_PACKAGE: Final = "services.orders.providers"
 BUILT_IN: Final[dict[str, str]] = {
     "bank_transfer": "offline:open_bank_transfer",
     "cash_on_delivery": "offline:open_cash_on_delivery",
@@ -32,24 +32,24 @@ def default_providers() -> tuple[str, ...]:
     return ("bank_transfer",) if os.environ.get("BANK_TRANSFER_INSTRUCTIONS") else ()
 
 
-def load_providers(names: Sequence[str]) -> tuple[OpenProvider, ...]:
+def load_providers(names: Sequence[str]) -> tuple[ProviderFactory, ...]:
     """Return the factories for the named providers. Raises `CannotServe`."""
     return tuple(map(_load, names))
 
 
-def _load(name: str) -> OpenProvider:
+def _load(name: str) -> ProviderFactory:
     if name not in BUILT_IN and ":" not in name:
-        known = ", ".join(BUILT_IN)
-        raise CannotServe("unknown_provider", f"Unknown provider {name}: use one of {known}, or module:function")
-    opened: OpenProvider = load_function(f"{_ADAPTERS}.{BUILT_IN[name]}" if name in BUILT_IN else name)
-    return opened
+        choices = ", ".join(BUILT_IN)
+        raise CannotServe("unknown_provider", f"Unknown provider {name}: use one of {choices}, or module:function")
+    factory: ProviderFactory = load_function(f"{_ADAPTER_PACKAGE}.{BUILT_IN[name]}" if name in BUILT_IN else name)
+    return factory
 
 
 def by_name(providers: Iterable[Provider]) -> dict[str, Provider]:
     """Index providers by name, preserving their order. Raises `CannotServe` on a duplicate name."""
-    found: dict[str, Provider] = {}
+    index: dict[str, Provider] = {}
     for provider in providers:
-        if provider.method.name in found:
+        if provider.method.name in index:
             raise CannotServe("provider_twice", f"Provider {provider.method.name} is configured more than once")
-        found[provider.method.name] = provider
-    return found
+        index[provider.method.name] = provider
+    return index

@@ -10,12 +10,12 @@ import aiohttp
 from aiohttp import web
 
 from services.contracts.orders import CaptureMode, PaymentFlow, PaymentMethodBody
-from services.orders.providers.loading import OpenProvider, by_name
+from services.orders.providers.loading import ProviderFactory, by_name
 from services.orders.providers.provider import Ability, Method, Provider
 from services.shared.http.connections import create_connector
 from services.shared.problems import field_problem, unusable_value
 
-_OWN_MACHINE: Final = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:[0-9]+)?")
+_LOCALHOST: Final = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:[0-9]+)?")
 
 
 def _origin(url: str) -> str:
@@ -25,7 +25,7 @@ def _origin(url: str) -> str:
     """
     origin = re.split(r"(?<![:/])[/?#]", url, maxsplit=1)[0].lower()
     default_port = ":443" if origin.startswith("https:") else ":80"
-    return "http://localhost" if _OWN_MACHINE.fullmatch(origin) else origin.removesuffix(default_port)
+    return "http://localhost" if _LOCALHOST.fullmatch(origin) else origin.removesuffix(default_port)
 
 
 class PaymentMethods:
@@ -35,8 +35,8 @@ class PaymentMethods:
     the real payment page to a phishing site.
     """
 
-    def __init__(self, to_open: Sequence[OpenProvider], shop_urls: Sequence[str]) -> None:
-        self._to_open = to_open
+    def __init__(self, factories: Sequence[ProviderFactory], shop_urls: Sequence[str]) -> None:
+        self._factories = factories
         self._origins = frozenset(map(_origin, shop_urls))
         self.providers: dict[str, Provider] = {}
         self.longest_pay_within_ms = 0
@@ -44,17 +44,19 @@ class PaymentMethods:
     async def running(self, _: web.Application) -> AsyncIterator[None]:
         """Create the providers and manage their shared HTTP client. This is an aiohttp `cleanup_ctx` handler."""
         async with aiohttp.ClientSession(connector=create_connector(), cookie_jar=aiohttp.DummyCookieJar()) as session:
-            self.providers = by_name(open_provider(session) for open_provider in self._to_open)
-            self.longest_pay_within_ms = max((one.method.pay_within_ms for one in self.providers.values()), default=0)
+            self.providers = by_name(factory(session) for factory in self._factories)
+            self.longest_pay_within_ms = max(
+                (provider.method.pay_within_ms for provider in self.providers.values()), default=0
+            )
             yield
 
     def offered(self, amount: int | None = None, currency: str = "") -> list[PaymentMethodBody]:
         """Return the methods that accept `amount` minor units, or all methods if it is None, in configuration order."""
         methods = (provider.method for provider in self.providers.values())
         return [
-            PaymentMethodBody(one.name, one.title, one.flow, one.pay_within_ms // 1000 or None)
-            for one in methods
-            if amount is None or amount in one.amounts(currency)
+            PaymentMethodBody(method.name, method.title, method.flow, method.pay_within_ms // 1000 or None)
+            for method in methods
+            if amount is None or amount in method.amounts(currency)
         ]
 
     def flow_of(self, name: str) -> PaymentFlow | None:

@@ -64,7 +64,7 @@ _INSTRUCTIONS_CHARS_MAX: Final = 1000  # the text is copied into every pending p
 _DAY_MS: Final = 24 * 3_600_000
 
 
-class _ByHand:
+class _OfflineProvider:
     """Base class for offline providers. Responses depend only on the request, so every operation is idempotent."""
 
     async def capture(self, request: Capture, *, traceparent: str | None = None) -> Result:
@@ -83,17 +83,17 @@ class _ByHand:
         raise InvalidWebhook("no_webhooks", "This payment method has no webhooks")
 
 
-class BankTransfer(_ByHand):
+class BankTransfer(_OfflineProvider):
     """Shows `instructions` to the customer, who has `days` days to pay. `amount_max` is in minor units."""
 
-    def __init__(self, instructions: str, days: int = TRANSFER_DAYS, most: int = AMOUNT_MAX) -> None:
+    def __init__(self, instructions: str, days: int = TRANSFER_DAYS, amount_max: int = AMOUNT_MAX) -> None:
         self._instructions = instructions
         self.method = Method(
             name="bank_transfer",
             title="Bank transfer",
             flow=PaymentFlow.TRANSFER,
             abilities=frozenset({Ability.CAPTURE_AT_ONCE}),
-            most={"": most},
+            most={"": amount_max},
             keys_kept_ms=days * _DAY_MS,
             pay_within_ms=days * _DAY_MS,
         )
@@ -106,19 +106,19 @@ class BankTransfer(_ByHand):
         return RequiresAction(lookup.charge, instructions=self._instructions) if is_waiting else None
 
 
-class CashOnDelivery(_ByHand):
+class CashOnDelivery(_OfflineProvider):
     """Treats the customer's promise to pay the carrier as an authorisation.
 
     `amount_max` is in minor units, and 0 selects the default for each currency.
     """
 
-    def __init__(self, most: int = 0) -> None:
+    def __init__(self, amount_max: int = 0) -> None:
         self.method = Method(
             name="cash_on_delivery",
             title="Cash on delivery",
             flow=PaymentFlow.ON_DELIVERY,
             abilities=frozenset({Ability.CAPTURE_LATER}),
-            most={"": most} if most else _CASH_MAX,
+            most={"": amount_max} if amount_max else _CASH_MAX,
             keys_kept_ms=_DAY_MS,
         )
 
@@ -134,18 +134,18 @@ def open_bank_transfer(_: aiohttp.ClientSession) -> BankTransfer:
             "invalid_setting",
             f"Set BANK_TRANSFER_INSTRUCTIONS to your bank account, in at most {_INSTRUCTIONS_CHARS_MAX} characters",
         )
-    days = _number("BANK_TRANSFER_DAYS", TRANSFER_DAYS, _TRANSFER_DAYS_MAX)
-    return BankTransfer(instructions, days, _number("BANK_TRANSFER_MAX", AMOUNT_MAX, AMOUNT_MAX))
+    days = _int_from_env("BANK_TRANSFER_DAYS", TRANSFER_DAYS, _TRANSFER_DAYS_MAX)
+    return BankTransfer(instructions, days, _int_from_env("BANK_TRANSFER_MAX", AMOUNT_MAX, AMOUNT_MAX))
 
 
 def open_cash_on_delivery(_: aiohttp.ClientSession) -> CashOnDelivery:
     """Create the adapter from environment variables. Raises `CannotServe`."""
-    return CashOnDelivery(_number("CASH_ON_DELIVERY_MAX", 0, AMOUNT_MAX))
+    return CashOnDelivery(_int_from_env("CASH_ON_DELIVERY_MAX", 0, AMOUNT_MAX))
 
 
-def _number(variable: str, default: int, most: int) -> int:
+def _int_from_env(variable: str, default: int, maximum: int) -> int:
     if not (text := os.environ.get(variable)):
         return default
-    if not (text.isdecimal() and 1 <= int(text) <= most):
-        raise CannotServe("invalid_setting", f"{variable} must be a whole number from 1 to {most}")
+    if not (text.isdecimal() and 1 <= int(text) <= maximum):
+        raise CannotServe("invalid_setting", f"{variable} must be a whole number from 1 to {maximum}")
     return int(text)

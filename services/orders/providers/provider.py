@@ -115,8 +115,10 @@ class Method(Struct, frozen=True, kw_only=True):
         """Return the range of accepted amounts in a currency, which is empty if the currency is unsupported."""
         if self.currencies and currency not in self.currencies:
             return range(0)
-        least, most = self.least, self.most
-        return range(least.get(currency) or least.get("", 1), (most.get(currency) or most.get("", AMOUNT_MAX)) + 1)
+        minimums, maximums = self.least, self.most
+        return range(
+            minimums.get(currency) or minimums.get("", 1), (maximums.get(currency) or maximums.get("", AMOUNT_MAX)) + 1
+        )
 
 
 def request_key(order_id: int, attempt: int, operation: Operation, number: int = 1) -> str:
@@ -157,10 +159,10 @@ def plain_key(key: str) -> str:
 
 def key_from_plain(text: str) -> str | None:
     """Decode the output of `plain_key`, or return None if `text` is not in that format."""
-    if (found := _PLAIN_KEY.match(text)) is None:
+    if (match := _PLAIN_KEY.match(text)) is None:
         return None
-    operation = next(one for one in Operation if one[0].upper() == found[3])
-    return request_key(int(found[1]), int(found[2]), operation, int(found[4]))
+    operation = next(member for member in Operation if member[0].upper() == match[3])
+    return request_key(int(match[1]), int(match[2]), operation, int(match[4]))
 
 
 def is_request_key(text: str) -> bool:
@@ -284,11 +286,11 @@ class Charge(Struct, frozen=True):
     is_risky: bool = False
 
     def __post_init__(self) -> None:
-        gone = self.refunded, self.charged_back
+        reversals = self.refunded, self.charged_back
         if (
             self.refunded < 0
             or not 0 <= self.lost <= self.charged_back
-            or not max(gone) <= self.captured <= self.authorised
+            or not max(reversals) <= self.captured <= self.authorised
         ):
             # The numbers come from the provider, so this is not an assertion.
             raise ValueError(f"the charge has inconsistent amounts: {self}")
@@ -397,8 +399,8 @@ class WebhookEvent(Struct, frozen=True):
     warning: HoldReason | None = None
 
     def __post_init__(self) -> None:
-        texts = (self.id, self.kind)
-        if not self.id or not all(len(text) <= _EVENT_CHARS_MAX and text.isprintable() for text in texts):
+        values = (self.id, self.kind)
+        if not self.id or not all(len(value) <= _EVENT_CHARS_MAX and value.isprintable() for value in values):
             detail = f"An event needs an id and a kind of at most {_EVENT_CHARS_MAX} printable characters each"
             raise InvalidWebhook("body_invalid", detail)
         if not is_request_key(self.key):

@@ -14,17 +14,17 @@ from typing import Final
 # The burst size, in seconds' worth of calls. It is small because providers measure the rate per second.
 _BURST_S: Final = 0.2
 # Customers would notice a longer queueing delay.
-_CROWDED_S: Final = 2.0
+_CONGESTED_S: Final = 2.0
 # Lets a worker finish its jobs after giving up its last partition. A queue has at most 100 partitions.
 _SHARE_MIN: Final = 0.01
 
 
-class Pace:
+class RateLimiter:
     """Limits one worker's calls to one provider. `share` returns the worker's fraction of the queue, from 0 to 1."""
 
     def __init__(self, calls_per_s: float, share: Callable[[], float]) -> None:
         self._calls_per_s, self._share = calls_per_s, share
-        self._line = asyncio.Lock()  # first come, first served
+        self._lock = asyncio.Lock()  # first come, first served
         self._waiting = 0
         self._next_s = float("-inf")
 
@@ -33,9 +33,9 @@ class Pace:
         return 1 / (self._calls_per_s * max(self._share(), _SHARE_MIN))
 
     @property
-    def is_crowded(self) -> bool:
+    def is_congested(self) -> bool:
         """Whether the queue is so long that optional calls should be skipped."""
-        return self._waiting > 0 and self._waiting * self._interval_s > _CROWDED_S
+        return self._waiting > 0 and self._waiting * self._interval_s > _CONGESTED_S
 
     async def acquire(self) -> None:
         """Wait until the rate limit allows the next call."""
@@ -44,7 +44,7 @@ class Pace:
         loop = asyncio.get_running_loop()
         self._waiting += 1
         try:
-            async with self._line:
+            async with self._lock:
                 if self._next_s > loop.time():
                     await asyncio.sleep(self._next_s - loop.time())
                 self._next_s = max(self._next_s, loop.time() - _BURST_S) + self._interval_s

@@ -93,7 +93,7 @@ _WARNINGS: Final = {
 }
 # Stripe's minimum amounts. In these currencies, Stripe uses the ISO 4217 minor unit. In some others (ISK, UGX, MGA) it
 # does not, so charges would be off by a factor of 100.
-_LEAST: Final = {
+_MINIMUM_AMOUNTS: Final = {
     **dict.fromkeys(("AUD", "BRL", "CAD", "CHF", "EUR", "INR", "JPY", "NZD", "SGD", "USD"), 50),
     **dict.fromkeys(("ILS", "KRW", "ZAR"), 50),
     **dict.fromkeys(("AED", "MYR", "PLN", "RON"), 200),
@@ -125,8 +125,8 @@ STRIPE: Final = Method(
     title="Card or wallet",
     flow=PaymentFlow.REDIRECT,
     abilities=frozenset({Ability.CAPTURE_AT_ONCE, Ability.CAPTURE_LATER}),
-    currencies=frozenset(_LEAST),
-    least=_LEAST,
+    currencies=frozenset(_MINIMUM_AMOUNTS),
+    least=_MINIMUM_AMOUNTS,
     most={"": 99_999_999},
     needs_return_url=True,
     wants_email=True,
@@ -137,8 +137,8 @@ STRIPE: Final = Method(
 _TEST_CALLS_PER_S: Final = 6  # test accounts get a quarter of the rate limit
 
 _WEBHOOK_AGE_MAX_S: Final = 300
-_CLOCKS_S: Final = 300  # the shop's clock may be this far ahead of Stripe's
-_LISTED_LATE_S: Final = 30  # a new session may take this long to appear in lists
+_CLOCK_SKEW_S: Final = 300  # the shop's clock may be this far ahead of Stripe's
+_LIST_LAG_S: Final = 30  # a new session may take this long to appear in lists
 _PAGES_MAX: Final = 1000  # per listing, which then takes a few minutes and about 30 MB for the keys
 _REFUND_STATES: Final = {
     "succeeded": "succeeded",
@@ -148,8 +148,8 @@ _REFUND_STATES: Final = {
     "canceled": "failed",
 }
 _DISPUTES_OPEN: Final = ("needs_response", "under_review")
-_DISPUTES_WITH_MONEY: Final = (*_DISPUTES_OPEN, "lost")
-_DISPUTES_WITHOUT: Final = ("won", "warning_needs_response", "warning_under_review", "warning_closed")
+_DISPUTES_DEBITED: Final = (*_DISPUTES_OPEN, "lost")
+_DISPUTES_NOT_DEBITED: Final = ("won", "warning_needs_response", "warning_under_review", "warning_closed")
 
 log = structlog.get_logger("services.orders")
 
@@ -219,29 +219,29 @@ class _Refund(_Object, frozen=True, kw_only=True):
         return _REFUND_STATES[self.status]
 
 
-class _Movement(Struct, frozen=True):
+class _BalanceTransaction(Struct, frozen=True):
     amount: int
 
 
 class _Dispute(_Object, frozen=True, kw_only=True):
     amount: int
     status: str
-    balance_transactions: list[_Movement]
+    balance_transactions: list[_BalanceTransaction]
 
     @property
-    def taken(self) -> int:
+    def charged_back(self) -> int:
         """The part of `amount` that has been withdrawn from the shop and not reinstated.
 
         Stripe may reinstate part of even a lost dispute, for example if it had already been refunded. Balance
         transactions are in the account's currency, so only their ratio is used.
         """
-        withdrawn = -sum(one.amount for one in self.balance_transactions if one.amount < 0)
-        if self.status in _DISPUTES_WITHOUT or not withdrawn:
-            return self.amount if self.status in _DISPUTES_WITH_MONEY else 0
-        return half_up(self.amount * max(0, -sum(one.amount for one in self.balance_transactions)), withdrawn)
+        withdrawn = -sum(txn.amount for txn in self.balance_transactions if txn.amount < 0)
+        if self.status in _DISPUTES_NOT_DEBITED or not withdrawn:
+            return self.amount if self.status in _DISPUTES_DEBITED else 0
+        return half_up(self.amount * max(0, -sum(txn.amount for txn in self.balance_transactions)), withdrawn)
 
 
-class _Subject(_Object, frozen=True, kw_only=True):
+class _EventObject(_Object, frozen=True, kw_only=True):
     """The object that an event refers to. These fields are the same in every API version."""
 
     id: str = ""
@@ -249,19 +249,19 @@ class _Subject(_Object, frozen=True, kw_only=True):
     payment_intent: str | None = None
 
 
-class _Data(Struct, frozen=True):
-    object: _Subject
+class _EventData(Struct, frozen=True):
+    object: _EventObject
 
 
 class _Event(_Object, frozen=True, kw_only=True):
     type: str
     created: int
-    data: _Data
+    data: _EventData
 
     @property
     def warning(self) -> HoldReason | None:
         """The hold reason, if the event indicates fraud. Disputes that withdraw funds appear in the charge instead."""
-        if self.type == "charge.dispute.created" and self.data.object.status in _DISPUTES_WITHOUT:
+        if self.type == "charge.dispute.created" and self.data.object.status in _DISPUTES_NOT_DEBITED:
             return HoldReason.PAYMENT_INQUIRY
         return _WARNINGS.get(self.type)
 
@@ -280,7 +280,7 @@ class _Page(Struct, Generic[Listed], frozen=True):
         return self.data[-1].id if self.has_more and self.data else ""
 
 
-_List = Callable[[Any], Awaitable[stripe.StripeObject]]
+_ListMethod = Callable[[Any], Awaitable[stripe.StripeObject]]
 
 
 # --- HTTP requests----------------------------------------------------------------------------------------------------
@@ -303,8 +303,8 @@ class _Transport(stripe.HTTPClient):
             async with self._session.request(
                 method, url, headers=headers, data=post_data, timeout=self._timeout, allow_redirects=False
             ) as response:
-                async for part in response.content.iter_any():
-                    body += part
+                async for chunk in response.content.iter_any():
+                    body += chunk
                     if len(body) > RESPONSE_BYTES_MAX:
                         raise ProviderUnknown("answer_too_large", f"the response exceeds {RESPONSE_BYTES_MAX} bytes")
         except TimeoutError:
@@ -313,7 +313,7 @@ class _Transport(stripe.HTTPClient):
             raise ProviderUnknown("connection_lost", str(error)[:200] or type(error).__name__) from None
         _decode(body, dict)  # the SDK assumes a JSON object
         if not 200 <= response.status < 300:
-            raise _Failure(response.status, _decode(body, _ErrorBody).error, response.headers)
+            raise _ApiError(response.status, _decode(body, _ErrorBody).error, response.headers)
         return bytes(body), response.status, response.headers
 
 
@@ -327,7 +327,7 @@ class _ErrorBody(Struct, frozen=True):
     error: _Error
 
 
-class _Failure(ProviderUnknown):
+class _ApiError(ProviderUnknown):
     """An error response from Stripe. `_write` converts it to `ProviderRefused` where appropriate."""
 
     def __init__(self, status: int, error: _Error, headers: Mapping[str, str]) -> None:
@@ -354,35 +354,39 @@ async def _read(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
     return _decode(response.body, kind)
 
 
-async def _change(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
+async def _write(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
     """Await a write request and decode its response. Raises `ProviderRefused` or `ProviderUnknown`."""
     try:
         return await _read(request, kind)
-    except _Failure as failure:
+    except _ApiError as failure:
         is_retryable = failure.status in (401, 403, 429)
         if is_retryable or (failure.status in (400, 402, 404) and failure.error.type != "idempotency_error"):
             raise ProviderRefused(failure.error.code or "refused", failure.detail, is_retryable=is_retryable) from None
         raise
 
 
-async def _page(read: _List, kind: type[_Page[Listed]], after: str, **filters: object) -> _Page[Listed]:
-    return await _read(read({"limit": LIST_MAX, **filters, **({"starting_after": after} if after else {})}), kind)
+async def _fetch_page(
+    list_method: _ListMethod, kind: type[_Page[Listed]], after: str, **filters: object
+) -> _Page[Listed]:
+    return await _read(
+        list_method({"limit": LIST_MAX, **filters, **({"starting_after": after} if after else {})}), kind
+    )
 
 
-async def _each(
-    read: _List, kind: type[_Page[Listed]], after: str = "", **filters: object
+async def _iter_pages(
+    list_method: _ListMethod, kind: type[_Page[Listed]], after: str = "", **filters: object
 ) -> AsyncGenerator[list[Listed], None]:
     """Yield the pages of a list, newest first. Raises `ProviderUnknown`."""
     for _ in range(_PAGES_MAX):
-        page = await _page(read, kind, after, **filters)
+        page = await _fetch_page(list_method, kind, after, **filters)
         yield page.data
         if not (after := page.after):
             return
     raise ProviderUnknown("list_too_long", f"a Stripe list exceeds {_PAGES_MAX} pages")
 
 
-def _unknown_status(what: str, status: str | None) -> ProviderUnknown:
-    return ProviderUnknown("answer_invalid", f"unknown {what} status: {str(status)[:50]}")
+def _unknown_status(object_type: str, status: str | None) -> ProviderUnknown:
+    return ProviderUnknown("answer_invalid", f"unknown {object_type} status: {str(status)[:50]}")
 
 
 # --- the adapter ------------------------------------------------------------------------------------------------------
@@ -455,10 +459,10 @@ class StripeProvider:
             parameters["payment_method_options"] = {"wechat_pay": {"client": "web"}}
         if _PLAIN_EMAIL.fullmatch(request.email):
             parameters["customer_email"] = request.email
-        sent = self._api.v1.checkout.sessions.create_async(parameters, {"idempotency_key": request.key})
+        call = self._api.v1.checkout.sessions.create_async(parameters, {"idempotency_key": request.key})
         try:
-            return await self._session_result(await _change(sent, _Session))
-        except _Failure as failure:
+            return await self._session_result(await _write(call, _Session))
+        except _ApiError as failure:
             # If Stripe replays a failure, or has seen the key with different parameters (after an upgrade or restore),
             # no retry can obtain the Checkout URL. Nobody can pay without it, so it is safe to treat this as a
             # rejection.
@@ -468,10 +472,10 @@ class StripeProvider:
             raise
 
     async def capture(self, request: Capture, *, traceparent: str | None = None) -> Result:
-        sent = self._api.v1.payment_intents.capture_async(
+        call = self._api.v1.payment_intents.capture_async(
             request.charge, {"amount_to_capture": request.amount, "expand": ["latest_charge"]}
         )
-        intent = await _change(sent, _Intent)
+        intent = await _write(call, _Intent)
         return Succeeded(await self._charge(intent)) if intent.amount_received else Pending(intent.id)
 
     async def void(self, request: Void, *, traceparent: str | None = None) -> Result:
@@ -481,28 +485,28 @@ class StripeProvider:
             if session.status == "open":
                 session = await self._expire(session.id)
             if session.status == "expired":
-                return _closed(session)
+                return _voided_result(session)
             if session.payment_intent is None:
                 raise _unknown_status("session", session.status)
             intent_id = session.payment_intent  # the customer completed the session first
-        sent = self._api.v1.payment_intents.cancel_async(intent_id, {"expand": ["latest_charge"]})
-        return Succeeded(await self._charge(await _change(sent, _Intent)))
+        call = self._api.v1.payment_intents.cancel_async(intent_id, {"expand": ["latest_charge"]})
+        return Succeeded(await self._charge(await _write(call, _Intent)))
 
     async def _expire(self, session_id: str) -> _Session:
         """Expire a session and return it. Its status is `complete` if the customer paid just in time."""
         try:
-            return await _change(self._api.v1.checkout.sessions.expire_async(session_id), _Session)
-        except ProviderRefused as refused:
-            if refused.is_retryable or (session := await self._session(session_id)).status == "open":
+            return await _write(self._api.v1.checkout.sessions.expire_async(session_id), _Session)
+        except ProviderRefused as error:
+            if error.is_retryable or (session := await self._session(session_id)).status == "open":
                 raise
             return session
 
     async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result:
-        sent = self._api.v1.refunds.create_async(
+        call = self._api.v1.refunds.create_async(
             {"payment_intent": request.charge, "amount": request.amount, "metadata": {KEY_FIELD: request.key}},
             {"idempotency_key": request.key},
         )
-        return await self._refund_result(await _change(sent, _Refund), request.charge)
+        return await self._refund_result(await _write(call, _Refund), request.charge)
 
     async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
         operation = parts_of_key(lookup.key)[2]
@@ -515,7 +519,7 @@ class StripeProvider:
             if operation is Operation.AUTHORISE:
                 return await self._session_result(session)
             if operation is Operation.VOID and session.status == "expired":
-                return _closed(session)
+                return _voided_result(session)
             if session.payment_intent is None:
                 return None
             intent_id = session.payment_intent
@@ -529,8 +533,10 @@ class StripeProvider:
         if lookup.refund:
             refund = await _read(self._api.v1.refunds.retrieve_async(lookup.refund), _Refund)
             return await self._refund_result(refund, lookup.charge)
-        found = next((one for one in await self._refunds_of(lookup.charge) if one.key == lookup.key), None)
-        return None if found is None else await self._refund_result(found, lookup.charge)
+        match = next(
+            (candidate for candidate in await self._list_refunds(lookup.charge) if candidate.key == lookup.key), None
+        )
+        return None if match is None else await self._refund_result(match, lookup.charge)
 
     # --- webhooks -----------------------------------------------------------------------------------------------------
 
@@ -549,15 +555,17 @@ class StripeProvider:
             event = _decode(body, _Event)
         except ProviderUnknown as error:
             raise InvalidWebhook("body_invalid", error.detail) from None
-        return Webhook(await self._ours(event))
+        return Webhook(await self._convert_event(event))
 
     async def changes(self, since_ms: int, after: str = "") -> ChangesPage:
         kinds = [kind for kind, news in EVENTS.items() if news is News.CHANGE]
-        read, since = self._api.v1.events.list_async, {"gte": since_ms // 1000}
-        page = await _page(read, _Page[_Event], after, types=kinds, created=since)
-        return ChangesPage(tuple([one for event in page.data for one in await self._ours(event)]), page.after)
+        list_method, since = self._api.v1.events.list_async, {"gte": since_ms // 1000}
+        page = await _fetch_page(list_method, _Page[_Event], after, types=kinds, created=since)
+        return ChangesPage(
+            tuple([converted for event in page.data for converted in await self._convert_event(event)]), page.after
+        )
 
-    async def _ours(self, event: _Event) -> tuple[WebhookEvent, ...]:
+    async def _convert_event(self, event: _Event) -> tuple[WebhookEvent, ...]:
         """Convert a Stripe event to a tuple of one `WebhookEvent`, or to () if it does not concern the shop."""
         if event.type not in EVENTS:
             return ()
@@ -574,18 +582,22 @@ class StripeProvider:
     # --- lists for the auditor ----------------------------------------------------------------------------------------
 
     async def charges(self, after: str = "") -> list[ChargeEntry]:
-        read = self._api.v1.payment_intents.list_async
-        async with aclosing(_each(read, _Page[_Intent], after, expand=["data.latest_charge"])) as pages:
+        list_method = self._api.v1.payment_intents.list_async
+        async with aclosing(_iter_pages(list_method, _Page[_Intent], after, expand=["data.latest_charge"])) as pages:
             async for page in pages:
-                if found := [ChargeEntry(one.key, await self._charge(one)) for one in page if one.was_authorised]:
-                    return found
+                if entries := [
+                    ChargeEntry(intent.key, await self._charge(intent)) for intent in page if intent.was_authorised
+                ]:
+                    return entries
         return []
 
     async def refunds(self, after: str = "") -> list[RefundEntry]:
-        page = await _page(self._api.v1.refunds.list_async, _Page[_Refund], after)
+        page = await _fetch_page(self._api.v1.refunds.list_async, _Page[_Refund], after)
         return [
-            RefundEntry(one.id, one.key, one.payment_intent or "", one.amount, one.currency.upper(), one.state)
-            for one in page.data
+            RefundEntry(
+                refund.id, refund.key, refund.payment_intent or "", refund.amount, refund.currency.upper(), refund.state
+            )
+            for refund in page.data
         ]
 
     # --- from Stripe's objects to results -----------------------------------------------------------------------------
@@ -594,12 +606,12 @@ class StripeProvider:
         return await _read(self._api.v1.checkout.sessions.retrieve_async(session_id), _Session)
 
     async def _intent(self, intent_id: str) -> _Intent:
-        sent = self._api.v1.payment_intents.retrieve_async(intent_id, {"expand": ["latest_charge"]})
-        return await _read(sent, _Intent)
+        call = self._api.v1.payment_intents.retrieve_async(intent_id, {"expand": ["latest_charge"]})
+        return await _read(call, _Intent)
 
-    async def _refunds_of(self, intent_id: str) -> list[_Refund]:
-        pages = _each(self._api.v1.refunds.list_async, _Page[_Refund], payment_intent=intent_id)
-        return [one async for page in pages for one in page]
+    async def _list_refunds(self, intent_id: str) -> list[_Refund]:
+        pages = _iter_pages(self._api.v1.refunds.list_async, _Page[_Refund], payment_intent=intent_id)
+        return [refund async for page in pages for refund in page]
 
     async def _session_result(self, session: _Session) -> Result:
         if session.status == "open" and session.url:  # even after a decline, since the customer can try another card
@@ -631,12 +643,14 @@ class StripeProvider:
         refunded = disputed = lost = 0
         if intent.latest_charge is not None and intent.amount_received:
             if intent.latest_charge.amount_refunded:  # Stripe does not document whether this includes failed refunds
-                refunded = sum(one.amount for one in await self._refunds_of(intent.id) if one.state != "failed")
+                refunded = sum(
+                    refund.amount for refund in await self._list_refunds(intent.id) if refund.state != "failed"
+                )
             if intent.latest_charge.disputed:
-                pages = _each(self._api.v1.disputes.list_async, _Page[_Dispute], payment_intent=intent.id)
-                disputes = [one async for page in pages for one in page]
-                disputed = sum(one.taken for one in disputes)
-                lost = sum(one.taken for one in disputes if one.status not in _DISPUTES_OPEN)
+                pages = _iter_pages(self._api.v1.disputes.list_async, _Page[_Dispute], payment_intent=intent.id)
+                disputes = [dispute async for page in pages for dispute in page]
+                disputed = sum(dispute.charged_back for dispute in disputes)
+                lost = sum(dispute.charged_back for dispute in disputes if dispute.status not in _DISPUTES_OPEN)
         try:
             return Charge(
                 intent.id,
@@ -661,31 +675,35 @@ class _SessionIndex:
     change.
     """
 
-    def __init__(self, read: _List) -> None:
-        self._read = read
+    def __init__(self, list_method: _ListMethod) -> None:
+        self._list_method = list_method
         self._ids: dict[str, str] = {}
         self._from_s = self._until_s = 0  # `_ids` contains every session created in this interval
-        self._begun = self._ended = 0  # scan sequence numbers
-        self._listing = asyncio.Lock()
+        self._last_started_scan = self._last_finished_scan = 0  # scan sequence numbers
+        self._lock = asyncio.Lock()
 
     async def find(self, lookup: Lookup) -> str | None:
         """Return the id of the payment's session, or None if there is none. Raises `ProviderUnknown`."""
-        key, since_s, begun = payment_key(lookup.key), max(0, lookup.sent_ms // 1000 - _CLOCKS_S), self._begun
-        async with self._listing:
-            is_covered = self._ended > 0 and self._from_s <= since_s <= self._until_s + 2 * _CLOCKS_S
-            if key in self._ids or (is_covered and self._ended > begun):
+        key, since_s, scan_on_entry = (
+            payment_key(lookup.key),
+            max(0, lookup.sent_ms // 1000 - _CLOCK_SKEW_S),
+            self._last_started_scan,
+        )
+        async with self._lock:
+            is_covered = self._last_finished_scan > 0 and self._from_s <= since_s <= self._until_s + 2 * _CLOCK_SKEW_S
+            if key in self._ids or (is_covered and self._last_finished_scan > scan_on_entry):
                 return self._ids.get(key)
             is_covered = is_covered and len(self._ids) < _PAGES_MAX * LIST_MAX
-            self._begun += 1
+            self._last_started_scan += 1
             ids: dict[str, str] = {}
             until_s = self._until_s if is_covered else since_s
-            async for page in _each(self._read, _Page[_Session], created={"gte": until_s}):
-                ids |= {one.key: one.id for one in page}
-                until_s = max([until_s, *(one.created - _LISTED_LATE_S for one in page)])
+            async for page in _iter_pages(self._list_method, _Page[_Session], created={"gte": until_s}):
+                ids |= {session.key: session.id for session in page}
+                until_s = max([until_s, *(session.created - _LIST_LAG_S for session in page)])
             if not is_covered:
                 self._ids, self._from_s = {}, since_s
             self._ids |= ids
-            self._until_s, self._ended = until_s, self._begun
+            self._until_s, self._last_finished_scan = until_s, self._last_started_scan
             return self._ids.get(key)
 
 
@@ -693,7 +711,7 @@ def _is_session(charge_id: str) -> bool:
     return charge_id.startswith("cs_")
 
 
-def _closed(session: _Session) -> Succeeded:
+def _voided_result(session: _Session) -> Succeeded:
     return Succeeded(Charge(session.id, "", 0, 0, 0, is_voided=True))
 
 
@@ -708,8 +726,10 @@ def _is_signed(body: bytes, header: str, secret: str) -> bool:
 
 def open_stripe(session: aiohttp.ClientSession) -> StripeProvider:
     """Create the adapter from the STRIPE_* environment variables. Raises `kvstore.StartupError`."""
-    api_key = _secret("STRIPE_API_KEY", r"[sr]k_\w+", "your Stripe secret key, sk_… or rk_…")
-    secrets = _secret("STRIPE_WEBHOOK_SECRETS", r"whsec_\S+(\s+whsec_\S+)*", "your webhook signing secret, whsec_…")
+    api_key = _load_secret("STRIPE_API_KEY", r"[sr]k_\w+", "your Stripe secret key, sk_… or rk_…")
+    secrets = _load_secret(
+        "STRIPE_WEBHOOK_SECRETS", r"whsec_\S+(\s+whsec_\S+)*", "your webhook signing secret, whsec_…"
+    )
     if is_test := "_test_" in api_key():
         log.warning("STRIPE_API_KEY is a test key: anyone can pay with a test card, and no money is collected")
     rate = read_env("STRIPE_CALLS_PER_S") or str(_TEST_CALLS_PER_S if is_test else STRIPE.calls_per_s)
@@ -722,12 +742,12 @@ def open_stripe(session: aiohttp.ClientSession) -> StripeProvider:
     return StripeProvider(session, api_key, lambda: secrets().split(), method=method)
 
 
-def _secret(name: str, form: str, what: str) -> Callable[[], str]:
-    def checked(text: str) -> str:
-        if not re.fullmatch(form, text.strip(), re.ASCII):
-            raise kvstore.StartupError(f"The stripe provider requires {name}: set it to {what}")
+def _load_secret(name: str, pattern: str, description: str) -> Callable[[], str]:
+    def validate(text: str) -> str:
+        if not re.fullmatch(pattern, text.strip(), re.ASCII):
+            raise kvstore.StartupError(f"The stripe provider requires {name}: set it to {description}")
         return text.strip()
 
     if not secret_file(name).exists():  # require the variable, or a random secret would be generated
-        checked(read_env(name))
-    return reloading_secret(name, checked)
+        validate(read_env(name))
+    return reloading_secret(name, validate)

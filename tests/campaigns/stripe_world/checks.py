@@ -23,8 +23,8 @@ from tests.support.rig.process import Process
 
 WORLD = Path(os.environ["STRIPE_WORLD"])
 NOT_APPLYING = {
-    "a_declined_card_holds_nothing",  # a card is declined on Stripe's page, and the shop does not hear of it
-    "a_payment_that_was_voided_unseen_has_no_effect",
+    "declined_card_is_reported",  # a card is declined on Stripe's page, and the shop does not hear of it
+    "payment_voided_in_advance_has_no_effect",
 }
 
 
@@ -58,7 +58,7 @@ async def fake(port: int, openapi: OpenApi, request: pytest.FixtureRequest) -> A
 @pytest.mark.parametrize("check", CHECKS)
 async def test_the_adapter_keeps_the_contract(fake: FakeStripe, check: Check) -> None:
     reason = await check(StripeRig(fake))
-    not_applying = NOT_APPLYING | ({"a_refund_that_fails_later_counts_no_more"} if fake.upstream else set())
+    not_applying = NOT_APPLYING | ({"late_refund_failure_is_reported"} if fake.upstream else set())
     assert (reason is not None) == (check.__name__ in not_applying), reason
 
 

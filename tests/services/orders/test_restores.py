@@ -176,7 +176,7 @@ async def test_the_event_of_an_unknown_payment_lists_it_until_it_is_refunded(pai
     made = await at_provider("/v1/charges", "77:1:authorise", token="tok_ok", reference="lost", capture=True)
     charge = made["charge"]["id"]
     event = WebhookEvent("late", "charge.captured", "77:1:authorise", charge, now_ms(), News.RESULT)
-    await Inbox(paid.shop.store).take("sandbox", event)
+    await Inbox(paid.shop.store).receive("sandbox", event)
     await until(lambda: is_listed([77]), PATIENCE_S, "the payment in the list", poll_s=0.02)
     assert "unknown_payment" in str(await paid.get("/v1/shop/alarms", paid.staff))
     await at_provider(f"/v1/charges/{charge}/refunds", "at-the-desk")

@@ -24,7 +24,7 @@ from services.orders.app import Settings
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.jobs import OrderJobs
 from services.orders.providers.credit import StoreCredit
-from services.orders.providers.loading import OpenProvider
+from services.orders.providers.loading import ProviderFactory
 from services.orders.providers.offline import BankTransfer, CashOnDelivery
 from services.orders.providers.provider import Ability, Method, Provider
 from services.orders.records.orders import decode_order, order_key
@@ -64,7 +64,7 @@ class PaidShop:
         declined_cards: int = 0,
         mailer: Mailer | None = None,
         erased_list: Path | None = None,
-        others: Sequence[OpenProvider] = (),
+        others: Sequence[ProviderFactory] = (),
         **psp_settings: Any,
     ) -> None:
         self._store, self._path, self._workers = store, path, workers
@@ -73,7 +73,7 @@ class PaidShop:
         self._psp_settings = failures.Settings(**psp_settings)
         self._lease_s, self.mailer = 2.0, mailer
         self._declined_cards = declined_cards
-        self._others: list[OpenProvider] = list(others)
+        self._others: list[ProviderFactory] = list(others)
         if all_methods:
             self._others += [partial(self.open_provider, method=method) for method in (PAGE, QR_CODE)]
             self._others += [lambda _: BankTransfer("IBAN DE00 1234"), lambda _: CashOnDelivery()]

@@ -17,7 +17,7 @@ from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJo
 from services.admin.audit.view import View
 from services.orders.jobs import DEAD_LETTER_REASONS
 from services.orders.payments.lost_webhooks import CHANGES_JOB
-from services.orders.payments.reconciliation_rounds import BEGUN, RECONCILE_JOB, ROUNDS
+from services.orders.payments.reconciliation_rounds import JOBS_CREATED_KEY, RECONCILE_JOB, ROUNDS
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of
 
@@ -81,12 +81,12 @@ def forgotten_cancellation(case: Case) -> Iterator[Difference]:
 
 async def check_reconciliation_jobs(view: View, jobs: DurableJobs) -> None:
     """Check that periodic reconciliation is still scheduled, if a worker has ever started it."""
-    start_marker = await view.get([BEGUN], keys_only=True)
+    start_marker = await view.get([JOBS_CREATED_KEY], keys_only=True)
     for state in ROUNDS:
         if start_marker != [None] and not jobs.has(RECONCILE_JOB, state):
-            view.findings.add(FORGOTTEN_RECONCILIATION, BEGUN, f"a job {RECONCILE_JOB}/{state}", "none")
-    async for record in view.scan(BEGUN + b"/"):
-        provider = record.key[len(BEGUN) + 1 :].decode(errors="replace")
+            view.findings.add(FORGOTTEN_RECONCILIATION, JOBS_CREATED_KEY, f"a job {RECONCILE_JOB}/{state}", "none")
+    async for record in view.scan(JOBS_CREATED_KEY + b"/"):
+        provider = record.key[len(JOBS_CREATED_KEY) + 1 :].decode(errors="replace")
         if not jobs.has(CHANGES_JOB, provider):
             view.findings.add(FORGOTTEN_RECONCILIATION, record.key, f"a job {CHANGES_JOB}/{provider}", "none")
 

@@ -154,7 +154,9 @@ async def test_each_warning_of_stripe_holds_the_order_once(store: kvstore.Client
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/release")
 
         fake.ledger.warn("radar.early_fraud_warning.created", intent)
-        await lost_webhooks.begin_changes(store, [fake.provider()])  # the list also has the two that were released
+        await lost_webhooks.ensure_polling_jobs(
+            store, [fake.provider()]
+        )  # the list also has the two that were released
         await is_held(paid, order, "fraud_warning")
 
         order, intent, result = await paid_at_stripe()

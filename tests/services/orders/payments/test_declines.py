@@ -10,7 +10,7 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts.orders import CaptureMode
 from services.contracts.states import PaymentState
-from services.orders.payments.declines import Declines
+from services.orders.payments.declines import DeclineCounter
 from services.orders.records.alerts import Alarm, recent_alerts
 from services.orders.records.declined_cards import record_decline
 from services.orders.records.orders import Payment
@@ -24,20 +24,20 @@ ENTRY = record_decline(FAILED)[1].key
 _revisions = itertools.count(1)
 
 
-def _ends(declines: Declines, result: Payment) -> None:
+def _ends(declines: DeclineCounter, result: Payment) -> None:
     declines.open(b"card", 7, 0)
     revision = next(_revisions)
     if not result.authorised:
-        declines.declined(ENTRY, revision)
-    declines.learn(b"card", result, revision)
+        declines.record_decline(ENTRY, revision)
+    declines.observe(b"card", result, revision)
 
 
 def test_cards_count_while_they_are_open_and_until_time_or_a_payment_takes_them_off() -> None:
     now_s = 0.0
-    declines = Declines(2, lambda: now_s)
+    declines = DeclineCounter(2, lambda: now_s)
     for key in (b"1", b"2"):
         declines.open(key, 7, 0)
-        declines.learn(key, SENT, 1)
+        declines.observe(key, SENT, 1)
     assert declines.wait_s(7, 0)
     now_s += 3600
     for _ in range(2):
@@ -53,17 +53,17 @@ def test_cards_count_while_they_are_open_and_until_time_or_a_payment_takes_them_
 
 
 def test_a_declined_card_counts_also_before_the_watch_of_the_list_has_brought_it() -> None:
-    declines = Declines(1, lambda: 0.0)
+    declines = DeclineCounter(1, lambda: 0.0)
     declines.open(b"card", 7, 0)
-    declines.learn(b"card", FAILED, 5)
+    declines.observe(b"card", FAILED, 5)
     assert declines.wait_s(7, 0) == 3600
-    declines.declined(ENTRY, 5)
-    declines.learn(b"card", FAILED, 5)
+    declines.record_decline(ENTRY, 5)
+    declines.observe(b"card", FAILED, 5)
     assert (declines.wait_s(7, 0), declines.open_payments(7, 0)) == (3600, [])
 
 
 def test_a_good_card_between_the_stolen_ones_only_doubles_the_limit() -> None:
-    declines, tested = Declines(10, lambda: 0.0), 0
+    declines, tested = DeclineCounter(10, lambda: 0.0), 0
     for result in (FAILED, PAID) * 100:
         if declines.wait_s(7, 0):
             break
@@ -73,7 +73,7 @@ def test_a_good_card_between_the_stolen_ones_only_doubles_the_limit() -> None:
 
 
 def test_each_process_takes_one_burst_and_the_wait_afterwards_pays_for_all() -> None:
-    processes = [Declines(10, lambda: 0.0) for _ in range(4)]
+    processes = [DeclineCounter(10, lambda: 0.0) for _ in range(4)]
     for declines in processes:
         for number in range(10):
             assert not declines.wait_s(7, 0)
@@ -81,9 +81,9 @@ def test_each_process_takes_one_burst_and_the_wait_afterwards_pays_for_all() -> 
         assert declines.wait_s(7, 0)
     for declines in processes:
         for revision in range(1, 41):
-            declines.declined(ENTRY, revision)
+            declines.record_decline(ENTRY, revision)
         for key in declines.open_payments(7, 0):
-            declines.learn(key, FAILED, 40)
+            declines.observe(key, FAILED, 40)
         assert declines.wait_s(7, 0) == 3 * 3600 + 360
 
 

@@ -285,7 +285,7 @@ async def test_the_reconciliation_finds_changes_without_a_webhook(
             await _at_the_desk(paid, "refunds", {"amount": 100 + number, "currency": "EUR"})
         assert not [order for order in orders if (await paid.get(f"/v1/orders/{order['id']}"))["refunded"]]
         for _ in range(2):  # two workers begin the check, but only one does it
-            await reconciliation_rounds.begin_rounds(store)
+            await reconciliation_rounds.ensure_reconciliation_jobs(store)
         for number, order in enumerate(orders):
             await paid.becomes(order, refunded=100 + number)
         await paid.stop_workers()
@@ -312,7 +312,7 @@ async def test_the_reconciliation_finds_a_chargeback_of_a_cancelled_order(
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
         await paid.becomes(order, state="cancelled", refunded=2500)
         await _at_the_desk(paid, "chargeback", {"amount": 2500}, at="control")
-        await reconciliation_rounds.begin_rounds(store)
+        await reconciliation_rounds.ensure_reconciliation_jobs(store)
         await _needs_attention(paid, order, "given_twice")
         await _auditor_agrees(paid)
 
@@ -327,7 +327,7 @@ async def test_the_reconciliation_skips_orders_completed_long_ago(
         await paid.did(paid.staff, path, SHIPMENT)
         await paid.did(paid.staff, f"{path}/1/deliver")
         await paid.stop_workers()
-        monkeypatch.setattr(reconciliation_rounds, "ENDED_FOR_MS", 0)
+        monkeypatch.setattr(reconciliation_rounds, "CHARGEBACK_WINDOW_MS", 0)
         job = unstable.Job(reconciliation_rounds.RECONCILE_JOB, "completed", 1, 1)
         await store.txn(success=[write_of(job)])
         record = await store.get(write_of(job).key)

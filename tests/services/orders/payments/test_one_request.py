@@ -264,7 +264,7 @@ async def test_requests_wait_within_their_limits_and_end_with_the_process(paid: 
     )
     began_s = time.monotonic()
     await problem(await paid.shop.orders.get(path, headers=eve.headers), 404, "not_found")
-    with patch.object(waiting_requests, "WAITING_EACH_MAX", 1), entered as enter:
+    with patch.object(waiting_requests, "WAITING_PER_USER_MAX", 1), entered as enter:
         waiting = asyncio.create_task(paid.get(path))
         await until(lambda: enter.called)
         assert app[STATE].in_flight == 0

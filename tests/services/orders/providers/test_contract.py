@@ -14,9 +14,9 @@ from services.orders.providers.contract_tests import (
     CHECKS,
     ContractBroken,
     Rig,
-    a_refund_that_fails_later_counts_no_more,
-    a_request_whose_response_was_lost_is_found,
-    without_a_response_the_result_is_unknown,
+    late_refund_failure_is_reported,
+    lost_response_raises_provider_unknown,
+    request_is_found_after_a_lost_response,
 )
 from services.orders.providers.offline import BankTransfer, CashOnDelivery
 from services.orders.providers.provider import (
@@ -89,7 +89,7 @@ async def test_the_contract_notices_an_adapter_that_finds_only_by_the_providers_
 
     async with Psp(tmp_path) as psp:
         with pytest.raises(ContractBroken, match="expected the charge ch_"):
-            await a_request_whose_response_was_lost_is_found(SandboxRig(psp, CARD, Forgetful))
+            await request_is_found_after_a_lost_response(SandboxRig(psp, CARD, Forgetful))
 
 
 async def test_the_contract_notices_an_adapter_that_hides_an_outage_or_a_failed_refund(tmp_path: Path) -> None:
@@ -102,7 +102,7 @@ async def test_the_contract_notices_an_adapter_that_hides_an_outage_or_a_failed_
             return None if isinstance(found, Declined) else found
 
     async with Psp(tmp_path) as psp:
-        for check in (without_a_response_the_result_is_unknown, a_refund_that_fails_later_counts_no_more):
+        for check in (lost_response_raises_provider_unknown, late_refund_failure_is_reported):
             with pytest.raises(ContractBroken, match="but found None"):
                 await check(SandboxRig(psp, CARD, Careless))
 

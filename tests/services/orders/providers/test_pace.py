@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 import kvstore
 from demo.sandbox.adapter import CARD
-from services.orders.providers.rate_limit import Pace
+from services.orders.providers.rate_limit import RateLimiter
 from tests.support.shop.paid_shop import PaidShop
 
 
@@ -18,26 +18,26 @@ from tests.support.shop.paid_shop import PaidShop
 async def test_workers_together_keep_the_rate() -> None:
     loop, times = asyncio.get_running_loop(), []
 
-    async def call(pace: Pace) -> None:
+    async def call(pace: RateLimiter) -> None:
         await pace.acquire()
         times.append(loop.time())
 
-    small, large = Pace(400, lambda: 0.25), Pace(400, lambda: 0.75)
+    small, large = RateLimiter(400, lambda: 0.25), RateLimiter(400, lambda: 0.75)
     await asyncio.gather(*(call(pace) for pace in [small] * 50 + [large] * 150))
     assert times[-1] - times[0] >= 200 / 400 - 0.2 - 0.02  # the first fifth of a second goes at once
-    assert not large.is_crowded
+    assert not large.is_congested
 
 
 async def test_calls_wait_in_line_and_a_long_line_is_crowded() -> None:
-    pace = Pace(0.001, lambda: 1.0)
+    pace = RateLimiter(0.001, lambda: 1.0)
     await pace.acquire()
-    assert not pace.is_crowded
+    assert not pace.is_congested
     waiting = asyncio.create_task(pace.acquire())
     await asyncio.sleep(0)
-    assert (pace.is_crowded, waiting.done()) == (True, False)
+    assert (pace.is_congested, waiting.done()) == (True, False)
     waiting.cancel()
     await asyncio.wait([waiting])
-    assert not pace.is_crowded
+    assert not pace.is_congested
 
 
 async def test_a_worker_keeps_the_rate_that_the_adapter_declares(store: kvstore.Client, tmp_path: Path) -> None:

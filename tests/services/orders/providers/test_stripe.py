@@ -299,9 +299,9 @@ async def test_a_shop_sells_refunds_and_finds_chargebacks_whose_webhooks_were_lo
 
         for _, intent in disputed:
             fake.ledger.dispute(intent, 2100)
-        monkeypatch.setattr(lost_webhooks, "EVERY_MS", 20)
+        monkeypatch.setattr(lost_webhooks, "POLL_INTERVAL_MS", 20)
         fake.failures = [web.Response(status=503)]
-        await lost_webhooks.begin_changes(store, [paid.provider, fake.provider()])
+        await lost_webhooks.ensure_polling_jobs(store, [paid.provider, fake.provider()])
         for order, _ in disputed:
             await until(partial(is_disputed, order), PATIENCE_S, "a dispute", poll_s=0.02)
         await paid.stop_workers()
