@@ -1,7 +1,6 @@
-"""The demonstration of the shop: `make run` and `python -m demo`. `services/` does not import it, and no deployment
-contains it.
+"""The shop demo, run by `make run` and `python -m demo`. It is never deployed or imported by `services/`.
 
-Begin with `command.py`, or with `run.py`, which starts the Procfile. `scenario/` is what `make run` shows in the
-terminal, and `page/` what it adds to the pages. `sandbox/` is a payment provider for tests, `seed/` has test data, and
-`shoppers/` simulates customers and staff.
+Start with `command.py`, or with `run.py`, which runs the Procfile. `scenario/` is the walkthrough that `make run`
+prints, and `page/` adds a demo page to the storefront. `sandbox/` is a fake payment provider, `seed/` generates test
+data, and `shoppers/` simulates customers and staff.
 """

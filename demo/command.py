@@ -1,4 +1,4 @@
-"""`python -m demo`: the commands. Each imports its code only when it runs."""
+"""The `python -m demo` command line. Each command imports its implementation lazily."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from services.shared.store.owners import Service
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def main() -> None:
-    """Show and test the shop. Never use these commands with a real shop."""
+    """Demo and test tools for the shop. Never run them against a production shop."""
 
 
 main.command_class = Command
@@ -34,19 +34,22 @@ main.add_command(flash_sale)
 @click.option("--insecure", is_flag=True, help=INSECURE_HELP)
 @click.option("--data-dir", type=click.Path(path_type=Path), default="data/sandbox-psp", show_default=True)
 @click.option(
-    "--webhook-url", envvar="SANDBOX_PSP_WEBHOOK_URL", default="", help="Address for webhooks. Default: send none."
+    "--webhook-url",
+    envvar="SANDBOX_PSP_WEBHOOK_URL",
+    default="",
+    help="URL to send webhooks to. Default: none are sent.",
 )
-@click.option("--public-url", default="", help="Address for customers, if it differs from the one for requests.")
+@click.option("--public-url", default="", help="Customer-facing URL, if different from the API URL.")
 @click.option("--seed", type=int, default=0, show_default=True, help="Seed for random failures.")
 @click.option(
     "--failure", "rates", multiple=True, metavar="KIND=RATE",
-    help="Rate of a kind of random failure, such as timeout_after=0.05. May be repeated.",
+    help="Probability of a failure type, such as timeout_after=0.05. May be repeated.",
 )  # fmt: skip
 def sandbox_psp(**options: Any) -> None:
-    """Run a payment provider for tests. It moves no real money, and fails on demand.
+    """Run a fake payment provider with failure injection. No real money is moved.
 
-    Requests must send the key in SANDBOX_PSP_API_KEY. Webhooks are signed with SANDBOX_PSP_WEBHOOK_SECRETS. If these
-    are not set, the first process that needs them makes files for them in data/secrets.
+    Requests must authenticate with SANDBOX_PSP_API_KEY. Webhooks are signed with SANDBOX_PSP_WEBHOOK_SECRETS. If unset,
+    both are generated on first use and saved in data/secrets.
     """
     from demo.sandbox.process import run_command
 
@@ -58,20 +61,22 @@ def sandbox_psp(**options: Any) -> None:
 @users_endpoints_option("users")
 @click.option("--products", type=click.IntRange(0, 99_999), default=5000, show_default=True)
 @click.option("--users", type=click.IntRange(0, 1_000_000), default=2000, show_default=True)
-@click.option("--seed", type=int, default=1, show_default=True, help="The same seed gives the same data.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Random seed for the generated data.")
 @click.option("--json", "as_json", is_flag=True, help="Print only a summary, as one JSON object.")
 def seed(endpoints: str, users_endpoints: str, products: int, users: int, seed: int, as_json: bool) -> None:
-    """Load test data: a catalogue with images, and customers. A shop without tables of tax and shipping also gets
-    those of a shop in Germany, and the coupons WELCOME10 and FIVE.
+    """Load test data: products with images, and customers.
 
-    It writes products with the access key of the order service (--endpoints). It writes accounts with the access key of
-    the user service (--users-endpoints), and needs USERS_MASTER_KEY for them.
+    If the shop has no tax and shipping tables, example tables for Germany are added, along with the coupons WELCOME10
+    and FIVE.
 
-    Existing products and accounts stay as they are. Only if one of these products has no image, it gets one. So you
-    can run the command again, for example after an interrupted run.
+    Products are written with the order service's access key (--endpoints). Accounts are written with the user service's
+    access key (--users-endpoints), and require USERS_MASTER_KEY.
 
-    All these customers have the password in SEED_PASSWORD. They share one, because hashing a password is slow on
-    purpose. If it is not set, the command makes one, keeps it in data/secrets, and prints it.
+    The command is safe to rerun. Existing products and accounts are left unchanged, except that missing images are
+    added to the test products.
+
+    Because password hashing is slow, all customers share the password in SEED_PASSWORD. If unset, it is generated,
+    saved in data/secrets and printed.
     """
     from demo.seed.command import run_seed
     from services.shared.private_files import load_secret
@@ -84,17 +89,13 @@ def seed(endpoints: str, users_endpoints: str, products: int, users: int, seed: 
 @main.command()
 @click.option("--users-url", default=USERS_URL, show_default=True)
 @click.option("--orders-url", default=ORDERS_URL, show_default=True)
-@click.option("--psp-url", default=SANDBOX_URL, show_default=True, help="Address of the sandbox payment provider.")
+@click.option("--psp-url", default=SANDBOX_URL, show_default=True, help="URL of the sandbox payment provider.")
 @click.option("--data-dir", default="data", show_default=True, help="The --data-dir of `kvstore dev`.")
-@click.option(
-    "--redis", default="", metavar="HOST:PORT", help="The address of `kvstore redis`, to be printed at the end."
-)
-@click.option(
-    "--pages-url", default="", help="The address of the pages. With it, the scenario also loads test products."
-)
-@click.option("--console-url", default="", help="The address of `kvstore console`, to be printed at the end.")
+@click.option("--redis", default="", metavar="HOST:PORT", help="Address of `kvstore redis`, printed at the end.")
+@click.option("--pages-url", default="", help="Storefront URL. If set, test products are loaded too.")
+@click.option("--console-url", default="", help="URL of `kvstore console`, printed at the end.")
 @click.option("--stay", is_flag=True, help="Keep running after the scenario, until Ctrl-C.")
-@click.option("--json", "as_json", is_flag=True, help="Print only the measured times, as one JSON object.")
+@click.option("--json", "as_json", is_flag=True, help="Print only the timings, as one JSON object.")
 def scenario(
     users_url: str,
     orders_url: str,
@@ -106,11 +107,11 @@ def scenario(
     stay: bool,
     as_json: bool,
 ) -> None:
-    """Play the scenario that `make run` shows.
+    """Run the walkthrough shown by `make run`.
 
-    It places an order, kills the store's leader and places another order. Then it pays an order, ships it,
-    refunds a part and takes a return. It needs all that `make run` starts, and finds the stores and their access keys
-    in --data-dir.
+    Places an order, kills the store's leader and places another. Then takes an order through payment, shipping, a
+    partial refund and a return. Requires the processes that `make run` starts, and reads the store addresses and access
+    keys from --data-dir.
     """
     from demo.scenario.scenario import run_demo
 
@@ -127,38 +128,42 @@ def scenario(
 @click.option("--users-url", "users_urls", multiple=True, default=[USERS_URL], show_default=True)
 @click.option(
     "--orders-url", "orders_urls", multiple=True, default=[ORDERS_URL], show_default=True,
-    help="May be repeated, if there are several processes: each request goes to a random one.",
+    help="May be repeated to spread requests randomly over several processes.",
 )  # fmt: skip
 @click.option(
-    "--shoppers", type=click.IntRange(1, 2000), default=50, show_default=True, help="Customers at the same time."
+    "--shoppers", type=click.IntRange(1, 2000), default=50, show_default=True, help="Number of concurrent customers."
 )
 @click.option("--minutes", type=click.FloatRange(0.01, 24 * 60), default=1.0, show_default=True)
 @click.option(
-    "--rate", type=click.FloatRange(0, 10_000), default=0.0, show_default="as fast as they can",
-    help="New visits in a second.",
+    "--rate", type=click.FloatRange(0, 10_000), default=0.0, show_default="unlimited",
+    help="New visits per second.",
 )  # fmt: skip
-@click.option("--seed", type=int, default=1, show_default=True, help="Seed for what the customers and staff do.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Random seed for customer and staff behaviour.")
 @click.option(
     "--accounts", type=click.IntRange(1, 10_000), default=50, show_default=True,
-    help="Accounts, which the customers share.",
+    help="Number of accounts shared among the customers.",
 )  # fmt: skip
 @click.option(
-    "--hot-products", type=click.IntRange(1, 99), default=20, show_default=True, help="Products that all of them buy."
+    "--hot-products",
+    type=click.IntRange(1, 99),
+    default=20,
+    show_default=True,
+    help="Number of products to compete for.",
 )
 @click.option(
     "--stock", type=click.IntRange(0, 1_000_000), default=30, show_default=True,
-    help="Units of each of these products at the start.",
+    help="Initial stock of each product.",
 )  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print only the report, as one JSON object.")
 def shoppers(endpoints: str, users_endpoints: str, as_json: bool, **options: Any) -> None:
-    """Simulate customers and staff, as a test.
+    """Test a running shop with simulated customers and staff.
 
-    They use running services over HTTP. The command checks every response. At the end it reads all acknowledged orders
-    again, and checks that none is lost. It creates accounts, products and orders, so never run it against a real shop.
-    It uses only the store of the user service, to create an account for staff as `create-staff` does.
+    Every HTTP response is validated, and all acknowledged orders are read back at the end to check that none was lost.
+    This creates accounts, products and orders, so never run it against a production shop. Direct store access is needed
+    only to create a staff account, as `create-staff` does.
 
-    The customers share a few accounts. For more than some minutes, start the services with --customer-kib-per-day 0,
-    and the order service and the auditor with --declined-cards 0. Otherwise the accounts reach their limits.
+    The customers share a few accounts, which soon hit per-account limits. For runs longer than a few minutes, start the
+    services with --customer-kib-per-day 0, and the order service and the auditor with --declined-cards 0.
     """
     from demo.shoppers.command import run_shoppers
     from demo.shoppers.simulation import Options

@@ -22,7 +22,7 @@ from services.admin.supervisor import LOGS, process_environment
 from services.shared.local_shop import MAIN_STORE, SEPARATE_USERS_STORE
 from services.shared.private_files import ADMIN, access_key, make_private_directory, private_opener, replace_file
 
-# The number of stores of the shop in ./data. Earlier shops, whose records this one cannot use, did not write this file.
+# Records how many stores the shop in ./data uses. It is absent from the data of older, incompatible versions.
 _STORES_FILE: Final = MAIN_STORE.directory / "stores"
 _DEFAULT_VARIABLES: Final = {
     "PAYMENT_PROVIDERS": " ".join((*PROVIDERS, "bank_transfer", "cash_on_delivery", "store_credit")),
@@ -30,7 +30,7 @@ _DEFAULT_VARIABLES: Final = {
 }
 
 stores_option: Final = click.option(
-    "--stores", envvar="STORES", type=click.IntRange(1, 2), default=1, help="1: one cluster. 2: one for each service."
+    "--stores", envvar="STORES", type=click.IntRange(1, 2), default=1, help="1: a shared cluster. 2: one per service."
 )
 
 

@@ -16,9 +16,9 @@ from services.admin.supervisor import supervise
 @click.command()
 @stores_option
 def run(stores: int) -> None:
-    """Run all processes of the Procfile until Ctrl-C, or until one of them ends."""
+    """Run the Procfile until Ctrl-C, or until a process exits."""
     claim_data_directory(stores)  # before writing logs into it
-    click.echo("Starting what the Procfile lists. Data is in ./data, logs are in ./data/logs; Ctrl-C stops everything")
+    click.echo("Starting the demo. Data is in ./data and logs are in ./data/logs. Press Ctrl-C to stop.")
     processes = parse_procfile(Path("Procfile").read_text()).processes
     if code := supervise(processes, os.environ | {"STORES": str(stores)}, shown="demo"):
         sys.exit(code)

@@ -1,9 +1,9 @@
-"""The page `/demo`, which only `make run` has: kill a node, and start a flash sale.
+"""The `/demo` page of `make run`, where visitors can kill a node and start a flash sale.
 
 | file | content |
 |---|---|
-| `page.py` | the page itself, as an extension of the shop's pages. Begin here |
-| `state.py` | what it shows |
-| `controls.py` | what the buttons do |
-| `local_cluster.py` | the processes of `kvstore dev` |
+| `page.py` | the page, as a storefront extension. Start here |
+| `state.py` | the state it displays |
+| `controls.py` | the actions behind its buttons |
+| `local_cluster.py` | control of the `kvstore dev` processes |
 """

@@ -1,8 +1,8 @@
-"""The buttons of the page `/demo` in the shop of `make run`: kill a node, and start a flash sale.
+"""Actions on the `/demo` page: killing a node and starting a flash sale.
 
-The sale runs in a child process, `python -m demo flash-sale`. So its buyers do not slow the pages down, and only
-the child reads the access key of the user service. Its standard input is a pipe, so it also ends if this process is
-killed.
+The sale runs in a child process (`python -m demo flash-sale`), so that its buyers do not slow down the storefront and
+only the child reads the user service's access key. The child exits when its stdin pipe closes, so it cannot outlive
+this process.
 """
 
 from __future__ import annotations
@@ -24,15 +24,16 @@ from demo.page.local_cluster import DemoFailed, LocalCluster, dev_store
 from demo.page.state import ControlRefused, Node, Sale
 from services.shared.emails.mailers import EmailMessage, FileMailer
 
-_SALE_KEY: Final = "users"  # the sale creates an account for staff
+_SALE_KEY: Final = "users"  # the sale needs to create a staff account
 
 _decode_sale = msgspec.json.Decoder(Sale).decode
 
 
 class DemoControls:
-    """The buttons for the cluster that `kvstore dev` runs in `data_dir`. Any access key is enough for `store`.
+    """Controls for the cluster that `kvstore dev` runs in `data_dir`.
 
-    `sale_options` are further options of `python -m demo flash-sale`."""
+    `store` may use any access key. `sale_options` are extra options for `python -m demo flash-sale`.
+    """
 
     def __init__(
         self, store: kvstore.Client, data_dir: str, users_url: str, orders_url: str, sale_options: Sequence[str] = ()
@@ -45,7 +46,7 @@ class DemoControls:
         self._selling: asyncio.Task[None] | None = None
 
     async def nodes(self) -> list[Node]:
-        """Return the nodes that can be killed. There are none if the cluster has not started."""
+        """Return the cluster's nodes, or an empty list if it has not started."""
         try:
             cluster = self._cluster.read()
         except DemoFailed:
@@ -57,8 +58,8 @@ class DemoControls:
         return [working.get(node.name) or Node(node.name, "down") for node in cluster.nodes]
 
     async def kill(self, name: str) -> None:
-        """Kill the process of a node with SIGKILL. Raises `ControlRefused`."""
-        async with self._killing:  # otherwise two clicks could each count on the node that the other one kills
+        """Send SIGKILL to a node. Raises `ControlRefused`."""
+        async with self._killing:  # otherwise two concurrent kills could both pass the quorum check
             try:
                 cluster = self._cluster.read()
             except DemoFailed as error:
@@ -78,38 +79,40 @@ class DemoControls:
                 raise ControlRefused("node_down") from error
 
     async def start_sale(self, crowd_url: str = "") -> None:
-        """Start a flash sale, and return at once. If `crowd_url` is the address of the pages, a crowd visits them
-        first. Raises `ControlRefused`."""
+        """Start a flash sale in the background. Raises `ControlRefused`.
+
+        If `crowd_url` is given, the storefront at that URL is flooded with visitors first.
+        """
         if self._sale is not None and not self._sale.is_over:
             raise ControlRefused("sale_running")
         self._sale = Sale()
         self._selling = asyncio.create_task(self._sell(crowd_url))
 
     async def sale(self) -> Sale | None:
-        """Return the progress that the newest sale has told last, or None if there was no sale yet."""
+        """Return the progress of the latest sale, or None if there has been none."""
         return self._sale
 
     async def emails(self, count: int) -> list[EmailMessage]:
         return await asyncio.to_thread(FileMailer(Path(self._data_dir) / "mail").newest, count)
 
     async def close(self) -> None:
-        """Stop a sale that is running. The next sale archives its product."""
+        """Stop any running sale. Its product is archived by the next sale."""
         if self._selling is not None:
             self._selling.cancel()
             await asyncio.wait([self._selling])
 
     async def _sell(self, crowd_url: str) -> None:
-        """Run the child, and keep its progress. The sale is over only when the child has ended."""
+        """Run the child and track its progress. The final state is published only after the child exits."""
         sale, failure = Sale(), "the sale was stopped"
         try:
             child = await self._start_child(crowd_url)
             try:
                 assert child.stdout is not None, "started with a pipe"
                 async for line in child.stdout:
-                    if line.startswith(b"{"):  # any other line is from its log
+                    if line.startswith(b"{"):  # other lines are log output
                         sale = _decode_sale(line)
                         self._sale = self._sale if sale.is_over else sale
-                failure = f"the buyers' process ended with code {await child.wait()}; the log of the pages says why"
+                failure = f"the sale process exited with code {await child.wait()}; see the storefront's log"
             finally:
                 await _end(child)
         except (DemoFailed, kvstore.StartupError, OSError, msgspec.MsgspecError) as error:
@@ -118,7 +121,7 @@ class DemoControls:
             self._sale = sale if sale.is_over else replace(sale, state="failed", failure=failure)
 
     async def _start_child(self, crowd_url: str) -> Process:
-        """Raises `DemoFailed`, `kvstore.StartupError` and OSError."""
+        """Spawn the sale process. Raises `DemoFailed`, `kvstore.StartupError` or OSError."""
         url = dev_store(self._data_dir, of_users=True).url(_SALE_KEY)
         return await asyncio.create_subprocess_exec(
             sys.executable, "-m", "demo", "flash-sale", "--with-parent", "--crowd-url", crowd_url, *self._sale_options,
@@ -127,9 +130,9 @@ class DemoControls:
 
 
 async def _end(child: Process) -> None:
-    """Kill the child if it still runs, and close its pipes. It has nothing to save."""
+    """Kill the child if it is still running, and close its pipes. It has no state to save."""
     if child.returncode is None:
-        with contextlib.suppress(ProcessLookupError):  # it has ended in this moment
+        with contextlib.suppress(ProcessLookupError):  # it has just exited
             child.kill()
     assert child.stdin is not None, "started with a pipe"
     child.stdin.close()

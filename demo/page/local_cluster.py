@@ -1,8 +1,7 @@
-"""The local cluster of the demo: finds its leader, kills the process of a node, and waits until the node is back.
+"""Inspects the demo's local cluster and kills its nodes.
 
-`kvstore dev` writes the process ids of its nodes to `cluster.json`. Before the demo kills a process, it checks two
-things: the file belongs to the cluster that the endpoints reach, and the command line of the process is that of
-kvstore. After a restart, another program may have the same process id.
+`kvstore dev` writes its nodes' PIDs to `cluster.json`. Because PIDs are reused, the demo kills a process only after
+checking that the file describes the running cluster and that the process's command line is kvstore's.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from kvstore import unstable
 from services.shared.local_shop import USERS_STORE, LocalStore
 
 _FILE = "cluster.json"
-_STATUS_TIMEOUT_S = 1.0  # enough for a node on this machine
+_STATUS_TIMEOUT_S = 1.0  # ample for a local node
 
 
 class DevNode(Struct, frozen=True):
@@ -45,12 +44,14 @@ class DevCluster(Struct, frozen=True):
 
 
 class DemoFailed(Exception):
-    """The demo cannot continue. The message says why."""
+    """The demo cannot continue."""
 
 
 def dev_store(data_dir: str, *, of_users: bool = False) -> LocalStore:
-    """Return the store that `kvstore dev` runs in `data_dir`, or that of the user service if it has its own there.
-    Raises `DemoFailed`."""
+    """Return the store that `kvstore dev` runs in `data_dir`. Raises `DemoFailed`.
+
+    With `for_users`, return the user service's separate store if there is one.
+    """
     directory = _absolute(data_dir)
     if of_users and (directory / USERS_STORE).exists():
         directory /= USERS_STORE
@@ -86,41 +87,40 @@ class LocalCluster:
         return await self._store.status(node.client_address, timeout=_STATUS_TIMEOUT_S)
 
     async def ready(self) -> DevCluster:
-        """Return the cluster if all nodes run and know a leader. Otherwise raise `DemoFailed` or `KvError`."""
+        """Return the cluster if every node is running and knows a leader, or raise `DemoFailed` or `KvError`."""
         cluster = self.read()
         for node in cluster.nodes:
             if not _runs_kvstore(node.pid):
                 raise DemoFailed(f"{node.name} is not running")
             status = await self.status(node)
             if status.cluster_id != cluster.cluster_id:
-                raise DemoFailed(f"{self._path} belongs to another cluster than {node.client_address}")
+                raise DemoFailed(f"{self._path} does not describe the cluster at {node.client_address}")
             if not status.leader:
-                raise DemoFailed(f"{node.name} does not know a leader yet")
+                raise DemoFailed(f"{node.name} has no leader yet")
         if len(cluster.nodes) < 3:
-            raise DemoFailed("with fewer than three nodes, the cluster cannot lose its leader; use --nodes 3")
+            raise DemoFailed("at least three nodes are needed to survive losing the leader; use --nodes 3")
         return cluster
 
     async def leader(self) -> DevNode:
-        """Return the node that is the leader by its own status. Raises `DemoFailed` or `KvError`."""
+        """Return the node that reports itself as leader. Raises `DemoFailed` or `KvError`."""
         cluster = self.read()
         for node in cluster.nodes:
             try:
                 status = await self.status(node)
             except kvstore.Unavailable:
-                continue  # it may be the one that was killed
+                continue  # possibly the node that was killed
             if status.role == "leader":
                 return node
-        raise DemoFailed("there is no leader at the moment")
+        raise DemoFailed("the cluster currently has no leader")
 
     async def kill_leader(self) -> DevNode:
-        """Kill the leader's process with SIGKILL, and return its node. Raises `DemoFailed` or `KvError` if it killed
-        nothing."""
+        """Send SIGKILL to the leader and return it. Raises `DemoFailed` or `KvError` if nothing was killed."""
         node = await self.leader()
         self.kill(node)
         return node
 
     async def working(self, cluster: DevCluster) -> dict[str, unstable.NodeStatus]:
-        """Return the statuses of the nodes that run, respond as a part of this cluster, and can write, by name."""
+        """Return the status, by name, of each node that is running, belongs to this cluster and can write."""
 
         async def status_of(node: DevNode) -> unstable.NodeStatus | None:
             try:
@@ -134,20 +134,22 @@ class LocalCluster:
         return {status.name: status for status in statuses if status is not None and not status.storage_error}
 
     def kill(self, node: DevNode) -> None:
-        """Kill the process of a node with SIGKILL. Raises `DemoFailed` if it killed nothing."""
+        """Send SIGKILL to a node. Raises `DemoFailed` on failure."""
         if node.pid is None or not _runs_kvstore(node.pid):
-            raise DemoFailed(f"{self._path} says that {node.name} is process {node.pid}, but that is not kvstore")
+            raise DemoFailed(f"{self._path} lists {node.name} as process {node.pid}, which is not kvstore")
         try:
             os.kill(node.pid, signal.SIGKILL)
         except OSError as error:
             raise DemoFailed(f"cannot kill {node.name}, process {node.pid}: {error.strerror}") from None
 
     async def caught_up(self, killed: DevNode) -> tuple[DevNode, int]:
-        """Return the killed node with its new process, and the log index up to which it has caught up. Raises
-        `DemoFailed` or `KvError` while it is still behind the leader."""
+        """Return the restarted node and its applied index.
+
+        Raises `DemoFailed` or `KvError` if it has not caught up with the leader yet.
+        """
         back = self.read().node(killed.name)
         if back is None or back.pid == killed.pid or not _runs_kvstore(back.pid):
-            raise DemoFailed("its process has not been started again yet")
+            raise DemoFailed("its process has not restarted yet")
         committed = (await self.status(await self.leader())).commit_index
         applied = (await self.status(back)).applied_index
         if applied < committed:
@@ -156,16 +158,15 @@ class LocalCluster:
 
 
 def _runs_kvstore(pid: int | None) -> bool:
-    """Return whether this process is kvstore by its command line."""
     if pid is None:
         return False
     try:
-        if sys.platform == "linux":  # a small Linux has no `ps`, and macOS has no /proc
+        if sys.platform == "linux":  # minimal Linux images lack `ps`, and macOS lacks /proc
             words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
         else:
             command = ["/bin/ps", "-ww", "-o", "args=", "-p", str(pid)]
             words = subprocess.run(command, capture_output=True, check=False).stdout.split()  # noqa: S603
     except OSError:
         return False
-    # The command is `kvstore serve` or `python -m kvstore… serve`. Later words are arguments, and do not count.
+    # Match `kvstore serve` or `python -m kvstore… serve`, ignoring later arguments.
     return any(os.path.basename(word).split(b".")[0] == b"kvstore" for word in words[:4])

@@ -1,6 +1,6 @@
-"""The page of the demo: anybody on this machine may kill a node, start a flash sale, and read the emails.
+"""The demo page, where any local visitor can kill a node, start a flash sale and read the shop's emails.
 
-It shows only what its buttons need. `kvstore console` shows the cluster.
+For a full view of the cluster, use `kvstore console`.
 
     python -m services pages --extension demo.page.page:open_demo
 """
@@ -32,11 +32,11 @@ from services.shared.emails.writing import split_paragraphs
 from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.local_shop import MAIN_STORE
 
-_REFRESH_S: Final = 0.5  # an election takes about a second, so the page shows it
-_SALE_SHOWN_S: Final = 15.0  # the plot of a sale is at least this wide. Most sales are shorter
+_REFRESH_S: Final = 0.5  # frequent enough to show an election, which takes about a second
+_SALE_SHOWN_S: Final = 15.0  # most sales are shorter
 _EMAILS_SHOWN: Final = 30
-_EMAILS_READ: Final = 1000  # to find those of one receiver. Each is a file
-_MARKS_MAX: Final = 20  # a killed node needs five seconds to come back, so a plot has fewer
+_EMAILS_READ: Final = 1000  # files read when filtering by recipient
+_MARKS_MAX: Final = 20  # more than one plot needs, since a killed node takes five seconds to restart
 _HERE: Final = Path(__file__).parent
 TEST_CARDS: Final = {
     CARD.name: (
@@ -65,15 +65,15 @@ class _Refusal(Refusal):
 
 
 def open_demo(store: kvstore.Client, site: Site) -> Extension:
-    """Return the demo's page for the shop of `make run`, and the sandbox's test cards."""
+    """Return the storefront extension that adds the demo page and the sandbox's test cards."""
     controls = DemoControls(store, str(MAIN_STORE.directory), site.users_url, site.orders_url)
     pages = DemoPage(controls).pages()
     return Extension(pages=pages, overlay=_HERE, test_cards=TEST_CARDS, admit=_admit, close=controls.close)
 
 
 def _admit(request: web.Request) -> None:
-    # A stranger's site can give its own name the address 127.0.0.1 (DNS rebinding), and then press the buttons.
-    # Through a proxy, anybody can send a local name. The demo's emails have links that give accounts and orders away.
+    # The Host check stops a malicious site from using the controls through DNS rebinding. Proxied requests to /demo are
+    # rejected too, because they can spoof a local Host and the emails contain secret account and order links.
     if not is_own_host(request) or (request.path.startswith("/demo") and FORWARDED_FOR in request.headers):
         raise _Refusal("wrong_host", 421)
 

@@ -1,4 +1,4 @@
-"""The state that the page `/demo` shows: nodes, a flash sale, and the refusals of its buttons."""
+"""State displayed on the `/demo` page."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SaleState = Literal["preparing", "crowded", "selling", "paying", "checking", "do
 
 
 class ControlRefused(Exception):
-    """The button has done nothing. `code` says why."""
+    """A demo action was rejected and had no effect."""
 
     def __init__(self, code: RefusalCode) -> None:
         super().__init__(code)
@@ -20,7 +20,7 @@ class ControlRefused(Exception):
 
 
 class Node(Struct, frozen=True):
-    """A node of the local cluster. `term` is the number of the newest election that it knows, or 0 if it is down."""
+    """A node of the local cluster. `term` is its current Raft term, or 0 if it is down."""
 
     name: str
     role: NodeRole
@@ -28,16 +28,16 @@ class Node(Struct, frozen=True):
 
 
 class Sale(Struct, frozen=True):
-    """A flash sale, as far as it has come.
+    """The progress of a flash sale.
 
-    - `units`: the stock at the start. `left`: the stock on hand, as it was read last.
-    - `sold`, `paid`: units. In the state `done`, they are counted from the orders, which were read back.
-    - `oversold`: units in these orders that were not taken from the stock. It is 0 until they are read back.
-    - `buyers`: those who have come so far. `refused`: those of them who got nothing.
+    - `units`, `left`: the initial stock, and the latest stock on hand.
+    - `sold`, `paid`: unit counts. In the `done` state they are computed from the orders.
+    - `oversold`: units ordered but not deducted from stock. 0 until the orders have been read back.
+    - `buyers`, `refused`: buyers so far, and how many of them found the product sold out.
     - `retries`: requests that buyers had to retry.
-    - `seconds`: the time since the first buyer came.
-    - `stock`: pairs of a time (seconds since 1970) and the units that were left then, the oldest first.
-    - `failure`: in the state `failed`, what went wrong, in English.
+    - `seconds`: time since the first buyer arrived.
+    - `stock`: (Unix time, units left) samples, oldest first.
+    - `failure`: an untranslated error message, in the `failed` state.
     """
 
     sku: str = ""

@@ -1,6 +1,6 @@
-"""A payment provider for tests (`python -m demo sandbox-psp`). It runs as its own process, and fails on demand.
+"""A fake payment provider with failure injection, run as a separate process by `python -m demo sandbox-psp`.
 
-`app.py` has its HTTP API, and `acquirer.py` its operations. The shop loads `adapter.py` as it loads any outside
+`app.py` defines the HTTP API and `acquirer.py` the operations. The shop loads `adapter.py` like any third-party
 provider.
 """
 

@@ -1,13 +1,13 @@
-"""Carries out requests: decides them by the rules, commits them to the books, and sends webhooks.
+"""Executes payment operations: applies the rules, commits the result to the books and sends webhooks.
 
-Why nobody is charged twice
-1. The Idempotency-Key identifies a request. The sandbox looks up the key and commits the operation without an
-   `await` in between. So of two copies of a request, the second one always finds the first.
-2. The operation, the charge and the event are one line in the journal. After a kill, either all of them are there or
-   none.
-3. No response is sent before this line is on the disk. A second copy of the request also waits for it.
-4. The operation keeps its response, also a refusal. So a late copy of a refused request gets the same refusal, although
-   the charge may allow it by then. Only a tester can make the sandbox forget its keys.
+Double charges are prevented as follows:
+
+1. There is no `await` between looking up an Idempotency-Key and committing its operation, so a duplicate request always
+   finds the original.
+2. The operation, charge and event share one journal line, so they are stored atomically.
+3. No response is sent, even to a duplicate, until that line is on disk.
+4. Responses are stored, including rejections. A delayed duplicate of a rejected request is rejected again, even if it
+   would now be valid. Keys expire only through the control API.
 """
 
 from __future__ import annotations
@@ -41,12 +41,14 @@ from demo.sandbox.records import (
 from demo.sandbox.rules import Refusal
 from demo.sandbox.webhooks import Webhooks
 
-_NOT_FINAL = (ChargeStatus.REQUIRES_ACTION, ChargeStatus.PENDING)  # a webhook is sent only for the final status
+_NOT_FINAL = (ChargeStatus.REQUIRES_ACTION, ChargeStatus.PENDING)  # webhooks are sent only for final statuses
 
 
 class Outcome(Struct, frozen=True):
-    """The result of an operation: the changed charge, and the new refund if there is one. A void of a payment that has
-    not arrived has no charge, and `barred` is the key of that payment."""
+    """The updated charge, and any new refund.
+
+    When a void arrives before its payment, `charge` is None and `barred` is the payment's key.
+    """
 
     charge: Charge | None
     refund: Refund | None = None
@@ -57,7 +59,7 @@ Decide = Callable[[], Outcome]
 
 
 class Acquirer:
-    """Carries out operations on charges. If `webhooks` is None, it sends none."""
+    """Executes operations on charges. Pass `webhooks=None` to disable webhooks."""
 
     def __init__(self, books: Books, failures: Failures, webhooks: Webhooks | None) -> None:
         self._books = books
@@ -68,9 +70,11 @@ class Acquirer:
     def act(
         self, key: str, kind: OperationKind, charge_id: str, body: Struct, actions_url: str, decide: Decide
     ) -> Operation:
-        """Return the operation with this key. If there is none yet, call `decide` and commit its outcome. A refusal by
-        `decide` is also committed. Raises `Refusal` if nothing is committed: the key was used for another request,
-        there is no such charge, or the books are full."""
+        """Return the operation stored under `key`, or call `decide` and commit its outcome or rejection.
+
+        Raises `Refusal`, without committing, if the key was used for a different request, the charge does not exist or
+        the books are full.
+        """
         fingerprint = hashlib.blake2b(msgpack.encode([kind, charge_id, body]), digest_size=16).hexdigest()
         done = self._books.stored_operation(key, fingerprint)
         if done is not None:
@@ -97,7 +101,7 @@ class Acquirer:
         self._settle_later(charge, refund)
         return operation
 
-    # --- the four decisions -------------------------------------------------------------------------------------------
+    # --- operations requested by the merchant -------------------------------------------------------------------------
 
     def authorise(self, key: str, body: AuthoriseBody) -> Outcome:
         if key in self._books.barred:
@@ -116,7 +120,7 @@ class Acquirer:
             token=token,
             reference=body.reference,
             created_ms=_now_ms(),
-            # Anybody who knows this address can approve the payment. So it must be impossible to guess.
+            # Must be unguessable, because anyone with the URL can approve the payment.
             action=secrets.token_urlsafe(24) if first is ChargeStatus.REQUIRES_ACTION else "",
             return_url="" if body.mode is Mode.QR else body.return_url,  # the code is scanned on another device
             mode=body.mode,
@@ -141,10 +145,10 @@ class Acquirer:
         refund = Refund(self._books.next_refund_id(), key, charge_id, amount, currency, status, _now_ms())
         return Outcome(rules.refund(charge, refund), refund)
 
-    # --- changes that the merchant did not ask for --------------------------------------------------------------------
+    # --- changes not initiated by the merchant ------------------------------------------------------------------------
 
     def decide_action(self, action: str, approves: bool) -> Charge:
-        """Let the customer approve or refuse the payment. Only the first decision counts. Raises `Refusal` 404."""
+        """Record the customer's approval or refusal. Only the first decision counts. Raises `Refusal` (404)."""
         charge = self._books.charge_of_action(action)
         if charge.status is not ChargeStatus.REQUIRES_ACTION:
             return charge
@@ -153,30 +157,30 @@ class Acquirer:
         return charge
 
     def lapse(self, charge_id: str) -> Charge:
-        """Let the authorisation expire, because nobody captured it. Raises `Refusal`."""
+        """Expire an uncaptured authorisation. Raises `Refusal`."""
         return self._tell("charge.expired", rules.lapse(self._books.charge(charge_id)))
 
     def pay_late(self, charge_id: str) -> Charge:
-        """Let the customer's money arrive for a charge that was voided while it waited. Raises `Refusal`."""
+        """Simulate money arriving for a charge that was already voided. Raises `Refusal`."""
         return self._tell("charge.captured", rules.pay_late(self._books.charge(charge_id)))
 
     def charge_back(self, charge_id: str, amount: int | None) -> Charge:
-        """Let the customer's bank take back `amount`. None means all that is left. Raises `Refusal`."""
+        """Open a chargeback for `amount`, or for the remaining balance if None. Raises `Refusal`."""
         return self._tell("charge.charged_back", rules.charge_back(self._books.charge(charge_id), amount))
 
     def end_chargebacks(self, charge_id: str, *, is_won: bool) -> Charge:
-        """End the chargebacks of a charge. If the merchant wins, the bank returns the money. Raises `Refusal`."""
+        """Resolve a charge's open chargebacks, returning the money if the merchant won. Raises `Refusal`."""
         charge = rules.end_chargebacks(self._books.charge(charge_id), is_won=is_won)
         return self._tell(f"charge.chargeback_{'won' if is_won else 'lost'}", charge)
 
     def warn_of_fraud(self, charge_id: str) -> Charge:
-        """Let the customer's bank report that the card may be stolen. No money moves. Raises `Refusal`."""
+        """Send a fraud warning from the customer's bank. No money moves. Raises `Refusal`."""
         charge = self._books.charge(charge_id)
         self._commit(Change(event=self._event("charge.fraud_warning", charge.key, charge)))
         return charge
 
     def fail_refund(self, refund: Refund) -> Refund:
-        """Let a refund fail after it has succeeded. Raises `Refusal`."""
+        """Reverse a refund that had succeeded. Raises `Refusal`."""
         charge, refund = rules.fail_refund(self._books.charge(refund.charge), refund)
         self._commit(Change(charge, refund, event=self._event("refund.failed", refund.key, charge, refund)))
         return refund
@@ -186,7 +190,7 @@ class Acquirer:
         return charge
 
     def settle(self, record_id: str) -> bool:
-        """Decide a pending charge or refund now. Returns whether it was still pending."""
+        """Settle a charge or refund immediately, and return whether it was still pending."""
         refund = self._books.refunds.get(record_id)
         if refund is not None and refund.status is RefundStatus.PENDING:
             before = self._books.charge(refund.charge)
@@ -202,11 +206,11 @@ class Acquirer:
         return False
 
     def settle_all(self) -> int:
-        """Decide all pending charges and refunds now. Returns how many there were."""
+        """Settle all pending charges and refunds immediately, and return the count."""
         return sum(self.settle(one) for one in [*self._books.charges, *self._books.refunds])
 
     def start(self) -> None:
-        """Continue the pending charges, refunds and webhooks of an earlier process."""
+        """Resume the charges, refunds and webhooks left pending by the previous process."""
         for charge in self._books.charges.values():
             self._settle_later(charge, None)
         for refund in self._books.refunds.values():
@@ -215,7 +219,7 @@ class Acquirer:
             self._webhooks.start()
 
     def close(self) -> None:
-        """Stop the timers of pending charges and refunds. The next process starts them again."""
+        """Cancel the settlement timers. The next process reschedules them."""
         for timer in self._timers:
             timer.cancel()
         self._timers.clear()
@@ -252,7 +256,7 @@ class Acquirer:
 
 
 def _event_type(charge: Charge, refund: Refund | None) -> str:
-    """Return the type of the event for an operation, or an empty text if its outcome is not final yet."""
+    """Return the event type for an operation, or "" if its outcome is not final yet."""
     if refund is not None:
         return "" if refund.status is RefundStatus.PENDING else f"refund.{refund.status}"
     return "" if charge.status in _NOT_FINAL else f"charge.{charge.status}"

@@ -1,19 +1,18 @@
-"""The adapter of the sandbox (`demo/sandbox`), over HTTP. Use it as an example for other adapters.
+"""The shop's HTTP adapter for the sandbox provider, and a model for other adapters.
 
     python -m services orders --provider demo.sandbox.adapter:open_sandbox
 
-The shop and the sandbox share two secrets: SANDBOX_PSP_API_KEY and SANDBOX_PSP_WEBHOOK_SECRETS, which may be several
-with spaces in between. `services/shared/private_files.py` says where they come from.
+The shop and the sandbox share SANDBOX_PSP_API_KEY and SANDBOX_PSP_WEBHOOK_SECRETS (a space-separated list). See
+`services/shared/private_files.py` for how they are loaded.
 
-| response to a request | meaning |
+| response | meaning |
 |---|---|
 | 2xx with a valid body | a result |
 | 4xx with the provider's own error body | `ProviderRefused`: no effect. 401, 403 and 429 are retryable |
 | 408, or 4xx without such a body | `ProviderUnknown`: the response may come from a proxy |
-| anything else, or no response | `ProviderUnknown`, even if there was no connection: so the caller has only one case |
+| anything else, or no response | `ProviderUnknown`. For simplicity, this includes failure to connect |
 
-The adapter never retries. (aiohttp itself sends a GET again if a reused connection turns out to be dead, but never a
-POST.)
+The adapter never retries. aiohttp itself resends a GET if a pooled connection turns out to be dead, but never a POST.
 """
 
 from __future__ import annotations
@@ -64,14 +63,13 @@ from services.shared.strict_json import decode_strictly
 
 # A bank takes one or two seconds to authorise, and rarely five. After ten seconds most customers have given up.
 TIMEOUT_S: Final = 10.0
-CONNECT_TIMEOUT_S: Final = 3.0  # a lost SYN packet is sent again after a second, so two may be lost
-RESPONSE_BYTES_MAX: Final = 256 * 1024  # a page of a list has about 40 KiB
+CONNECT_TIMEOUT_S: Final = 3.0  # allows for two lost SYN packets, which are retransmitted after a second
+RESPONSE_BYTES_MAX: Final = 256 * 1024  # a full page of results is about 40 KiB
 
 _STATUS_UNCLEAR: Final = 408  # "request timeout" may come from a proxy
-# 429: too many requests. 401 and 403: the provider does not accept the shop's API key. The operator can correct that,
-# and then the same request succeeds.
+# 429 is rate limiting. After 401 or 403, the same request succeeds once the operator fixes the API key.
 _STATUS_RETRYABLE: Final = (401, 403, 429)
-# The events with which a charge or a refund stops waiting.
+# Events that resolve a pending charge or refund.
 _RESULTS: Final = ("charge.authorised", "charge.captured", "charge.declined", "refund.succeeded", "refund.failed")
 
 CARD: Final = Method(
@@ -83,7 +81,7 @@ CARD: Final = Method(
     same_books=frozenset({"sandbox", "sandbox_page", "sandbox_qr"}),
     is_test=True,
 )
-# These two behave as most real providers do: they have a least amount. A QR code cannot hold money.
+# Like most real providers, these two have a minimum amount. QR payments do not support deferred capture.
 PAGE: Final = replace(
     CARD,
     name="sandbox_page",
@@ -166,7 +164,7 @@ T = TypeVar("T")
 
 
 class SandboxProvider:
-    """A `Provider` and its `Books`. The caller closes the session."""
+    """Implements `Provider` and `Books`. The caller is responsible for closing the session."""
 
     def __init__(
         self,
@@ -178,10 +176,9 @@ class SandboxProvider:
         timeout_s: float = TIMEOUT_S,
         method: Method = CARD,
     ) -> None:
-        """`url` is the provider's address, without a path. Raises ValueError if there is no webhook secret, or a
-        malformed one."""
+        """`url` is the provider's base URL. Raises ValueError if the webhook secrets are missing or malformed."""
         if not [signatures.decode_secret(secret) for secret in current_value(webhook_secrets)]:
-            raise ValueError("give at least one webhook secret")
+            raise ValueError("at least one webhook secret is required")
         self.method = method
         self._session = session
         self._url = url.rstrip("/")
@@ -222,7 +219,7 @@ class SandboxProvider:
         if status == 404 and _error(raw) is not None:
             return None
         if status != 200:
-            raise ProviderUnknown("lookup_failed", f"the provider responded to the look-up with {status}")
+            raise ProviderUnknown("lookup_failed", f"the lookup failed with status {status}")
         operation = _decode(raw, _Operation)
         if operation.http_status >= 400:
             return None
@@ -238,8 +235,8 @@ class SandboxProvider:
             raise InvalidWebhook(error.code, str(error)) from None
         except msgspec.DecodeError as error:
             raise InvalidWebhook("body_invalid", str(error)[:200]) from None
-        # An operation that a person made at the provider's desk has another key. Then use the key of the charge. If
-        # that is not a key of the shop either, the charge belongs to another program with the same account.
+        # Operations made manually at the provider have a key that is not ours, so fall back to the charge's key. If
+        # that is not ours either, the charge belongs to another application using the same account.
         key = event.key if is_request_key(event.key) else event.charge_key
         if not is_request_key(key):
             return Webhook()
@@ -249,7 +246,7 @@ class SandboxProvider:
         warning = HoldReason.FRAUD_WARNING if event.type == "charge.fraud_warning" else None
         return Webhook((WebhookEvent(event.id, event.type, key, event.charge, event.created_ms, news, warning),))
 
-    # --- lists for the auditor ----------------------------------------------------------------------------------------
+    # --- listings for the auditor -------------------------------------------------------------------------------------
 
     async def charges(self, after: str = "") -> list[ChargeEntry]:
         page = await self._list("/v1/charges", after, _Charges)
@@ -259,7 +256,7 @@ class SandboxProvider:
         page = await self._list("/v1/refunds", after, _Refunds)
         return [RefundEntry(one.id, one.key, one.charge, one.amount, one.currency, one.status) for one in page.data]
 
-    # --- one request --------------------------------------------------------------------------------------------------
+    # --- HTTP requests ------------------------------------------------------------------------------------------------
 
     async def _operate(self, path: str, key: str, body: dict[str, Any], traceparent: str | None) -> Result:
         status, raw = await self._send("POST", path, traceparent, key=key, body=msgspec.json.encode(body))
@@ -274,7 +271,7 @@ class SandboxProvider:
         parameters = {"limit": str(LIST_MAX), "starting_after": after}
         status, raw = await self._send("GET", path, None, parameters=parameters)
         if status != 200:
-            raise ProviderUnknown("lookup_failed", f"the provider responded to the list with {status}")
+            raise ProviderUnknown("lookup_failed", f"the list request failed with status {status}")
         return _decode(raw, kind)
 
     async def _send(
@@ -287,7 +284,7 @@ class SandboxProvider:
         key: str = "",
         body: bytes | None = None,
     ) -> tuple[int, bytes]:
-        """Send one request. Return the status and body of the response. Raises `ProviderUnknown`."""
+        """Send one request and return the response's status and body. Raises `ProviderUnknown`."""
         headers = {"Authorization": f"Bearer {current_value(self._api_key)}", "Accept-Encoding": "identity"}
         if key:
             headers |= {"Idempotency-Key": key, "Content-Type": "application/json"}
@@ -301,7 +298,7 @@ class SandboxProvider:
                 data=body,
                 headers=headers,
                 timeout=self._timeout,
-                allow_redirects=False,  # another address must not get the API key
+                allow_redirects=False,  # a redirect could leak the API key
             ) as response:
                 return response.status, await _read(response)
         except TimeoutError:
@@ -316,12 +313,12 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
         parts.append(part)
         size += len(part)
         if size > RESPONSE_BYTES_MAX:
-            raise ProviderUnknown("answer_too_large", f"the response has more than {RESPONSE_BYTES_MAX} bytes")
+            raise ProviderUnknown("answer_too_large", f"the response exceeds {RESPONSE_BYTES_MAX} bytes")
     return b"".join(parts)
 
 
-# --- from the provider's responses to results
-# ---------------------------------------------------------------------------
+# --- response parsing
+# ---------------------------------------------------------------------------------------------------
 
 
 def _path(charge: str, operation: str) -> str:
@@ -329,7 +326,7 @@ def _path(charge: str, operation: str) -> str:
 
 
 def _decode(raw: bytes, kind: type[T]) -> T:
-    """Return the decoded body. Raises `ProviderUnknown` if it cannot be read: then nobody knows what happened."""
+    """Decode a response body. Raises `ProviderUnknown` if it is malformed, since the outcome is then unknown."""
     try:
         return msgspec.json.decode(raw, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -361,19 +358,19 @@ def _charge(charge: _Charge) -> Charge:
 
 def _result(operation: _Operation) -> Result:
     charge, refund = operation.charge, operation.refund
-    if charge is None and operation.kind == "void":  # the payment has not arrived
+    if charge is None and operation.kind == "void":  # the void arrived before its payment
         return Succeeded(Charge("", "", 0, 0, 0, is_voided=True))
     if charge is None or (operation.kind == "refund") != (refund is not None):
-        raise ProviderUnknown("answer_invalid", f"the response to {operation.kind} has no charge, or no refund")
+        raise ProviderUnknown("answer_invalid", f"the {operation.kind} response lacks its charge or refund")
     if refund is not None:
         return _refunded(charge, refund)
     if operation.kind == "authorise":
         return _authorised(charge)
-    return Succeeded(_charge(charge))  # the sandbox carries out a capture or a void at once, or refuses it
+    return Succeeded(_charge(charge))  # captures and voids are never pending in the sandbox
 
 
 def _authorised(charge: _Charge) -> Result:
-    if charge.authorised > 0:  # also if it was captured or voided since then
+    if charge.authorised > 0:  # even if it has since been captured or voided
         return Succeeded(_charge(charge))
     if charge.status == "declined":
         return Declined(_decline_code(charge.decline_code), charge.decline_code, charge.id)
@@ -385,7 +382,7 @@ def _authorised(charge: _Charge) -> Result:
         return RequiresAction(charge.id, charge.action_url)
     if charge.status == "pending":
         return Pending(charge.id)
-    raise ProviderUnknown("answer_invalid", f"the charge has the unknown status {charge.status[:50]}")
+    raise ProviderUnknown("answer_invalid", f"unknown charge status: {charge.status[:50]}")
 
 
 def _refunded(charge: _Charge, refund: _Refund) -> Result:
@@ -395,7 +392,7 @@ def _refunded(charge: _Charge, refund: _Refund) -> Result:
         return Pending(charge.id, refund.id, refund.amount)
     if refund.status == "failed":
         return Declined(DeclineCode.REFUND_FAILED, refund.status, charge.id)
-    raise ProviderUnknown("answer_invalid", f"the refund has the unknown status {refund.status[:50]}")
+    raise ProviderUnknown("answer_invalid", f"unknown refund status: {refund.status[:50]}")
 
 
 def _decline_code(code: str) -> DeclineCode:
@@ -406,7 +403,7 @@ def _decline_code(code: str) -> DeclineCode:
 
 
 class SandboxSecrets(NamedTuple):
-    """Each function returns what the secret is now."""
+    """Getters that return each secret's current value."""
 
     api_key: Callable[[], str]
     webhook_secrets: Callable[[], list[str]]
@@ -420,7 +417,7 @@ def sandbox_secrets() -> SandboxSecrets:
 
 
 def open_sandbox(session: aiohttp.ClientSession, url: str = "", method: Method = CARD) -> SandboxProvider:
-    """Return the adapter of the sandbox at `url`, or at SANDBOX_PSP_URL. Raises `kvstore.StartupError`."""
+    """Return an adapter for the sandbox at `url` (default: SANDBOX_PSP_URL). Raises `kvstore.StartupError`."""
     url = url or os.environ.get("SANDBOX_PSP_URL") or SANDBOX_URL
     return SandboxProvider(session, url, *sandbox_secrets(), method=method)
 

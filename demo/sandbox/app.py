@@ -1,35 +1,35 @@
-"""The HTTP API of the sandbox.
+"""The sandbox's HTTP API.
 
 | request | effect |
 |---|---|
-| `POST /v1/charges` | authorise: `{amount, currency, token, reference, return_url, mode}`. `capture` captures too |
-| `POST /v1/charges/{id}/captures` | `{amount, currency}`: capture all, or less. The rest is released |
-| `POST /v1/charges/{id}/void` | `{}`: give up the authorisation, if nothing is captured |
-| `POST /v1/voids` | `{payment}`: void the payment with this key. If it arrives later, it is refused |
-| `POST /v1/charges/{id}/refunds` | `{amount, currency}`: refund all or a part. Several are possible |
+| `POST /v1/charges` | authorise `{amount, currency, token, reference, return_url, mode}`, and optionally `capture` |
+| `POST /v1/charges/{id}/captures` | `{amount, currency}`: capture in full or in part, releasing the rest |
+| `POST /v1/charges/{id}/void` | `{}`: void an uncaptured authorisation |
+| `POST /v1/voids` | `{payment}`: void the payment with this key, or reject it if it arrives later |
+| `POST /v1/charges/{id}/refunds` | `{amount, currency}`: refund in full or in part. May be repeated |
 | `GET /v1/charges/{id}`, `GET /v1/refunds/{id}` | read one charge or refund |
-| `GET /v1/operations?key=` | find the result of the request with this Idempotency-Key |
-| `GET /v1/charges`, `GET /v1/refunds` | list all, oldest first: `limit`, `starting_after` |
-| `POST /v1/tokens` | `{card}`: get a token for a test card. A browser sends this, without the API key |
-| `GET`, `POST /actions/{secret}` | the page where a customer approves or refuses a payment (`decision` in a form) |
-| `GET`, `PUT /control/failures` | read or change the `Settings` for failures |
-| `GET /control/counts`, `GET /control/tokens` | count the failures so far; list the test tokens |
-| `POST /control/settle` | decide all pending charges and refunds now |
-| `POST /control/forget-keys` | forget all idempotency keys, as after a day. Look-ups still find the requests |
-| `POST /control/charges/{id}/pay-late` | let the money of a voided payment page or QR code arrive |
-| `POST /control/charges/{id}/lapse` | let the authorisation expire, as after a week without a capture |
-| `POST /control/charges/{id}/fraud-warning` | the customer's bank reports that the card may be stolen |
-| `POST /control/charges/{id}/chargeback` | let the customer's bank take money back: `{amount}`, or `{}` for the rest |
-| `POST /control/charges/{id}/chargeback/end` | end the chargebacks: `{won}`. If true, the bank returns the money |
+| `GET /v1/operations?key=` | look up a request's result by Idempotency-Key |
+| `GET /v1/charges`, `GET /v1/refunds` | list, oldest first: `limit`, `starting_after` |
+| `POST /v1/tokens` | `{card}`: tokenise a test card. Called by the browser, without the API key |
+| `GET`, `POST /actions/{secret}` | the page where a customer approves or refuses a payment (form field `decision`) |
+| `GET`, `PUT /control/failures` | read or replace the failure `Settings` |
+| `GET /control/counts`, `GET /control/tokens` | count the injected failures; list the test tokens |
+| `POST /control/settle` | settle all pending charges and refunds immediately |
+| `POST /control/forget-keys` | expire all idempotency keys. Lookups still find the requests |
+| `POST /control/charges/{id}/pay-late` | simulate money arriving for a voided page or QR payment |
+| `POST /control/charges/{id}/lapse` | expire an uncaptured authorisation |
+| `POST /control/charges/{id}/fraud-warning` | send a fraud warning from the customer's bank |
+| `POST /control/charges/{id}/chargeback` | open a chargeback: `{amount}`, or `{}` for the remaining balance |
+| `POST /control/charges/{id}/chargeback/end` | `{won}`: resolve open chargebacks. If true, the money is returned |
 
-With the `mode` `page` or `qr`, the token is empty, and the customer pays at the charge's `action_url`.
+If `mode` is `page` or `qr`, the token is empty and the customer pays at the charge's `action_url`.
 
-The first five requests need an `Idempotency-Key`. If such a request comes again, it gets the same response, with
-`Idempotent-Replayed: true`. All requests need the API key as `Authorization: Bearer`, apart from those of the
-customer's browser. Errors are `{"error": {"code", "message"}}`.
+The first five endpoints require an `Idempotency-Key`, and replay the original response to a duplicate, with
+`Idempotent-Replayed: true`. All requests except the browser's require the API key as `Authorization: Bearer`. Errors
+have the form `{"error": {"code", "message"}}`.
 
-The sandbox stands for the system of another company. So it does not use `services/shared/api/endpoints.py`, which has
-the rules of the shop. The shop's adapter has to cope with other rules, as it would with a real provider.
+The sandbox deliberately avoids the shop's own API framework (`services/shared/api/endpoints.py`), so that the adapter
+has to cope with different conventions, as it would with a real provider.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ from services.shared.private_files import Reloadable, current_value
 from services.shared.telemetry import tracing
 
 BODY_BYTES_MAX: Final = 16 * 1024  # ten times the longest request
-_WITHOUT_KEY: Final = ("/actions/", "/v1/tokens", "/livez", "/readyz")  # for the customer's browser, and for probes
+_WITHOUT_KEY: Final = ("/actions/", "/v1/tokens", "/livez", "/readyz")  # for browsers and health probes
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 log = structlog.get_logger("sandbox_psp")
@@ -70,8 +70,10 @@ def create_app(
     api_key: Reloadable[str],
     public_url: str = "",
 ) -> web.Application:
-    """Make the application. The caller closes its parts. `public_url` is the address for customers, if it differs from
-    the one for requests."""
+    """Create the application. The caller is responsible for closing the components it passes in.
+
+    `public_url` is the customer-facing URL, if different from the API URL.
+    """
     faults = ConnectionFaults()
     operations = Operations(books, failures, acquirer, faults, public_url)
     lists, customer = Lists(books, operations), Customer(books, acquirer)
@@ -114,8 +116,7 @@ def create_app(
 
 
 def _frame(books: Books, api_key: Reloadable[str]) -> Middleware:
-    """Make the middleware. It checks the API key, and turns errors into bodies. Before it responds, it waits until the
-    journal is on the disk."""
+    """Create middleware that checks the API key, renders errors as JSON and syncs the journal before responding."""
 
     @web.middleware
     async def frame(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -136,7 +137,7 @@ def _frame(books: Books, api_key: Reloadable[str]) -> Middleware:
             return json_response(Refusal(error.status, "http", error.reason).body, error.status)
         except Exception as error:
             log.error("unexpected error", method=request.method, path=request.path, exc_info=error)
-            return json_response(Refusal(500, "internal", "The error is in the sandbox's log").body, 500)
+            return json_response(Refusal(500, "internal", "Internal error; see the sandbox's log").body, 500)
 
     return frame
 

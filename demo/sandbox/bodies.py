@@ -1,4 +1,4 @@
-"""Bodies of the sandbox's requests, and helpers to read and respond to them."""
+"""Request bodies for the sandbox, with parsing and response helpers."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from demo.sandbox.records import Mode
 from demo.sandbox.rules import Refusal
 from services.shared.strict_json import decode_strictly
 
-_MESSAGE_CHARS_MAX: Final = 300  # a message may quote a field name from the body, and that may be very long
-_KEY: Final = re.compile(r"\A[!-~]{1,255}\Z")  # visible ASCII. Other APIs also allow 255 characters
+_MESSAGE_CHARS_MAX: Final = 300  # error messages may quote arbitrarily long field names
+_KEY: Final = re.compile(r"\A[!-~]{1,255}\Z")  # visible ASCII, with the length limit common in payment APIs
 
 _Amount = Annotated[int, Meta(ge=1, le=2**53 - 1)]
 _Currency = Annotated[str, Meta(pattern=r"\A[A-Z]{3}\Z")]
@@ -36,7 +36,7 @@ class AuthoriseBody(_Body, frozen=True):
 
     def __post_init__(self) -> None:
         if bool(self.token) is not (self.mode is Mode.TOKEN):
-            raise ValueError("a payment has a token if its mode is token, and otherwise an empty one")
+            raise ValueError("token is required if mode is token, and must be empty otherwise")
 
 
 class AmountBody(_Body, frozen=True):
@@ -71,7 +71,7 @@ _decoder: Final = cache(msgspec.json.Decoder)
 
 
 async def read_body(request: web.Request, kind: type[B]) -> B:
-    """Read and check the body of a request. Raises `Refusal`."""
+    """Read and validate a request body. Raises `Refusal`."""
     decoder: msgspec.json.Decoder[B] = _decoder(kind)
     try:
         return decode_strictly(decoder, await request.read())
@@ -82,12 +82,11 @@ async def read_body(request: web.Request, kind: type[B]) -> B:
 
 
 def read_key(key: str | None) -> str:
-    """Check an idempotency key from a header or a query. Raises `Refusal`."""
+    """Validate and return an idempotency key. Raises `Refusal`."""
     if key is None or not _KEY.match(key):
         raise Refusal(400, "idempotency_key", "Send an idempotency key of 1 to 255 visible ASCII characters")
     return key
 
 
 def json_response(body: bytes, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
-    """Make a response from JSON."""
     return web.Response(body=body, status=status, content_type="application/json", headers=headers)

@@ -1,9 +1,9 @@
-"""The sandbox's books: all charges, refunds and operations, in memory and in the journal.
+"""The sandbox's books: all charges, refunds and operations, held in memory and backed by the journal.
 
-Only `commit` changes them. It checks the invariants, appends the change to the journal, and applies it, without an
-`await` in between. After a restart, the changes in the journal are applied again.
+All changes go through `commit`, which checks invariants, appends to the journal and applies the change without
+yielding. The journal is replayed on startup.
 
-The books may contain changes that are not on the disk yet. So wait for `synced` before you respond to a request.
+Memory can be ahead of the disk, so await `synced` before responding to a request.
 """
 
 from __future__ import annotations
@@ -21,28 +21,27 @@ from demo.sandbox.journal import Journal
 from demo.sandbox.records import Change, Charge, Event, Operation, Refund, decode_change, encode
 from demo.sandbox.rules import Refusal
 
-# An operation with its charge takes about 1.6 KB of memory. So this limit stands for 1.6 GB. The benchmark of an aged
-# shop needs a quarter of it.
+# About 1.6 GB of memory, at 1.6 KB per operation and charge. The aged-shop benchmark uses a quarter of this.
 OPERATIONS_MAX: Final = 1_000_000
 
-CHARGE: Final = "ch"  # the first letters of the ids
+CHARGE: Final = "ch"
 REFUND: Final = "re"
 
 T = TypeVar("T")
 
 
 class Books:
-    """All charges, refunds and operations, and the events that still have to be delivered."""
+    """All charges, refunds, operations and undelivered events."""
 
     def __init__(self, directory: Path) -> None:
-        """Read the journal in `directory`. Raises `JournalDamaged` and OSError."""
+        """Replay the journal in `directory`. Raises `JournalDamaged` or OSError."""
         self.charges: dict[str, Charge] = {}
         self.refunds: dict[str, Refund] = {}
         self.operations: dict[str, Operation] = {}
         self.events: dict[str, Event] = {}  # not delivered yet
         self.barred: set[str] = set()  # the keys of payments that were voided before they arrived
         self._forgotten: set[str] = set()
-        self._earlier: dict[str, Operation] = {}  # the first success of each key that was forgotten and used again
+        self._earlier: dict[str, Operation] = {}  # the first success under each key reused after expiry
         self._by_action: dict[str, str] = {}
         self._events_made = 0
         self._journal = Journal(
@@ -50,53 +49,52 @@ class Books:
         )
 
     def commit(self, change: Change) -> None:
-        """Make a change. Raises `Refusal` if the books are full, and OSError if the journal has failed. Then nothing
-        has changed."""
+        """Apply a change atomically. Raises `Refusal` if the books are full, or OSError if the journal has failed."""
         if change.operation is not None and len(self.operations) >= OPERATIONS_MAX:
             raise Refusal(
-                503, "sandbox_full", f"there are {OPERATIONS_MAX} operations: start again with an empty --data-dir"
+                503, "sandbox_full", f"limit of {OPERATIONS_MAX} operations reached; restart with an empty --data-dir"
             )
         self._check(change)
         self._journal.append(encode(change))
         self._apply(change)
 
     async def synced(self) -> None:
-        """Wait until all changes so far are on the disk. Raises OSError."""
+        """Wait until all committed changes are on disk. Raises OSError."""
         await self._journal.synced()
 
     async def close(self) -> None:
-        """Write the last changes, and close the journal. Raises OSError."""
+        """Flush and close the journal. Raises OSError."""
         await self._journal.close()
 
     def stored_operation(self, key: str, fingerprint: str) -> Operation | None:
-        """Return the operation with this key, or None. Raises `Refusal` if the key was used for another request."""
+        """Return the operation stored under `key`, or None. Raises `Refusal` if it was a different request."""
         operation = self.operations.get(key) if self.remembers(key) else None
         if operation is not None and operation.fingerprint != fingerprint:
-            raise Refusal(409, "idempotency_key_reused", "This Idempotency-Key was used for another request")
+            raise Refusal(409, "idempotency_key_reused", "This Idempotency-Key was used for a different request")
         return operation
 
     def remembers(self, key: str) -> bool:
-        """Return whether a request with this key would get the response of an earlier one."""
+        """Return whether a request with this key would receive a stored response."""
         return key in self.operations and key not in self._forgotten
 
     def forget_keys(self) -> int:
-        """Forget all idempotency keys, until the next start. Return how many there are."""
+        """Expire all idempotency keys until the next restart, and return the count."""
         self._forgotten = set(self.operations)
         return len(self._forgotten)
 
     def find(self, key: str) -> Operation | None:
-        """Return the operation with this key, also if the key is forgotten."""
+        """Return the operation stored under `key`, even if the key has expired."""
         return self._earlier.get(key) or self.operations.get(key)
 
     def charge(self, charge_id: str) -> Charge:
-        """Return a charge. Raises `Refusal` 404."""
+        """Return a charge. Raises `Refusal` (404)."""
         charge = self.charges.get(charge_id)
         if charge is None:
-            raise Refusal(404, "not_found", "There is no such charge")
+            raise Refusal(404, "not_found", "No such charge")
         return charge
 
     def charge_of_action(self, action: str) -> Charge:
-        """Return the charge that a customer has to approve at `/actions/{action}`. Raises `Refusal` 404."""
+        """Return the charge whose approval page is `/actions/{action}`. Raises `Refusal` (404)."""
         return self.charge(self._by_action.get(action, ""))
 
     def next_charge_id(self) -> str:
@@ -115,7 +113,7 @@ class Books:
             before = self.charges.get(charge.id)
             assert (before.version if before else 0) + 1 == charge.version or charge is before, charge
         if operation is not None:
-            assert not self.remembers(operation.key), f"{operation.key} would be carried out twice"
+            assert not self.remembers(operation.key), f"{operation.key} would be executed twice"
 
     def _apply(self, change: Change) -> None:
         if change.charge is not None:
@@ -128,7 +126,7 @@ class Books:
             self._forgotten.discard(change.operation.key)
             if (earlier := self.operations.get(change.operation.key)) is not None and earlier.charge:
                 self._earlier.setdefault(earlier.key, earlier)
-            # A body that was read from the journal would keep its whole line in memory.
+            # Copy the body, which would otherwise keep its whole journal line in memory.
             self.operations[change.operation.key] = replace(change.operation, body=change.operation.body.copy())
         if change.event is not None:
             self._events_made += 1
@@ -140,13 +138,12 @@ class Books:
 
 
 def page(records: Mapping[str, T], kind: str, after: str, limit: int) -> tuple[list[T], bool]:
-    """Return the first `limit` records after the id `after`, in the order of creation, and whether there are more.
-    `kind` is `CHARGE` or `REFUND`."""
+    """Return up to `limit` records after the id `after`, oldest first, and whether there are more."""
     numbers = range(1, len(records) + 1)
     rest = numbers[bisect_right(numbers, after, key=partial(_id, kind)) :]
     return [records[_id(kind, number)] for number in rest[:limit]], len(rest) > limit
 
 
 def _id(kind: str, number: int) -> str:
-    """Return an id. All have the same length, so their alphabetical order is that of creation."""
+    """Return a fixed-width id, so that ids sort in creation order."""
     return f"{kind}_{number:010d}"

@@ -1,4 +1,4 @@
-"""Endpoints for the auditor, who reads the books, and for testers, who control the failures."""
+"""Read-only endpoints for the auditor, and control endpoints for tests."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class _PageQuery(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Lists:
-    """Endpoints that read the books. They never fail on purpose."""
+    """Endpoints that read the books. They are exempt from failure injection."""
 
     def __init__(self, books: Books, operations: Operations) -> None:
         self._books = books
@@ -53,7 +53,7 @@ class Lists:
 def _refund(request: web.Request, books: Books) -> Refund:
     refund = books.refunds.get(request.match_info["refund"])
     if refund is None:
-        raise Refusal(404, "not_found", "There is no such refund")
+        raise Refusal(404, "not_found", "No such refund")
     return refund
 
 
@@ -66,7 +66,7 @@ def _page(request: web.Request, records: Mapping[str, Any], kind: str) -> tuple[
 
 
 class Control:
-    """Endpoints for testers: failures, pending charges, and money that moves without the merchant."""
+    """Endpoints that configure failures, settle pending charges and simulate events at the bank."""
 
     def __init__(
         self, books: Books, failures: Failures, acquirer: Acquirer, webhooks: Webhooks | None, operations: Operations
@@ -81,12 +81,12 @@ class Control:
         return json_response(encode(self._failures.settings))
 
     async def put_failures(self, request: web.Request) -> web.Response:
-        """Replace all settings. A setting that is left out gets its default. The counts of failures stay."""
+        """Replace all settings, using defaults for omitted ones. Failure counts are not reset."""
         self._failures.settings = await read_body(request, Settings)
         return json_response(encode(self._failures.settings))
 
     async def counts(self, request: web.Request) -> web.Response:
-        """Return the counts of failures and webhooks since the start of this process, and the size of the books."""
+        """Return failure and webhook counts since startup, and the number of records."""
         webhooks = self._webhooks
         counts = {
             "failures": dict(self._failures.counts),
@@ -108,7 +108,7 @@ class Control:
     async def forget_keys(self, request: web.Request) -> web.Response:
         return json_response(encode({"forgotten": self._books.forget_keys()}))
 
-    # --- money that moves without the merchant ------------------------------------------------------------------------
+    # --- changes not initiated by the merchant ------------------------------------------------------------------------
 
     async def lapse(self, request: web.Request) -> web.Response:
         return self._charge(request, self._acquirer.lapse(request.match_info["charge"]))

@@ -1,4 +1,4 @@
-"""Endpoints for the customer's browser: tokens for test cards, and the page of the bank (3-D Secure)."""
+"""Browser-facing endpoints: test card tokenisation and the bank's 3-D Secure page."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from demo.sandbox.records import Charge, ChargeStatus, encode
 from demo.sandbox.rules import Refusal
 from services.contracts.currencies import amount_text
 
-# It looks different from the shop on purpose: a bank's page is another site.
+# Deliberately styled unlike the shop, because it represents a bank's site.
 _HEAD: Final = """<!doctype html><html lang="en"><meta charset="utf-8"><title>Sandbox bank</title>
 <meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">
 <style>
@@ -30,8 +30,6 @@ button { font: inherit; padding: .55rem 1.4rem; border: 1px solid #888; border-r
 
 
 class Customer:
-    """Handles the requests of customers."""
-
     def __init__(self, books: Books, acquirer: Acquirer) -> None:
         self._books = books
         self._acquirer = acquirer
@@ -40,7 +38,7 @@ class Customer:
         body = await read_body(request, CardBody)
         token = CARDS.get(body.card.replace(" ", ""))
         if token is None:
-            raise Refusal(422, "unknown_card", "This is not one of the test cards")
+            raise Refusal(422, "unknown_card", "Not a known test card")
         return json_response(encode({"token": token}), 201)
 
     async def show_action(self, request: web.Request) -> web.Response:
@@ -65,7 +63,7 @@ def _page(charge: Charge) -> web.Response:
         '<form method="post"><button name="decision" value="approve">Approve</button> '
         '<button name="decision" value="refuse">Refuse</button></form>'
         if charge.status is ChargeStatus.REQUIRES_ACTION
-        else f"<p>It is {charge.status}.</p>"
+        else f"<p>This payment is {charge.status}.</p>"
     )
     html = f"{_HEAD}<main><h1>Sandbox bank</h1><p>{text}</p>{buttons}</main></html>"
     return web.Response(text=html, content_type="text/html", headers={"Cache-Control": "no-store"})

@@ -1,12 +1,11 @@
-"""Chooses which requests and webhooks fail, and how.
+"""Decides which requests and webhooks fail, and counts the failures.
 
-There are two ways to choose a failure:
-- **by a token.** For example, with `tok_timeout_after` the first request gets no response. When it is retried, it
-  succeeds. `TOKENS` has the whole list.
-- **at random.** Each kind of failure has a rate. The random number depends on the seed, the request's key, and how
-  often that key has arrived. So the same requests always fail in the same way, whatever their order.
+A failure can be triggered in two ways:
 
-Each chosen failure is counted.
+- **By token.** With `tok_timeout_after`, for example, the first request times out and its retry succeeds. See `TOKENS`
+  for the full list.
+- **At random**, with a rate per failure type. The draw depends only on the seed, the request's key and its attempt
+  number, so failures are reproducible regardless of request order.
 """
 
 from __future__ import annotations
@@ -21,23 +20,22 @@ from msgspec import Meta, Struct
 
 from demo.sandbox.records import ChargeStatus, Event, OperationKind
 
-# The sandbox remembers for this many keys how often they have arrived. That takes some 10 MB.
+# The number of keys whose attempts are counted. Uses about 10 MB.
 ARRIVALS_MAX: Final = 100_000
 
 
 class Failure(StrEnum):
-    # A payment is declined.
     DECLINE = "decline"
-    # Failures of a request: at most one for each.
-    TIMEOUT_BEFORE = "timeout_before"  # not carried out, no response
-    TIMEOUT_AFTER = "timeout_after"  # carried out, no response
-    ACTS_LATE = "acts_late"  # no response, and carried out only after `late_ms`. A look-up before that finds nothing
-    ERROR_BEFORE = "error_before"  # not carried out, status 500
-    ERROR_AFTER = "error_after"  # carried out, status 500
-    RESET_BEFORE = "reset_before"  # not carried out, connection reset
-    RESET_AFTER = "reset_after"  # carried out, connection reset
-    SLOW = "slow"  # carried out, with a response after `slow_ms`
-    # Failures of a webhook: at most one for each event.
+    # Request failures, at most one per request.
+    TIMEOUT_BEFORE = "timeout_before"  # not executed, no response
+    TIMEOUT_AFTER = "timeout_after"  # executed, no response
+    ACTS_LATE = "acts_late"  # no response; executed after `late_ms`, and invisible to lookups until then
+    ERROR_BEFORE = "error_before"  # not executed, status 500
+    ERROR_AFTER = "error_after"  # executed, status 500
+    RESET_BEFORE = "reset_before"  # not executed, connection reset
+    RESET_AFTER = "reset_after"  # executed, connection reset
+    SLOW = "slow"  # executed, response delayed by `slow_ms`
+    # Webhook failures, at most one per event.
     WEBHOOK_DUPLICATE = "webhook_duplicate"  # sent twice
     WEBHOOK_LATE = "webhook_late"  # sent after `late_ms`
     WEBHOOK_REORDERED = "webhook_reordered"  # sent after the next webhook, or after `late_ms` if there is none
@@ -53,8 +51,11 @@ _Milliseconds = Annotated[int, Meta(ge=0, le=600_000)]
 
 
 class Settings(Struct, frozen=True, forbid_unknown_fields=True):
-    """Settings for failures. `rates` are probabilities from 0 to 1. A connection without a response is held for
-    `hold_ms`, which is longer than a client should wait. Pending charges and refunds are decided after `settle_ms`."""
+    """Failure injection settings.
+
+    `rates` are probabilities from 0 to 1. A simulated timeout holds the connection for `hold_ms`, which should exceed
+    the client's timeout. Pending charges and refunds settle after `settle_ms`.
+    """
 
     seed: int = 0
     rates: dict[Failure, Annotated[float, Meta(ge=0, le=1)]] = {}
@@ -66,12 +67,15 @@ class Settings(Struct, frozen=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         for kinds in (OF_RESPONSES, OF_WEBHOOKS):
             if sum(self.rates.get(one, 0.0) for one in kinds) > 1.0 + 1e-9:
-                raise ValueError("the rates for requests, and those for webhooks, may add up to 1 at most")
+                raise ValueError("request and webhook failure rates must each add up to 1 at most")
 
 
 class Plan(Struct, frozen=True):
-    """The behaviour of charges with a certain token. `decline` is the code of a declined charge; it may be pending
-    before. `failure` is a failure of the first request of the kind `at`, or of each webhook."""
+    """The behaviour that a test token triggers.
+
+    `first` is the charge's initial status, and `decline` its eventual decline code, if any. `failure` applies to the
+    first request of kind `at`, or to every webhook.
+    """
 
     first: ChargeStatus = ChargeStatus.AUTHORISED
     decline: str = ""
@@ -105,7 +109,7 @@ def _tokens() -> dict[str, Plan]:
 TOKENS: Final = _tokens()
 NO_TOKEN: Final = Plan(first=ChargeStatus.DECLINED, decline="invalid_token")
 
-# Test cards, which belong to nobody. A checkout page can exchange them for a token, as with a real provider.
+# Test card numbers, which a checkout page can exchange for tokens as with a real provider.
 CARDS: Final = {
     "4242424242424242": "tok_ok",
     "4000000000000002": "tok_declined",
@@ -118,12 +122,12 @@ CARDS: Final = {
 
 
 def plan_of(token: str) -> Plan:
-    """Return the plan of a token. Unknown tokens are declined."""
+    """Return the plan for a token. Unknown tokens are declined."""
     return TOKENS.get(token, NO_TOKEN)
 
 
 class Failures:
-    """Chooses failures, and counts them."""
+    """Chooses and counts injected failures."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
@@ -131,18 +135,18 @@ class Failures:
         self._arrivals: LRUCache[str, int] = LRUCache(ARRIVALS_MAX)
 
     def of_response(self, key: str, kind: OperationKind | None, plan: Plan) -> Failure | None:
-        """Choose the failure for a request with this key, or None. `kind` is None for a look-up."""
+        """Return the failure to inject into a request, if any. `kind` is None for a lookup."""
         arrival = self._arrived(key if kind is not None else f"find {key}")
         if arrival == 1 and kind is plan.at and plan.failure in OF_RESPONSES:
             return self._counted(plan.failure)
         return self._counted(self._drawn(OF_RESPONSES, f"{kind} {key} {arrival}"))
 
     def declines(self, key: str) -> bool:
-        """Return whether the payment with this key is declined at random. Call it once for each payment."""
+        """Return whether to decline this payment at random. Call once per payment."""
         return self._counted(self._drawn((Failure.DECLINE,), key)) is not None
 
     def of_event(self, event: Event, plan: Plan) -> Failure | None:
-        """Choose the failure for a webhook, or None."""
+        """Return the failure to inject into a webhook, if any."""
         if plan.failure in OF_WEBHOOKS:
             return self._counted(plan.failure)
         return self._counted(self._drawn(OF_WEBHOOKS, f"{event.type} {event.key}"))

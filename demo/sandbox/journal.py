@@ -1,11 +1,11 @@
-"""The sandbox's journal: a file to which each change is appended as a line, `crc32 json`.
+"""The sandbox's append-only journal, with one `crc32 json` line per change.
 
-1. `append` adds a line, and `synced` waits until all lines so far are on the disk. Lines that are added during a
-   write go out together with the next one. So one fsync serves all callers that wait.
-2. If the process is killed during a write, the last line may be incomplete. No response depends on it,
-   so the next start removes it. A damaged line in the middle of the file is an error, and the sandbox does not start.
-3. If a write finds no space or no thread, `synced` raises. The next call writes the same lines again. After any other
-   error, nobody knows what is on the disk. Then every call raises until the process is started again.
+1. `append` buffers a line, and `synced` waits until all buffered lines are on disk. Lines appended during a write are
+   batched into the next one, so concurrent callers share an fsync.
+2. A crash can leave the last line incomplete. It was never acknowledged, so it is truncated on startup. Any other
+   damaged line prevents the sandbox from starting.
+3. If a write fails for lack of space or threads, `synced` raises and the next call retries. Any other error leaves the
+   file in an unknown state, so every call raises until the process restarts.
 """
 
 from __future__ import annotations
@@ -23,20 +23,22 @@ from typing import Final
 from services.shared.private_files import make_private_directory, sync_directory, sync_file
 
 FILE_NAME: Final = "journal.jsonl"
-# These errors may pass by themselves. They do not mean that the disk is broken.
+# Resource exhaustion, as opposed to disk failure.
 _SHORTAGES: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM, errno.EAGAIN})
 
 
 class JournalDamaged(Exception):
-    """The file cannot be used. The message says what to do."""
+    """The journal file is damaged or locked."""
 
 
 class Journal:
-    """The open journal. Use it from one event loop only. No other process can open the same file."""
+    """An open, exclusively locked journal. Not thread-safe."""
 
     def __init__(self, directory: Path, replay: Callable[[bytes], None]) -> None:
-        """Open the file, and call `replay` with each record in it. Raises OSError, and `JournalDamaged`, also if
-        another process uses the file."""
+        """Open the file and call `replay` for each record.
+
+        Raises OSError, or `JournalDamaged` if the file is damaged or in use by another process.
+        """
         make_private_directory(directory)
         self._file = os.open(directory / FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self._durable_bytes = 0
@@ -49,19 +51,18 @@ class Journal:
         self._waiting: list[bytes] = []
         self._appended = self._synced = 0
         self._failed = False
-        self._callers: deque[tuple[int, asyncio.Future[None]]] = deque()  # each waits for that many records
+        self._callers: deque[tuple[int, asyncio.Future[None]]] = deque()  # (records to wait for, future)
         self._writer: asyncio.Task[None] | None = None
 
     def append(self, record: bytes) -> None:
-        """Add a record, which must not contain a line feed. Returns at once, without a system call."""
+        """Buffer a record, which must not contain a newline. Never blocks."""
         if self._failed:
             raise OSError("an earlier write to the journal failed")
         self._waiting.append(_line(record))
         self._appended += 1
 
     async def synced(self) -> None:
-        """Wait until all records so far are on the disk. If the caller is cancelled, the write continues. Raises
-        OSError."""
+        """Wait until all appended records are on disk. Cancellation does not abort the write. Raises OSError."""
         if self._failed:
             raise OSError("an earlier write to the journal failed")
         if self._synced < self._appended:
@@ -72,8 +73,7 @@ class Journal:
             await done
 
     async def close(self) -> None:
-        """Write the last lines, and close the file. Raises OSError if they cannot be written. It does not raise again
-        for an earlier error."""
+        """Flush and close the file. Raises OSError if the flush fails, but not for an earlier fatal error."""
         try:
             if not self._failed:
                 await self.synced()
@@ -106,12 +106,12 @@ class Journal:
                 self._failed = True
                 raise
             self._waiting = lines + self._waiting
-            raise OSError(f"the journal cannot be written now: {error}") from error
+            raise OSError(f"the journal is temporarily unwritable: {error}") from error
         self._synced = until
 
     def _write(self, data: bytes) -> None:
         if os.fstat(self._file).st_size > self._durable_bytes:
-            os.ftruncate(self._file, self._durable_bytes)  # remove the incomplete lines of a write that failed
+            os.ftruncate(self._file, self._durable_bytes)  # discard partial output from a failed write
         rest = memoryview(data)
         while rest:
             rest = rest[os.write(self._file, rest) :]
@@ -131,7 +131,7 @@ class Journal:
                     return
                 record = line[9:-1]
                 if line != _line(record):
-                    raise JournalDamaged(f"{path}, line {number} is damaged: start again with an empty --data-dir")
+                    raise JournalDamaged(f"{path}, line {number} is damaged: restart with an empty --data-dir")
                 self._durable_bytes += len(line)
                 replay(record)
 

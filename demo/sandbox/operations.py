@@ -1,4 +1,4 @@
-"""Endpoints that move money, and the look-up of their results by key. Here requests fail on purpose."""
+"""Endpoints that move money or look up results by key. All are subject to failure injection."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from demo.sandbox.rules import Refusal
 _NOT_CARRIED_OUT: Final = (Failure.TIMEOUT_BEFORE, Failure.ERROR_BEFORE, Failure.RESET_BEFORE, Failure.ACTS_LATE)
 
 
-@lru_cache(maxsize=16)  # a sandbox has one name or two
+@lru_cache(maxsize=16)  # a sandbox has only one or two host names
 def _origin(scheme: str, host: str) -> str:
     return str(URL.build(scheme=scheme, authority=host).origin())
 
 
 class Operations:
-    """Handles authorisations, captures, voids, refunds, and look-ups of these."""
+    """Handles authorisations, captures, voids, refunds and lookups."""
 
     def __init__(
         self, books: Books, failures: Failures, acquirer: Acquirer, faults: ConnectionFaults, public_url: str
@@ -87,8 +87,7 @@ class Operations:
         return await self._act(request, key, OperationKind.REFUND, body, self._plan(charge), decide)
 
     async def find(self, request: web.Request) -> web.Response:
-        """Return the result of the request with this key. Look-ups may also fail at random, but never because of a
-        token."""
+        """Look up a request's result by key. Only random failures apply, not those triggered by tokens."""
         key = read_key(request.query.get("key"))
         failure = self._failures.of_response(key, None, Plan())
         settings = self._failures.settings
@@ -98,17 +97,17 @@ class Operations:
             return await self._faults.fail(request, failure, settings.hold_ms)
         operation = self._books.find(key)
         if operation is None:
-            raise Refusal(404, "not_found", "Nothing was done with this key")
+            raise Refusal(404, "not_found", "No operation has this key")
         charge, refund = self._books.charges.get(operation.charge), self._books.refunds.get(operation.refund)
         shown = charge_body(charge, self.actions_url(request)) if charge is not None else None
         return json_response(encode(OperationBody(key, operation.kind, operation.http_status, shown, refund)))
 
     def actions_url(self, request: web.Request) -> str:
-        """Return the address under which customers approve payments. Raises `Refusal`."""
+        """Return the base URL of the payment approval pages. Raises `Refusal`."""
         try:
             return f"{self._public_url or _origin(request.scheme, request.host)}/actions"
         except ValueError:
-            raise Refusal(400, "http", "The header Host must be a name or an address, perhaps with a port") from None
+            raise Refusal(400, "http", "Invalid Host header") from None
 
     def _plan(self, charge_id: str) -> Plan:
         charge = self._books.charges.get(charge_id)
@@ -136,7 +135,7 @@ class Operations:
             self._faults.later(settings.late_ms, act)
         if failure in _NOT_CARRIED_OUT:
             return await self._faults.fail(request, failure, settings.hold_ms)
-        response = act()  # the middleware sends it when it is on the disk
+        response = act()  # the middleware syncs the journal before sending it
         if failure is Failure.SLOW:
             await self._faults.pause(settings.slow_ms)
         elif failure is not None:

@@ -1,7 +1,7 @@
 """Runs the sandbox as a process.
 
-Only one process can use a data directory. It may be killed at any moment: each acknowledged change is on the disk.
-A second signal ends the process at once.
+A data directory can be used by only one process. It is safe to kill at any time, because every acknowledged change is
+on disk. A second signal skips graceful shutdown.
 """
 
 from __future__ import annotations
@@ -32,14 +32,16 @@ from services.shared.serving.serve import CannotServe, check_host, install_stop_
 from services.shared.telemetry import tracing
 from services.shared.telemetry.logs import configure_logs
 
-GRACE_S: Final = 2.0  # the time that requests have to finish. Connections that are held on purpose are closed at once
+GRACE_S: Final = 2.0  # for in-flight requests at shutdown; deliberately held connections close immediately
 
 log = structlog.get_logger("sandbox_psp")
 
 
 class Options(Struct, frozen=True, kw_only=True):
-    """Options of the sandbox. `api_key` is the key that requests must send. If `webhook_url` is empty, it sends no
-    webhooks. Each webhook has a signature for each of the `webhook_secrets`."""
+    """Sandbox options.
+
+    An empty `webhook_url` disables webhooks. Each webhook is signed with all of the `webhook_secrets`.
+    """
 
     data_dir: Path
     host: str = "127.0.0.1"
@@ -53,20 +55,22 @@ class Options(Struct, frozen=True, kw_only=True):
 
 
 def run_command(*, seed: int, rates: tuple[str, ...], **more: Any) -> None:
-    """Run `python -m demo sandbox-psp` with the options from the command line. Raises `CannotServe`, ValueError,
-    and `kvstore.StartupError` if it cannot get its secrets."""
+    """Run `python -m demo sandbox-psp`.
+
+    Raises `CannotServe`, ValueError, or `kvstore.StartupError` if the secrets cannot be loaded.
+    """
     configure_logs("sandbox-psp")
     run(Options(**sandbox_secrets()._asdict(), settings=settings_of(seed, rates), **more))
 
 
 def settings_of(seed: int, rates: tuple[str, ...]) -> Settings:
-    """Make settings from rates such as `slow=0.1`. Raises ValueError."""
+    """Build settings from rates such as `slow=0.1`. Raises ValueError."""
     pairs = [rate.partition("=") for rate in rates]
     return msgspec.convert({"seed": seed, "rates": {kind: rate for kind, _, rate in pairs}}, Settings, strict=False)
 
 
 def run(options: Options) -> None:
-    """Run the sandbox until a signal. Raises `CannotServe`."""
+    """Run the sandbox until it receives a signal. Raises `CannotServe`."""
     check_host(options.host, options.insecure)
     raise_descriptor_limit()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -106,7 +110,7 @@ async def _serve(options: Options) -> None:
     stop = install_stop_signals()
     async with sandbox(options) as app:
         tune_gc()
-        # If a client gives up, its handler is cancelled, and the held connection is free.
+        # Cancel handlers when the client disconnects, to free held connections.
         runner = BoundedRunner(
             app, access_log=None, handle_signals=False, handler_cancellation=True, shutdown_timeout=GRACE_S
         )

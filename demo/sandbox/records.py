@@ -1,20 +1,19 @@
-"""The records of the sandbox. Its journal contains changes, and each change consists of whole records.
+"""The sandbox's record types. Each journal entry contains whole records rather than diffs.
 
-The status of a charge:
+Charge status transitions:
 
 | status | next |
 |---|---|
 | requires_action | authorised or declined, when the customer decides; voided |
-| pending | authorised or declined, after a short time; voided |
-| authorised | captured, also for a smaller amount; voided; expired, if nobody captures it |
-| partially_captured, which only version 1.0.0 wrote | captured |
-| voided | captured, if a tester lets the customer pay late |
+| pending | authorised or declined, after a short delay; voided |
+| authorised | captured, in full or in part; voided; expired |
+| partially_captured (written only by version 1.0.0) | captured |
+| voided | captured, if a late payment is simulated |
 | captured, declined, expired | none |
 
-A charge that captures at once is never `authorised`: it is `captured` instead.
+A charge with immediate capture skips `authorised` and goes straight to `captured`.
 
-Refunds and chargebacks change the amounts `refunded` and `charged_back`, not the status. A refund is pending, succeeded
-or failed.
+Refunds and chargebacks change the `refunded` and `charged_back` amounts, but not the status.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ class ChargeStatus(StrEnum):
 
 
 class Mode(StrEnum):
-    """Where the customer pays: with a token from the shop's page, on the sandbox's page, or by a QR code of it."""
+    """How the customer pays: with a card token, on the sandbox's payment page, or by a QR code for that page."""
 
     TOKEN = "token"  # noqa: S105  # a name, not a secret
     PAGE = "page"
@@ -60,13 +59,15 @@ class OperationKind(StrEnum):
     REFUND = "refund"
 
 
-# The books keep very many charges, refunds and operations. With `gc=False` the garbage collector does not visit them.
+# These records are held in memory in large numbers, so `gc=False` hides them from the garbage collector.
 
 
 class Charge(Struct, frozen=True, omit_defaults=True, gc=False):
-    """A payment. Amounts are in the smallest unit of the currency. `refunded` includes pending refunds. `charged_back`
-    is the sum of chargebacks that are open or `lost`. `version` grows with each change. `action` is the secret part of
-    the address where the customer approves the payment; responses contain the whole address."""
+    """A payment, with amounts in minor units.
+
+    `refunded` includes pending refunds, and `charged_back` covers both open and `lost` chargebacks. `version` increases
+    with each change. `action` is the secret part of the approval page's URL.
+    """
 
     id: str
     key: str
@@ -89,7 +90,7 @@ class Charge(Struct, frozen=True, omit_defaults=True, gc=False):
     mode: Mode = Mode.TOKEN
 
     def check(self) -> None:
-        """Check the invariants, which hold for every charge at any time."""
+        """Assert the charge's invariants."""
         assert min(self.refunded, self.charged_back) >= 0, self
         assert max(self.refunded, self.charged_back) <= self.captured <= self.authorised <= self.amount, self
         assert self.status not in (ChargeStatus.VOIDED, ChargeStatus.EXPIRED) or self.captured == 0, self
@@ -107,8 +108,7 @@ class Refund(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Operation(Struct, frozen=True, omit_defaults=True, gc=False):
-    """A request that was carried out or refused. It is kept for ever under its key. `body` is its response. If the
-    request comes again, it gets the same one."""
+    """An executed or rejected request, stored permanently. `body` is the response to replay for duplicates."""
 
     key: str
     fingerprint: str
@@ -120,9 +120,11 @@ class Operation(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Event(Struct, frozen=True, omit_defaults=True):
-    """An event for the merchant, which is sent as a webhook. `key` is that of the operation that caused it, and
-    `charge_key` is that of the operation that created the charge. `in_answer`: the response to the operation says the
-    same as the event."""
+    """An event sent to the merchant as a webhook.
+
+    `key` identifies the operation that caused it, and `charge_key` the operation that created the charge. `in_answer`
+    is true if the operation's response already reported the same result.
+    """
 
     id: str
     type: str
@@ -135,8 +137,11 @@ class Event(Struct, frozen=True, omit_defaults=True):
 
 
 class Change(Struct, frozen=True, omit_defaults=True):
-    """One line of the journal: records that are stored together or not at all. `event_done` is the id of an event that
-    was delivered or given up. `barred` is the key of a payment that was voided before it arrived."""
+    """One journal line, whose records are stored atomically.
+
+    `event_done` is the id of a delivered or abandoned event. `barred` is the key of a payment that was voided before it
+    arrived.
+    """
 
     charge: Charge | None = None
     refund: Refund | None = None
@@ -146,8 +151,8 @@ class Change(Struct, frozen=True, omit_defaults=True):
     barred: str = ""
 
 
-# --- bodies of responses
-# ------------------------------------------------------------------------------------------------
+# --- response bodies
+# ----------------------------------------------------------------------------------------------------
 
 
 class ChargeBody(Struct, frozen=True):
@@ -179,8 +184,10 @@ class ErrorBody(Struct, frozen=True):
 
 
 class OperationBody(Struct, frozen=True):
-    """The response to a request that moves money, and to its look-up. `http_status` is the status of the first
-    response. A look-up has the present `charge` and `refund`."""
+    """The response to an operation or its lookup.
+
+    A lookup returns the original `http_status`, but the current `charge` and `refund`.
+    """
 
     key: str
     kind: OperationKind

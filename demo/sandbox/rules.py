@@ -1,4 +1,4 @@
-"""The rules for charges: pure functions that return the changed charge, or raise `Refusal`."""
+"""Charge state transitions, as pure functions that return the updated charge or raise `Refusal`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _WITH_MONEY: Final = (ChargeStatus.CAPTURED, ChargeStatus.PARTIALLY_CAPTURED)
 
 
 class Refusal(Exception):
-    """The request is refused, and changes nothing. `code` never changes."""
+    """The request was rejected and had no effect. `code` is a stable identifier."""
 
     def __init__(self, http_status: int, code: str, message: str) -> None:
         super().__init__(message)
@@ -27,7 +27,6 @@ class Refusal(Exception):
 
 
 def begin(charge: Charge, status: ChargeStatus, decline_code: str) -> Charge:
-    """Give a new charge its first status."""
     if status is ChargeStatus.AUTHORISED:
         return _approved(charge)
     assert status in (*_WAITING, ChargeStatus.DECLINED), status
@@ -35,7 +34,7 @@ def begin(charge: Charge, status: ChargeStatus, decline_code: str) -> Charge:
 
 
 def decide(charge: Charge, decline_code: str) -> Charge:
-    """Decide a waiting charge: it is declined if there is a `decline_code`, otherwise approved."""
+    """Decline a waiting charge if `decline_code` is set, and approve it otherwise."""
     assert charge.status in _WAITING, charge
     if decline_code:
         return _next(charge, status=ChargeStatus.DECLINED, decline_code=decline_code)
@@ -53,7 +52,7 @@ def capture(charge: Charge, amount: int, currency: str) -> Charge:
         raise _wrong_state(charge, "captured")
     _check_currency(charge, currency)
     if amount > charge.authorised - charge.captured:
-        raise Refusal(409, "amount_too_large", f"{charge.authorised - charge.captured} are left to capture")
+        raise Refusal(409, "amount_too_large", f"Only {charge.authorised - charge.captured} left to capture")
     return _next(charge, status=ChargeStatus.CAPTURED, captured=charge.captured + amount)
 
 
@@ -64,7 +63,7 @@ def void(charge: Charge) -> Charge:
 
 
 def refund(charge: Charge, refund: Refund) -> Charge:
-    """Add a refund to the charge. A pending refund counts as well."""
+    """Add a refund to the charge's refunded amount, even if it is still pending."""
     if charge.status not in _WITH_MONEY:
         raise _wrong_state(charge, "refunded")
     _check_currency(charge, refund.currency)
@@ -73,7 +72,7 @@ def refund(charge: Charge, refund: Refund) -> Charge:
 
 
 def settle_refund(charge: Charge, refund: Refund, fails: bool) -> tuple[Charge, Refund]:
-    """Decide a pending refund. If it fails, its amount can be refunded again."""
+    """Settle a pending refund. If it fails, its amount becomes refundable again."""
     assert refund.status is RefundStatus.PENDING, refund
     if not fails:
         return charge, structs.replace(refund, status=RefundStatus.SUCCEEDED)
@@ -82,29 +81,31 @@ def settle_refund(charge: Charge, refund: Refund, fails: bool) -> tuple[Charge, 
 
 
 def fail_refund(charge: Charge, refund: Refund) -> tuple[Charge, Refund]:
-    """Let a refund fail after it has succeeded: the customer's bank sends the money back."""
+    """Reverse a successful refund, as when the customer's bank returns the money."""
     if refund.status is not RefundStatus.SUCCEEDED:
-        raise Refusal(409, "refund_state", f"A refund that is {refund.status} cannot fail later")
+        raise Refusal(409, "refund_state", f"A {refund.status} refund cannot be reversed")
     return settle_refund(charge, structs.replace(refund, status=RefundStatus.PENDING), fails=True)
 
 
 def lapse(charge: Charge) -> Charge:
-    """Let an authorisation expire, because nobody captured it in time."""
+    """Expire an uncaptured authorisation."""
     if charge.status is not ChargeStatus.AUTHORISED:
         raise _wrong_state(charge, "expired")
     return _next(charge, status=ChargeStatus.EXPIRED)
 
 
 def pay_late(charge: Charge) -> Charge:
-    """Take the money of a customer who was already paying when the charge was voided."""
+    """Capture a payment that the customer had already started when the charge was voided."""
     if charge.status is not ChargeStatus.VOIDED or charge.authorised or charge.mode is Mode.TOKEN:
         raise _wrong_state(charge, "paid late")
     return _next(charge, status=ChargeStatus.CAPTURED, authorised=charge.amount, captured=charge.amount)
 
 
 def charge_back(charge: Charge, amount: int | None) -> Charge:
-    """Let the customer's bank take back `amount`. None means all that is left. The bank may not know about refunds, so
-    `amount` may include refunded money."""
+    """Open a chargeback for `amount`, or for the remaining balance if None.
+
+    `amount` may include refunded money, because the bank may be unaware of refunds.
+    """
     if charge.status not in _WITH_MONEY:
         raise _wrong_state(charge, "charged back")
     amount = _left(charge) if amount is None else amount
@@ -113,7 +114,7 @@ def charge_back(charge: Charge, amount: int | None) -> Charge:
 
 
 def end_chargebacks(charge: Charge, *, is_won: bool) -> Charge:
-    """End the chargebacks of a charge. If the merchant has won, the bank returns the money."""
+    """Resolve a charge's open chargebacks, returning the money if the merchant won."""
     if charge.charged_back == charge.lost:
         raise Refusal(409, "no_chargeback", "This charge has no open chargeback")
     return _next(charge, charged_back=charge.lost) if is_won else _next(charge, lost=charge.charged_back)
@@ -125,7 +126,7 @@ def _left(charge: Charge) -> int:
 
 def _check_left(amount: int, left: int, wish: str) -> None:
     if not 0 < amount <= left:
-        raise Refusal(409, "amount_too_large", f"{left} are left to {wish}")
+        raise Refusal(409, "amount_too_large", f"Only {left} left to {wish}")
 
 
 def _next(charge: Charge, **changes: object) -> Charge:

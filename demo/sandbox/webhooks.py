@@ -1,8 +1,7 @@
-"""Sends webhooks to the merchant: signed, and with retries. On purpose, some are late, lost or sent twice.
+"""Delivers signed webhooks to the merchant, with retries and injected failures.
 
-The journal has each event together with its change, and a mark when the event was delivered or given up. After a
-restart, the remaining events are delivered. So the merchant may get an event twice, and in any order. An event is never
-sent before its change is on the disk.
+Each event is journalled with its change, and marked done once delivered or abandoned. Unmarked events are resent after
+a restart, so the merchant may receive duplicates, in any order. An event is never sent before its change is on disk.
 """
 
 from __future__ import annotations
@@ -22,20 +21,19 @@ from demo.sandbox.records import Change, Event, encode
 from services.shared.events.signatures import sign
 from services.shared.private_files import Reloadable, current_value
 
-# Each waiting event is a task of a few KiB, so this is some 50 MB. If the merchant is down for longer, events are
-# dropped, and the merchant has to ask for the state of its charges.
+# About 50 MB, at a few KiB per task. Further events are dropped, and the merchant has to poll instead.
 WAITING_MAX: Final = 10_000
-AT_ONCE_MAX: Final = 256  # 2,500 a second, if the merchant responds in 100 ms. More would overload the merchant
+AT_ONCE_MAX: Final = 256  # 2,500 per second at 100 ms each; more would overload the merchant
 TIMEOUT_S: Final = 5.0  # the merchant only has to store the event
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=TIMEOUT_S)
-# Pauses of 0.5, 1, 2 … 60 s, some ten minutes in all. A real provider tries for days, but no test waits that long.
+# Back off for 0.5, 1, 2 … 60 s, about ten minutes in total. Real providers retry for days, but no test waits that long.
 ATTEMPTS_MAX: Final = 16
 BACKOFF_MIN_S: Final = 0.5
 BACKOFF_MAX_S: Final = 60.0
 
 
 class Webhooks:
-    """Delivers the events of `books` to `url`. Use it from one event loop only."""
+    """Delivers the events in `books` to `url`. Not thread-safe."""
 
     def __init__(
         self,
@@ -52,16 +50,16 @@ class Webhooks:
         self._secrets = secrets
         self._tasks: set[asyncio.Task[None]] = set()
         self._at_once = asyncio.Semaphore(AT_ONCE_MAX)
-        self._held: set[asyncio.Event] = set()  # events that wait until another one was delivered
+        self._held: set[asyncio.Event] = set()  # webhooks held back until another is delivered
         self.counts: Counter[str] = Counter()
 
     def start(self) -> None:
-        """Deliver the remaining events of an earlier process."""
+        """Resume delivering the events left by the previous process."""
         for event in list(self._books.events.values()):
             self.deliver(event)
 
     def deliver(self, event: Event) -> None:
-        """Start to deliver an event, and return at once."""
+        """Deliver an event in the background."""
         if len(self._tasks) >= WAITING_MAX:
             self._end(event, "overflown")
             return
@@ -74,7 +72,7 @@ class Webhooks:
         return len(self._tasks)
 
     async def close(self) -> None:
-        """Stop. Events that were not delivered stay in the journal."""
+        """Stop delivering. Undelivered events remain in the journal."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -85,10 +83,10 @@ class Webhooks:
             await self._books.synced()
             self._end(event, await self._send(event))
         except OSError:
-            self.counts["journal_failed"] += 1  # after a restart, the event is delivered again
+            self.counts["journal_failed"] += 1  # the event is resent after a restart
 
     async def _send(self, event: Event) -> str:
-        """Send an event, and fail on purpose if that was chosen. Returns the outcome, for the counts."""
+        """Send an event, applying any injected failure, and return the name of the outcome."""
         failure = self._failures.of_event(event, plan_of(self._books.charges[event.charge].token))
         if failure is Failure.WEBHOOK_LOST:
             return "lost"

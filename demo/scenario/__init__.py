@@ -1,4 +1,4 @@
-"""`python -m demo scenario`: shows what the shop can do, also while the store loses its leader.
+"""`python -m demo scenario`: a walkthrough of the shop that includes a leader failover.
 
-Begin with `scenario.py`. `flash_sale.py` is `python -m demo flash-sale`, which the demo's page starts.
+Start with `scenario.py`. `flash_sale.py` implements `python -m demo flash-sale`, which the demo page runs.
 """

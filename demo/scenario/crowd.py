@@ -1,4 +1,4 @@
-"""A crowd at the pages during a flash sale, so that a person in a browser can see the waiting page."""
+"""Floods the storefront during a flash sale, to demonstrate the waiting room."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import aiohttp
 
 from services.shared.http.connections import connections_max, raise_descriptor_limit
 
-_VISITORS: Final = 1000  # twice as many as the queue of one process holds
+_VISITORS: Final = 1000  # twice the queue capacity of one process
 
 
 async def keep_crowding(pages_url: str, sku: str) -> None:
-    """Let new visitors add a product to their carts, until the task is cancelled. None of them buys it."""
+    """Simulate new visitors who add a product to their carts without buying it, until cancelled."""
     raise_descriptor_limit()
     form = {"do": "add", "sku": sku, "quantity": "1"}
 
@@ -23,7 +23,7 @@ async def keep_crowding(pages_url: str, sku: str) -> None:
                 async with session.post(f"{pages_url}/products/{sku}", data=form, allow_redirects=False) as response:
                     await response.read()
                     retry_s = int(response.headers.get("Retry-After", 0))
-            except (aiohttp.ClientError, TimeoutError):  # like a person, this visitor gives way to the next one
+            except (aiohttp.ClientError, TimeoutError):  # this visitor gives up
                 retry_s = 1
             await asyncio.sleep(retry_s)
 

@@ -1,14 +1,13 @@
-"""A flash sale: simulated buyers want more units of a new product than there are.
+"""A simulated flash sale, in which demand for a new product exceeds its stock.
 
-1. `preparing`: sign in, and stock a new product. `crowded` may follow: a crowd fills carts at the pages (`crowd.py`).
-2. `selling`: buyers come one after the other. Each orders over HTTP, and pays. If no response comes, the buyer retries
-   with the same Idempotency-Key. So the sale goes on while the store loses its leader.
-3. `paying`: archive the product, and wait until a worker has charged all orders.
-4. `checking`: read the product's orders back. Compare them with the orders that buyers were told of, and with the
-   stock.
+1. `preparing`: sign in and stock the product. An optional `crowded` phase then floods the storefront (`crowd.py`).
+2. `selling`: buyers arrive at a steady rate, order over HTTP and pay. They retry with the same Idempotency-Key, so the
+   sale survives a leader failover.
+3. `paying`: archive the product and wait for a worker to charge all orders.
+4. `checking`: read the orders back, and reconcile them with the acknowledged orders and the stock.
 
-The buyers share a few accounts, which stay for the next sale. Real visitors of the shop may also buy the product. Their
-orders count as sold, but the sale does not wait for their payments.
+The buyers share a few accounts, which later sales reuse. Real visitors may also buy the product. Their orders count as
+sold, but the sale does not wait for their payments.
 """
 
 from __future__ import annotations
@@ -43,26 +42,26 @@ STAFF_EMAIL: Final = "flash-sale-staff@example.com"
 SKU_PREFIX: Final = "flash-sale-"
 PRODUCT: Final = {"name": "Flash sale: a limited mug", "price": 990, "currency": "EUR"}
 
-_QUANTITY_MAX: Final = 5  # of one order. So 500 units are some 170 orders
-_DEMAND: Final = 1.2  # times the stock: enough that some buyers get nothing
-# By default, an account's unpaid orders may hold 10 units of a scarce product. With an account for each 25 units of
-# the stock, two fifths of it can wait for their payment. Each account costs a password hash in each sale.
+_QUANTITY_MAX: Final = 5  # per order, so 500 units make about 170 orders
+_DEMAND: Final = 1.2  # relative to stock, so that some buyers miss out
+# By default, an account's unpaid orders may reserve 10 units of a scarce product, so one account per 25 units allows 40
+# % of the stock to await payment. More accounts would mean more password hashing in every sale.
 _UNITS_FOR_AN_ACCOUNT: Final = 25
 _ACCOUNTS_MAX: Final = 50
-_SIGN_INS_AT_ONCE: Final = 4  # more would only wait for the cores that hash the passwords
-_ADDRESSES: Final = 50_000  # each sale has its own network addresses, so that no throttle remembers the last one
-_PATIENCE_S: Final = 30.0  # for a request. It is far more than an election and the restart of a node take
-_PAID_WITHIN_S: Final = 90.0  # a worker that has lost its lease, or a failing provider, needs several attempts
+_SIGN_INS_AT_ONCE: Final = 4  # password hashing is CPU-bound, so more would only queue
+_ADDRESSES: Final = 50_000  # each sale picks new IP addresses to avoid being throttled
+_PATIENCE_S: Final = 30.0  # per request; far longer than an election plus a node restart
+_PAID_WITHIN_S: Final = 90.0  # allows for retries after a lost lease or a provider failure
 _RETRY_AFTER_S: Final = (0.1, 0.4)  # buyers in a sale are impatient
-_POLL_EVERY_S: Final = 0.25  # twice for each sample of the page
-_POINTS_MAX: Final = 240  # of the stock's curve: a minute. After that, each second point is dropped
+_POLL_EVERY_S: Final = 0.25  # twice per refresh of the demo page
+_POINTS_MAX: Final = 240  # one minute of stock samples, after which every other sample is dropped
 _CROWD_S: Final = 60.0  # enough for a person to get through the queue and the checkout
 _SOLD_OUT: Final = "insufficient_stock"
-_ENDED: Final = (OrderState.CANCELLED, OrderState.EXPIRED)  # these orders have given their units back
+_ENDED: Final = (OrderState.CANCELLED, OrderState.EXPIRED)  # orders in these states have released their stock
 
 
 class SaleOptions(Struct, frozen=True, kw_only=True):
-    """`seconds` is the time in which buyers ask for the whole stock. `crowd_url` is that of the pages, or empty."""
+    """Sale options. Demand reaches `units` after `seconds`. `crowd_url` is the storefront to flood, if any."""
 
     users_url: str
     orders_url: str
@@ -72,12 +71,12 @@ class SaleOptions(Struct, frozen=True, kw_only=True):
 
 
 class FlashSale:
-    """One sale. `tell` is called with its progress, several times a second."""
+    """A single sale, which calls `on_progress` several times per second."""
 
     def __init__(
         self, store: kvstore.Client, session: aiohttp.ClientSession, options: SaleOptions, tell: Callable[[Sale], None]
     ) -> None:
-        """`store` needs the rights of the user service, to create the account of staff."""
+        """`store` needs the user service's permissions, to create the staff account."""
         self._store = store
         self._session = session
         self._options = options
@@ -86,15 +85,15 @@ class FlashSale:
         self._sku = f"{SKU_PREFIX}{secrets.token_hex(4)}"
         self._sale = Sale(self._sku, units=options.units, left=options.units)
         self._buyers_tally = Tally()
-        self._acknowledged: dict[int, int] = {}  # the units of each order that a buyer was told of, by its id
-        self._created_at = ""  # of the product. None of its orders is older
+        self._acknowledged: dict[int, int] = {}  # order id -> quantity
+        self._created_at = ""  # the product's creation time, a lower bound for its orders
         self._began_s: float | None = None
         self._staff_password = secrets.token_urlsafe(18)
         self._staff = self._account(STAFF_EMAIL, self._staff_password, Tally())
         self._accounts: list[Account] = []
 
     async def run(self) -> Sale:
-        """Run the sale, and return it in the state `done` or `failed`."""
+        """Run the sale and return its final state, `done` or `failed`."""
         self._tell(self._sale)
         try:
             await self._prepare()
@@ -120,7 +119,7 @@ class FlashSale:
         self._sale = replace(self._sale, **fields)
 
     def _account(self, email: str, password: str, tally: Tally) -> Account:
-        """`tally` counts its requests to the order service."""
+        """Create an `Account` whose order service requests are counted in `tally`."""
         users, orders = (
             ServiceClient(self._session, [url], counted, self._chance, _PATIENCE_S, _RETRY_AFTER_S)
             for url, counted in ((self._options.users_url, Tally()), (self._options.orders_url, tally))
@@ -130,7 +129,7 @@ class FlashSale:
     # --- preparing ----------------------------------------------------------------------------------------------------
 
     async def _prepare(self) -> None:
-        password = load_secret("SHOPPERS_PASSWORD")  # the same in each sale, because the accounts stay
+        password = load_secret("SHOPPERS_PASSWORD")  # stable across sales, because the accounts are reused
         count = min(_ACCOUNTS_MAX, 1 + (self._options.units - 1) // _UNITS_FOR_AN_ACCOUNT)
         self._accounts = [
             self._account(f"flash-buyer{number}@example.com", password, self._buyers_tally) for number in range(count)
@@ -151,7 +150,7 @@ class FlashSale:
         await self._staff.do("/v1/products/{}/stock", self._sku, key=uuid.uuid4().hex, body=delivery)
 
     async def _prepare_staff(self) -> None:
-        """Sign in as staff, and archive the products of sales that were interrupted."""
+        """Sign in as staff, and archive products left over from interrupted sales."""
         await create_staff(self._store, STAFF_EMAIL, self._staff_password, "Flash Sale", 40, Role.STAFF, replace=True)
         await self._staff.sign_in()
         for product in await self._all("/v1/products", f"q={SKU_PREFIX}&is_active=true"):
@@ -166,7 +165,7 @@ class FlashSale:
     async def _sell(self) -> None:
         units, wanted, self._began_s = self._options.units, 0, time.monotonic()
         self._change(state="selling")
-        # At the end of the stock, a buyer takes one unit instead of several. Only a few do, but each wants less then.
+        # Add headroom, because the last few buyers fall back to ordering a single unit.
         demand = max(units * _DEMAND, units + _QUANTITY_MAX**2)
         async with asyncio.TaskGroup() as group:
             while wanted < demand:
@@ -177,7 +176,7 @@ class FlashSale:
                 self._change(buyers=self._sale.buyers + 1)
 
     async def _buy(self, number: int, quantity: int) -> None:
-        """Order some units, and pay. If there are fewer, order one."""
+        """Order and pay for `quantity` units, falling back to one unit if stock is short."""
         body = {"lines": [{"sku": self._sku, "quantity": quantity}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
         account = self._accounts[number % len(self._accounts)]
         try:
@@ -196,7 +195,7 @@ class FlashSale:
             await asyncio.sleep(_POLL_EVERY_S)
 
     async def _poll(self) -> None:
-        """Read the stock, and tell the progress."""
+        """Read the stock and report progress."""
         stock = (await self._staff.ask("GET", "/v1/products/{}/stock", self._sku)).body
         left, curve = stock["on_hand"], self._sale.stock
         sold = self._options.units - left
@@ -215,13 +214,13 @@ class FlashSale:
     async def _until_paid(self) -> None:
         deadline_s = time.monotonic() + _PAID_WITHIN_S
         while True:
-            # The state alone does not tell: an order is confirmed a moment before its money is captured.
+            # Check `captured` rather than the state, because an order is confirmed shortly before capture.
             ours = [order for order in await self._orders() if order["id"] in self._acknowledged]
             unpaid = sum(not order["captured"] and order["state"] not in _ENDED for order in ours)
             if not unpaid:
                 return
             if time.monotonic() > deadline_s:
-                raise DemoFailed(f"{unpaid} orders are not paid after {_PAID_WITHIN_S:g} s. Does a worker run?")
+                raise DemoFailed(f"{unpaid} orders are still unpaid after {_PAID_WITHIN_S:g} s. Is a worker running?")
             await asyncio.sleep(_POLL_EVERY_S)
 
     async def _check(self) -> None:
@@ -234,7 +233,7 @@ class FlashSale:
         return await self._all("/v1/orders", f"sku={self._sku}&placed_from={self._created_at}")
 
     async def _all(self, path: str, conditions: str) -> list[Any]:
-        """Return the items of all pages of a list."""
+        """Return every item from a paginated endpoint."""
         items, cursor = [], ""
         while True:
             page = (await self._staff.ask("GET", path, query=f"?{conditions}&limit=100{cursor}")).body
@@ -245,10 +244,11 @@ class FlashSale:
 
 
 def checked(sale: Sale, orders: Sequence[Any], acknowledged: dict[int, int], buyers: set[int]) -> Sale:
-    """Return the sale with the numbers of its orders, in the state `done` or `failed`.
+    """Check the sale against its orders, and return it with final totals as `done` or `failed`.
 
-    `orders` are all orders of the product, as the order service lists them. `acknowledged` has the units of each order
-    that a buyer was told of, by its id. `buyers` are the ids of the buyers' accounts."""
+    `orders` contains every order for the product. `acknowledged` maps the id of each acknowledged order to its
+    quantity, and `buyers` contains the simulated buyers' user ids.
+    """
 
     def units_of(order: Any, field: str = "quantity") -> int:
         return sum(line[field] for line in order["lines"] if line["sku"] == sale.sku)
@@ -259,11 +259,11 @@ def checked(sale: Sale, orders: Sequence[Any], acknowledged: dict[int, int], buy
     found = {one["id"]: units_of(one) for one in orders if one["user_id"] in buyers}
     failure = ""
     if lost := acknowledged.items() - found.items():
-        failure = f"{len(lost)} orders that buyers were told of are missing, or have other units"
+        failure = f"{len(lost)} acknowledged orders are missing or have the wrong quantity"
     elif unknown := found.keys() - acknowledged.keys():
-        failure = f"there are {len(unknown)} orders that no buyer was told of"
+        failure = f"{len(unknown)} orders were never acknowledged to a buyer"
     elif sold != taken or sale.left < 0:
-        failure = f"the orders have {sold} units, and the stock went from {sale.units} to {sale.left}"
+        failure = f"the orders have {sold} units, but the stock went from {sale.units} to {sale.left}"
     oversold = max(0, sold - min(taken, sale.units))
     return replace(
         sale, state="failed" if failure else "done", sold=sold, paid=paid, oversold=oversold, failure=failure

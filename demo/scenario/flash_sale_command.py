@@ -1,4 +1,4 @@
-"""`python -m demo flash-sale`. All tools import this file, so it imports the sale only when that runs."""
+"""`python -m demo flash-sale`. Every demo command loads this module, so the sale itself is imported lazily."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from services.shared.local_shop import ORDERS_URL, USERS_URL
 from services.shared.serving.serve import install_stop_signals, stop_with_parent
 from services.shared.store.owners import Service
 
-_INTERRUPTED = 130  # the exit code of a program after Ctrl-C
+_INTERRUPTED = 130  # conventional exit code after SIGINT
 
 
 @click.command("flash-sale", cls=Command)
@@ -28,27 +28,24 @@ _INTERRUPTED = 130  # the exit code of a program after Ctrl-C
 @click.option("--units", type=click.IntRange(1, 10_000), default=500, show_default=True)
 @click.option(
     "--seconds", type=click.FloatRange(0, 300), default=12.0, show_default=True,
-    help="The time in which buyers ask for all units.",
+    help="Time over which demand reaches the full stock.",
 )  # fmt: skip
-@click.option(
-    "--crowd-url", default="", help="The address of the pages. A crowd then overloads them for a minute first."
-)
+@click.option("--crowd-url", default="", help="Storefront URL. If set, it is flooded with visitors for a minute first.")
 @click.option("--with-parent", is_flag=True, hidden=True)
 def flash_sale(endpoints: str, users_endpoints: str, with_parent: bool, **options: Any) -> None:
-    """Sell a new product to more buyers than there are units, as a test.
+    """Simulate a flash sale in which demand exceeds stock.
 
-    Kill the store's leader meanwhile: no unit is sold twice, and no order is lost. The command prints its progress as
-    one JSON object a line. The last one has the state "done" or "failed".
+    Try killing the store's leader during the sale: no unit is sold twice and no order is lost. Progress is printed as
+    one JSON object per line, ending with the state "done" or "failed".
 
-    It creates accounts, a product and orders, so never run it against a real shop. Start the services with
-    --trusted-proxy 127.0.0.1. Otherwise all buyers have one address, and their registrations are throttled.
+    This creates accounts, a product and orders, so never run it against a production shop. Start the services with
+    --trusted-proxy 127.0.0.1, or the buyers will share one IP address and their registrations will be throttled.
     """
     sys.exit(uvloop.run(_run(users_endpoints or endpoints, options, with_parent=with_parent)))
 
 
 async def _run(endpoints: str, options: dict[str, Any], *, with_parent: bool) -> int:
-    """Run a sale until its end or a signal. With `with_parent`, also stop if standard input ends. Returns the exit
-    code."""
+    """Run a sale and return the exit code. Stop early on a signal or, if `with_parent` is set, when stdin closes."""
     from demo.scenario.flash_sale import FlashSale, SaleOptions
 
     stop = install_stop_signals()

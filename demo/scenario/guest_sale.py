@@ -1,4 +1,4 @@
-"""The third part of the demo: a guest buys with tax, shipping and a coupon, and gets an invoice."""
+"""The demo's guest checkout, with tax, shipping, a coupon and an invoice."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from demo.shoppers.client import ServiceClient
 from services.contracts.invoices import number_text
 from services.contracts.orders import GuestOrderBody
 
-_COUPON: Final = "WELCOME10"  # `python -m demo seed` loads it
+_COUPON: Final = "WELCOME10"  # created by `python -m demo seed`
 
 
 async def sell_to_guest(orders: ServiceClient, sku: str) -> GuestOrderBody:
-    """Order two units as a guest, for the total of a quote, and pay. The coupon is left out if staff have ended it."""
+    """Buy two units as a guest at the quoted total. The coupon is omitted if it is no longer valid."""
     wanted = {"lines": [{"sku": sku, "quantity": 2}]}
     quote = (
         await orders.send("POST", "/v1/quote", body={**wanted, "country": ADDRESS["country"], "coupon": _COUPON})
@@ -35,7 +35,7 @@ async def sell_to_guest(orders: ServiceClient, sku: str) -> GuestOrderBody:
 
 
 async def invoice_of(orders: ServiceClient, sale: GuestOrderBody) -> str:
-    """Return the number of the order's invoice, as it is printed. Raises `DemoFailed` while there is none."""
+    """Return the order's formatted invoice number. Raises `DemoFailed` if there is no invoice yet."""
     documents = (await orders.send("GET", "/v1/orders/{}/documents", sale.order.id, token=sale.token)).body
     if not documents:
         raise DemoFailed("the order has no invoice")

@@ -1,7 +1,6 @@
-"""The second part of the demo: the life of an order, from a cart to a return.
+"""The demo's order lifecycle, from cart to return.
 
-A worker and the sandbox payment provider do their part meanwhile. So each step waits for an event in the order's
-stream.
+A worker processes payments and refunds in the background, so those steps wait on the order's event stream.
 """
 
 from __future__ import annotations
@@ -15,12 +14,12 @@ from demo.page.local_cluster import DemoFailed
 from demo.scenario.report import Report
 from demo.shoppers.accounts import ADDRESS, Account
 
-# Usually a worker starts at once. But it may still be starting, or the store may be electing a leader.
+# Allows for a worker that is still starting, or for a leader election.
 _DONE_WITHIN_S: Final = 30.0
 
 
 class OrderLife:
-    """An order of two units of a product: what the customer does, and what staff do."""
+    """The customer and staff actions on an order for two units of one product."""
 
     def __init__(self, report: Report, customer: Account, staff: Account, sku: str, price: int) -> None:
         self._report = report
@@ -45,7 +44,7 @@ class OrderLife:
             path = f"/v1/carts/{cart['id']}/lines/{self._sku}"
             cart = (await self._customer.ask("PUT", path, body={"quantity": 2})).body
             step.detail = f"2 × {self._sku}, {cart['total']} cents"
-        with self._report.step("order the cart") as step:
+        with self._report.step("check out the cart") as step:
             placement = {
                 "cart_id": cart["id"], "cart_version": cart["version"], "expected_total": cart["total"],
                 "ship_to": ADDRESS,
@@ -55,7 +54,7 @@ class OrderLife:
             step.detail = f"{order['number']}, {order['state']}"
 
     async def _pay(self) -> None:
-        with self._report.step("pay the order") as step:
+        with self._report.step("pay for the order") as step:
             await self._by_customer("payments", {"token": "tok_ok"})
             seen = await self._until_event("payment.captured")
             order = await self._order(state="confirmed", payment_status="paid", captured=self._total)
@@ -74,13 +73,13 @@ class OrderLife:
             step.detail = f"{order['fulfilment_status']}, {order['state']}"
 
     async def _refund_part(self) -> None:
-        with self._report.step("refund a part for a late delivery") as step:
+        with self._report.step("issue a partial refund") as step:
             amount = self._price // 5
-            refund = {"amount": amount, "reason": "it came late"}
+            refund = {"amount": amount, "reason": "late delivery"}
             await self._by_staff("refunds", refund)
             await self._until_event("refund.succeeded")
             order = await self._order(payment_status="partially_refunded", refunded=amount)
-            step.detail = f"{order['refunded']} of {order['captured']} cents are refunded"
+            step.detail = f"{order['refunded']} of {order['captured']} cents refunded"
 
     async def _give_back(self) -> None:
         lines = [{"sku": self._sku, "quantity": 1}]
@@ -92,25 +91,24 @@ class OrderLife:
             await self._by_staff(f"{path}/receive", {"note": "as new", "restocked": lines})
             on_hand = (await stock_of(self._staff, self._sku))["on_hand"]
             if on_hand != before + 1:
-                raise DemoFailed(f"{self._sku} has {on_hand} on hand, not {before + 1}")
+                raise DemoFailed(f"{self._sku} has {on_hand} on hand, expected {before + 1}")
             step.detail = f"requested, approved, received, restocked: {on_hand} on hand"
         with self._report.step("refund the returned unit") as step:
             await self._until_event("refund.succeeded", times=2)
             order = await self._order(return_status="received", refunded=self._price // 5 + self._price)
-            step.detail = f"{order['refunded']} of {order['captured']} cents are refunded"
+            step.detail = f"{order['refunded']} of {order['captured']} cents refunded"
 
     async def _tell_events(self) -> None:
         page = (await self._customer.ask("GET", "/v1/orders/{}/events", self._id, query="?limit=100")).body
         types = [event["type"] for event in reversed(page["data"])]
         if page["has_more"] or [event["seq"] for event in page["data"]] != list(range(len(types), 0, -1)):
-            raise DemoFailed(f"the order's events do not have the numbers 1 to {len(types)}")
-        self._report.say("  [dim]all events of this order:[/]")
+            raise DemoFailed(f"the order's events are not numbered 1 to {len(types)}")
+        self._report.say("  [dim]the order's events:[/]")
         for begin in range(0, len(types), 4):
             self._report.say("  [dim]" + " → ".join(types[begin : begin + 4]) + "[/]")
 
     async def _until_event(self, wanted: str, times: int = 1) -> list[str]:
-        """Read the order's stream until the event `wanted` came `times` times. Returns the types of all events so
-        far."""
+        """Wait until `event_type` has occurred `times` times, and return all event types up to that point."""
         seen: list[str] = []
         try:
             async with (
@@ -120,19 +118,19 @@ class OrderLife:
                 async for event in events:
                     seen.append(event.type)
                     if event.type in ("order.needs_attention", "payment.failed"):
-                        raise DemoFailed(f"the order's events are {', '.join(seen)}")
+                        raise DemoFailed(f"the order failed; its events are {', '.join(seen)}")
                     if seen.count(wanted) == times:
                         return seen
         except TimeoutError:
             pass
-        missing = f"no event {wanted} within {_DONE_WITHIN_S:g} s, only {', '.join(seen)}"
+        missing = f"no {wanted} event within {_DONE_WITHIN_S:g} s, only {', '.join(seen)}"
         raise DemoFailed(f"{missing}. Are the sandbox provider and a worker running?")
 
     async def _order(self, **expected: Any) -> dict[str, Any]:
         order: dict[str, Any] = (await self._customer.ask("GET", "/v1/orders/{}", self._id)).body
         wrong = {name: order[name] for name, value in expected.items() if order[name] != value}
         if wrong:
-            raise DemoFailed(f"the order has {wrong}, not {expected}")
+            raise DemoFailed(f"the order has {wrong}, expected {expected}")
         return order
 
     async def _by_customer(self, path: str, body: dict[str, Any]) -> Any:
@@ -145,7 +143,7 @@ class OrderLife:
 
 
 async def post(account: Account, path: str, body: dict[str, Any] | None = None) -> Any:
-    """Send a command of the account's owner, and return the body of the response."""
+    """Send a command with a fresh idempotency key, and return the response body."""
     return (await account.do(path, key=uuid.uuid4().hex, body=body)).body
 
 
@@ -154,5 +152,4 @@ async def stock_of(staff: Account, sku: str) -> Any:
 
 
 def _short(types: list[str]) -> str:
-    """Return the payment's events without `payment.`, which all of them begin with."""
     return ", ".join(type_.removeprefix("payment.") for type_ in types if type_.startswith("payment."))

@@ -1,4 +1,4 @@
-"""The output of the demo: each step with its duration, for people; or all statistics as JSON, for programs."""
+"""The demo's output: a list of timed steps, or the statistics as JSON."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from msgspec import Struct
 from rich.console import Console
 from rich.markup import escape
 
-_WAITING_CHARACTERS_MAX = 110  # the reason for a wait fits on one line
+_WAITING_CHARACTERS_MAX = 110  # keeps a "waiting for" message on one line
 
 
 class Step(Struct):
@@ -22,7 +22,7 @@ class Step(Struct):
 
 
 class Statistics(Struct):
-    """The output with `--json`. The times `kill_to_…` begin when the leader was killed."""
+    """The `--json` output. The `kill_to_…` durations are measured from when the leader was killed."""
 
     passed: bool = False
     failure: str = ""
@@ -33,26 +33,26 @@ class Statistics(Struct):
     kill_to_read_ms: float = 0.0
     kill_to_back_ms: float = 0.0
     addresses: list[str] = []
-    """Pages to open in a browser after the demo."""
+    """URLs to open after the demo."""
     commands: list[str] = []
-    """Lines to paste into a shell after the demo, in this order."""
+    """Shell commands to try after the demo, in order."""
 
 
 class Report:
-    """Prints the steps as they are done, and collects the statistics."""
+    """Prints steps as they complete, and collects statistics."""
 
     def __init__(self, as_json: bool) -> None:
         self.statistics = Statistics()
         self._as_json = as_json
-        # Only whole lines, and no movements of the cursor, because `make run` passes this output on line by line.
+        # `make run` forwards this output line by line, so avoid partial lines and cursor movement.
         self._console = Console(quiet=as_json, highlight=False, soft_wrap=True)
 
     def say(self, text: str = "") -> None:
-        """Print a line with rich's markup. Escape any text that comes from elsewhere."""
+        """Print a line containing rich markup. The caller must escape external text."""
         self._console.print(text)
 
     def plain(self, text: str) -> None:
-        """Print a line without markup, so that people can copy it."""
+        """Print a line verbatim, so that it can be copied."""
         self._console.print(text, markup=False, highlight=False)
 
     def waiting(self, what: str) -> None:
@@ -62,14 +62,14 @@ class Report:
 
     @contextmanager
     def step(self, name: str) -> Iterator[Step]:
-        """Measure the `with` block, and print the step when it is done. The block may set `detail`."""
+        """Time the `with` block and print the step when it completes. The block may set `detail`."""
         step = Step(name, 0.0, "")
         started = time.perf_counter()
         yield step
         self.add(step, (time.perf_counter() - started) * 1000)
 
     def add(self, step: Step, duration_ms: float) -> None:
-        """Print a step that is done."""
+        """Record and print a completed step."""
         step.duration_ms = round(duration_ms, 1)
         self.statistics.steps.append(step)
         number = len(self.statistics.steps)

@@ -1,13 +1,12 @@
 """The steps of the demo.
 
-1. Register a customer, sign in, stock a product, place an order.
-2. Kill the store's leader. Meanwhile read the order, and place another one. Wait until the killed node is back.
-3. Show the life of an order from a cart to a return (`order_life.py`).
-4. If there are pages, load test products for them, and sell to a guest (`guest_sale.py`).
-5. Run the auditor over the records of both services.
+1. Register a customer, sign in, stock a product and place an order.
+2. Kill the store's leader. During the failover, read the order and place another. Wait for the node to rejoin.
+3. Take an order from cart to return (`order_lifecycle.py`).
+4. If the storefront is running, load test products and sell to a guest (`guest_sale.py`).
+5. Audit the records of both services.
 
-The demo can run again on the same data: each run registers a new customer, and gives the staff account a new random
-password.
+The demo can be rerun on the same data. Each run registers a new customer and resets the staff password.
 """
 
 from __future__ import annotations
@@ -48,18 +47,18 @@ from services.shared.private_files import ADMIN
 from services.shared.store.owners import Service
 
 _READY_WITHIN_S: Final = 90.0  # enough for a first start on a busy machine
-_BACK_WITHIN_S: Final = 60.0  # `kvstore dev` starts a dead node again after 5 s. Then the node has to catch up
+_BACK_WITHIN_S: Final = 60.0  # `kvstore dev` restarts a dead node after 5 s, and it must then catch up
 _POLL_S: Final = 0.1
-_RETRY_WITHIN_S: Final = 15.0  # the store elects a new leader in about a second. A longer outage has another cause
-_RETRY_AFTER_S: Final = (0.02, 0.02)  # short, because the demo measures how soon an order can be placed again
-# Each run has its own network addresses. Otherwise, if the services trust proxies on this machine, the limit for
-# registrations would stop the demo after some runs.
+_RETRY_WITHIN_S: Final = 15.0  # an election takes about a second, so a longer outage has some other cause
+_RETRY_AFTER_S: Final = (0.02, 0.02)  # short, because the demo measures failover time
+# Each run picks new IP addresses, so that repeated runs do not hit the registration limit. The services see these
+# addresses only if they trust local proxies.
 _ADDRESSES: Final = 50_000
-_TELL_AFTER_S: Final = 2.0  # then the demo prints what it is waiting for
-# A healthy wait is shorter than this. Its reasons, such as a refused connection, would only look like errors.
+_TELL_AFTER_S: Final = 2.0
+# Errors such as "connection refused" are normal during startup, so print them only if the wait is unusually long.
 _EXPLAIN_EVERY_S: Final = 30.0
 
-_PRODUCTS: Final = 96  # four pages of the shop
+_PRODUCTS: Final = 96  # four listing pages
 
 STAFF_EMAIL: Final = "demo-staff@example.com"
 SKU: Final = "demo-cup"
@@ -79,8 +78,10 @@ async def run_demo(
     stay: bool,
     as_json: bool,
 ) -> int:
-    """Run the demo, and print its output. `redis` is the address for Redis clients, and the URLs after it are for
-    browsers. Each may be empty. Returns the exit code: 0 if all steps passed."""
+    """Run the demo and return the exit code, which is 0 if all steps passed.
+
+    `redis` is the gateway's address. It may be empty, as may `pages_url` and `console_url`.
+    """
     report = Report(as_json)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -95,16 +96,16 @@ async def run_demo(
     try:
         staff_password = await steps
         if redis:
-            report.say("[bold]Redis programs can use the store as well[/]")
+            report.say("[bold]Redis clients can use the store too[/]")
             report.plain(f"  {redis}    for example, `redis-cli -p {redis.rpartition(':')[2]} SET greeting hello`")
             report.say()
         if console_url:
             report.say("[bold]The console shows the nodes and the records[/]")
-            report.plain(f"  {console_url}    sign in with the line in {data_dir}/access/{ADMIN}")
+            report.plain(f"  {console_url}    sign in with the key in {data_dir}/access/{ADMIN}")
             report.say()
         report.statistics.passed = True
     except asyncio.CancelledError:
-        report.statistics.failure = "interrupted"  # only for the JSON output: a person has just pressed Ctrl-C
+        report.statistics.failure = "interrupted"  # appears only in the JSON output
         return 130
     except (DemoFailed, Broken, GaveUp, kvstore.KvError) as error:
         report.fail("the demo failed", str(error) or type(error).__name__)
@@ -112,9 +113,9 @@ async def run_demo(
     finally:
         report.end()
     if stay:
-        report.say("Everything keeps running. Press Ctrl-C to stop it.")
+        report.say("The shop is still running. Press Ctrl-C to stop it.")
     if pages_url:
-        report.say("For an empty shop of your own, stop this one, and follow docs/shop/start.md.")
+        report.say("To set up your own shop, stop this one and follow docs/shop/start.md.")
         report.say(f"For the back office, sign in as {STAFF_EMAIL} with the password {escape(staff_password)}")
         report.say()
         report.say(f"[bold]Open the shop, its back office and the demo:  {escape(pages_url)}[/]")
@@ -124,7 +125,7 @@ async def run_demo(
 
 
 async def _play(report: Report, users_url: str, orders_url: str, psp_url: str, pages_url: str, data_dir: str) -> str:
-    """Run all steps. Return the password of the staff account."""
+    """Run all steps and return the staff password."""
 
     async def find() -> tuple[LocalStore, LocalStore]:
         return dev_store(data_dir), dev_store(data_dir, of_users=True)
@@ -134,12 +135,12 @@ async def _play(report: Report, users_url: str, orders_url: str, psp_url: str, p
         scenario = _Scenario(report, session, LocalCluster(store, data_dir), first, of_users)
         await scenario.wait_until_ready(users_url, orders_url, *filter(None, [pages_url]))
         if pages_url:
-            report.say(f"\n[bold]The pages are open:  {escape(pages_url)}[/]    The demo now fills the shop.\n")
+            report.say(f"\n[bold]The storefront is up:  {escape(pages_url)}[/]    Adding demo data now.\n")
         return await scenario.run(users_url, orders_url, psp_url, pages_url)
 
 
 class _Scenario:
-    """`cluster` runs the store of the order service. `of_users` is the same store, or another one."""
+    """The demo steps. `cluster` hosts `orders_store`, which may be the same as `users_store`."""
 
     def __init__(
         self,
@@ -156,8 +157,7 @@ class _Scenario:
         self._of_users = of_users
 
     async def wait_until_ready(self, *urls: str) -> None:
-        """Wait for the stores and the services. If a store serves only clients with an access key, the services are
-        ready when they have theirs."""
+        """Wait for the stores, register the services' access keys if required, then wait for the services."""
         report = self._report
         programs = {self._of_orders: {*PROGRAMS[Service.ORDERS], "redis", EXAMPLES_KEY}}
         programs.setdefault(self._of_users, set()).update(PROGRAMS[Service.USERS])
@@ -172,16 +172,16 @@ class _Scenario:
                     await _run(
                         "services", "access", *sorted(names), "--secrets", str(one.access), KVSTORE_URL=one.url(ADMIN)
                     )
-                step.detail = "each can only use the records of its own service"
+                step.detail = "each is restricted to its own service's records"
         with report.step("wait for the services"):
             await _until(report, "the services", lambda: self._ready(*urls), _READY_WITHIN_S)
 
     def _urls(self, orders_key: str, users_key: str) -> dict[str, str]:
-        """Return the variables that name both stores, with these access keys."""
+        """Return environment variables that point at both stores with the given access keys."""
         return {"KVSTORE_URL": self._of_orders.url(orders_key), "KVSTORE_USERS_URL": self._of_users.url(users_key)}
 
     async def run(self, users_url: str, orders_url: str, psp_url: str, pages_url: str) -> str:
-        """Run the steps. Return the password of the staff account."""
+        """Run the steps and return the staff password."""
         report, chance, tally = self._report, Random(), Tally()
         users, orders = (
             ServiceClient(self._session, [url], tally, chance, _RETRY_WITHIN_S, _RETRY_AFTER_S)
@@ -204,7 +204,7 @@ class _Scenario:
             account = (await users.send("GET", "/v1/users/me", token=await customer.account_token())).body
             if account["email"] != email:
                 raise DemoFailed("the access token belongs to another user")
-            step.detail = f"and read the account: user {account['id']}"
+            step.detail = f"signed in as user {account['id']}"
         await staff.sign_in()
         with report.step("stock a product") as step:
             await staff.ask("PUT", "/v1/products/{}", SKU, body={"name": "A cup", "price": PRICE, "currency": "EUR"})
@@ -221,12 +221,12 @@ class _Scenario:
         with report.step("retry the first request") as step:
             again = await customer.do("/v1/orders", key=key, body=two_cups)
             if not again.is_replayed or again.body != first:
-                raise DemoFailed("a request with the same Idempotency-Key got another response")
+                raise DemoFailed("a retry with the same Idempotency-Key got a different response")
             step.detail = "same Idempotency-Key: the same response, and no second order"
         with report.step("check the stock") as step:
             now = await stock_of(staff, SKU)
             if now != {**before, "on_hand": before["on_hand"] - 3, "reserved": before["reserved"] + 3}:
-                raise DemoFailed(f"the stock was {before}. After orders for three cups it is {now}")
+                raise DemoFailed(f"unexpected stock after ordering three cups: was {before}, now {now}")
             step.detail = f"{now['on_hand']} on hand, {now['reserved']} reserved: two orders with three cups"
         await OrderLife(report, customer, staff, SKU, PRICE).run()
         if pages_url:
@@ -247,11 +247,11 @@ class _Scenario:
             quote = sale.order.quote
             step.detail = f"{sale.order.total} cents: tax {quote.tax}, shipping {quote.shipping_price}"
             step.detail += f", coupon {quote.coupon} -{quote.discount}" if quote.coupon else ""
-        with suppress(Refused):  # a shop from an earlier run may write no invoices
+        with suppress(Refused):  # invoicing may be disabled in data from an earlier run
             await orders.send("GET", "/v1/invoicing", allowed=["not_found"])
-            with report.step("write the invoice") as step:
+            with report.step("issue the invoice") as step:
                 step.detail = await _until(report, "the invoice", partial(invoice_of, orders, sale), _BACK_WITHIN_S)
-        report.say("  [dim]the guest's link to the order and its invoice, and the emails:[/]")
+        report.say("  [dim]the guest's order and invoice, and the emails sent:[/]")
         report.plain(f"  {pages_url}/orders/{sale.order.id}?token={sale.token}")
         report.plain(f"  {pages_url}/demo/emails")
 
@@ -261,20 +261,20 @@ class _Scenario:
             killed = await self._cluster.kill_leader()
             killed_at = time.perf_counter()
             statistics.killed = killed.name
-            step.detail = f"{killed.name}, process {killed.pid}, on purpose, with SIGKILL"
+            step.detail = f"sent SIGKILL to {killed.name}, process {killed.pid}"
 
         async def since(action: Awaitable[T]) -> tuple[T, float]:
             return await action, (time.perf_counter() - killed_at) * 1000
 
-        # Both requests start at the same moment, so that each time is measured from the kill.
+        # Send both requests concurrently, so that neither timing includes the other.
         (read, statistics.kill_to_read_ms), (placed, statistics.kill_to_order_ms) = await asyncio.gather(
             since(customer.ask("GET", "/v1/orders/{}", first["id"])),
             since(customer.do("/v1/orders", key=uuid.uuid4().hex, body={"lines": [{"sku": SKU, "quantity": 1}]})),
         )
         if read.body != first:
-            raise DemoFailed(f"the order reads back as {read.body}, not as it was placed")
+            raise DemoFailed(f"the order changed after the failover: {read.body}")
         report.add(
-            Step("read the order without this node", 0.0, f"{first['number']}, {_times(read.attempts)}"),
+            Step("read the order during failover", 0.0, f"{first['number']}, {_times(read.attempts)}"),
             statistics.kill_to_read_ms,
         )
         report.add(
@@ -285,7 +285,7 @@ class _Scenario:
         )
         statistics.new_leader = (await self._cluster.leader()).name
         back, applied = await _until(
-            report, f"{killed.name} to start again", lambda: self._cluster.caught_up(killed), _BACK_WITHIN_S
+            report, f"{killed.name} to restart", lambda: self._cluster.caught_up(killed), _BACK_WITHIN_S
         )
         statistics.kill_to_back_ms = (time.perf_counter() - killed_at) * 1000
         report.add(
@@ -303,9 +303,9 @@ class _Scenario:
             try:
                 async with self._session.get(f"{url}/readyz", timeout=aiohttp.ClientTimeout(2.0)) as response:
                     if response.status != 200:
-                        raise DemoFailed(f"{url} says: {(await response.json())['detail']}")
+                        raise DemoFailed(f"{url} is not ready: {(await response.json())['detail']}")
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
-                raise DemoFailed(f"{url} does not respond: {error or type(error).__name__}") from None
+                raise DemoFailed(f"{url} is not responding: {error or type(error).__name__}") from None
 
     def _tell_how_to_go_on(self, users_url: str, orders_url: str, email: str, password: str, order_id: int) -> None:
         statistics, say, plain = self._report.statistics, self._report.say, self._report.plain
@@ -329,10 +329,10 @@ class _Scenario:
             f'-H \'Content-Type: application/json\' -d \'{{"lines": [{{"sku": "{SKU}", "quantity": 1}}]}}\'',
             f"{programs}/python -m services create-staff --email you@example.com",
         ]
-        if shutil.which("curl") is None:  # a fresh Debian does not have it
+        if shutil.which("curl") is None:  # Debian does not install it by default
             statistics.commands = [command for command in statistics.commands if "curl" not in command]
         say()
-        say("[bold]To read about both APIs and try them, open[/]")
+        say("[bold]To explore both APIs, open[/]")
         for address, service in zip(statistics.addresses, ("users", "orders"), strict=True):
             plain(f"  {address}    {service}")
         say(f"  To sign in, use {escape(email)} with the password {escape(password)}")
@@ -342,13 +342,12 @@ class _Scenario:
             plain(command)
         if self._of_orders.url(EXAMPLES_KEY) != self._of_orders.endpoints:
             say()
-            say(f"That access key is only for records that begin with {EXAMPLES_PREFIX.decode()}, not for the shop's.")
+            say(f"That access key covers only keys that start with {EXAMPLES_PREFIX.decode()}, not the shop's records.")
         say()
 
 
 async def _until(report: Report, what: str, attempt: Callable[[], Awaitable[T]], within_s: float) -> T:
-    """Wait for `what`: call `attempt` until it does not raise, and return its result. After `within_s`, raise
-    `DemoFailed` with the last reason."""
+    """Retry `attempt` until it succeeds, and return its result. Raises `DemoFailed` after `timeout_s`."""
     started = explained = time.monotonic()
     has_told = False
     while True:
@@ -368,13 +367,13 @@ async def _until(report: Report, what: str, attempt: Callable[[], Awaitable[T]],
 
 
 async def _has_keys(local: LocalStore) -> bool:
-    """Return whether a store has access keys. Raises `KvError` while it cannot tell."""
+    """Return whether a store has access keys. Raises `KvError` if it is unavailable."""
     async with kvstore.connect(local.url(ADMIN)) as store:
         return bool(await store.access_list())
 
 
 async def _draw_cup(session: aiohttp.ClientSession, orders_url: str, token: str) -> None:
-    """Give the demo's product its image. Raises `DemoFailed`."""
+    """Upload an image for the demo product. Raises `DemoFailed`."""
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/octet-stream"}
     try:
         async with session.get(f"{orders_url}/v1/products/{SKU}", raise_for_status=True) as response:
@@ -382,7 +381,7 @@ async def _draw_cup(session: aiohttp.ClientSession, orders_url: str, token: str)
         async with session.post(url, data=image_for("A cup"), headers=headers, raise_for_status=True):
             pass
     except aiohttp.ClientError as error:
-        raise DemoFailed(f"the image of {SKU} was not stored: {error}") from None
+        raise DemoFailed(f"cannot upload the image for {SKU}: {error}") from None
 
 
 async def _audit(psp_url: str, stores: dict[str, str]) -> str:
@@ -395,7 +394,7 @@ async def _run(package: str, command: str, *arguments: str, **variables: str) ->
     """Run `python -m PACKAGE COMMAND`, and return its output. Raises `DemoFailed`."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", package, command, *arguments,
-        env=os.environ | variables,  # not in the command line, because they may hold secrets
+        env=os.environ | variables,  # secrets must stay off the command line
         stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     try:
@@ -406,7 +405,7 @@ async def _run(package: str, command: str, *arguments: str, **variables: str) ->
         raise
     if process.returncode:
         said = (out or err).decode()[:2000]
-        raise DemoFailed(f"`python -m {package} {command}` returned {process.returncode}: {said}")
+        raise DemoFailed(f"`python -m {package} {command}` exited with code {process.returncode}: {said}")
     return out
 
 

@@ -1,4 +1,4 @@
-"""Test data: a catalogue and customers (`python -m demo seed`). The same seed always gives the same data.
+"""Deterministic test products and customers for `python -m demo seed`.
 
-Begin with `load.py`. `products.py` and `people.py` make the data, and `drawings.py` the images.
+Start with `load.py`. `products.py` and `people.py` generate the data, and `drawings.py` the images.
 """

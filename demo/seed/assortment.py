@@ -1,4 +1,4 @@
-"""The kinds of products in the test data, from `assortment.toml`."""
+"""The product types and categories of the test data, loaded from `assortment.toml`."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from msgspec import Struct
 
 
 class Thing(NamedTuple):
-    """A kind of product. `low` and `high` are its lowest and highest price in euros. `praise` is a sentence
-    about it, without a full stop. `options` are keys of `OPTIONS`. `net_quantity` is for the unit price."""
+    """A type of product, with its price range in euros.
+
+    `tagline` has no final full stop. `options` are keys of `OPTIONS`. `net_quantity` is used for unit pricing.
+    """
 
     noun: str
     low: int
@@ -22,7 +24,7 @@ class Thing(NamedTuple):
 
 
 class Option(Struct, frozen=True, forbid_unknown_fields=True):
-    """An option of products. Each further value makes the price higher by `step_percent`."""
+    """A product option. Each successive value raises the price by `step_percent`."""
 
     name: str
     values: tuple[str, ...]
@@ -30,7 +32,7 @@ class Option(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Category(Struct, frozen=True, forbid_unknown_fields=True):
-    """A category of products. `path` has the names from the top down to it. The SKUs begin with `code`."""
+    """A product category. `path` lists the names from the root down, and `code` is the SKU prefix."""
 
     path: tuple[str, ...]
     code: str

@@ -1,4 +1,4 @@
-"""`python -m demo seed`: loads the test data with a progress bar, and prints how to use them."""
+"""`python -m demo seed`: loads the test data and prints usage hints."""
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ from services.shared.local_shop import ORDERS_URL, USERS_URL
 
 
 class Summary(Struct, frozen=True):
-    """The output with `--json`. `email` and `password` are those of the first customer. They are null if there are no
-    users, or if the account existed before with another password."""
+    """The `--json` output.
+
+    `email` and `password` are the first customer's credentials. They are null if no users were requested, or if the
+    account already existed with a different password.
+    """
 
     seed: int
     products_created: int
@@ -81,10 +84,10 @@ def _tell(summary: Summary, users: int) -> None:
         f"[bold]{summary.users_created}[/] new users ({summary.users_existing} existed), in {summary.duration_s:.1f} s"
     )
     if summary.email is not None:
-        console.print("  All these users have the same password, so use them for tests only. To sign in:")
+        console.print("  These users all share one password, so use them only for testing. To sign in:")
         body = msgspec.json.encode({"email": summary.email, "password": summary.password}).decode()
         command = f"curl -s {USERS_URL}/v1/sessions -H 'Content-Type: application/json' -d '{body}'"
         console.print(f"    {command}", markup=False)
     elif users:
-        console.print("  Accounts that existed keep their own password, and not the one that you gave now.")
+        console.print("  Existing accounts keep their own passwords.")
     console.print(f"  To find products: curl -s '{ORDERS_URL}/v1/products?q=tea&in_stock=true'", markup=False)

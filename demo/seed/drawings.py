@@ -1,8 +1,8 @@
-"""Draws images for the products of test data: a flat illustration on a soft background.
+"""Draws flat illustrations for test products.
 
     Path("cup.png").write_bytes(image_for("A blue cup"))
 
-The name of the product decides the shape (`shapes.toml`) and the colour. An unknown thing is drawn as a parcel.
+The product name determines the shape (`shapes.toml`) and colour. Unknown products are drawn as a parcel.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from PIL import Image, ImageColor, ImageDraw
 
 from demo.seed.outlines import polygons_of
 
-_SIDE: Final = 800  # pixels: twice the small size of an image, and enough for the page of a product
-_FINER: Final = 2  # Pillow draws hard edges. So draw this many times larger, and then reduce the image
-_SHARE: Final = 0.62  # of the image's side, for the longer side of the thing
+_SIDE: Final = 800  # pixels; twice the thumbnail size, and enough for a product page
+_FINER: Final = 2  # Pillow does not antialias, so draw larger and scale down
+_SHARE: Final = 0.62  # the shape's longer side as a fraction of the image
 
 _DRAWINGS: Final[dict[str, str]] = tomllib.loads(Path(__file__).with_name("shapes.toml").read_text(encoding="utf-8"))
 SHAPES: Final = {word: drawing for words, drawing in _DRAWINGS.items() for word in words.split(", ")}
 
 
 class Colour(NamedTuple):
-    """The colour of a thing, and of the background that suits it."""
+    """A product colour and its matching background."""
 
     main: str
     back: str
 
 
-# By the words of a name that mean them. A material has the colour that people expect of it.
+# Keyed by the colour and material words that may appear in a product name.
 _NAMED: Final = {
     "blue": Colour("#5585b5", "#dde8f1"),
     "terracotta, copper, cognac": Colour("#c5764e", "#f4e4d8"),
@@ -55,8 +55,8 @@ _NAMED: Final = {
     "brown, walnut, leather": Colour("#8a5d41", "#eee3d8"),
 }
 _COLOURS: Final = {word: colour for words, colour in _NAMED.items() for word in words.split(", ")}
-_FREE_COLOURS: Final = tuple(_NAMED.values())[:9]  # for names that say no colour
-# The inks that are the same in every image. The others are `main`, `dark`, `light` and `back`.
+_FREE_COLOURS: Final = tuple(_NAMED.values())[:9]
+# Fixed inks. `main`, `dark`, `light` and `back` depend on the product's colour.
 _INKS: Final = {
     "ink": "#33373f", "steel": "#aab3bc", "white": "#fffdf9", "cream": "#f6dfb2", "wood": "#c99b66", "brown": "#6b4a37",
     "gold": "#edb94d", "red": "#d4614f", "leaf": "#6a9a6b", "moss": "#4f7f5a",
@@ -66,34 +66,34 @@ Rgb = tuple[int, ...]
 
 
 class Motif(NamedTuple):
-    """All that an image depends on. `drawing` is a value of `SHAPES`."""
+    """The shape and colour that fully determine an image. `drawing` is a value of `SHAPES`."""
 
     drawing: str
     colour: Colour
 
 
 def image_for(name: str) -> bytes:
-    """Return a PNG file for a product with this name. The same name always gives the same image."""
+    """Return a deterministic PNG image for a product name."""
     file = io.BytesIO()
     draw(motif_of(name, zlib.crc32(name.encode()))).save(file, "PNG")
     return file.getvalue()
 
 
 def motif_of(name: str, choice: int) -> Motif:
-    """Return the motif for a product's name. If the name says no colour, the number `choice` picks one of nine."""
+    """Return the motif for a product name. `colour_index` selects a fallback if the name mentions no colour."""
     thing = _last_of(SHAPES, name.partition(",")[0]) or "parcel"  # "French Press, 1 cup" is not a cup
     colour = _last_of(_COLOURS, name)
     return Motif(SHAPES[thing], _COLOURS[colour] if colour else _FREE_COLOURS[choice % len(_FREE_COLOURS)])
 
 
 def draw(motif: Motif) -> Image.Image:
-    """Return the square image of a motif, in the mode RGB."""
+    """Render a motif as a square RGB image."""
     side, inks, polygons = _SIDE * _FINER, _inks(motif.colour), polygons_of(motif.drawing)
     points = [point for polygon in polygons if polygon.ink != "back" for point in polygon.points]
     xs, ys = [point.real for point in points], [point.imag for point in points]
     width, height = max(xs) - min(xs), max(ys) - min(ys)
     middle = complex(min(xs) + width / 2, min(ys) + height / 2)
-    # A thing that fills its square looks larger than a slim one. So it is drawn a little smaller.
+    # Square shapes look larger than slim ones, so draw them slightly smaller.
     scale = side * _SHARE / max(width, height, 0.56 * (width + height))
     image = Image.new("RGB", (side, side), inks["back"])
     pen = ImageDraw.Draw(image)
@@ -106,7 +106,7 @@ def draw(motif: Motif) -> Image.Image:
 
 
 def _last_of(known: Iterable[str], name: str) -> str:
-    """Return the known words that stand last in a name, or an empty text. "Egg cup" wins over "cup"."""
+    """Return the phrase that ends last in `name`, or "". Longer phrases win ties, so "egg cup" beats "cup"."""
     text = f" {' '.join(re.findall(r'[a-z]+', name.lower()))} "
     places = ((text.rfind(f" {words.replace('-', ' ')} "), words) for words in known)
     return max(((at + len(words), len(words), words) for at, words in places if at >= 0), default=(0, 0, ""))[2]
@@ -115,7 +115,7 @@ def _last_of(known: Iterable[str], name: str) -> str:
 def _inks(colour: Colour) -> dict[str, Rgb]:
     inks: dict[str, Rgb] = {name: ImageColor.getrgb(code) for name, code in (_INKS | colour._asdict()).items()}
     main, dark = inks["main"], inks["ink"]
-    is_pale = min(main) > 230  # then a lighter tone, and white parts, could not be seen on it
+    is_pale = min(main) > 230  # lighter tones and white would be invisible
     return inks | {
         "dark": _mixed(main, (20, 20, 35), 0.07 if is_pale else 0.24),
         "light": _mixed(main, dark, 0.08) if is_pale else _mixed(main, inks["white"], 0.36),

@@ -1,14 +1,12 @@
-"""Writes the products and customers of a seed to the store. Each transaction writes many of them.
+"""Writes generated products and customers to the store in batched transactions.
 
-The services' own functions make the records (`product_write`, `account_puts`). So they
-also have index entries, and entries in the audit log.
+Records are built by the services' own functions (`product_write`, `account_puts`), and come with the usual index and
+audit log entries.
 
-Existing products and accounts stay as they are. A product is written together with its stock, and an account together
-with its addresses. So after an interrupted run, the next one adds what is missing. Images come in a second pass, for
-the products that have none.
+Existing records are left unchanged. A product is written atomically with its stock, and an account with its addresses,
+so an interrupted run can be resumed. A second pass adds images to products that have none.
 
-All accounts have the same password and the same hash. Hashing takes 25 ms on purpose, which would be a minute for 2,000
-accounts.
+All accounts share one password hash, because at 25 ms each, hashing 2,000 passwords would take a minute.
 """
 
 from __future__ import annotations
@@ -60,34 +58,33 @@ from services.users.email_index import email_key, find_account
 from services.users.public_events import of_address
 from services.users.records import EVENTS, NOBODY, User, address_key, user_key
 
-_EXAMPLE: Final = "This text is an example. The owner of a shop writes their own in the back office, under Setup."
+_EXAMPLE: Final = "This text is an example. Shop owners can write their own in the back office, under Setup."
 _TEXTS: Final = {
-    TextName.TERMS: "This shop sells nothing. Its products are made up, no real money moves, and no parcel is sent.",
+    TextName.TERMS: "This shop sells nothing. Its products are fictional, no real money is charged, and nothing is "
+    "shipped.",
     TextName.RETURNS: "To try a return, open an order that is shipped, and press Return goods.",
     TextName.PRIVACY: "This shop stores what you type into its forms. Do not type real personal data.",
     TextName.IMPRINT: "Example Shop GmbH, Musterstraße 1, 10115 Berlin. This company does not exist.",
 }
 
-# A product with nine variants takes at most 80 operations and compares, and an account with three addresses takes 18. A
-# transaction may have 1,024.
+# A transaction allows 1,024 operations and compares. A product with nine variants needs at most 80, and an account with
+# three addresses needs 18.
 _BATCH: Final = 12
-_AT_ONCE: Final = 4  # batches at a time, so that the store is never idle while the next one is prepared
-_ATTEMPTS_MAX: Final = 8  # an attempt fails only if somebody else writes one of the same records meanwhile
+_AT_ONCE: Final = 4  # batches in flight, to keep the store busy while the next is prepared
+_ATTEMPTS_MAX: Final = 8  # an attempt fails only on a write conflict
 
 T = TypeVar("T")
 Loaded = Callable[[int], None]
-"""Gets the number of records that were done since the last call, for the progress bar."""
+"""Receives the number of records processed since the last call."""
 
 
 class Loading(Struct):
-    """How many records were created, and how many existed before."""
-
     created: int = 0
     existing: int = 0
 
 
 async def load_products(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:
-    """Write the first `count` products of a seed, if they do not exist. Raises `Problem`, `KvError`."""
+    """Create any of a seed's first `count` products that are missing. Raises `Problem` or `KvError`."""
     loading, ids, categories = Loading(), Ids(), Categories(store)
     category_ids = {one.path: await categories.ensure(one.path, None) for one in CATEGORIES[:count]}
 
@@ -107,8 +104,7 @@ async def load_products(store: kvstore.Client, seed: int, count: int, loaded: Lo
 
 
 async def load_prices(store: kvstore.Client) -> None:
-    """Write the tables of tax and shipping and the coupons, and switch invoices on, if the shop has never had any of
-    them. Raises `KvError`."""
+    """Create the tax and shipping tables, coupons and invoicing settings, unless any exist. Raises `KvError`."""
     tables = StoredTables(**asdict(validate_tables(convert(prices.TABLES, PriceTablesInput))))
     writes: list[kvstore.Operation] = [kvstore.Put(TABLES_KEY, encode(tables)), NEW_VERSION]
     for code, coupon in prices.COUPONS.items():
@@ -128,7 +124,7 @@ async def load_texts(store: kvstore.Client) -> None:
 
 
 async def load_manufacturers(store: kvstore.Client) -> None:
-    """Give a made-up manufacturer to each brand, if none of them has one. Raises `KvError`."""
+    """Create a fictional manufacturer for each brand, unless any brand already has one. Raises `KvError`."""
     makers = {
         manufacturer_key(brand): StoredManufacturer(
             f"{brand} GmbH", "Musterstraße 2, 10115 Berlin", "DE", f"info@{slugify(brand)}.example"
@@ -140,8 +136,7 @@ async def load_manufacturers(store: kvstore.Client) -> None:
 
 
 async def load_images(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:
-    """Give images to each of the first `count` products of a seed that exists and has none. Raises `Problem`,
-    `KvError`."""
+    """Add images to any of a seed's first `count` products that have none. Raises `Problem` or `KvError`."""
     loading = Loading()
     drawn: dict[Motif, asyncio.Task[ResizedImage]] = {}
 
@@ -169,29 +164,33 @@ async def load_images(store: kvstore.Client, seed: int, count: int, loaded: Load
             store, [await write_of(one, wanted[one.product.id]) for one in found if not one.product.pictures]
         )
 
-    # Products with the same images come together. Otherwise each batch would send many more files to the store.
+    # Sort by motif, so that the products in a batch share images and far fewer files are sent to the store.
     motifs = (wanted_images(seed, number) for number in range(1, count + 1))
     await _load(iter(sorted(motifs, key=lambda own: list(own.values()))), write, loading, loaded)
     return loading
 
 
-@cache  # a benchmark fills many shops. There are only some 700 motifs, of 10 KB each
+@cache  # benchmarks seed many shops, and there are only about 700 motifs of 10 KB each
 def seed_image(motif: Motif) -> ResizedImage:
-    """Draw a motif, and return its files."""
+    """Render a motif in all stored sizes."""
     return resize_image(draw(motif))
 
 
 def wanted_images(seed: int, number: int) -> dict[str, Motif]:
-    """Return the motif of each variant of a product, by SKU. If their options say no colour, the products of a category
-    take turns with three colours. So neighbours differ, and there are few images to draw."""
+    """Return the motif for each of a product's variants, by SKU.
+
+    Products without a colour cycle through three per category, so that neighbours differ but few images are needed.
+    """
     given, (turn, which) = product(seed, number).product, divmod(number - 1, len(CATEGORIES))
-    noun = given.name.partition(f" {given.tags[0]} ")[2]  # a maker or a series may be called like a colour
+    noun = given.name.partition(f" {given.tags[0]} ")[2]  # brand and series names may contain colour words
     return {one.sku: motif_of(", ".join((noun, *one.options)), which + 2 * (turn % 3)) for one in given.variants}
 
 
 async def load_users(store: kvstore.Client, seed: int, count: int, password: str, loaded: Loaded) -> Loading:
-    """Write the first `count` customers of a seed, if they do not exist. Raises `KvError`, and `Problem`, for example
-    if the password is too common."""
+    """Create any of a seed's first `count` customers that are missing.
+
+    Raises `KvError`, or `Problem` if, for example, the password is too common.
+    """
     check_length(password)
     loading, ids, address_ids = Loading(), Ids(), Ids()
     audit = AuditLog(store, Service.USERS)
@@ -229,7 +228,7 @@ async def load_users(store: kvstore.Client, seed: int, count: int, password: str
 
 
 async def can_sign_in(store: kvstore.Client, email: str, password: str) -> bool:
-    """Return whether the account with this email has this password. An account that existed before may have another."""
+    """Return whether these credentials are valid. A pre-existing account may have a different password."""
     owner = await find_account(store, email)
     record = await store.get(user_key(owner)) if owner is not None else None
     if record is None:
@@ -240,9 +239,9 @@ async def can_sign_in(store: kvstore.Client, email: str, password: str) -> bool:
 
 
 async def _commit(store: kvstore.Client, writes: list[ProductWrite]) -> int:
-    """Carry out the writes in one transaction. Return their number, or -1 if somebody else was faster."""
+    """Commit the writes in one transaction. Return their count, or -1 on a conflict."""
     operations = [one for write in writes for one in write.operations]
-    # A transaction may write a key only once, and products share the files of images.
+    # Deduplicate shared image files, because a transaction may write each key only once.
     puts = {one.key: one for one in operations if isinstance(one, kvstore.Put)}
     operations = [*puts.values(), *(one for one in operations if not isinstance(one, kvstore.Put))]
     if writes and not (await store.txn([one for write in writes for one in write.compare], operations)).succeeded:
@@ -253,8 +252,7 @@ async def _commit(store: kvstore.Client, writes: list[ProductWrite]) -> int:
 async def _load(
     items: Iterator[T], write: Callable[[list[T]], Awaitable[int]], loading: Loading, loaded: Loaded
 ) -> None:
-    """Call `write` with all items, in batches. It returns how many of a batch it created, or -1 if it must be called
-    again with the same batch."""
+    """Pass `items` to `write` in batches. `write` returns the number created, or -1 to have the batch retried."""
 
     async def work() -> None:
         while batch := list(islice(items, _BATCH)):
@@ -263,7 +261,7 @@ async def _load(
                 if created >= 0:
                     break
             else:
-                raise Problem("contended", "Somebody else writes the same records; run the command again")
+                raise Problem("contended", "Another process is writing the same records; run the command again")
             loading.created += created
             loading.existing += len(batch) - created
             loaded(len(batch))
@@ -273,4 +271,4 @@ async def _load(
             for _ in range(_AT_ONCE):
                 group.create_task(work())
     except BaseExceptionGroup as failures:
-        raise failures.exceptions[0] from None  # the other tasks were cancelled, or have the same error
+        raise failures.exceptions[0] from None  # the other tasks were cancelled or failed in the same way

@@ -1,24 +1,24 @@
-"""Reads the drawings of `shapes.toml`, and turns them into polygons.
+"""Parses the drawings in `shapes.toml` into polygons.
 
     "ball" = "main dot 0 0 30; light line 2 -29,0 29,0"
 
-A drawing has parts, with a semicolon or a line break between them. Later parts cover earlier ones. A part is an ink
-(`drawings.py` has their colours), a kind, and numbers. x goes to the right, and y goes down. The place and the size do
-not matter, because each drawing is fitted into its image.
+A drawing is a list of parts, separated by semicolons or newlines and painted in order. Each part consists of an ink
+(see `drawings.py`), a shape and its arguments. x increases to the right and y downwards. Origin and scale are
+arbitrary, because each drawing is fitted to its image.
 
 | part | draws |
 |---|---|
-| `box LEFT TOP RIGHT BOTTOM [RADIUS]` | a rectangle, perhaps with round corners |
+| `box LEFT TOP RIGHT BOTTOM [RADIUS]` | a rectangle, optionally with rounded corners |
 | `oval LEFT TOP RIGHT BOTTOM` | an ellipse |
 | `dot X Y RADIUS` | a disc |
 | `ring X Y RADIUS WIDTH` | a circle |
-| `line WIDTH PATH` | a line with round ends |
-| `fill PATH` | an area |
-| `both PATH` | an area, and its mirror image left of x = 0 |
+| `line WIDTH PATH` | a line with round caps |
+| `fill PATH` | a filled area |
+| `both PATH` | a filled area, mirrored about x = 0 |
 
-A path is a list of points such as `3,4`. A point with `~` bends the line between its neighbours (a quadratic Bézier
-curve). `*3 10 0` at the end of a part draws it three times, each 10 further to the right and 0 further down. `turn 30`
-at the beginning of a drawing turns it clockwise by 30 degrees.
+A path is a list of points such as `3,4`. A `~` prefix marks the control point of a quadratic Bézier curve. Ending a
+part with `*3 10 0` draws it three times, offset by (10, 0) each time. Starting a drawing with `turn 30` rotates it 30
+degrees clockwise.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-_STEPS: Final = 12  # straight units in a curve or a quarter of a circle: enough that they look round
-_SOFT_WIDTH: Final = 1.0  # areas get a line of this width around them, which rounds their corners
+_STEPS: Final = 12  # segments per curve or quarter circle, enough to look smooth
+_SOFT_WIDTH: Final = 1.0  # filled areas are stroked to round their corners
 
 Points = list[complex]  # the real part is x, and the imaginary part is y
 
@@ -42,7 +42,7 @@ class Polygon(NamedTuple):
 
 
 def polygons_of(drawing: str) -> list[Polygon]:
-    """Return the polygons of a drawing, the lowest first. Raises `ValueError` if it breaks the rules above."""
+    """Return a drawing's polygons in painting order. Raises `ValueError` on invalid syntax."""
     polygons: list[Polygon] = []
     turn = 1 + 0j
     for part in filter(str.strip, re.split(r"[;\n]", drawing)):
@@ -78,7 +78,7 @@ def _figure(kind: str, words: list[str]) -> list[Points]:
             return [_circle(complex(x, y), radius)]
         case "ring", [x, y, radius, width]:
             return [_circle(complex(x, y), radius + width / 2) + _circle(complex(x, y), radius - width / 2)[::-1]]
-    raise ValueError(f"This is not a part of a drawing: {kind} {' '.join(words)}")
+    raise ValueError(f"Invalid drawing part: {kind} {' '.join(words)}")
 
 
 def _path(words: list[str]) -> Points:
@@ -95,7 +95,7 @@ def _path(words: list[str]) -> Points:
 
 
 def _line(points: Points, width: float) -> Iterator[Points]:
-    """Yield a polygon with round ends for each straight unit of a line."""
+    """Yield a round-capped polygon for each segment of a line."""
     for start, end in pairwise(points):
         ahead = cmath.phase(end - start)
         half = [cmath.rect(width / 2, ahead + math.pi * (step / _STEPS - 0.5)) for step in range(_STEPS + 1)]
@@ -103,7 +103,7 @@ def _line(points: Points, width: float) -> Iterator[Points]:
 
 
 def _circle(middle: complex, radius: float) -> Points:
-    """Return the points of a circle, clockwise from the right. The last one is the first one again."""
+    """Return a closed circle, clockwise from its rightmost point."""
     return [middle + cmath.rect(radius, math.pi / 2 * step / (2 * _STEPS)) for step in range(8 * _STEPS + 1)]
 
 

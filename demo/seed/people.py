@@ -1,6 +1,6 @@
-"""The customers of a seed, with their postal addresses. The same seed always gives the same customers.
+"""Generates customers and their postal addresses deterministically from a seed.
 
-Nobody gets their email, because the domain `example.com` is reserved (RFC 2606).
+Their emails are undeliverable, because `example.com` is reserved (RFC 2606).
 """
 
 from __future__ import annotations
@@ -85,14 +85,14 @@ _PLACES: Final = (
 
 
 class SeedUser(Struct, frozen=True):
-    """A customer, as the API would get it."""
+    """A customer, in the form of API request bodies."""
 
     account: Registration
     addresses: tuple[AddressInput, ...]
 
 
 def user(seed: int, number: int, password: str) -> SeedUser:
-    """Return customer `number` of a seed. The first one has number 1."""
+    """Return customer `number` of a seed, counting from 1."""
     chance = random.Random(f"user {seed} {number}")
     place = chance.choice(_PLACES)
     first, last = chance.choice(place.first_names.split()), chance.choice(place.last_names.split())
@@ -119,7 +119,7 @@ def _address(chance: random.Random, place: Place, name: str) -> dict[str, Any]:
         "line2": f"c/o {chance.choice(place.last_names.split())}" if chance.random() < 0.1 else "",
         "postal_code": _digits(chance, place.postal_code),
         "city": city,
-        "region": city if place.country in ("ES", "IT") else "",  # their post needs the province, of the same name
+        "region": city if place.country in ("ES", "IT") else "",  # these require a province, named after the city
         "country": place.country,
         "phone": _digits(chance, place.phone) if chance.random() < 0.7 else "",
     }
@@ -131,7 +131,6 @@ def _digits(chance: random.Random, pattern: str) -> str:
 
 
 def _plain(name: str) -> str:
-    """Return a name in ASCII, for an email."""
     folded = "".join(tokenise(name))
     assert folded.isascii(), name
     return folded

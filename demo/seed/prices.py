@@ -1,4 +1,4 @@
-"""Tables of tax and shipping, and coupons, for a shop in Germany. They are test data, and no advice on tax."""
+"""Example tax and shipping tables and coupons for a shop in Germany. This is test data, not tax advice."""
 
 from __future__ import annotations
 

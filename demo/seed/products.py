@@ -1,5 +1,4 @@
-"""The products of a seed, with their first stock. The same seed always gives the same products, however many you
-load."""
+"""Generates products and their initial stock. Each product depends only on the seed and its number."""
 
 from __future__ import annotations
 
@@ -19,20 +18,21 @@ from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.inputs import ProductInput, slugify
 
 _CURRENCY: Final = "EUR"
-# Shares of products that are no longer sold, have no stock, had damaged units, or had a stock count.
 _ARCHIVED: Final = 0.02
 _AT_REDUCED_RATE: Final = ("COF", "PLA")
 _SOLD_OUT: Final = 0.05
 _DAMAGED: Final = 0.15
 _COUNTED: Final = 0.2
-_ON_OFFER: Final = 0.1  # the share of products with a former price
-# Crockford's base 32, which has no characters that look alike.
+_ON_OFFER: Final = 0.1
+# Crockford's base 32, which omits look-alike characters.
 _TAG: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
 
 class SeedProduct(Struct, frozen=True):
-    """A product, as the API would get it, but without its category. `category` is the path of that. `stock` has the
-    adjustments (SKU, delta, reason) in their order. The stock never falls below 0."""
+    """A product in the form of an API request body, with its category path.
+
+    `stock` lists (SKU, delta, reason) adjustments in order. The running total is never negative.
+    """
 
     product: ProductInput
     category: tuple[str, ...]
@@ -45,13 +45,13 @@ class SeedProduct(Struct, frozen=True):
 
 
 def tag_of(seed: int) -> str:
-    """Return two characters for skus and emails, so that the data of two seeds usually differ."""
+    """Return a two-character tag for SKUs and emails, so that different seeds rarely collide."""
     chance = random.Random(f"tag {seed}")
     return "".join(chance.choices(_TAG, k=2))
 
 
 def product(seed: int, number: int) -> SeedProduct:
-    """Return product `number` of a seed. The first one has number 1."""
+    """Return product `number` of a seed, counting from 1."""
     chance = random.Random(f"product {seed} {number}")
     turn, which = divmod(number - 1, len(CATEGORIES))
     category = CATEGORIES[which]
@@ -76,14 +76,13 @@ def product(seed: int, number: int) -> SeedProduct:
         "is_active": chance.random() >= _ARCHIVED,
     }
     stock = tuple((one["sku"], delta, reason) for one in variants for delta, reason in _stock(chance))
-    # `convert` checks the fields in the same way as the body of a request.
+    # `convert` applies the same validation as the API.
     return SeedProduct(msgspec.convert(fields, ProductInput), category.path, stock)
 
 
 @functools.cache
 def _order(seed: int, which: int) -> tuple[tuple[Thing, str, str], ...]:
-    """Return the things of a category with maker and series, in the order in which they are used. Each of some 300
-    combinations comes once before any comes again, and so does each thing."""
+    """Return a category's 300 or so (type, brand, series) combinations, cycling through the types."""
     category, chance = CATEGORIES[which], random.Random(f"order {seed} {which}")
     brands = list(itertools.product(category.makers, SERIES))
     things = chance.sample(category.things, len(category.things))
@@ -92,7 +91,7 @@ def _order(seed: int, which: int) -> tuple[tuple[Thing, str, str], ...]:
 
 
 def _variants(chance: random.Random, thing: Thing, sku: str) -> list[dict[str, Any]]:
-    """Return a variant for each combination of the thing's options."""
+    """Return one variant per combination of option values."""
     options = [OPTIONS[key] for key in thing.options]
     lowest, is_on_offer = _price(chance, thing), chance.random() < _ON_OFFER
     variants = []
@@ -107,7 +106,7 @@ def _variants(chance: random.Random, thing: Thing, sku: str) -> list[dict[str, A
 
 
 def _price(chance: random.Random, thing: Thing) -> int:
-    """Return a price in cents that looks like one of a shop, such as 12.99. Low prices are more frequent."""
+    """Return a realistic price in cents, such as 1299, skewed towards the low end of the range."""
     low, high = math.log(thing.low), math.log(thing.high)
     euros = round(math.exp(chance.triangular(low, high, low + (high - low) / 3)))
     return euros * 100 - chance.choice((1, 5, 10, 0, 50))
@@ -116,7 +115,7 @@ def _price(chance: random.Random, thing: Thing) -> int:
 def _stock(chance: random.Random) -> tuple[tuple[int, str], ...]:
     if chance.random() < _SOLD_OUT:
         return ()
-    first = 1 + int(chance.lognormvariate(3.2, 1.0))  # usually some 25, and sometimes several hundred
+    first = 1 + int(chance.lognormvariate(3.2, 1.0))  # typically about 25, occasionally several hundred
     steps = [(first, "opening stock")]
     if chance.random() < 0.6:
         order = chance.randint(10_000, 99_999)

@@ -1,9 +1,10 @@
-"""The accounts of simulated customers. Many customers share one account, because hashing a password is slow on purpose.
+"""Accounts for simulated customers, who share them because password hashing is slow.
 
-Each account has its own network address, so that rate limits see many clients. It is sent in `X-Forwarded-For`. The
-services believe it if they run with `--trusted-proxy 127.0.0.1`. Access tokens are renewed long before they expire, to
-test refresh tokens as well. If the response to a refresh is lost, the session may be revoked. Then the account signs in
-again. While the user service is unavailable, customers go on with the token that they have.
+Each account sends its own IP address in `X-Forwarded-For`, so that rate limits see many clients. This requires the
+services to run with `--trusted-proxy 127.0.0.1`.
+
+Access tokens are renewed early, to exercise refresh tokens. A lost refresh response may revoke the session, in which
+case the account signs in again. While the user service is unavailable, customers keep using their current token.
 """
 
 from __future__ import annotations
@@ -17,8 +18,7 @@ from typing import Any, Final
 
 from demo.shoppers.client import GaveUp, Refused, Response, ServiceClient, StreamEvent
 
-# The delivery address of all customers.
-# In the tables of the test data, the first is at home, two have other tax rates, and the last is an export.
+# Shipping addresses. In the seeded tax tables, the first is domestic, two have foreign rates and the last is an export.
 ADDRESSES: Final = tuple(
     {"name": "A Shopper", "line1": line1, "postal_code": postal_code, "city": city, "country": country}
     for line1, postal_code, city, country in (
@@ -30,34 +30,33 @@ ADDRESSES: Final = tuple(
 )
 ADDRESS: Final = ADDRESSES[0]
 
-# A token is renewed at a random age between these two. It would be valid for 600 s.
+# Tokens are valid for 600 s, but are renewed at a random age in this range.
 RENEW_AFTER_S: Final = (60.0, 240.0)
-# A token is not used in the last part of its life, because a request may be repeated for a while.
+# Stop using a token this long before it expires, to leave time for retries.
 _MARGIN_S: Final = 120.0
-# Sign-ins at a time. More would only wait for the cores that hash their passwords.
+# Password hashing is CPU-bound, so more concurrent sign-ins would only queue.
 _AT_ONCE_MAX: Final = 4
 _SESSION_OVER: Final = ("invalid_refresh_token", "refresh_token_reused")
 _SIGNED_OUT: Final = ("invalid_token", "token_expired")
 
 
 class Account:
-    """A user account, and the requests of its owner."""
+    """A user account that sends authenticated requests."""
 
     def __init__(
         self, number: int, email: str, password: str, users: ServiceClient, orders: ServiceClient, chance: Random
     ) -> None:
-        """`number` gives the account its network address."""
+        """`number` determines the account's IP address."""
         self.email = email
         self.user_id = 0
         self.newest_before = 0
-        """The id of its newest order from before the simulation."""
+        """The id of the last order placed before the simulation."""
         self.carts_left = 0
-        """The number of carts that its customers left behind."""
         self._password = password
         self._users = users
         self._orders = orders
         self._chance = chance
-        # 198.18.0.0/15 is reserved for tests, so these addresses belong to nobody.
+        # 198.18.0.0/15 is reserved for benchmarking.
         self._headers = {"X-Forwarded-For": f"198.18.{number // 250}.{number % 250 + 1}"}
         self._access = self._account = ""
         self._refresh = ""
@@ -65,19 +64,21 @@ class Account:
         self._renewing = asyncio.Lock()
 
     async def register(self, name: str, age: int) -> None:
-        """Register the account, if it does not exist from an earlier simulation."""
+        """Register the account, unless an earlier simulation already did."""
         body = {"email": self.email, "password": self._password, "name": name, "age": age}
-        with contextlib.suppress(Refused):  # the email is taken. The next sign-in checks that the account is ours
+        with contextlib.suppress(Refused):  # email taken; the next sign-in verifies that the account is ours
             await self._users.send("POST", "/v1/users", body=body, headers=self._headers, allowed=("email_taken",))
 
     async def sign_in(self, allowed: tuple[str, ...] = ()) -> None:
-        """Begin a new session. Raises `Refused` for the problems that are `allowed`."""
+        """Start a new session. Raises `Refused` for the problem codes in `allowed`."""
         body = {"email": self.email, "password": self._password}
         self._take(await self._users.send("POST", "/v1/sessions", body=body, headers=self._headers, allowed=allowed))
 
     async def sign_in_or_register(self, name: str, age: int) -> None:
-        """Begin a new session. If the account does not exist, register it first. If it does, this costs only one
-        password hash, and does not count for the throttle of registrations."""
+        """Sign in, registering first if necessary.
+
+        For an existing account, this costs only one password hash and avoids the registration throttle.
+        """
         try:
             await self.sign_in(allowed=("wrong_credentials",))
         except Refused:
@@ -85,7 +86,7 @@ class Account:
             await self.sign_in()
 
     async def token(self) -> str:
-        """Return an access token. Renews it if it is old. While it is still good, only one caller waits for that."""
+        """Return an access token, renewing it when due. Other callers keep using the old one while it is valid."""
         now = time.monotonic()
         if now < self._renew_at or (self._renewing.locked() and now < self._good_until):
             return self._access
@@ -99,7 +100,7 @@ class Account:
         return self._access
 
     async def account_token(self) -> str:
-        """Return a token for the user service. Renews it if it is old."""
+        """Return a token for the user service, renewing it when due."""
         await self.token()
         return self._account
 
@@ -125,7 +126,7 @@ class Account:
     async def ask(
         self, method: str, template: str, *parts: object, allowed: tuple[str, ...] = (), **more: Any
     ) -> Response:
-        """Send a request to the order service. Raises `Refused`, `GaveUp`, `Broken`."""
+        """Send a request to the order service. Raises `Refused`, `RetryTimeout` or `UnexpectedResponse`."""
         token = await self.token()
         more["headers"] = self._headers | more.get("headers", {})
         try:
@@ -135,44 +136,43 @@ class Account:
         except Refused as refused:
             if refused.code not in _SIGNED_OUT:
                 raise
-        if token == self._access:  # the session was revoked, because the response to a refresh came too late
+        if token == self._access:  # the session was revoked because a refresh response arrived too late
             self._renew_at = self._good_until = 0.0
         return await self._orders.send(method, template, *parts, token=await self.token(), allowed=allowed, **more)
 
     async def do(
         self, template: str, *parts: object, key: str, body: Any = None, allowed: tuple[str, ...] = (), seen: str = "*"
     ) -> Response:
-        """Send a command with POST. The service carries it out once, even if it has to be retried. `seen` is the
-        version of the order that the command is for, or `*` for any."""
+        """POST an idempotent command. `if_match` is the expected order version, or `*` for any."""
         headers = {"If-Match": seen}
         return await self.ask("POST", template, *parts, key=key, body=body, allowed=allowed, headers=headers)
 
     async def events(self, order_id: int, after: int = 0) -> AsyncGenerator[StreamEvent, None]:
-        """Return the stream of an order's events after number `after`."""
+        """Stream an order's events, starting after sequence number `after`."""
         path = "/v1/orders/{}/events/stream"
         return self._orders.stream(path, order_id, token=await self.token(), after=after)
 
 
 class Guest(Account):
-    """A customer without an account, for one order. Each has its own email and network address."""
+    """A customer who places one order without an account, using a random email and IP address."""
 
     def __init__(self, like: Account, chance: Random) -> None:
-        """The guest talks to the same services as `like`."""
+        """Create a guest who shares the service clients of `account`."""
         super().__init__(0, f"guest{chance.getrandbits(48)}@example.com", "", like._users, like._orders, chance)
         self._headers = {"X-Forwarded-For": f"198.19.{chance.randrange(256)}.{chance.randrange(256)}"}
 
     async def token(self) -> str:
-        """Return the token of the order, or an empty text before it is placed."""
+        """Return the order's token, or "" if no order has been placed yet."""
         return self._access
 
     def take_order(self, body: Any) -> Any:
-        """Keep the token from the response to `POST /v1/guest-orders`, and return the order."""
+        """Store the token from a `POST /v1/guest-orders` response, and return the order."""
         self._access, self.user_id = body["token"], body["order"]["user_id"]
         return body["order"]
 
 
 async def open_accounts(accounts: list[Account]) -> None:
-    """Register all accounts, sign in, and find their newest orders."""
+    """Register and sign in every account, and record its latest order."""
     at_once = asyncio.Semaphore(_AT_ONCE_MAX)
 
     async def one(number: int, account: Account) -> None:

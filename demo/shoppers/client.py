@@ -1,11 +1,9 @@
-"""Sends the requests of customers and staff, and checks the responses.
+"""An HTTP client for simulated users, which retries requests and validates responses.
 
-A request without a response, or with status 429 or 503, is retried with the same Idempotency-Key. Any other response
-must be a success or a problem that the caller allows. Everything else is an error of the services: it is counted, and
-ends the visit.
+Requests that get no response, a 429 or a 503 are retried with the same Idempotency-Key. Any other response must be a
+success or a problem that the caller expects. Anything else is recorded as a service error and ends the visit.
 
-A service may have several addresses, one for each process. Each attempt goes to a random one. So a repeated request
-often reaches another process.
+If a service has several URLs, each attempt picks one at random, so retries often reach a different process.
 """
 
 from __future__ import annotations
@@ -25,12 +23,12 @@ from services.contracts.catalogue.products import escaped
 from services.shared.http.responses import PROBLEM_TYPE
 from services.shared.problems import PROBLEMS
 
-# Without the store, the services respond after 5 s. Only a stopped process takes longer.
+# The services respond within 5 s even if the store is down. Only a suspended process takes longer.
 ATTEMPT_TIMEOUT_S: Final = 12.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(ATTEMPT_TIMEOUT_S)
-# The shortest and the longest pause before the next attempt, as people make one before they press the button again.
+# The range of delays between attempts, roughly how long a person waits before clicking again.
 PAUSES_S: Final = (0.2, 1.5)
-_BODY_CHARS: Final = 400  # the part of a response that an error message quotes
+_BODY_CHARS: Final = 400  # how much of a response body to quote in error messages
 
 
 class Response(NamedTuple):
@@ -41,7 +39,7 @@ class Response(NamedTuple):
 
 
 class Refused(Exception):
-    """The response is a problem that the caller allows."""
+    """The service returned a problem that the caller expects."""
 
     def __init__(self, code: str, body: Any) -> None:
         super().__init__(f"{body.get('detail', '')} [{code}]")
@@ -49,15 +47,15 @@ class Refused(Exception):
 
 
 class GaveUp(Exception):
-    """There was no response in time. The request may have been carried out or not."""
+    """Retries timed out. The request may or may not have been executed."""
 
 
 class Broken(Exception):
-    """The response is an error of the services. It was counted already."""
+    """A service returned an incorrect response. `ServiceClient` records it in the tally before raising."""
 
 
 class StreamEvent(NamedTuple):
-    """An event of an order's stream."""
+    """An event from an order's stream."""
 
     seq: int
     type: str
@@ -65,7 +63,7 @@ class StreamEvent(NamedTuple):
 
 
 class ServiceClient:
-    """A client of one service. Each simulated customer has its own."""
+    """A client for one service."""
 
     def __init__(
         self,
@@ -95,9 +93,11 @@ class ServiceClient:
         query: str = "",
         headers: dict[str, str] | None = None,
     ) -> Response:
-        """Send a request until there is a response. `template` is the path with `{}` for each of `parts`. `allowed` are
-        the codes of problems that may come. `body` is sent as JSON, unless it is bytes. Raises `Refused`,
-        `GaveUp`, `Broken`."""
+        """Send a request, retrying until it gets a definite response.
+
+        `template` is the path, with a `{}` for each of `parts`. `allowed` lists the expected problem codes. `body` is
+        sent as JSON unless it is bytes. Raises `Refused`, `RetryTimeout` or `UnexpectedResponse`.
+        """
         endpoint = f"{method} {template}"
         path = template.format(*(escaped(str(part)) for part in parts)) + query
         headers = dict(headers or {})
@@ -139,8 +139,7 @@ class ServiceClient:
         attempts: int,
         allowed: Sequence[str],
     ) -> Response | None:
-        """Check a response and return it. None means that the request has to be sent again. Raises `Refused`,
-        `Broken`."""
+        """Return the parsed response, or None to retry. Raises `Refused` or `UnexpectedResponse`."""
         status = response.status
         try:
             body = msgspec.json.decode(raw) if raw else None
@@ -166,7 +165,7 @@ class ServiceClient:
         raise Refused(code, body)
 
     async def stream(self, template: str, *parts: object, token: str, after: int) -> AsyncGenerator[StreamEvent, None]:
-        """Yield the events after number `after`, until the stream ends or the connection is lost. Raises `Broken`."""
+        """Yield events after sequence number `after` until the stream closes. Raises `UnexpectedResponse`."""
         endpoint = f"GET {template}"
         url = self._chance.choice(self._urls) + template.format(*parts)
         headers = {"Authorization": f"Bearer {token}"}
@@ -177,7 +176,7 @@ class ServiceClient:
         try:
             async with self._session.get(url, headers=headers, timeout=timeout) as response:
                 if response.status != 200:
-                    with suppress(Refused):  # the session was just revoked. The next request gets a new token
+                    with suppress(Refused):  # the session was just revoked; the next request renews the token
                         self._judged(endpoint, template, response, await response.read(), began, 1, ("invalid_token",))
                     return
                 self._tally.record(endpoint, "200", _since_ms(began))
@@ -191,7 +190,7 @@ class ServiceClient:
                     elif name == b"data":
                         after += 1
                         if seq != after:
-                            self._fail(f"{url}: event {seq} came instead of {after}")
+                            self._fail(f"{url}: received event {seq}, expected {after}")
                         yield StreamEvent(seq, type_, msgspec.json.decode(value))
         except (aiohttp.ClientError, TimeoutError, OSError):
             self._tally.record(endpoint, "connection_lost", _since_ms(began))

@@ -22,12 +22,15 @@ from services.users.service import create_staff
 
 STAFF_EMAIL: Final = "shoppers-staff@example.com"
 _REFRESH_S: Final = 0.25
-_WIDTH: Final = 120  # the width of tables if the output is not a terminal
+_WIDTH: Final = 120  # table width when the output is not a terminal
 
 
 class ShoppersReport(Struct, frozen=True, kw_only=True):
-    """The output with `--json`. `problems` counts unsuccessful responses by code, and requests without a response.
-    `errors` is the number of errors of the services, and `stories` describes the first hundred."""
+    """The `--json` output.
+
+    `problems` counts failed requests by problem code or network error. `errors` counts service errors, and `stories`
+    describes the first hundred.
+    """
 
     passed: bool
     seed: int
@@ -44,8 +47,7 @@ class ShoppersReport(Struct, frozen=True, kw_only=True):
 
 
 async def run_shoppers(endpoints: str, options: Options, as_json: bool) -> int:
-    """Run a simulation, and print its report. Returns the exit code: 0 if no response was wrong and nothing was
-    lost."""
+    """Run a simulation, print its report and return the exit code, which is 0 if no errors were found."""
     console = Console(stderr=as_json, highlight=False)
     credentials = await staff_of(endpoints)
     began = time.monotonic()
@@ -61,7 +63,7 @@ async def run_shoppers(endpoints: str, options: Options, as_json: bool) -> int:
                 showing.cancel()
                 await asyncio.gather(showing, return_exceptions=True)
     except (GaveUp, Broken) as error:
-        console.print(f"[red]✗[/] the services do not work: {error}", soft_wrap=True)
+        console.print(f"[red]✗[/] the simulation failed: {error}", soft_wrap=True)
         return 1
     report = report_of(simulation, lasted_s, read_back)
     if as_json:
@@ -72,8 +74,10 @@ async def run_shoppers(endpoints: str, options: Options, as_json: bool) -> int:
 
 
 async def staff_of(endpoints: str) -> StaffCredentials:
-    """Create the staff account of the simulation, with a new password each time. It is an admin, because it switches
-    invoices on, and refunds transfers as store credit. Raises `KvError`."""
+    """Create the simulation's staff account, or reset its password. Raises `KvError`.
+
+    It needs the admin role to enable invoicing and to refund bank transfers as store credit.
+    """
     credentials = StaffCredentials(STAFF_EMAIL, secrets.token_urlsafe(18))
     async with kvstore.connect(endpoints) as store:
         await create_staff(store, credentials.email, credentials.password, "Staff", 40, Role.ADMIN, replace=True)
@@ -81,7 +85,6 @@ async def staff_of(endpoints: str) -> StaffCredentials:
 
 
 def report_of(simulation: Simulation, lasted_s: float, read_back: int) -> ShoppersReport:
-    """Make the report of a simulation. `read_back` is the number of orders that were read again at the end."""
     tally = simulation.tally
     return ShoppersReport(
         passed=not tally.error_count,
@@ -100,7 +103,7 @@ def report_of(simulation: Simulation, lasted_s: float, read_back: int) -> Shoppe
 
 
 def show_report(console: Console, report: ShoppersReport) -> None:
-    """Print a report for people."""
+    """Print a human-readable report."""
     if not console.is_terminal:
         console.width = _WIDTH
     endpoints = Table("endpoint", title="Responses", title_justify="left", box=None, pad_edge=False)
@@ -127,7 +130,7 @@ def show_report(console: Console, report: ShoppersReport) -> None:
 
 
 async def _show(console: Console, simulation: Simulation, began: float) -> None:
-    """Show a progress bar with the numbers so far, until cancelled."""
+    """Display a progress bar with running totals until cancelled."""
     total_s = 60 * simulation.options.minutes
     tally: Tally = simulation.tally
     columns = (BarColumn(), TimeRemainingColumn(), TextColumn("{task.description}"))

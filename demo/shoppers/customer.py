@@ -1,7 +1,7 @@
-"""A customer's visit: they look at products, order, pay, and wait for the parcel. Some change their mind on the way.
+"""A simulated customer's visit: browse, order, pay and wait for delivery, or drop out along the way.
 
-Chance decides what a customer does. Every visit has an outcome, which is counted. The ledger checks what the services
-say about orders.
+Each step is chosen at random. The visit's outcome is counted in the tally, and order responses are checked against the
+ledger.
 """
 
 from __future__ import annotations
@@ -40,35 +40,37 @@ ODD: Final = (
 ACTION: Final = ("tok_requires_action",)
 TOKENS: Final = ((GOOD, 50), (DECLINED, 10), (ODD, 25), (ACTION, 15))
 
-GUESTS: Final = 0.2  # the share of the visits
-PAYMENTS_MAX: Final = 3  # cards that a customer tries before they give up
-CARTS_LEFT_MAX: Final = 8  # abandoned carts of an account. The service allows 20 carts, and others are in use
+GUESTS: Final = 0.2
+PAYMENTS_MAX: Final = 3  # payment attempts before a customer gives up
+CARTS_LEFT_MAX: Final = 8  # per account; leaves room for active carts within the service's limit of 20
 POLL_MIN_S: Final = 0.3
 POLL_MAX_S: Final = 2.0
-_WAIT_S: Final = 2  # for the result of a payment, in one request
+_WAIT_S: Final = 2
 _ACTION_TIMEOUT_S: Final = 5.0
 _ENDED: Final = frozenset({"partially_captured", "captured", "voided", "failed"})
-_GONE: Final = ("insufficient_stock", "coupon_used_up", "order_state", "customer_erased")  # a late transfer is refused
-_WITHOUT_CARD: Final = {"redirect": 3, "qr": 1, "transfer": 1, "on_delivery": 1, "account": 2}  # with their weights
+_GONE: Final = ("insufficient_stock", "coupon_used_up", "order_state", "customer_erased")
+_WITHOUT_CARD: Final = {"redirect": 3, "qr": 1, "transfer": 1, "on_delivery": 1, "account": 2}
 WORDS: Final = ("hot", "cup", "kettle", "lamp", "oak")
 
 
 class Habits(Struct, frozen=True, kw_only=True):
-    """The same for all customers: the products that they buy, the pause between two steps, and how long they wait for a
-    payment or a parcel."""
+    """Settings shared by all customers.
+
+    `think_s` is the mean delay between steps, and `patience_s` is how long they wait for a payment or delivery.
+    """
 
     skus: tuple[str, ...]
     think_s: float
     patience_s: float
-    shop_url: str = os.environ.get("SHOP_URL") or SHOP_URL  # where they come back to from a payment
+    shop_url: str = os.environ.get("SHOP_URL") or SHOP_URL  # the return URL for payments
 
 
 class Left(Exception):
-    """The customer has left. The message is the outcome of the visit."""
+    """Ends a visit early. The message names the outcome."""
 
 
 class Customer:
-    """One visit."""
+    """A customer making a single visit."""
 
     def __init__(
         self,
@@ -81,8 +83,7 @@ class Customer:
         desk: ReturnsDesk,
         chance: Random,
     ) -> None:
-        """`staff` enters payments by telephone, which are only authorised at first. `orders` is for event streams, and
-        `session` for the page of the bank."""
+        """`staff` enters telephone payments, which are captured manually. `session` is used for the bank's page."""
         self._account = Guest(account, chance) if chance.random() < GUESTS else account
         self._staff = staff
         self._session = session
@@ -93,14 +94,14 @@ class Customer:
         self._chance = chance
         self._address = chance.choice(ADDRESSES)
         self._coupon = {"coupon": chance.choice(COUPONS)} if self._happens(0.4) else {}
-        self._method: Any = None  # the way to pay without a token that this customer tries first
+        self._method: Any = None  # a non-card payment method to try first
 
     @property
     def _is_guest(self) -> bool:
         return isinstance(self._account, Guest)
 
     async def visit(self) -> None:
-        """Make the visit, and count its outcome. Raises nothing."""
+        """Run the visit and count its outcome, including failed requests."""
         try:
             outcome = await self._visit()
         except Left as left:
@@ -133,7 +134,7 @@ class Customer:
             return await self._cancel(note, "cancelled")
         return await self._wait_for_parcel(note)
 
-    # --- looking and ordering -----------------------------------------------------------------------------------------
+    # --- browsing and ordering ----------------------------------------------------------------------------------------
 
     async def _look_around(self) -> None:
         chance, account = self._chance, self._account
@@ -182,7 +183,7 @@ class Customer:
                 cart = (
                     await self._account.ask("DELETE", "/v1/carts/{}/lines/{}", cart["id"], sku, allowed=("not_found",))
                 ).body
-            except Refused:  # an earlier attempt has deleted it, but its response was lost
+            except Refused:  # an earlier attempt deleted it, but the response was lost
                 cart = (await self._account.ask("GET", "/v1/carts/{}", cart["id"])).body
         if self._happens(0.08):
             if self._account.carts_left < CARTS_LEFT_MAX and self._happens(0.3):
@@ -193,11 +194,11 @@ class Customer:
         placement = {"cart_id": cart["id"], "cart_version": cart["version"], "ship_to": self._address}
         query = "?" + urlencode({"country": self._address["country"], **self._coupon})
         cart = (await self._account.ask("GET", "/v1/carts/{}", cart["id"], query=query)).body
-        if cart["problem"]:  # the coupon is used up, and the total is that without it
+        if cart["problem"]:  # the coupon is exhausted, and the total excludes it
             self._coupon = {}
         if cart["total"] is not None:
             placement["expected_total"] = cart["total"]
-        if self._happens(0.3):  # the customer reads the terms, and prices may change meanwhile
+        if self._happens(0.3):  # prices may change while the customer reads the terms
             await self._think()
         try:
             return await self._place(lines, placement | paying, cart["id"])
@@ -206,15 +207,16 @@ class Customer:
             raise
 
     async def _delete_cart(self, cart_id: int) -> None:
-        with suppress(Refused):  # an earlier attempt has deleted it
+        with suppress(Refused):  # an earlier attempt deleted it
             await self._account.ask("DELETE", "/v1/carts/{}", cart_id, allowed=("not_found",))
 
     async def _place(self, lines: dict[str, int], body: dict[str, Any], cart_id: int | None) -> OrderNote:
         account = self._account
         placement = self._ledger.asks(account, lines, cart_id)
         if "ship_to" in body:
-            email = f"buyer-{self._chance.getrandbits(64):x}@example.com"  # one mailbox would get only some emails
-            if self._method and self._method["flow"] == "on_delivery":  # that needs the account's own email
+            # unique, because emails are limited per recipient.
+            email = f"buyer-{self._chance.getrandbits(64):x}@example.com"
+            if self._method and self._method["flow"] == "on_delivery":  # requires the account's own email
                 email = self._account.email
             body = body | {"contact": {"email": email, "language": self._chance.choice(("en", "zh"))}}
             if self._happens(0.2):
@@ -228,7 +230,7 @@ class Customer:
                 "unpaid_limit",
                 "email_not_verified",
                 "payment_method_unavailable",
-            )  # some leave many orders unpaid
+            )
             path = "/v1/guest-orders" if self._is_guest else "/v1/orders"
             responses = await self._command(path, body=body | self._coupon, allowed=allowed)
         except Refused as refused:
@@ -249,7 +251,7 @@ class Customer:
     # --- paying -------------------------------------------------------------------------------------------------------
 
     def _payment(self, number: int) -> dict[str, Any]:
-        """Return the body of a customer's payment. The first one has the number 0."""
+        """Return the request body for payment attempt `number`, counting from 0."""
         if self._method and number == 0:
             return {"provider": self._method["provider"], "return_url": self._habits.shop_url}
         tokens: Sequence[str] = GOOD
@@ -261,14 +263,14 @@ class Customer:
         return body
 
     async def _begin_payment(self, note: OrderNote, number: int, is_manual: bool) -> int:
-        """Begin to pay the order, and return the attempt. Raises `Left`."""
+        """Start a payment and return its attempt number. Raises `CustomerLeft`."""
         body = self._payment(number) | ({"capture": "manual"} if is_manual else {})
         known = note.known()
         path = "/v1/orders/{}/payments"
         allowed = (
             "order_state",
             "payment_in_progress",
-            "insufficient_stock",  # the goods of an unreserved order are gone
+            "insufficient_stock",  # the order had no reservation, and its items sold out
             "email_not_verified",
             "payment_method_unavailable",
         )
@@ -282,14 +284,16 @@ class Customer:
         return int(payment["attempt"])
 
     async def _pay(self, note: OrderNote, *, has_begun: bool) -> None:
-        """Pay the order. Returns when it is paid, or authorised if staff capture the money later. `has_begun`: the
-        order was placed with its first payment. Raises `Left`."""
+        """Pay for the order, returning once the payment is captured or authorised. Raises `CustomerLeft`.
+
+        `is_started` means that the first payment was submitted with the order.
+        """
         for number in range(PAYMENTS_MAX):
             attempt, is_manual = 1, False
             if number or not has_begun:
                 is_manual = self._happens(0.25) and (not self._method or self._method["flow"] == "redirect")
                 attempt = await self._begin_payment(note, number, is_manual)
-            if self._happens(0.05):  # the customer does not wait, and tries another card
+            if self._happens(0.05):  # try another card without waiting
                 continue
             payment = await self._until_paid(note, attempt, is_manual)
             if payment["state"] == "requires_action" and payment["flow"] == "transfer":
@@ -306,14 +310,14 @@ class Customer:
         raise Left("payment_failed")
 
     async def _transfer(self, note: OrderNote, payment: Any) -> Any:
-        """Transfer the money, which staff see at once. Returns the payment after that. Raises `Left`."""
-        if self._happens(0.15):  # the customer would rather use a card
+        """Have staff record a bank transfer, and return the updated payment. Raises `CustomerLeft`."""
+        if self._happens(0.15):  # switch to a card instead
             return payment
         is_late = self._happens(0.3)
         is_accepted = is_late and self._happens(0.5)
-        if is_accepted:  # staff cancel while the money is on its way
+        if is_accepted:  # staff cancel while the transfer is in transit
             await self._command("/v1/orders/{}/cancel", note.id, body={"reason": "not paid"}, by=self._staff)
-        elif is_late:  # or the customer does
+        elif is_late:  # the customer cancels
             await self._cancel(note, "")
         if is_late:
             await self._until_paid(note, payment["attempt"], False, beyond="requires_action")
@@ -335,7 +339,7 @@ class Customer:
         return marked
 
     async def _at_the_bank(self, note: OrderNote, payment: Any, is_manual: bool) -> Any:
-        """Approve or refuse the payment at the page of the bank. Returns the payment after that. Raises `Left`."""
+        """Approve or refuse the payment on the bank's page, and return its new state. Raises `CustomerLeft`."""
         if self._happens(0.15):
             raise Left("left_at_the_bank")
         if self._happens(0.15):  # the customer closes the page, and tries another card
@@ -354,8 +358,7 @@ class Customer:
         return await self._until_paid(note, payment["attempt"], is_manual, beyond="requires_action")
 
     async def _until_paid(self, note: OrderNote, attempt: int, is_manual: bool, beyond: str = "") -> Any:
-        """Wait until the payment has ended or the customer has to act, and return it. Ignores the state `beyond`.
-        Raises `Left`."""
+        """Return the payment once it has finished or needs customer action. Raises `CustomerLeft` on timeout."""
         wanted = _ENDED | ({"authorised"} if is_manual else set()) | ({"requires_action"} - {beyond})
         streams = self._happens(0.3)
         query = f"?wait={_WAIT_S}" if not streams and self._happens(0.6) else ""
@@ -388,7 +391,7 @@ class Customer:
             return
         await asyncio.sleep(POLL_MIN_S)
 
-    # --- afterwards ---------------------------------------------------------------------------------------------------
+    # --- after payment ------------------------------------------------------------------------------------------------
 
     async def _cancel(self, note: OrderNote, outcome: str) -> str:
         known = note.known()
@@ -439,8 +442,10 @@ class Customer:
         allowed: tuple[str, ...] = (),
         by: Account | None = None,
     ) -> list[Any]:
-        """Send a command, and return its response. One customer in twenty presses the button twice: then there are two
-        responses, which must be equal."""
+        """Send a command and return a list of response bodies.
+
+        One command in twenty is sent twice, to simulate a double click. The two responses must match.
+        """
         key = self._key()
 
         async def once() -> Any:

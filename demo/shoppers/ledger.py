@@ -1,13 +1,12 @@
-"""Remembers what the services have acknowledged, and checks that it stays true.
+"""Records what the services have acknowledged, and checks later responses against it.
 
-- An order that was acknowledged exists exactly once, and keeps its lines.
-- A state can only follow from an earlier one by the tables of `services/contracts/states.py`.
+- An acknowledged order exists exactly once, and its lines never change.
+- States change only as the tables in `services/contracts/states.py` allow.
 - Captured and refunded amounts never decrease.
-- Money moves at the provider without the shop only if that is announced: `paid_late`, `refunds_failed`.
-- A request without a response may have placed an order or not. But there is no order that nobody asked for.
+- Changes initiated at the provider must be declared beforehand, in `paid_late` or `refunds_failed`.
+- An unanswered request may or may not have placed an order, but no order exists without a request.
 
-Two responses may overtake each other. So the caller gets `OrderNote.known` before it sends a request, and the response
-is compared with that.
+Responses can arrive out of order, so each is compared with a `TrackedOrder.snapshot` taken before its request was sent.
 """
 
 from __future__ import annotations
@@ -35,18 +34,21 @@ from services.contracts.states import (
     StateMachine,
 )
 
-# Orders that are checked at a time at the end. This is not a load test.
+# Kept low, because the final check is not a load test.
 _AT_ONCE_MAX: Final = 16
 
 Fact = tuple[str, int]
-"""A part of an order, such as `("payment", 2)`. The order itself is `("order", 0)`."""
+"""Identifies a part of an order, such as `("payment", 2)`."""
 THE_ORDER: Final[Fact] = ("order", 0)
 Lines = tuple[tuple[str, int], ...]
 
 
 def _reachable(machine: StateMachine[Any, Any], *without: StrEnum) -> dict[str, frozenset[str]]:
-    """Return for each state the set of states that can follow, with the state itself. `without` are events that
-    happen only if money moves at the provider without the shop. `Ledger.saw` allows that where it is announced."""
+    """Map each state to the states reachable from it, including itself.
+
+    `excluded_events` happen only when money moves outside the shop's control. `Ledger.check_state` allows for the
+    declared cases.
+    """
     following: dict[str, set[str]] = {}
     for transition in machine.transitions:
         if any(transition.event is event for event in without):
@@ -72,7 +74,7 @@ _REACHABLE: Final = {
 
 
 class Known(NamedTuple):
-    """The known states and amounts of an order at one moment."""
+    """An order's known states and amounts at a point in time."""
 
     states: Mapping[Fact, str]
     captured: int
@@ -80,7 +82,7 @@ class Known(NamedTuple):
 
 
 class Placement(Struct, eq=False):
-    """A request for an order."""
+    """A request to place an order."""
 
     account: Account
     lines: Lines
@@ -88,7 +90,7 @@ class Placement(Struct, eq=False):
 
 
 class OrderNote(Struct, eq=False):
-    """The latest known facts about an order."""
+    """The latest known state of an acknowledged order."""
 
     id: int
     number: str
@@ -111,7 +113,7 @@ class OrderNote(Struct, eq=False):
 
 
 class Ledger:
-    """All acknowledged orders. It reports each contradiction as an error of the tally."""
+    """Tracks all acknowledged orders, and reports inconsistencies to the tally as errors."""
 
     def __init__(self, tally: Tally) -> None:
         self._tally = tally
@@ -121,22 +123,21 @@ class Ledger:
         self.reopened: set[int] = set()
         """The payments whose money may arrive after they have ended, as order and attempt."""
         self.refunds_failed: Counter[int] = Counter()
-        """For each order, the minor units of the refunds that may fail after they have succeeded."""
+        """The amount of successful refunds that may be reversed, in minor units, by order id."""
 
     # --- during the simulation ----------------------------------------------------------------------------------------
 
     def asks(self, account: Account, lines: Mapping[str, int], cart_id: int | None = None) -> Placement:
-        """Note that an order is about to be placed. Call it before the request is sent."""
+        """Record an attempt to place an order. Call this before sending the request."""
         placement = Placement(account, tuple(sorted(lines.items())), cart_id)
         self._outcome_unknown.add(placement)
         return placement
 
     def refused(self, placement: Placement) -> None:
-        """Note that the order was refused."""
         self._outcome_unknown.discard(placement)
 
     def placed(self, placement: Placement, body: Any) -> OrderNote:
-        """Note that the order was acknowledged. May be called again for the same response."""
+        """Record an acknowledged order. Idempotent."""
         self._outcome_unknown.discard(placement)
         note = self.orders.get(body["id"])
         if note is None:
@@ -146,31 +147,31 @@ class Ledger:
             )
             self.orders[note.id] = note
             if note.lines != placement.lines or body["user_id"] != placement.account.user_id:
-                self._violation("order_differs", f"order {note.id} has {note.lines}, not {placement.lines}")
+                self._violation("order_differs", f"order {note.id} has {note.lines}, expected {placement.lines}")
         return note
 
     def saw_order(self, note: OrderNote, known: Known, body: Any) -> None:
-        """Check an order that was read. `known` is the value of `note.known()` from before the request."""
+        """Check an order response against a `snapshot` taken before the request."""
         self.saw(note, known, THE_ORDER, body["state"])
         same = (body["id"], body["number"], _lines(body), body["total"], body["user_id"])
         was = (note.id, note.number, note.lines, note.total, note.account.user_id)
         if same != was:
-            self._violation("order_differs", f"order {note.id} is {same}, and was {was}")
+            self._violation("order_differs", f"order {note.id} is {same}, expected {was}")
         for name, may_fall in (("captured", 0), ("refunded", self.refunds_failed[note.id])):
             if body[name] < getattr(known, name) - may_fall:
-                self._violation("money_went_back", f"order {note.id}: {name} was {known}, and is {body[name]}")
+                self._violation("money_went_back", f"order {note.id}: {name} fell to {body[name]} from {known}")
         note.captured = max(note.captured, body["captured"])
         note.refunded = max(note.refunded, body["refunded"])
 
     def saw(self, note: OrderNote, known: Known, fact: Fact, state: str) -> None:
-        """Check the state of a part of an order. The first known state may be any."""
+        """Check and record the state of one part of an order. Any state is valid the first time."""
         reachable = _REACHABLE[fact[0]]
         before = known.states.get(fact)
         is_late = (fact[0], state) == ("payment", "captured") and (note.id, fact[1]) in self.paid_late
-        if fact == THE_ORDER and note.id in self.reopened:  # it may begin again, from any state
+        if fact == THE_ORDER and note.id in self.reopened:  # a reopened order can move to any state
             return
         if before is not None and state not in reachable[before] and not is_late:
-            self._violation("went_back", f"order {note.id}: {fact[0]} {fact[1]} was {before}, and is {state}")
+            self._violation("went_back", f"order {note.id}: {fact[0]} {fact[1]} went from {before} to {state}")
         latest = note.states.get(fact)
         if latest is None or state in reachable[latest]:
             note.states[fact] = state
@@ -181,7 +182,10 @@ class Ledger:
     # --- at the end ---------------------------------------------------------------------------------------------------
 
     async def read_back(self, accounts: list[Account]) -> int:
-        """Read all acknowledged orders again, and check them. Returns how many there are. Raises `GaveUp`, `Broken`."""
+        """Re-read and check all acknowledged orders, and return the count.
+
+        Raises `RetryTimeout` or `UnexpectedResponse`.
+        """
         listed: dict[int, Any] = {}
         for account in accounts:
             found = await self._orders_of(account)
@@ -190,7 +194,7 @@ class Ledger:
         at_once = asyncio.Semaphore(_AT_ONCE_MAX)
         async with asyncio.TaskGroup() as group:
             for note in self.orders.values():
-                if note.id not in listed and not isinstance(note.account, Guest):  # a guest has no list
+                if note.id not in listed and not isinstance(note.account, Guest):  # guests cannot list orders
                     self._violation("order_lost", f"order {note.id} of user {note.account.user_id} is not listed")
                 group.create_task(self._read_parts(note, at_once))
         return len(self.orders)
@@ -215,14 +219,14 @@ class Ledger:
             query = f"?limit=100&starting_after={page['next_cursor']}"
 
     def _judge_unasked(self, account: Account, listed: Mapping[int, Any]) -> None:
-        """Check the orders that were never acknowledged. Each must belong to one request that got no response."""
+        """Check that each unacknowledged order matches a distinct unanswered request."""
         unknown = Counter((one.lines, one.cart_id) for one in self._outcome_unknown if one.account is account)
         for order_id, body in listed.items():
             if order_id in self.orders:
                 continue
             asked = (_lines(body), body["cart_id"])
             if not unknown[asked]:
-                self._violation("order_unasked", f"order {order_id} of {asked}: nobody asked for it, or for fewer")
+                self._violation("order_unasked", f"order {order_id} with {asked} has no matching request")
             unknown[asked] -= 1
 
     async def _read_parts(self, note: OrderNote, at_once: asyncio.Semaphore) -> None:

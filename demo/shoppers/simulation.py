@@ -1,8 +1,8 @@
-"""Runs a simulation: prepares accounts and products, and starts customers and staff.
+"""Sets up accounts and products, and runs the simulated customers and staff.
 
-There are `shoppers` customers at a time. When one leaves, the next one comes, at once or at a certain `rate`. When the
-time is over, nobody else comes, and present customers have `GRACE_S` to finish. Then staff handle the last returns, and
-all acknowledged orders are checked.
+Up to `shoppers` customers are active at a time. Each one who leaves is replaced, subject to `rate`. When time is up,
+active customers get `GRACE_S` to finish. Staff then process the remaining returns, and all acknowledged orders are
+checked.
 """
 
 from __future__ import annotations
@@ -25,14 +25,21 @@ from demo.shoppers.staff import ReturnsDesk, Staff, hot_skus
 from demo.shoppers.tally import Tally
 from services.shared.private_files import load_secret
 
-# Longer than a customer waits, and than the last request is repeated.
+# Longer than a customer's wait plus the retries of their last request.
 GRACE_S: Final = 60.0
 
 
 class Options(Struct, frozen=True, kw_only=True):
-    """Options of a simulation. `rate` is the number of new visits in a second; 0 means no limit. `stock` is the number
-    of units of each product at the start. Staff check the stock every `restock_s`, and `packers` of them ship orders.
-    The last three are how long people pause, how long customers wait, and how long a request is repeated."""
+    """Simulation options.
+
+    - `rate`: new visits per second, or 0 for no limit.
+    - `stock`: initial units of each product.
+    - `restock_s`: mean interval between stock checks.
+    - `packers`: number of staff who ship orders.
+    - `think_s`: mean delay between a customer's steps.
+    - `patience_s`: how long a customer waits for a payment or delivery.
+    - `retry_timeout_s`: how long a request is retried.
+    """
 
     users_urls: Sequence[str]
     orders_urls: Sequence[str]
@@ -56,7 +63,7 @@ class StaffCredentials(Struct, frozen=True):
 
 
 class Simulation:
-    """A simulation. Use it like this:
+    """A simulation of customers and staff.
 
         async with Simulation.open(options, staff) as simulation:
             await simulation.run()
@@ -69,13 +76,13 @@ class Simulation:
         self.tally = Tally()
         self.ledger = Ledger(self.tally)
         self.visitors = 0
-        """The number of customers who are in the shop now."""
+        """The number of active customers."""
         self._session = session
         self.skus = hot_skus(options.hot_products)
         self._desk = ReturnsDesk()
         self._next_visit_at = 0.0
         self._ends_at = 0.0
-        password = load_secret("SHOPPERS_PASSWORD")  # the same in each run, because the accounts stay
+        password = load_secret("SHOPPERS_PASSWORD")  # stable across runs, because the accounts are reused
         self.accounts = [
             self._account(number, f"shopper{number}@example.com", password) for number in range(options.accounts)
         ]
@@ -86,8 +93,8 @@ class Simulation:
     @classmethod
     @asynccontextmanager
     async def open(cls, options: Options, credentials: StaffCredentials) -> AsyncIterator[Simulation]:
-        """Prepare a simulation. Raises `GaveUp` and `Broken` if the services do not work."""
-        # A customer needs at most a connection for a request, one for a second click, and one for a stream.
+        """Set up a simulation. Raises `RetryTimeout` or `UnexpectedResponse`."""
+        # A customer needs at most three connections: a request, its double click and an event stream.
         connector = aiohttp.TCPConnector(limit=4 * options.shoppers + 100)
         async with aiohttp.ClientSession(connector=connector) as session:
             simulation = cls(options, credentials, session)
@@ -95,7 +102,7 @@ class Simulation:
             yield simulation
 
     async def prepare(self) -> None:
-        """Create the accounts and products. Raises `GaveUp`, `Broken`."""
+        """Create the accounts and products. Raises `RetryTimeout` or `UnexpectedResponse`."""
         await self.staff_account.sign_in()
         await open_accounts(self.accounts)
         await self._staff.open_shop(self.options.stock)
@@ -126,12 +133,11 @@ class Simulation:
         return time.monotonic() < self._ends_at
 
     def close(self) -> None:
-        """Let no more customers come."""
+        """Stop admitting new customers."""
         self._ends_at = time.monotonic()
 
     async def _until_done(self, shoppers: list[asyncio.Task[None]], staff: list[asyncio.Task[None]]) -> None:
-        """Wait until all customers are done. If a task raises, the simulation itself has a bug, and the error is
-        raised."""
+        """Wait for all customers to finish. Exceptions from tasks indicate a simulation bug, and are propagated."""
         waiting = set(shoppers)
         while waiting and (left_s := self._ends_at + GRACE_S - time.monotonic()) > 0:
             done, _ = await asyncio.wait(
@@ -143,7 +149,7 @@ class Simulation:
         self.tally.outcomes["(cut short)"] += len(waiting)
 
     async def read_back(self) -> int:
-        """Check all acknowledged orders. Returns how many there are. Raises `GaveUp`, `Broken`."""
+        """Check all acknowledged orders and return the count. Raises `RetryTimeout` or `UnexpectedResponse`."""
         return await self.ledger.read_back(self.accounts)
 
     async def _shopper(self, number: int) -> None:
@@ -169,8 +175,7 @@ class Simulation:
                 self.visitors -= 1
 
     async def _turn(self) -> bool:
-        """Wait until the next visit may begin, if there is a rate. Returns False if the time of the simulation is
-        over."""
+        """Wait until the rate limit allows another visit. Return False if the simulation has ended."""
         if self.options.rate:
             now = time.monotonic()
             mine = self._next_visit_at = max(now, self._next_visit_at) + 1 / self.options.rate

@@ -1,7 +1,7 @@
-"""The simulated staff: they restock, change and import prices, ship orders, handle returns, and help with failed jobs.
+"""Simulated staff, who restock, change prices, ship orders, process returns and retry failed jobs.
 
-They find their work in the lists of orders, as real staff do. Returns come from the `ReturnsDesk`. Two members of staff
-never handle the same order at a time, but customers and workers may change it meanwhile.
+Like real staff, they find their work by listing orders. Returns arrive through the `ReturnsDesk`. Only one member of
+staff handles a listed order at a time, but customers and workers may change it concurrently.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from demo.shoppers.tally import Tally
 from services.contracts import credit
 from services.contracts.orders import is_guest
 
-IDLE_S: Final = 0.5  # the pause before staff read a list again
+IDLE_S: Final = 0.5  # delay between polls for work
 LOW_STOCK: Final = 3
-DELIVERY: Final = (8, 20)  # units in a delivery. These are too few, so that products sell out
-# Returns that wait for staff. Any more are dropped.
+DELIVERY: Final = (8, 20)  # units; deliberately low, so that products sell out
+# Capacity of the returns queue. Further returns are dropped.
 RETURNS_MAX: Final = 10_000
-# These problems are expected, because a customer or a worker may have changed the order first.
+# Problems that are expected when a customer or worker changes the order first.
 _OVERTAKEN: Final = (
     "order_state",
     "not_paid",
@@ -40,23 +40,25 @@ _OVERTAKEN: Final = (
     "customer_erased",
     "precondition_failed",
 )
-COUPON_TWICE: Final = "HOT-TWICE"  # for each customer
+COUPON_TWICE: Final = "HOT-TWICE"  # usable twice per customer
 COUPON_SCARCE: Final = "HOT-SCARCE"
 COUPONS: Final = ("HOT-ALWAYS", COUPON_TWICE, COUPON_SCARCE)
-_SCARCE_USES: Final = 5  # that staff add to it, so that customers often meet its limit
+_SCARCE_USES: Final = 5  # uses added per top-up; low, so that customers often hit the limit
 _NO_ADDRESS: Final = "no_delivery_address"
 _SOLD_OUT: Final = "insufficient_stock"
 
 
 def hot_skus(count: int) -> tuple[str, ...]:
-    """Return the SKUs that customers buy. Of each five, the last two are the variants of one product. They have blanks
-    and signs, and differ only in their capitals."""
+    """Return the SKUs that customers buy.
+
+    The last two of every five are variants of one product. They contain spaces and symbols, and differ only in case.
+    """
     names = ("hot-{:02}", "hot-{:02}", "hot-{:02}", "hot {:02}/茶 5%", "HOT {:02}/茶 5%")
     return tuple(names[at % 5].format(at + (at % 5 < 4)) for at in range(count))
 
 
 class ReturnsDesk:
-    """The returns that customers have handed in, and that staff have not handled yet."""
+    """A queue of returns waiting for staff."""
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[OrderNote, int]] = deque()
@@ -70,7 +72,7 @@ class ReturnsDesk:
 
 
 class Staff:
-    """All members of staff. They share one account."""
+    """All simulated staff, sharing one account."""
 
     def __init__(
         self,
@@ -88,13 +90,16 @@ class Staff:
         self._desk = desk
         self._chance = chance
         self._in_hand: set[int] = set()
-        self._owns_tables = False  # tables that somebody else has entered are never changed
+        self._owns_tables = False  # never modify price tables that the simulation did not create
 
     # --- products -----------------------------------------------------------------------------------------------------
 
     async def open_shop(self, stock: int) -> None:
-        """Create coupons, and products with at least `stock` units of each. If the shop has no tables of tax and
-        shipping, give it those of the test data, and invoices. Raises `Broken`, `GaveUp`."""
+        """Create the coupons and products, with at least `stock` units each.
+
+        If the shop has no tax and shipping tables, install the example ones and enable invoicing. Raises
+        `UnexpectedResponse` or `RetryTimeout`.
+        """
         if not (await self._account.ask("GET", "/v1/price-tables")).body["home"]:
             await self._account.ask("PUT", "/v1/invoicing", body=INVOICING)
             await self._account.ask("PUT", "/v1/price-tables", body=TABLES)
@@ -108,7 +113,7 @@ class Staff:
                 await self._adjust(sku, stock - level["on_hand"], "opening stock")
 
     async def run_stock(self, every_s: float) -> None:
-        """Restock products, remove broken units, and change some prices, coupons and tables, until cancelled."""
+        """Restock, write off broken units and occasionally change prices, coupons and tables, until cancelled."""
         while True:
             await asyncio.sleep(self._chance.expovariate(1.0) * every_s)
             await self._tried(self._tend(self._chance.choice(self._skus)))
@@ -137,7 +142,7 @@ class Staff:
             self._tally.outcomes["(prices imported)"] += 1
 
     async def _change_tables(self) -> None:
-        """Change all rates of tax and all shipping costs, and choose between gross and net prices."""
+        """Change every tax and shipping rate, and switch randomly between gross and net prices."""
         more_tax, more_costs = self._chance.choice((-1500, 0, 1000)), self._chance.choice((0, 1, 100))
         body = TABLES | {
             "prices": self._chance.choice(("gross", "net")),
@@ -174,7 +179,7 @@ class Staff:
         await self._account.ask("PUT", "/v1/products/{}", sku, body=body)
 
     async def _put_variants(self, skus: tuple[str, ...], number: int) -> None:
-        """Write a product with variants. The stock of each is counted or not by chance, also while orders are open."""
+        """Save a product with variants, toggling stock tracking at random even while orders are open."""
         variants = [
             {"sku": sku, "options": [size], "price": self._chance.choice((990, 1250)), "is_counted": self._happens(0.5)}
             for sku, size in zip(skus, "SM", strict=False)
@@ -184,7 +189,7 @@ class Staff:
         try:
             known = await self._account.ask("GET", "/v1/catalogue/handles/{}", handle, allowed=("not_found",))
         except Refused:
-            with suppress(Refused):  # another simulation was faster
+            with suppress(Refused):  # another simulation created it first
                 await self._do("/v1/catalogue/products", body=body | {"variants": variants}, allowed=("handle_taken",))
         else:
             await self._account.ask(
@@ -198,21 +203,21 @@ class Staff:
     # --- orders -------------------------------------------------------------------------------------------------------
 
     async def run_parcels(self) -> None:
-        """Go through the list of confirmed orders again and again: capture the money, ship, and deliver."""
+        """Capture, ship and deliver confirmed orders until cancelled."""
         while True:
             await self._tried(self._through("?state=confirmed&limit=50", self._pack))
             await self._tried(self._take_a_call())
             await asyncio.sleep(IDLE_S)
 
     async def run_attention(self) -> None:
-        """Mark orders that need attention as done, and retry dead letters."""
+        """Resolve orders that need attention and retry dead-lettered jobs, until cancelled."""
         while True:
             await self._tried(self._through("?needs_attention=true&limit=50", self._attend))
             await self._tried(self._retry_parked())
             await asyncio.sleep(4 * IDLE_S)
 
     async def run_returns(self) -> None:
-        """Handle returns as customers hand them in."""
+        """Process returns as they arrive, until cancelled."""
         while True:
             handed_in = self._desk.next()
             if handed_in is None:
@@ -226,7 +231,7 @@ class Staff:
             await self._tried(self._take_back(*handed_in))
 
     async def _through(self, query: str, deal_with: Callable[[Any], Awaitable[None]]) -> None:
-        """Call `deal_with` for every order of a list. Leaves out orders that somebody else is handling."""
+        """Call `handle` for every order that matches `query`, skipping those already in progress."""
         cursor = ""
         while True:
             page = (await self._account.ask("GET", "/v1/orders", query=query + cursor)).body
@@ -243,8 +248,10 @@ class Staff:
             cursor = f"&starting_after={page['next_cursor']}"
 
     async def _take_a_call(self) -> None:
-        """Search for an order of the packing list by what its customer might say, and read its packing slip. Raises
-        `Broken` if the search does not find it."""
+        """Search for an unshipped order by details that a caller might give, and fetch its packing slip.
+
+        Raises `UnexpectedResponse` if the search misses the order.
+        """
         query = "?waits_for=shipment&oldest_first=true&limit=5"
         listed = (await self._account.ask("GET", "/v1/staff-orders", query=query)).body["data"]
         if not listed:
@@ -257,12 +264,12 @@ class Staff:
         is_found = any(other["order"]["id"] == order["id"] for other in found["data"])
         if not is_found and found["is_complete"] and not found["has_more"]:
             details = (await self._account.ask("GET", "/v1/orders/{}/details", order["id"])).body
-            if details["contact"] == one["contact"]:  # otherwise it has changed meanwhile
-                raise Broken(f"the search for staff does not find order {order['id']}")
+            if details["contact"] == one["contact"]:  # otherwise it was changed concurrently
+                raise Broken(f"staff search did not find order {order['id']}")
         await self._account.ask("GET", "/v1/packing-slips", query=f"?orders={order['id']}")
 
     async def _pack(self, listed: Any) -> None:
-        overview = await self._overview(listed["id"])  # the list may be old
+        overview = await self._overview(listed["id"])  # the listing may be stale
         order = overview["order"]
         if order["state"] != "confirmed":
             return
@@ -299,7 +306,7 @@ class Staff:
         return [action for action in (await self._overview(order_id))["actions"] if action["name"] == name]
 
     async def _chosen_amount(self, order_id: int, name: str) -> dict[str, Any]:
-        """Return the field `refund_amount` if an action needs it. At least one cent is then left to refund."""
+        """Return a `refund_amount` field if the action requires one, which implies that a cent is refundable."""
         is_needed = any(action.get("needs_amount") for action in await self._actions(order_id, name))
         return {"refund_amount": self._chance.randint(0, 1)} if is_needed else {}
 
@@ -318,7 +325,7 @@ class Staff:
             body = {"lines": lines[:1], "reason": "fell off the shelf"}
             if self._happens(0.5):
                 body = {"lines": lines[:1], "restocked": lines[:1], "reason": "not wanted any more"}
-            # Units of a lost parcel cannot be restocked.
+            # Units from a lost parcel cannot be restocked.
             allowed: tuple[str, ...] = (*_OVERTAKEN, "not_in_order")
             await self._do("/v1/orders/{}/cancel-lines", order["id"], body=body, allowed=allowed, seen=seen)
             return
@@ -331,16 +338,16 @@ class Staff:
                 "shipment", "/v1/orders/{}/shipments", order["id"], body=body, allowed=allowed, seen=seen
             )
         except Refused as refused:
-            if refused.code == _SOLD_OUT:  # there is nothing left to replace the goods of a lost parcel
+            if refused.code == _SOLD_OUT:  # no stock is left to replace a lost parcel
                 await self._give_up(order["id"], lines)
             elif refused.code == _NO_ADDRESS:
-                # Staff ask the customer, and ship the order the next time.
+                # Add an address now, and ship on the next pass.
                 await self._do("/v1/orders/{}/ship-to", order["id"], body=ADDRESS)
             else:
                 raise
 
     async def _give_up(self, order_id: int, lines: list[dict[str, Any]]) -> None:
-        """Cancel goods that cannot be shipped. If these are all goods of the order, cancel the order."""
+        """Cancel lines that cannot be shipped, or the whole order if nothing else remains."""
         try:
             body: dict[str, Any] = {"lines": lines, "reason": "lost and sold out"}
             body |= await self._chosen_amount(order_id, "cancel_lines")
@@ -350,7 +357,7 @@ class Staff:
             await self._do("/v1/orders/{}/cancel", order_id, body=body)
 
     async def _deliver(self, order_id: int) -> None:
-        """Let most shipments arrive. Some come back, and some are lost, of which a few arrive later."""
+        """Deliver most shipments. A few are returned to sender or lost, and some lost ones arrive later."""
         for shipment in (await self._account.ask("GET", "/v1/orders/{}/shipments", order_id)).body:
             if not (shipment["state"] == "shipped" or (shipment["state"] == "lost" and self._happens(0.3))):
                 continue
@@ -375,7 +382,7 @@ class Staff:
             await self._refund_to_credit(order_id)
 
     async def _refund_to_credit(self, order_id: int) -> None:
-        """Refund a delivered order as store credit, if the shop has that. Customers pay later orders with it."""
+        """Refund a delivered order as store credit, if enabled, for customers to spend on later orders."""
         order = (await self._account.ask("GET", "/v1/orders/{}", order_id)).body
         if order["fulfilment_status"] != "delivered" or is_guest(order["user_id"]):
             return
@@ -386,7 +393,7 @@ class Staff:
             self._tally.outcomes["(refunds to store credit)"] += 1
 
     async def _refund(self, order_id: int) -> None:
-        """Refund a unit, a part of a line's price, shipping costs, or goodwill."""
+        """Issue a random refund: a unit, part of a line, shipping or goodwill."""
         overview = await self._overview(order_id)
         for action in overview["actions"]:
             if action["name"] != "refund":
@@ -445,7 +452,7 @@ class Staff:
             return
         approved = await self._change("return", path + "approve", note.id, number, body={"note": "send it back"})
         waits = approved["lines"]
-        if self._happens(0.2):  # only one unit arrives. The rest comes later or never
+        if self._happens(0.2):  # only one unit arrives; the rest may follow
             waits = [{**waits[0], "quantity": 1}]
         receipt: dict[str, Any] = {"note": "checked", "received": waits, "restocked": waits}
         if self._happens(0.3):
@@ -468,8 +475,10 @@ class Staff:
     # --- helpers ------------------------------------------------------------------------------------------------------
 
     async def _change(self, kind: str, template: str, order_id: int, *parts: object, **more: Any) -> Any:
-        """Send a command about a part of an order, and tell the ledger the part's new state. Orders from before the
-        simulation are not in the ledger."""
+        """Send a command for one part of an order, and check the part's new state against the ledger.
+
+        Orders that predate the simulation are not in the ledger.
+        """
         note = self._ledger.orders.get(order_id)
         known = note.known() if note is not None else None
         part = await self._do(template, order_id, *parts, **more)
@@ -485,8 +494,7 @@ class Staff:
         return (await self._account.do(template, *parts, key=key, body=body, allowed=allowed, seen=seen)).body
 
     async def _tried(self, work: Awaitable[None]) -> None:
-        """Do a unit of work. If it fails, count that and continue with other work. Errors of the services were counted
-        already."""
+        """Await `work`, counting a failed request as an outcome instead of raising."""
         try:
             await work
         except (Refused, GaveUp, Broken) as error:

@@ -1,4 +1,4 @@
-"""Counts what happens in a simulation: latencies by endpoint, responses by code, outcomes of visits, and errors."""
+"""Simulation statistics: latencies by endpoint, responses by code, visit outcomes and errors."""
 
 from __future__ import annotations
 
@@ -8,17 +8,16 @@ from typing import Final
 
 from msgspec import Struct
 
-# Each bucket is 5 % wider than the previous one, so a percentile is at most 5 % too high. They reach from 0.1 ms to 10
-# min.
+# Buckets span 0.1 ms to 10 min and grow by 5 %, so percentiles are overestimated by at most 5 %.
 _GROWTH: Final = math.log(1.05)
 _LEAST_MS: Final = 0.1
 _BUCKETS: Final = 321
-# The descriptions of the first hundred errors are kept. All others are only counted.
+# Further errors are only counted.
 STORIES_MAX: Final = 100
 
 
 class Histogram:
-    """Latencies in logarithmic buckets. It needs the same memory for any number of latencies."""
+    """A fixed-size latency histogram with logarithmic buckets."""
 
     __slots__ = ("_buckets", "count", "longest_ms")
 
@@ -34,7 +33,7 @@ class Histogram:
         self.longest_ms = max(self.longest_ms, latency_ms)
 
     def percentile_ms(self, share: float) -> float:
-        """Return a percentile in milliseconds; `share` is 0.99 for the 99th. Returns 0 if there are no latencies."""
+        """Return the latency at `quantile` (0.99 for p99), or 0 if the histogram is empty."""
         rank = math.ceil(share * self.count)
         seen = 0
         for bucket, count in enumerate(self._buckets):
@@ -45,8 +44,7 @@ class Histogram:
 
 
 class EndpointStatistics(Struct, frozen=True):
-    """The statistics of one endpoint. `responses` counts successful responses by status, problems by code, and missing
-    responses by their reason."""
+    """Statistics for one endpoint. `responses` is keyed by success status, problem code or network error."""
 
     endpoint: str
     requests: int
@@ -57,7 +55,7 @@ class EndpointStatistics(Struct, frozen=True):
 
 
 class Tally:
-    """All counts of a simulation."""
+    """A simulation's counters."""
 
     def __init__(self) -> None:
         self.outcomes: Counter[str] = Counter()
@@ -71,18 +69,18 @@ class Tally:
         return sum(histogram.count for histogram in self._latencies.values())
 
     def record(self, endpoint: str, what: str, latency_ms: float) -> None:
-        """Count a response. `what` is its status or the problem's code, or the reason why there was no response."""
+        """Record a request. `outcome` is its status, problem code or network error."""
         self._latencies.setdefault(endpoint, Histogram()).add(latency_ms)
         self._responses.setdefault(endpoint, Counter())[what] += 1
 
     def error(self, story: str) -> None:
-        """Count an error of the services. `story` describes it."""
+        """Record a service error."""
         self.error_count += 1
         if len(self.stories) < STORIES_MAX:
             self.stories.append(story)
 
     def problems(self) -> dict[str, int]:
-        """Return the counts of all problems and missing responses, over all endpoints."""
+        """Return the counts of problems and network errors across all endpoints."""
         total: Counter[str] = Counter()
         for responses in self._responses.values():
             total.update({what: count for what, count in responses.items() if not what.isdigit()})

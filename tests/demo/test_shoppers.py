@@ -113,7 +113,7 @@ async def test_a_gap_in_a_stream_of_events_is_an_error() -> None:
     async with wire_to(respond) as (wire, tally):
         events = wire.stream("/v1/orders/{}/events/stream", 1, token="t", after=0)
         assert (await anext(events)).seq == 1
-        with pytest.raises(Broken, match="event 3 came instead of 2"):
+        with pytest.raises(Broken, match="received event 3, expected 2"):
             await anext(events)
     assert tally.error_count == 1
 
