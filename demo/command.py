@@ -115,11 +115,11 @@ def scenario(
     """
     from demo.scenario.scenario import run_demo
 
-    running = run_demo(
+    demo = run_demo(
         users_url, orders_url, psp_url, data_dir,
         redis=redis, pages_url=pages_url, console_url=console_url, stay=stay, as_json=as_json,
     )  # fmt: skip
-    sys.exit(asyncio.run(running))
+    sys.exit(asyncio.run(demo))
 
 
 @main.command()

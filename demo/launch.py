@@ -56,8 +56,8 @@ def claim_data_directory(stores: int) -> None:
     """Record the number of stores in ./data. Exit with an explanation if the demo would conflict with another shop."""
     if ON_SERVER.exists():
         sys.exit(f"The demo needs the ports of the shop in {ON_SERVER}, which are public. Run it on another machine.")
-    aside = next(name for number in count(1) if not os.path.lexists(name := f"data.old{number}"))
-    advice = f"move it aside with `mv data {aside}`"
+    backup_name = next(name for number in count(1) if not os.path.lexists(name := f"data.old{number}"))
+    advice = f"move it aside with `mv data {backup_name}`"
     make_private_directory(MAIN_STORE.directory)
     with open(MAIN_STORE.directory / "launch.lock", "wb", opener=private_opener) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

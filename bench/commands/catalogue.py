@@ -29,7 +29,7 @@ from bench.visit.shop import ShopWithPages
 from bench.visit.visitors import OUR_PAGES, PASSWORD, SEED, Catalogue, email_of
 from demo.seed.assortment import CATEGORIES
 from demo.seed.load import load_prices
-from demo.seed.products import product
+from demo.seed.products import generate_product
 from services.orders.catalogue.categories import Categories
 from services.orders.catalogue.inputs import build_product
 from services.orders.catalogue.writes import product_write
@@ -121,7 +121,7 @@ class LargeShop(ShopWithPages):
             category = (await Categories(store).tree()).children(0)[0]
         return [
             "/", "/?sort=price", "/?sort=-price", "/?sort=newest", f"/?category={category}", "/?q=s", "/?q=blue+mugs",
-            "/?currency=EUR&min_price=1", f"/products/{product(SEED, 1).product.handle}", "/cart", "/sitemap.xml",
+            "/?currency=EUR&min_price=1", f"/products/{generate_product(SEED, 1).product.handle}", "/cart", "/sitemap.xml",
             "/sitemaps/1.xml", "/sitemaps/categories.xml", "/v1/products?limit=100&in_stock=false", "/v1/categories",
             "/staff", "/staff/setup", "/staff/products", "/staff/products?show=sold_out", "/staff/new-product",
             "/staff/categories", "/staff/prices", "/staff/import", "/staff/orders", "/staff/export",
@@ -164,7 +164,7 @@ class LargeShop(ShopWithPages):
 def _puts(count: int, category_ids: dict[tuple[str, ...], int]) -> Iterator[kvstore.Put]:
     """Yield the records of the seed's first `count` products."""
     ids = Ids()
-    for seeded in (product(SEED, number) for number in range(1, count + 1)):
+    for seeded in (generate_product(SEED, number) for number in range(1, count + 1)):
         given = replace(seeded.product, category_ids=(category_ids[seeded.category],))
         for one in product_write(build_product(given, None, ids.next(), now_ms(), 0), None).operations:
             if isinstance(one, kvstore.Put) and one.key != PRODUCTS_CHANGED:

@@ -12,8 +12,8 @@ from markupsafe import escape
 from msgspec import Struct
 
 from bench.visit.browser import Browser
-from demo.seed.people import user
-from demo.seed.products import SeedProduct, product
+from demo.seed.people import generate_user
+from demo.seed.products import SeedProduct, generate_product
 
 SEED = 1
 PASSWORD = "a visit needs no secret"
@@ -50,7 +50,9 @@ class Catalogue:
 
     def __init__(self, count: int) -> None:
         self.count = count
-        self.products = [one for number in range(1, count + 1) if (one := product(SEED, number)).product.is_active]
+        self.products = [
+            one for number in range(1, count + 1) if (one := generate_product(SEED, number)).product.is_active
+        ]
         random.Random(SEED).shuffle(self.products)
         self.bestsellers = self.products[:_BESTSELLERS]
         self._weights = list(itertools.accumulate(1 / rank for rank in range(1, len(self.products) + 1)))
@@ -73,7 +75,7 @@ def search_words(wanted: SeedProduct, is_narrow: bool) -> str:
 
 def email_of(account: int) -> str:
     """Return the email of one of the seed's customers, counted from 0."""
-    return user(SEED, account + 1, PASSWORD).account.email
+    return generate_user(SEED, account + 1, PASSWORD).account.email
 
 
 class Storefront(Struct, frozen=True, kw_only=True):

@@ -24,7 +24,7 @@ from demo.page.local_cluster import DemoFailed, LocalCluster, dev_store
 from demo.page.state import ControlRefused, Node, Sale
 from services.shared.emails.mailers import EmailMessage, FileMailer
 
-_SALE_KEY: Final = "users"  # the sale needs to create a staff account
+_SALE_ACCESS_KEY: Final = "users"  # the sale needs to create a staff account
 
 _decode_sale = msgspec.json.Decoder(Sale).decode
 
@@ -41,9 +41,9 @@ class DemoControls:
         self._data_dir = data_dir
         self._cluster = LocalCluster(store, data_dir)
         self._sale_options = ("--users-url", users_url, "--orders-url", orders_url, *sale_options)
-        self._killing = asyncio.Lock()
+        self._kill_lock = asyncio.Lock()
         self._sale: Sale | None = None
-        self._selling: asyncio.Task[None] | None = None
+        self._sale_task: asyncio.Task[None] | None = None
 
     async def nodes(self) -> list[Node]:
         """Return the cluster's nodes, or an empty list if it has not started."""
@@ -51,15 +51,15 @@ class DemoControls:
             cluster = self._cluster.read()
         except DemoFailed:
             return []
-        working = {
+        healthy = {
             name: Node(name, "leader" if status.role == "leader" else "follower", status.term)
-            for name, status in (await self._cluster.working(cluster)).items()
+            for name, status in (await self._cluster.healthy_nodes(cluster)).items()
         }
-        return [working.get(node.name) or Node(node.name, "down") for node in cluster.nodes]
+        return [healthy.get(node.name) or Node(node.name, "down") for node in cluster.nodes]
 
     async def kill(self, name: str) -> None:
         """Send SIGKILL to a node. Raises `ControlRefused`."""
-        async with self._killing:  # otherwise two concurrent kills could both pass the quorum check
+        async with self._kill_lock:  # otherwise two concurrent kills could both pass the quorum check
             try:
                 cluster = self._cluster.read()
             except DemoFailed as error:
@@ -67,11 +67,11 @@ class DemoControls:
             node = cluster.node(name)
             if node is None:
                 raise ControlRefused("unknown_node")
-            working = await self._cluster.working(cluster)
-            if name not in working:
+            healthy = await self._cluster.healthy_nodes(cluster)
+            if name not in healthy:
                 raise ControlRefused("node_down")
-            voters = {member.name for member in working[name].members if member.voter}
-            if len(voters & (working.keys() - {name})) <= len(voters) // 2:
+            voters = {member.name for member in healthy[name].members if member.voter}
+            if len(voters & (healthy.keys() - {name})) <= len(voters) // 2:
                 raise ControlRefused("would_lose_quorum")
             try:
                 self._cluster.kill(node)
@@ -86,7 +86,7 @@ class DemoControls:
         if self._sale is not None and not self._sale.is_over:
             raise ControlRefused("sale_running")
         self._sale = Sale()
-        self._selling = asyncio.create_task(self._sell(crowd_url))
+        self._sale_task = asyncio.create_task(self._run_sale(crowd_url))
 
     async def sale(self) -> Sale | None:
         """Return the progress of the latest sale, or None if there has been none."""
@@ -97,11 +97,11 @@ class DemoControls:
 
     async def close(self) -> None:
         """Stop any running sale. Its product is archived by the next sale."""
-        if self._selling is not None:
-            self._selling.cancel()
-            await asyncio.wait([self._selling])
+        if self._sale_task is not None:
+            self._sale_task.cancel()
+            await asyncio.wait([self._sale_task])
 
-    async def _sell(self, crowd_url: str) -> None:
+    async def _run_sale(self, crowd_url: str) -> None:
         """Run the child and track its progress. The final state is published only after the child exits."""
         sale, failure = Sale(), "the sale was stopped"
         try:
@@ -114,7 +114,7 @@ class DemoControls:
                         self._sale = self._sale if sale.is_over else sale
                 failure = f"the sale process exited with code {await child.wait()}; see the storefront's log"
             finally:
-                await _end(child)
+                await _kill_child(child)
         except (DemoFailed, kvstore.StartupError, OSError, msgspec.MsgspecError) as error:
             failure = str(error)
         finally:
@@ -122,14 +122,14 @@ class DemoControls:
 
     async def _start_child(self, crowd_url: str) -> Process:
         """Spawn the sale process. Raises `DemoFailed`, `kvstore.StartupError` or OSError."""
-        url = dev_store(self._data_dir, of_users=True).url(_SALE_KEY)
+        url = dev_store(self._data_dir, for_users=True).url(_SALE_ACCESS_KEY)
         return await asyncio.create_subprocess_exec(
             sys.executable, "-m", "demo", "flash-sale", "--with-parent", "--crowd-url", crowd_url, *self._sale_options,
             env=os.environ | {"KVSTORE_URL": url, "KVSTORE_USERS_URL": url}, stdin=PIPE, stdout=PIPE,
         )  # fmt: skip
 
 
-async def _end(child: Process) -> None:
+async def _kill_child(child: Process) -> None:
     """Kill the child if it is still running, and close its pipes. It has no state to save."""
     if child.returncode is None:
         with contextlib.suppress(ProcessLookupError):  # it has just exited

@@ -20,7 +20,7 @@ import kvstore
 from kvstore import unstable
 from services.shared.local_shop import USERS_STORE, LocalStore
 
-_FILE = "cluster.json"
+_CLUSTER_FILE = "cluster.json"
 _STATUS_TIMEOUT_S = 1.0  # ample for a local node
 
 
@@ -47,22 +47,24 @@ class DemoFailed(Exception):
     """The demo cannot continue."""
 
 
-def dev_store(data_dir: str, *, of_users: bool = False) -> LocalStore:
+def dev_store(data_dir: str, *, for_users: bool = False) -> LocalStore:
     """Return the store that `kvstore dev` runs in `data_dir`. Raises `DemoFailed`.
 
     With `for_users`, return the user service's separate store if there is one.
     """
     directory = _absolute(data_dir)
-    if of_users and (directory / USERS_STORE).exists():
+    if for_users and (directory / USERS_STORE).exists():
         directory /= USERS_STORE
-    return LocalStore(directory, ",".join(node.client_address for node in _read(directory / _FILE).nodes))
+    return LocalStore(
+        directory, ",".join(node.client_address for node in _read_cluster_file(directory / _CLUSTER_FILE).nodes)
+    )
 
 
 def _absolute(data_dir: str) -> Path:
     return Path(os.path.expanduser(data_dir)).absolute()
 
 
-def _read(path: Path) -> DevCluster:
+def _read_cluster_file(path: Path) -> DevCluster:
     try:
         return msgspec.json.decode(path.read_bytes(), type=DevCluster)
     except OSError as error:
@@ -76,11 +78,11 @@ class LocalCluster:
 
     def __init__(self, store: kvstore.Client, data_dir: str) -> None:
         self._store = store
-        self._path = _absolute(data_dir) / _FILE
+        self._path = _absolute(data_dir) / _CLUSTER_FILE
 
     def read(self) -> DevCluster:
         """Read `cluster.json`. Raises `DemoFailed`."""
-        return _read(self._path)
+        return _read_cluster_file(self._path)
 
     async def status(self, node: DevNode) -> unstable.NodeStatus:
         """Return the status of one node. Raises `KvError`."""
@@ -90,7 +92,7 @@ class LocalCluster:
         """Return the cluster if every node is running and knows a leader, or raise `DemoFailed` or `KvError`."""
         cluster = self.read()
         for node in cluster.nodes:
-            if not _runs_kvstore(node.pid):
+            if not _is_kvstore_process(node.pid):
                 raise DemoFailed(f"{node.name} is not running")
             status = await self.status(node)
             if status.cluster_id != cluster.cluster_id:
@@ -119,54 +121,54 @@ class LocalCluster:
         self.kill(node)
         return node
 
-    async def working(self, cluster: DevCluster) -> dict[str, unstable.NodeStatus]:
+    async def healthy_nodes(self, cluster: DevCluster) -> dict[str, unstable.NodeStatus]:
         """Return the status, by name, of each node that is running, belongs to this cluster and can write."""
 
-        async def status_of(node: DevNode) -> unstable.NodeStatus | None:
+        async def probe(node: DevNode) -> unstable.NodeStatus | None:
             try:
-                status = await self.status(node) if _runs_kvstore(node.pid) else None
+                status = await self.status(node) if _is_kvstore_process(node.pid) else None
             except kvstore.KvError:
                 return None
             is_ours = status is not None and (status.cluster_id, status.name) == (cluster.cluster_id, node.name)
             return status if is_ours else None
 
-        statuses = await asyncio.gather(*map(status_of, cluster.nodes))
+        statuses = await asyncio.gather(*map(probe, cluster.nodes))
         return {status.name: status for status in statuses if status is not None and not status.storage_error}
 
     def kill(self, node: DevNode) -> None:
         """Send SIGKILL to a node. Raises `DemoFailed` on failure."""
-        if node.pid is None or not _runs_kvstore(node.pid):
+        if node.pid is None or not _is_kvstore_process(node.pid):
             raise DemoFailed(f"{self._path} lists {node.name} as process {node.pid}, which is not kvstore")
         try:
             os.kill(node.pid, signal.SIGKILL)
         except OSError as error:
             raise DemoFailed(f"cannot kill {node.name}, process {node.pid}: {error.strerror}") from None
 
-    async def caught_up(self, killed: DevNode) -> tuple[DevNode, int]:
+    async def check_caught_up(self, killed: DevNode) -> tuple[DevNode, int]:
         """Return the restarted node and its applied index.
 
         Raises `DemoFailed` or `KvError` if it has not caught up with the leader yet.
         """
-        back = self.read().node(killed.name)
-        if back is None or back.pid == killed.pid or not _runs_kvstore(back.pid):
+        restarted = self.read().node(killed.name)
+        if restarted is None or restarted.pid == killed.pid or not _is_kvstore_process(restarted.pid):
             raise DemoFailed("its process has not restarted yet")
         committed = (await self.status(await self.leader())).commit_index
-        applied = (await self.status(back)).applied_index
+        applied = (await self.status(restarted)).applied_index
         if applied < committed:
             raise DemoFailed(f"{killed.name} has applied {applied} of {committed} entries")
-        return back, applied
+        return restarted, applied
 
 
-def _runs_kvstore(pid: int | None) -> bool:
+def _is_kvstore_process(pid: int | None) -> bool:
     if pid is None:
         return False
     try:
         if sys.platform == "linux":  # minimal Linux images lack `ps`, and macOS lacks /proc
-            words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+            argv = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
         else:
             command = ["/bin/ps", "-ww", "-o", "args=", "-p", str(pid)]
-            words = subprocess.run(command, capture_output=True, check=False).stdout.split()  # noqa: S603
+            argv = subprocess.run(command, capture_output=True, check=False).stdout.split()  # noqa: S603
     except OSError:
         return False
     # Match `kvstore serve` or `python -m kvstore… serve`, ignoring later arguments.
-    return any(os.path.basename(word).split(b".")[0] == b"kvstore" for word in words[:4])
+    return any(os.path.basename(arg).split(b".")[0] == b"kvstore" for arg in argv[:4])

@@ -33,10 +33,10 @@ from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.local_shop import MAIN_STORE
 
 _REFRESH_S: Final = 0.5  # frequent enough to show an election, which takes about a second
-_SALE_SHOWN_S: Final = 15.0  # most sales are shorter
+_PLOT_SPAN_MIN_S: Final = 15.0  # most sales are shorter
 _EMAILS_SHOWN: Final = 30
-_EMAILS_READ: Final = 1000  # files read when filtering by recipient
-_MARKS_MAX: Final = 20  # more than one plot needs, since a killed node takes five seconds to restart
+_EMAILS_SCANNED: Final = 1000  # files read when filtering by recipient
+_KILL_MARKERS_MAX: Final = 20  # more than one plot needs, since a killed node takes five seconds to restart
 _HERE: Final = Path(__file__).parent
 TEST_CARDS: Final = {
     CARD.name: (
@@ -47,7 +47,7 @@ TEST_CARDS: Final = {
     PAGE.name: (),
     QR_CODE.name: (),
 }
-_REFUSALS: Final = {
+_ERROR_MESSAGES: Final = {
     "wrong_host": N_("The demo is available only at 127.0.0.1 or localhost."),
     "unknown_node": N_("The cluster has no such node."),
     "node_down": N_("This node is already down."),
@@ -61,17 +61,19 @@ _REFUSALS: Final = {
 class _Refusal(Refusal):
     def __init__(self, code: str, status: int) -> None:
         super().__init__(code, status)
-        self.text = _REFUSALS[code]
+        self.text = _ERROR_MESSAGES[code]
 
 
 def open_demo(store: kvstore.Client, site: Site) -> Extension:
     """Return the storefront extension that adds the demo page and the sandbox's test cards."""
     controls = DemoControls(store, str(MAIN_STORE.directory), site.users_url, site.orders_url)
     pages = DemoPage(controls).pages()
-    return Extension(pages=pages, overlay=_HERE, test_cards=TEST_CARDS, admit=_admit, close=controls.close)
+    return Extension(
+        pages=pages, overlay=_HERE, test_cards=TEST_CARDS, admit=_require_local_request, close=controls.close
+    )
 
 
-def _admit(request: web.Request) -> None:
+def _require_local_request(request: web.Request) -> None:
     # The Host check stops a malicious site from using the controls through DNS rebinding. Proxied requests to /demo are
     # rejected too, because they can spoof a local Host and the emails contain secret account and order links.
     if not is_own_host(request) or (request.path.startswith("/demo") and FORWARDED_FOR in request.headers):
@@ -81,18 +83,20 @@ def _admit(request: web.Request) -> None:
 class DemoPage:
     def __init__(self, controls: DemoControls) -> None:
         self._controls = controls
-        self._killed_s: deque[float] = deque(maxlen=_MARKS_MAX)
+        self._kill_times_s: deque[float] = deque(maxlen=_KILL_MARKERS_MAX)
 
     def pages(self) -> list[Page]:
         actions = {"kill": self._kill, "sale": self._start_sale, "crowd": self._start_sale}
         return [
-            Page("/demo", self._show, Who.ANYONE, actions, _changes),
+            Page("/demo", self._show, Who.ANYONE, actions, _refresh_ticks),
             Page("/demo/emails", self._show_emails),
         ]
 
     async def _show_emails(self, visit: Visit) -> View:
-        to = visit.parameter("to")
-        messages = [message for message in await self._controls.emails(_EMAILS_READ) if to in ("", message.to)]
+        recipient = visit.parameter("to")
+        messages = [
+            message for message in await self._controls.emails(_EMAILS_SCANNED) if recipient in ("", message.to)
+        ]
         return View("demo_emails.html", emails=messages[:_EMAILS_SHOWN], paragraphs_of=split_paragraphs)
 
     async def _show(self, visit: Visit) -> View:
@@ -100,24 +104,26 @@ class DemoPage:
         return View("demo.html", nodes=nodes, sale=sale, sale_plot=self._plot(sale) if sale and sale.stock else None)
 
     def _plot(self, sale: Sale) -> plots.Plot:
-        begin_s, end_s = sale.stock[0][0], sale.stock[-1][0]
-        return plots.curve(sale.stock, begin_s, max(end_s, begin_s + _SALE_SHOWN_S), self._killed_s, top=sale.units)
+        start_s, end_s = sale.stock[0][0], sale.stock[-1][0]
+        return plots.curve(
+            sale.stock, start_s, max(end_s, start_s + _PLOT_SPAN_MIN_S), self._kill_times_s, top=sale.units
+        )
 
     async def _kill(self, visit: Visit) -> None:
         try:
             await self._controls.kill(visit.text("node"))
-        except ControlRefused as refused:
-            raise _Refusal(refused.code, 409) from None
-        self._killed_s.append(time.time())
+        except ControlRefused as error:
+            raise _Refusal(error.code, 409) from None
+        self._kill_times_s.append(time.time())
 
     async def _start_sale(self, visit: Visit) -> None:
         try:
             await self._controls.start_sale(visit.origin if visit.text("do") == "crowd" else "")
-        except ControlRefused as refused:
-            raise _Refusal(refused.code, 409) from None
+        except ControlRefused as error:
+            raise _Refusal(error.code, 409) from None
 
 
-async def _changes(visit: Visit) -> AsyncGenerator[None, None]:
+async def _refresh_ticks(visit: Visit) -> AsyncGenerator[None, None]:
     while True:
         await asyncio.sleep(_REFRESH_S)
         yield

@@ -23,7 +23,7 @@ from msgspec import Raw, Struct, msgpack
 from demo.sandbox import rules
 from demo.sandbox.bodies import AuthoriseBody
 from demo.sandbox.books import Books
-from demo.sandbox.failures import Failures, plan_of
+from demo.sandbox.failures import Failures, plan_for
 from demo.sandbox.records import (
     Change,
     Charge,
@@ -67,7 +67,7 @@ class Acquirer:
         self._webhooks = webhooks
         self._timers: set[asyncio.TimerHandle] = set()
 
-    def act(
+    def execute(
         self, key: str, kind: OperationKind, charge_id: str, body: Struct, actions_url: str, decide: Decide
     ) -> Operation:
         """Return the operation stored under `key`, or call `decide` and commit its outcome or rejection.
@@ -76,9 +76,9 @@ class Acquirer:
         the books are full.
         """
         fingerprint = hashlib.blake2b(msgpack.encode([kind, charge_id, body]), digest_size=16).hexdigest()
-        done = self._books.stored_operation(key, fingerprint)
-        if done is not None:
-            return done
+        existing = self._books.stored_operation(key, fingerprint)
+        if existing is not None:
+            return existing
         try:
             outcome = decide()
         except Refusal as refusal:
@@ -96,7 +96,7 @@ class Acquirer:
         operation = Operation(
             key, fingerprint, kind, 201, Raw(encode(response)), charge.id, refund.id if refund else ""
         )
-        event = self._event(_event_type(charge, refund), key, charge, refund, in_answer=True)
+        event = self._build_event(_event_type(charge, refund), key, charge, refund, in_answer=True)
         self._commit(Change(charge, refund, operation, event))
         self._settle_later(charge, refund)
         return operation
@@ -107,10 +107,10 @@ class Acquirer:
         if key in self._books.barred:
             raise Refusal(409, "voided", "This payment was voided before it arrived")
         token = body.token or "tok_requires_action"  # the customer pays on the sandbox's page
-        plan = plan_of(token)
-        first, code = plan.first, plan.decline
-        if first is ChargeStatus.AUTHORISED and self._failures.declines(key):
-            first, code = ChargeStatus.DECLINED, "declined"
+        plan = plan_for(token)
+        status, decline_code = plan.first, plan.decline
+        if status is ChargeStatus.AUTHORISED and self._failures.should_decline(key):
+            status, decline_code = ChargeStatus.DECLINED, "declined"
         charge = Charge(
             id=self._books.next_charge_id(),
             key=key,
@@ -121,12 +121,12 @@ class Acquirer:
             reference=body.reference,
             created_ms=_now_ms(),
             # Must be unguessable, because anyone with the URL can approve the payment.
-            action=secrets.token_urlsafe(24) if first is ChargeStatus.REQUIRES_ACTION else "",
+            action=secrets.token_urlsafe(24) if status is ChargeStatus.REQUIRES_ACTION else "",
             return_url="" if body.mode is Mode.QR else body.return_url,  # the code is scanned on another device
             mode=body.mode,
             captures_at_once=body.capture,
         )
-        return Outcome(rules.begin(charge, first, code))
+        return Outcome(rules.set_initial_status(charge, status, decline_code))
 
     def capture(self, charge_id: str, amount: int, currency: str) -> Outcome:
         return Outcome(rules.capture(self._books.charge(charge_id), amount, currency))
@@ -141,52 +141,52 @@ class Acquirer:
 
     def refund(self, key: str, charge_id: str, amount: int, currency: str) -> Outcome:
         charge = self._books.charge(charge_id)
-        status = RefundStatus.PENDING if plan_of(charge.token).refund_pends else RefundStatus.SUCCEEDED
+        status = RefundStatus.PENDING if plan_for(charge.token).refund_pends else RefundStatus.SUCCEEDED
         refund = Refund(self._books.next_refund_id(), key, charge_id, amount, currency, status, _now_ms())
         return Outcome(rules.refund(charge, refund), refund)
 
     # --- changes not initiated by the merchant ------------------------------------------------------------------------
 
-    def decide_action(self, action: str, approves: bool) -> Charge:
+    def decide_action(self, action: str, is_approved: bool) -> Charge:
         """Record the customer's approval or refusal. Only the first decision counts. Raises `Refusal` (404)."""
-        charge = self._books.charge_of_action(action)
+        charge = self._books.charge_for_action(action)
         if charge.status is not ChargeStatus.REQUIRES_ACTION:
             return charge
-        charge = rules.decide(charge, "" if approves else "action_refused")
-        self._commit(Change(charge, event=self._event(f"charge.{charge.status}", charge.key, charge)))
+        charge = rules.decide(charge, "" if is_approved else "action_refused")
+        self._commit(Change(charge, event=self._build_event(f"charge.{charge.status}", charge.key, charge)))
         return charge
 
     def lapse(self, charge_id: str) -> Charge:
         """Expire an uncaptured authorisation. Raises `Refusal`."""
-        return self._tell("charge.expired", rules.lapse(self._books.charge(charge_id)))
+        return self._commit_and_notify("charge.expired", rules.lapse(self._books.charge(charge_id)))
 
     def pay_late(self, charge_id: str) -> Charge:
         """Simulate money arriving for a charge that was already voided. Raises `Refusal`."""
-        return self._tell("charge.captured", rules.pay_late(self._books.charge(charge_id)))
+        return self._commit_and_notify("charge.captured", rules.pay_late(self._books.charge(charge_id)))
 
     def charge_back(self, charge_id: str, amount: int | None) -> Charge:
         """Open a chargeback for `amount`, or for the remaining balance if None. Raises `Refusal`."""
-        return self._tell("charge.charged_back", rules.charge_back(self._books.charge(charge_id), amount))
+        return self._commit_and_notify("charge.charged_back", rules.charge_back(self._books.charge(charge_id), amount))
 
     def end_chargebacks(self, charge_id: str, *, is_won: bool) -> Charge:
         """Resolve a charge's open chargebacks, returning the money if the merchant won. Raises `Refusal`."""
         charge = rules.end_chargebacks(self._books.charge(charge_id), is_won=is_won)
-        return self._tell(f"charge.chargeback_{'won' if is_won else 'lost'}", charge)
+        return self._commit_and_notify(f"charge.chargeback_{'won' if is_won else 'lost'}", charge)
 
     def warn_of_fraud(self, charge_id: str) -> Charge:
         """Send a fraud warning from the customer's bank. No money moves. Raises `Refusal`."""
         charge = self._books.charge(charge_id)
-        self._commit(Change(event=self._event("charge.fraud_warning", charge.key, charge)))
+        self._commit(Change(event=self._build_event("charge.fraud_warning", charge.key, charge)))
         return charge
 
     def fail_refund(self, refund: Refund) -> Refund:
         """Reverse a refund that had succeeded. Raises `Refusal`."""
         charge, refund = rules.fail_refund(self._books.charge(refund.charge), refund)
-        self._commit(Change(charge, refund, event=self._event("refund.failed", refund.key, charge, refund)))
+        self._commit(Change(charge, refund, event=self._build_event("refund.failed", refund.key, charge, refund)))
         return refund
 
-    def _tell(self, event_type: str, charge: Charge) -> Charge:
-        self._commit(Change(charge, event=self._event(event_type, charge.key, charge)))
+    def _commit_and_notify(self, event_type: str, charge: Charge) -> Charge:
+        self._commit(Change(charge, event=self._build_event(event_type, charge.key, charge)))
         return charge
 
     def settle(self, record_id: str) -> bool:
@@ -194,20 +194,20 @@ class Acquirer:
         refund = self._books.refunds.get(record_id)
         if refund is not None and refund.status is RefundStatus.PENDING:
             before = self._books.charge(refund.charge)
-            charge, refund = rules.settle_refund(before, refund, plan_of(before.token).refund_fails)
-            event = self._event(f"refund.{refund.status}", refund.key, charge, refund)
+            charge, refund = rules.settle_refund(before, refund, plan_for(before.token).refund_fails)
+            event = self._build_event(f"refund.{refund.status}", refund.key, charge, refund)
             self._commit(Change(charge, refund, event=event))
             return True
         pending = self._books.charges.get(record_id)
         if pending is not None and pending.status is ChargeStatus.PENDING:
-            charge = rules.decide(pending, plan_of(pending.token).decline)
-            self._commit(Change(charge, event=self._event(f"charge.{charge.status}", charge.key, charge)))
+            charge = rules.decide(pending, plan_for(pending.token).decline)
+            self._commit(Change(charge, event=self._build_event(f"charge.{charge.status}", charge.key, charge)))
             return True
         return False
 
     def settle_all(self) -> int:
         """Settle all pending charges and refunds immediately, and return the count."""
-        return sum(self.settle(one) for one in [*self._books.charges, *self._books.refunds])
+        return sum(self.settle(record_id) for record_id in [*self._books.charges, *self._books.refunds])
 
     def start(self) -> None:
         """Resume the charges, refunds and webhooks left pending by the previous process."""
@@ -244,7 +244,7 @@ class Acquirer:
         if change.event is not None and self._webhooks is not None:
             self._webhooks.deliver(change.event)
 
-    def _event(
+    def _build_event(
         self, event_type: str, key: str, charge: Charge, refund: Refund | None = None, *, in_answer: bool = False
     ) -> Event | None:
         if self._webhooks is None or not event_type:

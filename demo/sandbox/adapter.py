@@ -66,11 +66,11 @@ TIMEOUT_S: Final = 10.0
 CONNECT_TIMEOUT_S: Final = 3.0  # allows for two lost SYN packets, which are retransmitted after a second
 RESPONSE_BYTES_MAX: Final = 256 * 1024  # a full page of results is about 40 KiB
 
-_STATUS_UNCLEAR: Final = 408  # "request timeout" may come from a proxy
+_STATUS_AMBIGUOUS: Final = 408  # "request timeout" may come from a proxy
 # 429 is rate limiting. After 401 or 403, the same request succeeds once the operator fixes the API key.
 _STATUS_RETRYABLE: Final = (401, 403, 429)
 # Events that resolve a pending charge or refund.
-_RESULTS: Final = ("charge.authorised", "charge.captured", "charge.declined", "refund.succeeded", "refund.failed")
+_RESULT_EVENTS: Final = ("charge.authorised", "charge.captured", "charge.declined", "refund.succeeded", "refund.failed")
 
 CARD: Final = Method(
     name="sandbox",
@@ -199,31 +199,33 @@ class SandboxProvider:
         }
         if self.method.flow in _MODES:
             body["mode"] = _MODES[self.method.flow]
-        return await self._operate("/v1/charges", request.key, body, traceparent)
+        return await self._post_operation("/v1/charges", request.key, body, traceparent)
 
     async def capture(self, request: Capture, *, traceparent: str | None = None) -> Result:
         body = {"amount": request.amount, "currency": request.currency}
-        return await self._operate(_path(request.charge, "captures"), request.key, body, traceparent)
+        return await self._post_operation(_path(request.charge, "captures"), request.key, body, traceparent)
 
     async def void(self, request: Void, *, traceparent: str | None = None) -> Result:
         if not request.charge:
-            return await self._operate("/v1/voids", request.key, {"payment": payment_key(request.key)}, traceparent)
-        return await self._operate(_path(request.charge, "void"), request.key, {}, traceparent)
+            return await self._post_operation(
+                "/v1/voids", request.key, {"payment": payment_key(request.key)}, traceparent
+            )
+        return await self._post_operation(_path(request.charge, "void"), request.key, {}, traceparent)
 
     async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result:
         body = {"amount": request.amount, "currency": request.currency}
-        return await self._operate(_path(request.charge, "refunds"), request.key, body, traceparent)
+        return await self._post_operation(_path(request.charge, "refunds"), request.key, body, traceparent)
 
     async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
         status, raw = await self._send("GET", "/v1/operations", traceparent, parameters={"key": lookup.key})
-        if status == 404 and _error(raw) is not None:
+        if status == 404 and _decode_error(raw) is not None:
             return None
         if status != 200:
             raise ProviderUnknown("lookup_failed", f"the lookup failed with status {status}")
         operation = _decode(raw, _Operation)
         if operation.http_status >= 400:
             return None
-        return _result(operation)
+        return _to_result(operation)
 
     # --- webhooks -----------------------------------------------------------------------------------------------------
 
@@ -241,7 +243,7 @@ class SandboxProvider:
         if not is_request_key(key):
             return Webhook()
         news = News.CHANGE
-        if key == event.key and (event.in_answer or event.type in _RESULTS):
+        if key == event.key and (event.in_answer or event.type in _RESULT_EVENTS):
             news = News.ANSWER if event.in_answer else News.RESULT
         warning = HoldReason.FRAUD_WARNING if event.type == "charge.fraud_warning" else None
         return Webhook((WebhookEvent(event.id, event.type, key, event.charge, event.created_ms, news, warning),))
@@ -250,29 +252,32 @@ class SandboxProvider:
 
     async def charges(self, after: str = "") -> list[ChargeEntry]:
         page = await self._list("/v1/charges", after, _Charges)
-        return [ChargeEntry(one.key, _charge(one)) for one in page.data]
+        return [ChargeEntry(charge.key, _to_charge(charge)) for charge in page.data]
 
     async def refunds(self, after: str = "") -> list[RefundEntry]:
         page = await self._list("/v1/refunds", after, _Refunds)
-        return [RefundEntry(one.id, one.key, one.charge, one.amount, one.currency, one.status) for one in page.data]
+        return [
+            RefundEntry(refund.id, refund.key, refund.charge, refund.amount, refund.currency, refund.status)
+            for refund in page.data
+        ]
 
     # --- HTTP requests ------------------------------------------------------------------------------------------------
 
-    async def _operate(self, path: str, key: str, body: dict[str, Any], traceparent: str | None) -> Result:
+    async def _post_operation(self, path: str, key: str, body: dict[str, Any], traceparent: str | None) -> Result:
         status, raw = await self._send("POST", path, traceparent, key=key, body=msgspec.json.encode(body))
         if 200 <= status < 300:
-            return _result(_decode(raw, _Operation))
-        error = _error(raw)
-        if 400 <= status < 500 and status != _STATUS_UNCLEAR and error is not None:
+            return _to_result(_decode(raw, _Operation))
+        error = _decode_error(raw)
+        if 400 <= status < 500 and status != _STATUS_AMBIGUOUS and error is not None:
             raise ProviderRefused(error.code, error.message, is_retryable=status in _STATUS_RETRYABLE)
         raise ProviderUnknown("provider_failed", f"the provider responded with {status}")
 
-    async def _list(self, path: str, after: str, kind: type[T]) -> T:
+    async def _list(self, path: str, after: str, body_type: type[T]) -> T:
         parameters = {"limit": str(LIST_MAX), "starting_after": after}
         status, raw = await self._send("GET", path, None, parameters=parameters)
         if status != 200:
             raise ProviderUnknown("lookup_failed", f"the list request failed with status {status}")
-        return _decode(raw, kind)
+        return _decode(raw, body_type)
 
     async def _send(
         self,
@@ -300,21 +305,21 @@ class SandboxProvider:
                 timeout=self._timeout,
                 allow_redirects=False,  # a redirect could leak the API key
             ) as response:
-                return response.status, await _read(response)
+                return response.status, await _read_limited(response)
         except TimeoutError:
             raise ProviderUnknown("timeout", f"no response within {self._timeout.total:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
             raise ProviderUnknown("connection_lost", str(error)[:200] or type(error).__name__) from None
 
 
-async def _read(response: aiohttp.ClientResponse) -> bytes:
-    parts, size = [], 0
-    async for part in response.content.iter_any():
-        parts.append(part)
-        size += len(part)
+async def _read_limited(response: aiohttp.ClientResponse) -> bytes:
+    chunks, size = [], 0
+    async for chunk in response.content.iter_any():
+        chunks.append(chunk)
+        size += len(chunk)
         if size > RESPONSE_BYTES_MAX:
             raise ProviderUnknown("answer_too_large", f"the response exceeds {RESPONSE_BYTES_MAX} bytes")
-    return b"".join(parts)
+    return b"".join(chunks)
 
 
 # --- response parsing
@@ -325,22 +330,22 @@ def _path(charge: str, operation: str) -> str:
     return f"/v1/charges/{quote(charge, safe='')}/{operation}"
 
 
-def _decode(raw: bytes, kind: type[T]) -> T:
+def _decode(raw: bytes, body_type: type[T]) -> T:
     """Decode a response body. Raises `ProviderUnknown` if it is malformed, since the outcome is then unknown."""
     try:
-        return msgspec.json.decode(raw, type=kind)
+        return msgspec.json.decode(raw, type=body_type)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProviderUnknown("answer_invalid", str(error)[:200]) from None
 
 
-def _error(raw: bytes) -> _ErrorDetail | None:
+def _decode_error(raw: bytes) -> _ErrorDetail | None:
     try:
         return msgspec.json.decode(raw, type=_Error).error
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
 
 
-def _charge(charge: _Charge) -> Charge:
+def _to_charge(charge: _Charge) -> Charge:
     try:
         return Charge(
             charge.id,
@@ -356,22 +361,22 @@ def _charge(charge: _Charge) -> Charge:
         raise ProviderUnknown("answer_invalid", str(error)) from None
 
 
-def _result(operation: _Operation) -> Result:
+def _to_result(operation: _Operation) -> Result:
     charge, refund = operation.charge, operation.refund
     if charge is None and operation.kind == "void":  # the void arrived before its payment
         return Succeeded(Charge("", "", 0, 0, 0, is_voided=True))
     if charge is None or (operation.kind == "refund") != (refund is not None):
         raise ProviderUnknown("answer_invalid", f"the {operation.kind} response lacks its charge or refund")
     if refund is not None:
-        return _refunded(charge, refund)
+        return _refund_result(charge, refund)
     if operation.kind == "authorise":
-        return _authorised(charge)
-    return Succeeded(_charge(charge))  # captures and voids are never pending in the sandbox
+        return _authorisation_result(charge)
+    return Succeeded(_to_charge(charge))  # captures and voids are never pending in the sandbox
 
 
-def _authorised(charge: _Charge) -> Result:
+def _authorisation_result(charge: _Charge) -> Result:
     if charge.authorised > 0:  # even if it has since been captured or voided
-        return Succeeded(_charge(charge))
+        return Succeeded(_to_charge(charge))
     if charge.status == "declined":
         return Declined(_decline_code(charge.decline_code), charge.decline_code, charge.id)
     if charge.status == "voided":
@@ -385,9 +390,9 @@ def _authorised(charge: _Charge) -> Result:
     raise ProviderUnknown("answer_invalid", f"unknown charge status: {charge.status[:50]}")
 
 
-def _refunded(charge: _Charge, refund: _Refund) -> Result:
+def _refund_result(charge: _Charge, refund: _Refund) -> Result:
     if refund.status == "succeeded":
-        return Succeeded(_charge(charge), refund.id, refund.amount)
+        return Succeeded(_to_charge(charge), refund.id, refund.amount)
     if refund.status == "pending":
         return Pending(charge.id, refund.id, refund.amount)
     if refund.status == "failed":

@@ -46,8 +46,8 @@ from demo.sandbox.acquirer import Acquirer
 from demo.sandbox.bodies import json_response
 from demo.sandbox.books import Books
 from demo.sandbox.connection_faults import ConnectionFaults
-from demo.sandbox.control import Control, Lists
-from demo.sandbox.customer import Customer
+from demo.sandbox.control import ControlEndpoints, ReadEndpoints
+from demo.sandbox.customer import CustomerEndpoints
 from demo.sandbox.failures import Failures
 from demo.sandbox.operations import Operations
 from demo.sandbox.rules import Refusal
@@ -56,7 +56,7 @@ from services.shared.private_files import Reloadable, current_value
 from services.shared.telemetry import tracing
 
 BODY_BYTES_MAX: Final = 16 * 1024  # ten times the longest request
-_WITHOUT_KEY: Final = ("/actions/", "/v1/tokens", "/livez", "/readyz")  # for browsers and health probes
+_PUBLIC_PATHS: Final = ("/actions/", "/v1/tokens", "/livez", "/readyz")  # for browsers and health probes
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 log = structlog.get_logger("sandbox_psp")
@@ -76,9 +76,9 @@ def create_app(
     """
     faults = ConnectionFaults()
     operations = Operations(books, failures, acquirer, faults, public_url)
-    lists, customer = Lists(books, operations), Customer(books, acquirer)
-    control = Control(books, failures, acquirer, webhooks, operations)
-    middlewares = [*tracing.server_middlewares(), _frame(books, api_key)]
+    lists, customer = ReadEndpoints(books, operations), CustomerEndpoints(books, acquirer)
+    control = ControlEndpoints(books, failures, acquirer, webhooks, operations)
+    middlewares = [*tracing.server_middlewares(), _create_middleware(books, api_key)]
     app = web.Application(middlewares=middlewares, client_max_size=BODY_BYTES_MAX)
     app.add_routes(
         [
@@ -92,7 +92,7 @@ def create_app(
             web.get("/v1/charges/{charge}", lists.read_charge),
             web.get("/v1/refunds", lists.list_refunds),
             web.get("/v1/refunds/{refund}", lists.read_refund),
-            web.post("/v1/tokens", customer.make_token),
+            web.post("/v1/tokens", customer.create_token),
             web.get("/actions/{action}", customer.show_action),
             web.post("/actions/{action}", customer.decide_action),
             web.get("/control/failures", control.read_failures),
@@ -107,23 +107,23 @@ def create_app(
             web.post("/control/charges/{charge}/fraud-warning", control.warn_of_fraud),
             web.post("/control/charges/{charge}/chargeback", control.charge_back),
             web.post("/control/charges/{charge}/chargeback/end", control.end_chargebacks),
-            web.get("/livez", _alive),
-            web.get("/readyz", _alive),
+            web.get("/livez", _health_check),
+            web.get("/readyz", _health_check),
         ]
     )
     app.on_shutdown.append(faults.close)
     return app
 
 
-def _frame(books: Books, api_key: Reloadable[str]) -> Middleware:
+def _create_middleware(books: Books, api_key: Reloadable[str]) -> Middleware:
     """Create middleware that checks the API key, renders errors as JSON and syncs the journal before responding."""
 
     @web.middleware
-    async def frame(request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
-            if not request.path.startswith(_WITHOUT_KEY):
-                given = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
-                if not hmac.compare_digest(given, f"Bearer {current_value(api_key)}".encode()):
+            if not request.path.startswith(_PUBLIC_PATHS):
+                header = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
+                if not hmac.compare_digest(header, f"Bearer {current_value(api_key)}".encode()):
                     raise Refusal(401, "unauthorised", "Send Authorization: Bearer with the API key")
             try:
                 return await handler(request)
@@ -139,8 +139,8 @@ def _frame(books: Books, api_key: Reloadable[str]) -> Middleware:
             log.error("unexpected error", method=request.method, path=request.path, exc_info=error)
             return json_response(Refusal(500, "internal", "Internal error; see the sandbox's log").body, 500)
 
-    return frame
+    return middleware
 
 
-async def _alive(request: web.Request) -> web.Response:
+async def _health_check(request: web.Request) -> web.Response:
     return json_response(b'{"status":"ok"}')

@@ -15,7 +15,7 @@ from demo.sandbox.rules import Refusal
 from services.shared.strict_json import decode_strictly
 
 _MESSAGE_CHARS_MAX: Final = 300  # error messages may quote arbitrarily long field names
-_KEY: Final = re.compile(r"\A[!-~]{1,255}\Z")  # visible ASCII, with the length limit common in payment APIs
+_IDEMPOTENCY_KEY: Final = re.compile(r"\A[!-~]{1,255}\Z")  # visible ASCII, with the length limit common in payment APIs
 
 _Amount = Annotated[int, Meta(ge=1, le=2**53 - 1)]
 _Currency = Annotated[str, Meta(pattern=r"\A[A-Z]{3}\Z")]
@@ -70,9 +70,9 @@ B = TypeVar("B", bound=Struct)
 _decoder: Final = cache(msgspec.json.Decoder)
 
 
-async def read_body(request: web.Request, kind: type[B]) -> B:
+async def read_body(request: web.Request, body_type: type[B]) -> B:
     """Read and validate a request body. Raises `Refusal`."""
-    decoder: msgspec.json.Decoder[B] = _decoder(kind)
+    decoder: msgspec.json.Decoder[B] = _decoder(body_type)
     try:
         return decode_strictly(decoder, await request.read())
     except msgspec.ValidationError as error:
@@ -81,9 +81,9 @@ async def read_body(request: web.Request, kind: type[B]) -> B:
         raise Refusal(400, "malformed_json", str(error)[:_MESSAGE_CHARS_MAX]) from None
 
 
-def read_key(key: str | None) -> str:
+def validate_key(key: str | None) -> str:
     """Validate and return an idempotency key. Raises `Refusal`."""
-    if key is None or not _KEY.match(key):
+    if key is None or not _IDEMPOTENCY_KEY.match(key):
         raise Refusal(400, "idempotency_key", "Send an idempotency key of 1 to 255 visible ASCII characters")
     return key
 

@@ -24,8 +24,8 @@ from demo.sandbox.rules import Refusal
 # About 1.6 GB of memory, at 1.6 KB per operation and charge. The aged-shop benchmark uses a quarter of this.
 OPERATIONS_MAX: Final = 1_000_000
 
-CHARGE: Final = "ch"
-REFUND: Final = "re"
+CHARGE_PREFIX: Final = "ch"
+REFUND_PREFIX: Final = "re"
 
 T = TypeVar("T")
 
@@ -40,10 +40,10 @@ class Books:
         self.operations: dict[str, Operation] = {}
         self.events: dict[str, Event] = {}  # not delivered yet
         self.barred: set[str] = set()  # the keys of payments that were voided before they arrived
-        self._forgotten: set[str] = set()
-        self._earlier: dict[str, Operation] = {}  # the first success under each key reused after expiry
-        self._by_action: dict[str, str] = {}
-        self._events_made = 0
+        self._expired_keys: set[str] = set()
+        self._superseded: dict[str, Operation] = {}  # the first success under each key reused after expiry
+        self._charge_id_by_action: dict[str, str] = {}
+        self._event_count = 0
         self._journal = Journal(
             Path(os.path.expanduser(directory)).absolute(), lambda record: self._apply(decode_change(record))
         )
@@ -68,23 +68,23 @@ class Books:
 
     def stored_operation(self, key: str, fingerprint: str) -> Operation | None:
         """Return the operation stored under `key`, or None. Raises `Refusal` if it was a different request."""
-        operation = self.operations.get(key) if self.remembers(key) else None
+        operation = self.operations.get(key) if self.is_replay(key) else None
         if operation is not None and operation.fingerprint != fingerprint:
             raise Refusal(409, "idempotency_key_reused", "This Idempotency-Key was used for a different request")
         return operation
 
-    def remembers(self, key: str) -> bool:
+    def is_replay(self, key: str) -> bool:
         """Return whether a request with this key would receive a stored response."""
-        return key in self.operations and key not in self._forgotten
+        return key in self.operations and key not in self._expired_keys
 
     def forget_keys(self) -> int:
         """Expire all idempotency keys until the next restart, and return the count."""
-        self._forgotten = set(self.operations)
-        return len(self._forgotten)
+        self._expired_keys = set(self.operations)
+        return len(self._expired_keys)
 
     def find(self, key: str) -> Operation | None:
         """Return the operation stored under `key`, even if the key has expired."""
-        return self._earlier.get(key) or self.operations.get(key)
+        return self._superseded.get(key) or self.operations.get(key)
 
     def charge(self, charge_id: str) -> Charge:
         """Return a charge. Raises `Refusal` (404)."""
@@ -93,18 +93,18 @@ class Books:
             raise Refusal(404, "not_found", "No such charge")
         return charge
 
-    def charge_of_action(self, action: str) -> Charge:
+    def charge_for_action(self, action: str) -> Charge:
         """Return the charge whose approval page is `/actions/{action}`. Raises `Refusal` (404)."""
-        return self.charge(self._by_action.get(action, ""))
+        return self.charge(self._charge_id_by_action.get(action, ""))
 
     def next_charge_id(self) -> str:
-        return _id(CHARGE, len(self.charges) + 1)
+        return _format_id(CHARGE_PREFIX, len(self.charges) + 1)
 
     def next_refund_id(self) -> str:
-        return _id(REFUND, len(self.refunds) + 1)
+        return _format_id(REFUND_PREFIX, len(self.refunds) + 1)
 
     def next_event_id(self) -> str:
-        return _id("evt", self._events_made + 1)
+        return _format_id("evt", self._event_count + 1)
 
     def _check(self, change: Change) -> None:
         charge, operation = change.charge, change.operation
@@ -113,23 +113,23 @@ class Books:
             before = self.charges.get(charge.id)
             assert (before.version if before else 0) + 1 == charge.version or charge is before, charge
         if operation is not None:
-            assert not self.remembers(operation.key), f"{operation.key} would be executed twice"
+            assert not self.is_replay(operation.key), f"{operation.key} would be executed twice"
 
     def _apply(self, change: Change) -> None:
         if change.charge is not None:
             self.charges[change.charge.id] = change.charge
             if change.charge.action:
-                self._by_action[change.charge.action] = change.charge.id
+                self._charge_id_by_action[change.charge.action] = change.charge.id
         if change.refund is not None:
             self.refunds[change.refund.id] = change.refund
         if change.operation is not None:
-            self._forgotten.discard(change.operation.key)
+            self._expired_keys.discard(change.operation.key)
             if (earlier := self.operations.get(change.operation.key)) is not None and earlier.charge:
-                self._earlier.setdefault(earlier.key, earlier)
+                self._superseded.setdefault(earlier.key, earlier)
             # Copy the body, which would otherwise keep its whole journal line in memory.
             self.operations[change.operation.key] = replace(change.operation, body=change.operation.body.copy())
         if change.event is not None:
-            self._events_made += 1
+            self._event_count += 1
             self.events[change.event.id] = change.event
         if change.barred:
             self.barred.add(change.barred)
@@ -137,13 +137,13 @@ class Books:
             self.events.pop(change.event_done, None)
 
 
-def page(records: Mapping[str, T], kind: str, after: str, limit: int) -> tuple[list[T], bool]:
+def paginate(records: Mapping[str, T], prefix: str, after: str, limit: int) -> tuple[list[T], bool]:
     """Return up to `limit` records after the id `after`, oldest first, and whether there are more."""
     numbers = range(1, len(records) + 1)
-    rest = numbers[bisect_right(numbers, after, key=partial(_id, kind)) :]
-    return [records[_id(kind, number)] for number in rest[:limit]], len(rest) > limit
+    rest = numbers[bisect_right(numbers, after, key=partial(_format_id, prefix)) :]
+    return [records[_format_id(prefix, number)] for number in rest[:limit]], len(rest) > limit
 
 
-def _id(kind: str, number: int) -> str:
+def _format_id(prefix: str, number: int) -> str:
     """Return a fixed-width id, so that ids sort in creation order."""
-    return f"{kind}_{number:010d}"
+    return f"{prefix}_{number:010d}"

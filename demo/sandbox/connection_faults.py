@@ -26,7 +26,7 @@ class ConnectionFaults:
     def __init__(self) -> None:
         self._is_closing = False
         self._held: set[asyncio.Future[None]] = set()
-        self._late: set[asyncio.Task[None]] = set()
+        self._delayed_tasks: set[asyncio.Task[None]] = set()
 
     async def fail(self, request: web.Request, failure: Failure, hold_ms: int) -> web.Response:
         """Fail the request with `failure`. A timeout holds the connection for `hold_ms`."""
@@ -37,46 +37,46 @@ class ConnectionFaults:
         _reset(request)
         return web.Response()  # aiohttp requires a response even though the connection is closed
 
-    async def pause(self, pause_ms: int) -> None:
+    async def pause(self, delay_ms: int) -> None:
         """Sleep for `delay_ms`, or until shutdown."""
         if len(self._held) >= HELD_MAX or self._is_closing:
             return
         loop = asyncio.get_running_loop()
-        over: asyncio.Future[None] = loop.create_future()
-        timer = loop.call_later(pause_ms / 1000, _release, over)
-        self._held.add(over)
+        waiter: asyncio.Future[None] = loop.create_future()
+        timer = loop.call_later(delay_ms / 1000, _release, waiter)
+        self._held.add(waiter)
         try:
-            await over
+            await waiter
         finally:
             timer.cancel()
-            self._held.discard(over)
+            self._held.discard(waiter)
 
-    def later(self, delay_ms: int, act: Callable[[], object]) -> None:
+    def call_later(self, delay_ms: int, callback: Callable[[], object]) -> None:
         """Run `callback` after a delay, even if the client has disconnected. Rejections are ignored."""
-        if len(self._late) >= HELD_MAX:
+        if len(self._delayed_tasks) >= HELD_MAX:
             return
-        task = asyncio.ensure_future(_act_late(delay_ms, act))
-        self._late.add(task)
-        task.add_done_callback(self._late.discard)
+        task = asyncio.ensure_future(_run_delayed(delay_ms, callback))
+        self._delayed_tasks.add(task)
+        task.add_done_callback(self._delayed_tasks.discard)
 
     async def close(self, app: web.Application) -> None:
         """Release held connections and drop delayed requests."""
         self._is_closing = True
-        for over in self._held:
-            _release(over)
-        for task in self._late:
+        for waiter in self._held:
+            _release(waiter)
+        for task in self._delayed_tasks:
             task.cancel()
 
 
-def _release(over: asyncio.Future[None]) -> None:
-    if not over.done():
-        over.set_result(None)
+def _release(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
 
 
-async def _act_late(delay_ms: int, act: Callable[[], object]) -> None:
+async def _run_delayed(delay_ms: int, callback: Callable[[], object]) -> None:
     await asyncio.sleep(delay_ms / 1000)
     with contextlib.suppress(Refusal, OSError):
-        act()
+        callback()
 
 
 def _reset(request: web.Request) -> None:

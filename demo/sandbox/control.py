@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 
 from demo.sandbox.acquirer import Acquirer
 from demo.sandbox.bodies import ChargebackBody, VerdictBody, json_response, read_body
-from demo.sandbox.books import CHARGE, REFUND, Books, page
+from demo.sandbox.books import CHARGE_PREFIX, REFUND_PREFIX, Books, paginate
 from demo.sandbox.failures import TOKENS, Failures, Settings
 from demo.sandbox.operations import Operations
 from demo.sandbox.records import Charge, Refund, charge_body, encode
@@ -26,7 +26,7 @@ class _PageQuery(Struct, frozen=True, forbid_unknown_fields=True):
     starting_after: Annotated[str, Meta(max_length=100)] = ""
 
 
-class Lists:
+class ReadEndpoints:
     """Endpoints that read the books. They are exempt from failure injection."""
 
     def __init__(self, books: Books, operations: Operations) -> None:
@@ -34,12 +34,12 @@ class Lists:
         self._operations = operations
 
     async def list_charges(self, request: web.Request) -> web.Response:
-        charges, has_more = _page(request, self._books.charges, CHARGE)
+        charges, has_more = _page(request, self._books.charges, CHARGE_PREFIX)
         url = self._operations.actions_url(request)
-        return json_response(encode({"data": [charge_body(one, url) for one in charges], "has_more": has_more}))
+        return json_response(encode({"data": [charge_body(charge, url) for charge in charges], "has_more": has_more}))
 
     async def list_refunds(self, request: web.Request) -> web.Response:
-        refunds, has_more = _page(request, self._books.refunds, REFUND)
+        refunds, has_more = _page(request, self._books.refunds, REFUND_PREFIX)
         return json_response(encode({"data": refunds, "has_more": has_more}))
 
     async def read_charge(self, request: web.Request) -> web.Response:
@@ -47,25 +47,25 @@ class Lists:
         return json_response(encode(charge_body(charge, self._operations.actions_url(request))))
 
     async def read_refund(self, request: web.Request) -> web.Response:
-        return json_response(encode(_refund(request, self._books)))
+        return json_response(encode(_get_refund(request, self._books)))
 
 
-def _refund(request: web.Request, books: Books) -> Refund:
+def _get_refund(request: web.Request, books: Books) -> Refund:
     refund = books.refunds.get(request.match_info["refund"])
     if refund is None:
         raise Refusal(404, "not_found", "No such refund")
     return refund
 
 
-def _page(request: web.Request, records: Mapping[str, Any], kind: str) -> tuple[list[Any], bool]:
+def _page(request: web.Request, records: Mapping[str, Any], prefix: str) -> tuple[list[Any], bool]:
     try:
         query = msgspec.convert(dict(request.query), _PageQuery, strict=False)
     except msgspec.ValidationError as error:
         raise Refusal(400, "invalid_parameter", str(error)[:300]) from None
-    return page(records, kind, query.starting_after, query.limit)
+    return paginate(records, prefix, query.starting_after, query.limit)
 
 
-class Control:
+class ControlEndpoints:
     """Endpoints that configure failures, settle pending charges and simulate events at the bank."""
 
     def __init__(
@@ -111,24 +111,26 @@ class Control:
     # --- changes not initiated by the merchant ------------------------------------------------------------------------
 
     async def lapse(self, request: web.Request) -> web.Response:
-        return self._charge(request, self._acquirer.lapse(request.match_info["charge"]))
+        return self._charge_response(request, self._acquirer.lapse(request.match_info["charge"]))
 
     async def pay_late(self, request: web.Request) -> web.Response:
-        return self._charge(request, self._acquirer.pay_late(request.match_info["charge"]))
+        return self._charge_response(request, self._acquirer.pay_late(request.match_info["charge"]))
 
     async def charge_back(self, request: web.Request) -> web.Response:
         body = await read_body(request, ChargebackBody)
-        return self._charge(request, self._acquirer.charge_back(request.match_info["charge"], body.amount))
+        return self._charge_response(request, self._acquirer.charge_back(request.match_info["charge"], body.amount))
 
     async def end_chargebacks(self, request: web.Request) -> web.Response:
         body = await read_body(request, VerdictBody)
-        return self._charge(request, self._acquirer.end_chargebacks(request.match_info["charge"], is_won=body.won))
+        return self._charge_response(
+            request, self._acquirer.end_chargebacks(request.match_info["charge"], is_won=body.won)
+        )
 
     async def warn_of_fraud(self, request: web.Request) -> web.Response:
-        return self._charge(request, self._acquirer.warn_of_fraud(request.match_info["charge"]))
+        return self._charge_response(request, self._acquirer.warn_of_fraud(request.match_info["charge"]))
 
     async def fail_refund(self, request: web.Request) -> web.Response:
-        return json_response(encode(self._acquirer.fail_refund(_refund(request, self._books))))
+        return json_response(encode(self._acquirer.fail_refund(_get_refund(request, self._books))))
 
-    def _charge(self, request: web.Request, charge: Charge) -> web.Response:
+    def _charge_response(self, request: web.Request, charge: Charge) -> web.Response:
         return json_response(encode(charge_body(charge, self._operations.actions_url(request))))

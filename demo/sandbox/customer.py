@@ -29,12 +29,12 @@ button { font: inherit; padding: .55rem 1.4rem; border: 1px solid #888; border-r
 </style>"""
 
 
-class Customer:
+class CustomerEndpoints:
     def __init__(self, books: Books, acquirer: Acquirer) -> None:
         self._books = books
         self._acquirer = acquirer
 
-    async def make_token(self, request: web.Request) -> web.Response:
+    async def create_token(self, request: web.Request) -> web.Response:
         body = await read_body(request, CardBody)
         token = CARDS.get(body.card.replace(" ", ""))
         if token is None:
@@ -42,7 +42,7 @@ class Customer:
         return json_response(encode({"token": token}), 201)
 
     async def show_action(self, request: web.Request) -> web.Response:
-        return _page(self._books.charge_of_action(request.match_info["action"]))
+        return _render_page(self._books.charge_for_action(request.match_info["action"]))
 
     async def decide_action(self, request: web.Request) -> web.Response:
         """Approve or refuse a payment. Only the first decision counts; a second click shows its result."""
@@ -53,10 +53,10 @@ class Customer:
         await self._books.synced()
         if charge.return_url:
             raise web.HTTPSeeOther(charge.return_url)
-        return _page(charge)
+        return _render_page(charge)
 
 
-def _page(charge: Charge) -> web.Response:
+def _render_page(charge: Charge) -> web.Response:
     text = f"<strong>{amount_text(charge.amount, charge.currency)}</strong> for {escape(charge.reference)}"
     buttons = (
         "<p>Do you want to make this payment? No real money moves.</p>"

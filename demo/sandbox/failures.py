@@ -21,7 +21,7 @@ from msgspec import Meta, Struct
 from demo.sandbox.records import ChargeStatus, Event, OperationKind
 
 # The number of keys whose attempts are counted. Uses about 10 MB.
-ARRIVALS_MAX: Final = 100_000
+TRACKED_KEYS_MAX: Final = 100_000
 
 
 class Failure(StrEnum):
@@ -42,10 +42,10 @@ class Failure(StrEnum):
     WEBHOOK_LOST = "webhook_lost"  # never sent
 
 
-OF_RESPONSES: Final[tuple[Failure, ...]] = tuple(
-    one for one in Failure if one is not Failure.DECLINE and not one.startswith("webhook")
+REQUEST_FAILURES: Final[tuple[Failure, ...]] = tuple(
+    failure for failure in Failure if failure is not Failure.DECLINE and not failure.startswith("webhook")
 )
-OF_WEBHOOKS: Final[tuple[Failure, ...]] = tuple(one for one in Failure if one.startswith("webhook"))
+WEBHOOK_FAILURES: Final[tuple[Failure, ...]] = tuple(failure for failure in Failure if failure.startswith("webhook"))
 
 _Milliseconds = Annotated[int, Meta(ge=0, le=600_000)]
 
@@ -65,8 +65,8 @@ class Settings(Struct, frozen=True, forbid_unknown_fields=True):
     settle_ms: _Milliseconds = 1_000
 
     def __post_init__(self) -> None:
-        for kinds in (OF_RESPONSES, OF_WEBHOOKS):
-            if sum(self.rates.get(one, 0.0) for one in kinds) > 1.0 + 1e-9:
+        for kinds in (REQUEST_FAILURES, WEBHOOK_FAILURES):
+            if sum(self.rates.get(kind, 0.0) for kind in kinds) > 1.0 + 1e-9:
                 raise ValueError("request and webhook failure rates must each add up to 1 at most")
 
 
@@ -85,7 +85,7 @@ class Plan(Struct, frozen=True):
     at: OperationKind = OperationKind.AUTHORISE
 
 
-def _tokens() -> dict[str, Plan]:
+def _build_tokens() -> dict[str, Plan]:
     declined, pending = ChargeStatus.DECLINED, ChargeStatus.PENDING
     tokens = {
         "tok_ok": Plan(),
@@ -97,17 +97,17 @@ def _tokens() -> dict[str, Plan]:
     }
     for code in ("declined", "insufficient_funds", "stolen_card", "expired_card"):
         tokens[f"tok_{code}"] = Plan(first=declined, decline=code)
-    for failure in OF_RESPONSES:
+    for failure in REQUEST_FAILURES:
         tokens[f"tok_{failure}"] = Plan(failure=failure)
         for kind in (OperationKind.CAPTURE, OperationKind.VOID, OperationKind.REFUND):
             tokens[f"tok_{kind}_{failure}"] = Plan(failure=failure, at=kind)
-    for failure in OF_WEBHOOKS:
+    for failure in WEBHOOK_FAILURES:
         tokens[f"tok_{failure}"] = Plan(failure=failure)
     return tokens
 
 
-TOKENS: Final = _tokens()
-NO_TOKEN: Final = Plan(first=ChargeStatus.DECLINED, decline="invalid_token")
+TOKENS: Final = _build_tokens()
+INVALID_TOKEN_PLAN: Final = Plan(first=ChargeStatus.DECLINED, decline="invalid_token")
 
 # Test card numbers, which a checkout page can exchange for tokens as with a real provider.
 CARDS: Final = {
@@ -121,9 +121,9 @@ CARDS: Final = {
 }
 
 
-def plan_of(token: str) -> Plan:
+def plan_for(token: str) -> Plan:
     """Return the plan for a token. Unknown tokens are declined."""
-    return TOKENS.get(token, NO_TOKEN)
+    return TOKENS.get(token, INVALID_TOKEN_PLAN)
 
 
 class Failures:
@@ -132,41 +132,41 @@ class Failures:
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.counts: Counter[Failure] = Counter()
-        self._arrivals: LRUCache[str, int] = LRUCache(ARRIVALS_MAX)
+        self._attempts: LRUCache[str, int] = LRUCache(TRACKED_KEYS_MAX)
 
-    def of_response(self, key: str, kind: OperationKind | None, plan: Plan) -> Failure | None:
+    def for_request(self, key: str, kind: OperationKind | None, plan: Plan) -> Failure | None:
         """Return the failure to inject into a request, if any. `kind` is None for a lookup."""
-        arrival = self._arrived(key if kind is not None else f"find {key}")
-        if arrival == 1 and kind is plan.at and plan.failure in OF_RESPONSES:
-            return self._counted(plan.failure)
-        return self._counted(self._drawn(OF_RESPONSES, f"{kind} {key} {arrival}"))
+        attempt = self._count_attempt(key if kind is not None else f"find {key}")
+        if attempt == 1 and kind is plan.at and plan.failure in REQUEST_FAILURES:
+            return self._record(plan.failure)
+        return self._record(self._draw(REQUEST_FAILURES, f"{kind} {key} {attempt}"))
 
-    def declines(self, key: str) -> bool:
+    def should_decline(self, key: str) -> bool:
         """Return whether to decline this payment at random. Call once per payment."""
-        return self._counted(self._drawn((Failure.DECLINE,), key)) is not None
+        return self._record(self._draw((Failure.DECLINE,), key)) is not None
 
-    def of_event(self, event: Event, plan: Plan) -> Failure | None:
+    def for_webhook(self, event: Event, plan: Plan) -> Failure | None:
         """Return the failure to inject into a webhook, if any."""
-        if plan.failure in OF_WEBHOOKS:
-            return self._counted(plan.failure)
-        return self._counted(self._drawn(OF_WEBHOOKS, f"{event.type} {event.key}"))
+        if plan.failure in WEBHOOK_FAILURES:
+            return self._record(plan.failure)
+        return self._record(self._draw(WEBHOOK_FAILURES, f"{event.type} {event.key}"))
 
-    def _arrived(self, key: str) -> int:
-        arrival = self._arrivals[key] = self._arrivals.get(key, 0) + 1
-        return arrival
+    def _count_attempt(self, key: str) -> int:
+        attempt = self._attempts[key] = self._attempts.get(key, 0) + 1
+        return attempt
 
-    def _drawn(self, kinds: tuple[Failure, ...], of: str) -> Failure | None:
+    def _draw(self, kinds: tuple[Failure, ...], subject: str) -> Failure | None:
         if not self.settings.rates:
             return None
-        digest = hashlib.blake2b(f"{self.settings.seed} {kinds[0]} {of}".encode(), digest_size=8).digest()
-        drawn = int.from_bytes(digest, "big") / 2**64
+        digest = hashlib.blake2b(f"{self.settings.seed} {kinds[0]} {subject}".encode(), digest_size=8).digest()
+        sample = int.from_bytes(digest, "big") / 2**64
         for kind in kinds:
-            drawn -= self.settings.rates.get(kind, 0.0)
-            if drawn < 0:
+            sample -= self.settings.rates.get(kind, 0.0)
+            if sample < 0:
                 return kind
         return None
 
-    def _counted(self, failure: Failure | None) -> Failure | None:
+    def _record(self, failure: Failure | None) -> Failure | None:
         if failure is not None:
             self.counts[failure] += 1
         return failure

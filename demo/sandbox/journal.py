@@ -24,7 +24,7 @@ from services.shared.private_files import make_private_directory, sync_directory
 
 FILE_NAME: Final = "journal.jsonl"
 # Resource exhaustion, as opposed to disk failure.
-_SHORTAGES: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM, errno.EAGAIN})
+_TRANSIENT_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM, errno.EAGAIN})
 
 
 class JournalDamaged(Exception):
@@ -48,17 +48,17 @@ class Journal:
         except BaseException:
             os.close(self._file)
             raise
-        self._waiting: list[bytes] = []
+        self._buffer: list[bytes] = []
         self._appended = self._synced = 0
         self._failed = False
-        self._callers: deque[tuple[int, asyncio.Future[None]]] = deque()  # (records to wait for, future)
+        self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()  # (records to wait for, future)
         self._writer: asyncio.Task[None] | None = None
 
     def append(self, record: bytes) -> None:
         """Buffer a record, which must not contain a newline. Never blocks."""
         if self._failed:
             raise OSError("an earlier write to the journal failed")
-        self._waiting.append(_line(record))
+        self._buffer.append(_encode_line(record))
         self._appended += 1
 
     async def synced(self) -> None:
@@ -66,11 +66,11 @@ class Journal:
         if self._failed:
             raise OSError("an earlier write to the journal failed")
         if self._synced < self._appended:
-            done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._callers.append((self._appended, done))
+            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._waiters.append((self._appended, waiter))
             if self._writer is None:
-                self._writer = asyncio.create_task(self._write_for_callers())
-            await done
+                self._writer = asyncio.create_task(self._flush_loop())
+            await waiter
 
     async def close(self) -> None:
         """Flush and close the file. Raises OSError if the flush fails, but not for an earlier fatal error."""
@@ -80,41 +80,41 @@ class Journal:
         finally:
             os.close(self._file)
 
-    async def _write_for_callers(self) -> None:
+    async def _flush_loop(self) -> None:
         try:
-            while self._callers:
-                await self._write_waiting()
-                while self._callers and self._callers[0][0] <= self._synced:
-                    _, done = self._callers.popleft()
-                    if not done.cancelled():
-                        done.set_result(None)
+            while self._waiters:
+                await self._flush()
+                while self._waiters and self._waiters[0][0] <= self._synced:
+                    _, waiter = self._waiters.popleft()
+                    if not waiter.cancelled():
+                        waiter.set_result(None)
         except OSError as error:
-            for _, done in self._callers:
-                if not done.cancelled():
-                    done.set_exception(error)
-            self._callers.clear()
+            for _, waiter in self._waiters:
+                if not waiter.cancelled():
+                    waiter.set_exception(error)
+            self._waiters.clear()
         finally:
             self._writer = None
 
-    async def _write_waiting(self) -> None:
-        lines, until = self._waiting, self._appended
-        self._waiting = []
+    async def _flush(self) -> None:
+        lines, record_count = self._buffer, self._appended
+        self._buffer = []
         try:
             await asyncio.get_running_loop().run_in_executor(None, self._write, b"".join(lines))
         except (OSError, RuntimeError) as error:  # RuntimeError: no thread can be started
-            if isinstance(error, OSError) and error.errno not in _SHORTAGES:
+            if isinstance(error, OSError) and error.errno not in _TRANSIENT_ERRNOS:
                 self._failed = True
                 raise
-            self._waiting = lines + self._waiting
+            self._buffer = lines + self._buffer
             raise OSError(f"the journal is temporarily unwritable: {error}") from error
-        self._synced = until
+        self._synced = record_count
 
     def _write(self, data: bytes) -> None:
         if os.fstat(self._file).st_size > self._durable_bytes:
             os.ftruncate(self._file, self._durable_bytes)  # discard partial output from a failed write
-        rest = memoryview(data)
-        while rest:
-            rest = rest[os.write(self._file, rest) :]
+        remaining = memoryview(data)
+        while remaining:
+            remaining = remaining[os.write(self._file, remaining) :]
         sync_file(self._file)
         self._durable_bytes += len(data)
 
@@ -130,12 +130,12 @@ class Journal:
                     sync_file(self._file)
                     return
                 record = line[9:-1]
-                if line != _line(record):
+                if line != _encode_line(record):
                     raise JournalDamaged(f"{path}, line {number} is damaged: restart with an empty --data-dir")
                 self._durable_bytes += len(line)
                 replay(record)
 
 
-def _line(record: bytes) -> bytes:
+def _encode_line(record: bytes) -> bytes:
     assert b"\n" not in record
     return b"%08x %b\n" % (zlib.crc32(record), record)

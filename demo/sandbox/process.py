@@ -25,7 +25,7 @@ from demo.sandbox.app import create_app
 from demo.sandbox.books import Books
 from demo.sandbox.failures import Failures, Settings
 from demo.sandbox.journal import JournalDamaged
-from demo.sandbox.webhooks import AT_ONCE_MAX, Webhooks
+from demo.sandbox.webhooks import CONCURRENCY_MAX, Webhooks
 from services.shared.http.connections import BoundedRunner, create_connector, raise_descriptor_limit
 from services.shared.private_files import Reloadable
 from services.shared.serving.serve import CannotServe, check_host, install_stop_signals, listening, tune_gc
@@ -54,16 +54,16 @@ class Options(Struct, frozen=True, kw_only=True):
     settings: Settings = Settings()
 
 
-def run_command(*, seed: int, rates: tuple[str, ...], **more: Any) -> None:
+def run_command(*, seed: int, rates: tuple[str, ...], **options: Any) -> None:
     """Run `python -m demo sandbox-psp`.
 
     Raises `CannotServe`, ValueError, or `kvstore.StartupError` if the secrets cannot be loaded.
     """
     configure_logs("sandbox-psp")
-    run(Options(**sandbox_secrets()._asdict(), settings=settings_of(seed, rates), **more))
+    run(Options(**sandbox_secrets()._asdict(), settings=parse_settings(seed, rates), **options))
 
 
-def settings_of(seed: int, rates: tuple[str, ...]) -> Settings:
+def parse_settings(seed: int, rates: tuple[str, ...]) -> Settings:
     """Build settings from rates such as `slow=0.1`. Raises ValueError."""
     pairs = [rate.partition("=") for rate in rates]
     return msgspec.convert({"seed": seed, "rates": {kind: rate for kind, _, rate in pairs}}, Settings, strict=False)
@@ -93,7 +93,7 @@ async def sandbox(options: Options) -> AsyncIterator[web.Application]:
         if options.webhook_url:
             session = await stack.enter_async_context(
                 aiohttp.ClientSession(
-                    connector=create_connector(AT_ONCE_MAX),
+                    connector=create_connector(CONCURRENCY_MAX),
                     cookie_jar=aiohttp.DummyCookieJar(),
                     middlewares=tracing.client_middlewares(),
                 )

@@ -197,8 +197,8 @@ class OperationBody(Struct, frozen=True):
 
 
 def charge_body(charge: Charge, actions_url: str) -> ChargeBody:
-    is_open = charge.status is ChargeStatus.REQUIRES_ACTION
-    return body_of(ChargeBody, charge, action_url=f"{actions_url}/{charge.action}" if is_open else "")
+    needs_action = charge.status is ChargeStatus.REQUIRES_ACTION
+    return body_of(ChargeBody, charge, action_url=f"{actions_url}/{charge.action}" if needs_action else "")
 
 
 encode: Final = msgspec.json.Encoder().encode

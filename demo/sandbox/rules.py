@@ -9,7 +9,7 @@ from msgspec import structs
 from demo.sandbox.records import Charge, ChargeStatus, ErrorBody, ErrorDetail, Mode, Refund, RefundStatus, encode
 
 _WAITING: Final = (ChargeStatus.REQUIRES_ACTION, ChargeStatus.PENDING)
-_WITH_MONEY: Final = (ChargeStatus.CAPTURED, ChargeStatus.PARTIALLY_CAPTURED)
+_CAPTURED: Final = (ChargeStatus.CAPTURED, ChargeStatus.PARTIALLY_CAPTURED)
 
 
 class Refusal(Exception):
@@ -26,9 +26,9 @@ class Refusal(Exception):
         return encode(ErrorBody(ErrorDetail(self.code, self.message)))
 
 
-def begin(charge: Charge, status: ChargeStatus, decline_code: str) -> Charge:
+def set_initial_status(charge: Charge, status: ChargeStatus, decline_code: str) -> Charge:
     if status is ChargeStatus.AUTHORISED:
-        return _approved(charge)
+        return _approve(charge)
     assert status in (*_WAITING, ChargeStatus.DECLINED), status
     return structs.replace(charge, status=status, decline_code=decline_code if status is ChargeStatus.DECLINED else "")
 
@@ -37,11 +37,11 @@ def decide(charge: Charge, decline_code: str) -> Charge:
     """Decline a waiting charge if `decline_code` is set, and approve it otherwise."""
     assert charge.status in _WAITING, charge
     if decline_code:
-        return _next(charge, status=ChargeStatus.DECLINED, decline_code=decline_code)
-    return _next(_approved(charge))
+        return _next_version(charge, status=ChargeStatus.DECLINED, decline_code=decline_code)
+    return _next_version(_approve(charge))
 
 
-def _approved(charge: Charge) -> Charge:
+def _approve(charge: Charge) -> Charge:
     if charge.captures_at_once:
         return structs.replace(charge, status=ChargeStatus.CAPTURED, authorised=charge.amount, captured=charge.amount)
     return structs.replace(charge, status=ChargeStatus.AUTHORISED, authorised=charge.amount)
@@ -53,22 +53,22 @@ def capture(charge: Charge, amount: int, currency: str) -> Charge:
     _check_currency(charge, currency)
     if amount > charge.authorised - charge.captured:
         raise Refusal(409, "amount_too_large", f"Only {charge.authorised - charge.captured} left to capture")
-    return _next(charge, status=ChargeStatus.CAPTURED, captured=charge.captured + amount)
+    return _next_version(charge, status=ChargeStatus.CAPTURED, captured=charge.captured + amount)
 
 
 def void(charge: Charge) -> Charge:
     if charge.status not in (ChargeStatus.AUTHORISED, *_WAITING):
         raise _wrong_state(charge, "voided")
-    return _next(charge, status=ChargeStatus.VOIDED)
+    return _next_version(charge, status=ChargeStatus.VOIDED)
 
 
 def refund(charge: Charge, refund: Refund) -> Charge:
     """Add a refund to the charge's refunded amount, even if it is still pending."""
-    if charge.status not in _WITH_MONEY:
+    if charge.status not in _CAPTURED:
         raise _wrong_state(charge, "refunded")
     _check_currency(charge, refund.currency)
-    _check_left(refund.amount, _left(charge), "refund")
-    return _next(charge, refunded=charge.refunded + refund.amount)
+    _check_amount(refund.amount, _balance(charge), "refund")
+    return _next_version(charge, refunded=charge.refunded + refund.amount)
 
 
 def settle_refund(charge: Charge, refund: Refund, fails: bool) -> tuple[Charge, Refund]:
@@ -76,8 +76,8 @@ def settle_refund(charge: Charge, refund: Refund, fails: bool) -> tuple[Charge, 
     assert refund.status is RefundStatus.PENDING, refund
     if not fails:
         return charge, structs.replace(refund, status=RefundStatus.SUCCEEDED)
-    back = _next(charge, refunded=charge.refunded - refund.amount)
-    return back, structs.replace(refund, status=RefundStatus.FAILED)
+    reverted = _next_version(charge, refunded=charge.refunded - refund.amount)
+    return reverted, structs.replace(refund, status=RefundStatus.FAILED)
 
 
 def fail_refund(charge: Charge, refund: Refund) -> tuple[Charge, Refund]:
@@ -91,14 +91,14 @@ def lapse(charge: Charge) -> Charge:
     """Expire an uncaptured authorisation."""
     if charge.status is not ChargeStatus.AUTHORISED:
         raise _wrong_state(charge, "expired")
-    return _next(charge, status=ChargeStatus.EXPIRED)
+    return _next_version(charge, status=ChargeStatus.EXPIRED)
 
 
 def pay_late(charge: Charge) -> Charge:
     """Capture a payment that the customer had already started when the charge was voided."""
     if charge.status is not ChargeStatus.VOIDED or charge.authorised or charge.mode is Mode.TOKEN:
         raise _wrong_state(charge, "paid late")
-    return _next(charge, status=ChargeStatus.CAPTURED, authorised=charge.amount, captured=charge.amount)
+    return _next_version(charge, status=ChargeStatus.CAPTURED, authorised=charge.amount, captured=charge.amount)
 
 
 def charge_back(charge: Charge, amount: int | None) -> Charge:
@@ -106,30 +106,32 @@ def charge_back(charge: Charge, amount: int | None) -> Charge:
 
     `amount` may include refunded money, because the bank may be unaware of refunds.
     """
-    if charge.status not in _WITH_MONEY:
+    if charge.status not in _CAPTURED:
         raise _wrong_state(charge, "charged back")
-    amount = _left(charge) if amount is None else amount
-    _check_left(amount, charge.captured - charge.charged_back, "charge back")
-    return _next(charge, charged_back=charge.charged_back + amount)
+    amount = _balance(charge) if amount is None else amount
+    _check_amount(amount, charge.captured - charge.charged_back, "charge back")
+    return _next_version(charge, charged_back=charge.charged_back + amount)
 
 
 def end_chargebacks(charge: Charge, *, is_won: bool) -> Charge:
     """Resolve a charge's open chargebacks, returning the money if the merchant won."""
     if charge.charged_back == charge.lost:
         raise Refusal(409, "no_chargeback", "This charge has no open chargeback")
-    return _next(charge, charged_back=charge.lost) if is_won else _next(charge, lost=charge.charged_back)
+    return (
+        _next_version(charge, charged_back=charge.lost) if is_won else _next_version(charge, lost=charge.charged_back)
+    )
 
 
-def _left(charge: Charge) -> int:
+def _balance(charge: Charge) -> int:
     return max(0, charge.captured - charge.refunded - charge.charged_back)
 
 
-def _check_left(amount: int, left: int, wish: str) -> None:
-    if not 0 < amount <= left:
-        raise Refusal(409, "amount_too_large", f"Only {left} left to {wish}")
+def _check_amount(amount: int, available: int, action: str) -> None:
+    if not 0 < amount <= available:
+        raise Refusal(409, "amount_too_large", f"Only {available} left to {action}")
 
 
-def _next(charge: Charge, **changes: object) -> Charge:
+def _next_version(charge: Charge, **changes: object) -> Charge:
     return structs.replace(charge, version=charge.version + 1, **changes)
 
 
@@ -138,5 +140,5 @@ def _check_currency(charge: Charge, currency: str) -> None:
         raise Refusal(409, "currency_mismatch", f"The charge is in {charge.currency}, not {currency}")
 
 
-def _wrong_state(charge: Charge, wish: str) -> Refusal:
-    return Refusal(409, "charge_state", f"A charge that is {charge.status} cannot be {wish}")
+def _wrong_state(charge: Charge, action: str) -> Refusal:
+    return Refusal(409, "charge_state", f"A charge that is {charge.status} cannot be {action}")

@@ -16,14 +16,14 @@ import aiohttp
 from yarl import URL
 
 from demo.sandbox.books import Books
-from demo.sandbox.failures import Failure, Failures, plan_of
+from demo.sandbox.failures import Failure, Failures, plan_for
 from demo.sandbox.records import Change, Event, encode
 from services.shared.events.signatures import sign
 from services.shared.private_files import Reloadable, current_value
 
 # About 50 MB, at a few KiB per task. Further events are dropped, and the merchant has to poll instead.
 WAITING_MAX: Final = 10_000
-AT_ONCE_MAX: Final = 256  # 2,500 per second at 100 ms each; more would overload the merchant
+CONCURRENCY_MAX: Final = 256  # 2,500 per second at 100 ms each; more would overload the merchant
 TIMEOUT_S: Final = 5.0  # the merchant only has to store the event
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=TIMEOUT_S)
 # Back off for 0.5, 1, 2 … 60 s, about ten minutes in total. Real providers retry for days, but no test waits that long.
@@ -49,7 +49,7 @@ class Webhooks:
         self._url = URL(url)
         self._secrets = secrets
         self._tasks: set[asyncio.Task[None]] = set()
-        self._at_once = asyncio.Semaphore(AT_ONCE_MAX)
+        self._semaphore = asyncio.Semaphore(CONCURRENCY_MAX)
         self._held: set[asyncio.Event] = set()  # webhooks held back until another is delivered
         self.counts: Counter[str] = Counter()
 
@@ -87,35 +87,35 @@ class Webhooks:
 
     async def _send(self, event: Event) -> str:
         """Send an event, applying any injected failure, and return the name of the outcome."""
-        failure = self._failures.of_event(event, plan_of(self._books.charges[event.charge].token))
+        failure = self._failures.for_webhook(event, plan_for(self._books.charges[event.charge].token))
         if failure is Failure.WEBHOOK_LOST:
             return "lost"
         if failure is Failure.WEBHOOK_LATE:
             await asyncio.sleep(self._failures.settings.late_ms / 1000)
         if failure is Failure.WEBHOOK_REORDERED:
-            await self._let_another_pass()
+            await self._wait_until_overtaken()
         body = encode(event)
-        if not await self._post_until_taken(event, body):
+        if not await self._post_with_retries(event, body):
             return "given_up"
-        self._let_go()
+        self._release_held()
         if failure is Failure.WEBHOOK_DUPLICATE:
             await self._post(event, body)
         return "delivered"
 
-    async def _let_another_pass(self) -> None:
-        passed = asyncio.Event()
-        self._held.add(passed)
+    async def _wait_until_overtaken(self) -> None:
+        overtaken = asyncio.Event()
+        self._held.add(overtaken)
         try:
-            await asyncio.wait_for(passed.wait(), self._failures.settings.late_ms / 1000)
+            await asyncio.wait_for(overtaken.wait(), self._failures.settings.late_ms / 1000)
         except TimeoutError:
-            self._held.discard(passed)
+            self._held.discard(overtaken)
 
-    def _let_go(self) -> None:
-        for passed in self._held:
-            passed.set()
+    def _release_held(self) -> None:
+        for overtaken in self._held:
+            overtaken.set()
         self._held.clear()
 
-    async def _post_until_taken(self, event: Event, body: bytes) -> bool:
+    async def _post_with_retries(self, event: Event, body: bytes) -> bool:
         for attempt in range(ATTEMPTS_MAX):
             if await self._post(event, body):
                 return True
@@ -128,7 +128,7 @@ class Webhooks:
             "Content-Type": "application/json",
             **sign(current_value(self._secrets), event.id, body, time.time()),
         }
-        async with self._at_once:
+        async with self._semaphore:
             try:
                 async with self._session.post(
                     self._url, data=body, headers=headers, timeout=_TIMEOUT, allow_redirects=False
@@ -137,6 +137,6 @@ class Webhooks:
             except (aiohttp.ClientError, OSError, TimeoutError):
                 return False
 
-    def _end(self, event: Event, how: str) -> None:
-        self.counts[how] += 1
+    def _end(self, event: Event, outcome: str) -> None:
+        self.counts[outcome] += 1
         self._books.commit(Change(event_done=event.id))

@@ -12,12 +12,12 @@ from services.shared.http.connections import connections_max, raise_descriptor_l
 _VISITORS: Final = 1000  # twice the queue capacity of one process
 
 
-async def keep_crowding(pages_url: str, sku: str) -> None:
+async def run_crowd(pages_url: str, sku: str) -> None:
     """Simulate new visitors who add a product to their carts without buying it, until cancelled."""
     raise_descriptor_limit()
     form = {"do": "add", "sku": sku, "quantity": "1"}
 
-    async def arrive() -> None:
+    async def send_visitors() -> None:
         while True:
             try:
                 async with session.post(f"{pages_url}/products/{sku}", data=form, allow_redirects=False) as response:
@@ -30,4 +30,4 @@ async def keep_crowding(pages_url: str, sku: str) -> None:
     async with aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0), cookie_jar=aiohttp.DummyCookieJar(), headers={"Origin": pages_url}
     ) as session:
-        await asyncio.gather(*(arrive() for _ in range(min(_VISITORS, connections_max() // 2))))
+        await asyncio.gather(*(send_visitors() for _ in range(min(_VISITORS, connections_max() // 2))))

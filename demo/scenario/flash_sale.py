@@ -28,9 +28,9 @@ from msgspec.structs import replace
 import kvstore
 from demo.page.local_cluster import DemoFailed
 from demo.page.state import Sale
-from demo.scenario.crowd import keep_crowding
+from demo.scenario.crowd import run_crowd
 from demo.shoppers.accounts import ADDRESS, Account
-from demo.shoppers.client import Broken, GaveUp, Refused, ServiceClient
+from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
 from demo.shoppers.tally import Tally
 from services.contracts.states import OrderState
 from services.shared.auth.tokens import Role
@@ -43,21 +43,21 @@ SKU_PREFIX: Final = "flash-sale-"
 PRODUCT: Final = {"name": "Flash sale: a limited mug", "price": 990, "currency": "EUR"}
 
 _QUANTITY_MAX: Final = 5  # per order, so 500 units make about 170 orders
-_DEMAND: Final = 1.2  # relative to stock, so that some buyers miss out
+_DEMAND_FACTOR: Final = 1.2  # relative to stock, so that some buyers miss out
 # By default, an account's unpaid orders may reserve 10 units of a scarce product, so one account per 25 units allows 40
 # % of the stock to await payment. More accounts would mean more password hashing in every sale.
-_UNITS_FOR_AN_ACCOUNT: Final = 25
+_UNITS_PER_ACCOUNT: Final = 25
 _ACCOUNTS_MAX: Final = 50
-_SIGN_INS_AT_ONCE: Final = 4  # password hashing is CPU-bound, so more would only queue
-_ADDRESSES: Final = 50_000  # each sale picks new IP addresses to avoid being throttled
-_PATIENCE_S: Final = 30.0  # per request; far longer than an election plus a node restart
-_PAID_WITHIN_S: Final = 90.0  # allows for retries after a lost lease or a provider failure
-_RETRY_AFTER_S: Final = (0.1, 0.4)  # buyers in a sale are impatient
-_POLL_EVERY_S: Final = 0.25  # twice per refresh of the demo page
+_SIGN_IN_CONCURRENCY: Final = 4  # password hashing is CPU-bound, so more would only queue
+_IP_POOL_SIZE: Final = 50_000  # each sale picks new IP addresses to avoid being throttled
+_RETRY_TIMEOUT_S: Final = 30.0  # per request; far longer than an election plus a node restart
+_PAYMENT_TIMEOUT_S: Final = 90.0  # allows for retries after a lost lease or a provider failure
+_RETRY_DELAY_S: Final = (0.1, 0.4)  # buyers in a sale are impatient
+_POLL_INTERVAL_S: Final = 0.25  # twice per refresh of the demo page
 _POINTS_MAX: Final = 240  # one minute of stock samples, after which every other sample is dropped
 _CROWD_S: Final = 60.0  # enough for a person to get through the queue and the checkout
 _SOLD_OUT: Final = "insufficient_stock"
-_ENDED: Final = (OrderState.CANCELLED, OrderState.EXPIRED)  # orders in these states have released their stock
+_RELEASED_STATES: Final = (OrderState.CANCELLED, OrderState.EXPIRED)  # orders in these states have released their stock
 
 
 class SaleOptions(Struct, frozen=True, kw_only=True):
@@ -74,203 +74,214 @@ class FlashSale:
     """A single sale, which calls `on_progress` several times per second."""
 
     def __init__(
-        self, store: kvstore.Client, session: aiohttp.ClientSession, options: SaleOptions, tell: Callable[[Sale], None]
+        self,
+        store: kvstore.Client,
+        session: aiohttp.ClientSession,
+        options: SaleOptions,
+        on_progress: Callable[[Sale], None],
     ) -> None:
         """`store` needs the user service's permissions, to create the staff account."""
         self._store = store
         self._session = session
         self._options = options
-        self._tell = tell
-        self._chance = Random()
+        self._on_progress = on_progress
+        self._rng = Random()
         self._sku = f"{SKU_PREFIX}{secrets.token_hex(4)}"
         self._sale = Sale(self._sku, units=options.units, left=options.units)
         self._buyers_tally = Tally()
         self._acknowledged: dict[int, int] = {}  # order id -> quantity
         self._created_at = ""  # the product's creation time, a lower bound for its orders
-        self._began_s: float | None = None
+        self._started_s: float | None = None
         self._staff_password = secrets.token_urlsafe(18)
-        self._staff = self._account(STAFF_EMAIL, self._staff_password, Tally())
+        self._staff = self._create_account(STAFF_EMAIL, self._staff_password, Tally())
         self._accounts: list[Account] = []
 
     async def run(self) -> Sale:
         """Run the sale and return its final state, `done` or `failed`."""
-        self._tell(self._sale)
+        self._on_progress(self._sale)
         try:
             await self._prepare()
             if self._options.crowd_url:
-                self._change(state="crowded")
-                self._tell(self._sale)
+                self._update(state="crowded")
+                self._on_progress(self._sale)
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(keep_crowding(self._options.crowd_url, self._sku), _CROWD_S)
+                    await asyncio.wait_for(run_crowd(self._options.crowd_url, self._sku), _CROWD_S)
             async with asyncio.TaskGroup() as group:
-                polling = group.create_task(self._keep_polling())
+                polling = group.create_task(self._poll_forever())
                 await self._sell()
-                self._change(state="paying")
+                self._update(state="paying")
                 await self._archive(self._sku)
-                await self._until_paid()
+                await self._wait_until_paid()
                 polling.cancel()
             await self._check()
-        except* (DemoFailed, Broken, GaveUp, Problem, kvstore.KvError) as errors:
-            self._change(state="failed", failure=_first_reason(errors))
-        self._tell(self._sale)
+        except* (DemoFailed, UnexpectedResponse, RetryTimeout, Problem, kvstore.KvError) as errors:
+            self._update(state="failed", failure=_first_error_message(errors))
+        self._on_progress(self._sale)
         return self._sale
 
-    def _change(self, **fields: Any) -> None:
+    def _update(self, **fields: Any) -> None:
         self._sale = replace(self._sale, **fields)
 
-    def _account(self, email: str, password: str, tally: Tally) -> Account:
+    def _create_account(self, email: str, password: str, tally: Tally) -> Account:
         """Create an `Account` whose order service requests are counted in `tally`."""
         users, orders = (
-            ServiceClient(self._session, [url], counted, self._chance, _PATIENCE_S, _RETRY_AFTER_S)
-            for url, counted in ((self._options.users_url, Tally()), (self._options.orders_url, tally))
+            ServiceClient(self._session, [url], service_tally, self._rng, _RETRY_TIMEOUT_S, _RETRY_DELAY_S)
+            for url, service_tally in ((self._options.users_url, Tally()), (self._options.orders_url, tally))
         )
-        return Account(self._chance.randrange(_ADDRESSES), email, password, users, orders, self._chance)
+        return Account(self._rng.randrange(_IP_POOL_SIZE), email, password, users, orders, self._rng)
 
     # --- preparing ----------------------------------------------------------------------------------------------------
 
     async def _prepare(self) -> None:
         password = load_secret("SHOPPERS_PASSWORD")  # stable across sales, because the accounts are reused
-        count = min(_ACCOUNTS_MAX, 1 + (self._options.units - 1) // _UNITS_FOR_AN_ACCOUNT)
+        count = min(_ACCOUNTS_MAX, 1 + (self._options.units - 1) // _UNITS_PER_ACCOUNT)
         self._accounts = [
-            self._account(f"flash-buyer{number}@example.com", password, self._buyers_tally) for number in range(count)
+            self._create_account(f"flash-buyer{number}@example.com", password, self._buyers_tally)
+            for number in range(count)
         ]
-        at_once = asyncio.Semaphore(_SIGN_INS_AT_ONCE)
+        semaphore = asyncio.Semaphore(_SIGN_IN_CONCURRENCY)
 
-        async def enter(number: int, account: Account) -> None:
-            async with at_once:
+        async def sign_in(number: int, account: Account) -> None:
+            async with semaphore:
                 await account.sign_in_or_register(f"Buyer {number}", 30)
 
         async with asyncio.TaskGroup() as group:
             group.create_task(self._prepare_staff())
             for number, account in enumerate(self._accounts):
-                group.create_task(enter(number, account))
-        product = await self._staff.ask("PUT", "/v1/products/{}", self._sku, body=PRODUCT)
+                group.create_task(sign_in(number, account))
+        product = await self._staff.request("PUT", "/v1/products/{}", self._sku, body=PRODUCT)
         self._created_at = product.body["created_at"]
         delivery = {"delta": self._options.units, "reason": "flash sale"}
-        await self._staff.do("/v1/products/{}/stock", self._sku, key=uuid.uuid4().hex, body=delivery)
+        await self._staff.command("/v1/products/{}/stock", self._sku, key=uuid.uuid4().hex, body=delivery)
 
     async def _prepare_staff(self) -> None:
         """Sign in as staff, and archive products left over from interrupted sales."""
         await create_staff(self._store, STAFF_EMAIL, self._staff_password, "Flash Sale", 40, Role.STAFF, replace=True)
         await self._staff.sign_in()
-        for product in await self._all("/v1/products", f"q={SKU_PREFIX}&is_active=true"):
+        for product in await self._fetch_all("/v1/products", f"q={SKU_PREFIX}&is_active=true"):
             if product["sku"].startswith(SKU_PREFIX):
                 await self._archive(product["sku"])
 
     async def _archive(self, sku: str) -> None:
-        await self._staff.ask("PUT", "/v1/products/{}", sku, body={**PRODUCT, "is_active": False})
+        await self._staff.request("PUT", "/v1/products/{}", sku, body={**PRODUCT, "is_active": False})
 
     # --- selling ------------------------------------------------------------------------------------------------------
 
     async def _sell(self) -> None:
-        units, wanted, self._began_s = self._options.units, 0, time.monotonic()
-        self._change(state="selling")
+        units, requested, self._started_s = self._options.units, 0, time.monotonic()
+        self._update(state="selling")
         # Add headroom, because the last few buyers fall back to ordering a single unit.
-        demand = max(units * _DEMAND, units + _QUANTITY_MAX**2)
+        demand = max(units * _DEMAND_FACTOR, units + _QUANTITY_MAX**2)
         async with asyncio.TaskGroup() as group:
-            while wanted < demand:
-                await asyncio.sleep(self._began_s + self._options.seconds * wanted / units - time.monotonic())
-                quantity = self._chance.randint(1, _QUANTITY_MAX)
-                wanted += quantity
+            while requested < demand:
+                await asyncio.sleep(self._started_s + self._options.seconds * requested / units - time.monotonic())
+                quantity = self._rng.randint(1, _QUANTITY_MAX)
+                requested += quantity
                 group.create_task(self._buy(self._sale.buyers, quantity))
-                self._change(buyers=self._sale.buyers + 1)
+                self._update(buyers=self._sale.buyers + 1)
 
     async def _buy(self, number: int, quantity: int) -> None:
         """Order and pay for `quantity` units, falling back to one unit if stock is short."""
         body = {"lines": [{"sku": self._sku, "quantity": quantity}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
         account = self._accounts[number % len(self._accounts)]
         try:
-            placed = await account.do("/v1/orders", key=uuid.uuid4().hex, body=body, allowed=(_SOLD_OUT,))
+            response = await account.command("/v1/orders", key=uuid.uuid4().hex, body=body, allowed=(_SOLD_OUT,))
         except Refused:
             if quantity > 1:
                 await self._buy(number, 1)
             else:
-                self._change(refused=self._sale.refused + 1)
+                self._update(refused=self._sale.refused + 1)
         else:
-            self._acknowledged[placed.body["id"]] = quantity
+            self._acknowledged[response.body["id"]] = quantity
 
-    async def _keep_polling(self) -> None:
+    async def _poll_forever(self) -> None:
         while True:
             await self._poll()
-            await asyncio.sleep(_POLL_EVERY_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _poll(self) -> None:
         """Read the stock and report progress."""
-        stock = (await self._staff.ask("GET", "/v1/products/{}/stock", self._sku)).body
+        stock = (await self._staff.request("GET", "/v1/products/{}/stock", self._sku)).body
         left, curve = stock["on_hand"], self._sale.stock
         sold = self._options.units - left
-        self._change(
+        self._update(
             left=left,
             sold=sold,
             paid=sold - stock["reserved"],
             retries=sum(count for code, count in self._buyers_tally.problems().items() if code != _SOLD_OUT),
-            seconds=round(time.monotonic() - (self._began_s or time.monotonic()), 1),
+            seconds=round(time.monotonic() - (self._started_s or time.monotonic()), 1),
             stock=[*(curve if len(curve) < _POINTS_MAX else curve[::2]), (round(time.time(), 2), left)],
         )
-        self._tell(self._sale)
+        self._on_progress(self._sale)
 
     # --- paying and checking ------------------------------------------------------------------------------------------
 
-    async def _until_paid(self) -> None:
-        deadline_s = time.monotonic() + _PAID_WITHIN_S
+    async def _wait_until_paid(self) -> None:
+        deadline_s = time.monotonic() + _PAYMENT_TIMEOUT_S
         while True:
             # Check `captured` rather than the state, because an order is confirmed shortly before capture.
-            ours = [order for order in await self._orders() if order["id"] in self._acknowledged]
-            unpaid = sum(not order["captured"] and order["state"] not in _ENDED for order in ours)
+            orders = [order for order in await self._orders() if order["id"] in self._acknowledged]
+            unpaid = sum(not order["captured"] and order["state"] not in _RELEASED_STATES for order in orders)
             if not unpaid:
                 return
             if time.monotonic() > deadline_s:
-                raise DemoFailed(f"{unpaid} orders are still unpaid after {_PAID_WITHIN_S:g} s. Is a worker running?")
-            await asyncio.sleep(_POLL_EVERY_S)
+                raise DemoFailed(
+                    f"{unpaid} orders are still unpaid after {_PAYMENT_TIMEOUT_S:g} s. Is a worker running?"
+                )
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _check(self) -> None:
-        self._change(state="checking")
+        self._update(state="checking")
         await self._poll()
         buyers = {account.user_id for account in self._accounts}
-        self._sale = checked(self._sale, await self._orders(), self._acknowledged, buyers)
+        self._sale = reconcile(self._sale, await self._orders(), self._acknowledged, buyers)
 
     async def _orders(self) -> list[Any]:
-        return await self._all("/v1/orders", f"sku={self._sku}&placed_from={self._created_at}")
+        return await self._fetch_all("/v1/orders", f"sku={self._sku}&placed_from={self._created_at}")
 
-    async def _all(self, path: str, conditions: str) -> list[Any]:
+    async def _fetch_all(self, path: str, filters: str) -> list[Any]:
         """Return every item from a paginated endpoint."""
         items, cursor = [], ""
         while True:
-            page = (await self._staff.ask("GET", path, query=f"?{conditions}&limit=100{cursor}")).body
+            page = (await self._staff.request("GET", path, query=f"?{filters}&limit=100{cursor}")).body
             items += page["data"]
             if not page["next_cursor"]:
                 return items
             cursor = f"&starting_after={page['next_cursor']}"
 
 
-def checked(sale: Sale, orders: Sequence[Any], acknowledged: dict[int, int], buyers: set[int]) -> Sale:
+def reconcile(sale: Sale, orders: Sequence[Any], acknowledged: dict[int, int], buyers: set[int]) -> Sale:
     """Check the sale against its orders, and return it with final totals as `done` or `failed`.
 
     `orders` contains every order for the product. `acknowledged` maps the id of each acknowledged order to its
     quantity, and `buyers` contains the simulated buyers' user ids.
     """
 
-    def units_of(order: Any, field: str = "quantity") -> int:
+    def count_units(order: Any, field: str = "quantity") -> int:
         return sum(line[field] for line in order["lines"] if line["sku"] == sale.sku)
 
-    kept = [(one, units_of(one) - units_of(one, "cancelled")) for one in orders if one["state"] not in _ENDED]
-    sold, taken = sum(units for _, units in kept), sale.units - sale.left
-    paid = sum(units for one, units in kept if one["captured"])
-    found = {one["id"]: units_of(one) for one in orders if one["user_id"] in buyers}
+    active = [
+        (order, count_units(order) - count_units(order, "cancelled"))
+        for order in orders
+        if order["state"] not in _RELEASED_STATES
+    ]
+    sold, deducted = sum(units for _, units in active), sale.units - sale.left
+    paid = sum(units for order, units in active if order["captured"])
+    stored = {order["id"]: count_units(order) for order in orders if order["user_id"] in buyers}
     failure = ""
-    if lost := acknowledged.items() - found.items():
+    if lost := acknowledged.items() - stored.items():
         failure = f"{len(lost)} acknowledged orders are missing or have the wrong quantity"
-    elif unknown := found.keys() - acknowledged.keys():
+    elif unknown := stored.keys() - acknowledged.keys():
         failure = f"{len(unknown)} orders were never acknowledged to a buyer"
-    elif sold != taken or sale.left < 0:
+    elif sold != deducted or sale.left < 0:
         failure = f"the orders have {sold} units, but the stock went from {sale.units} to {sale.left}"
-    oversold = max(0, sold - min(taken, sale.units))
+    oversold = max(0, sold - min(deducted, sale.units))
     return replace(
         sale, state="failed" if failure else "done", sold=sold, paid=paid, oversold=oversold, failure=failure
     )
 
 
-def _first_reason(error: BaseException) -> str:
+def _first_error_message(error: BaseException) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error.detail if isinstance(error, Problem) else str(error)

@@ -52,11 +52,13 @@ async def _run(endpoints: str, options: dict[str, Any], *, with_parent: bool) ->
     if with_parent:
         stop_with_parent(asyncio.get_running_loop(), stop)
     async with kvstore.connect(endpoints) as store, aiohttp.ClientSession() as session:
-        sale = FlashSale(store, session, SaleOptions(**options), lambda now: click.echo(msgspec.json.encode(now)))
-        running, stopping = asyncio.create_task(sale.run()), asyncio.create_task(stop.wait())
-        await asyncio.wait((running, stopping), return_when=asyncio.FIRST_COMPLETED)
-        stopping.cancel()
-        if running.cancel():
-            await asyncio.wait([running])
+        sale = FlashSale(
+            store, session, SaleOptions(**options), lambda progress: click.echo(msgspec.json.encode(progress))
+        )
+        sale_task, stop_task = asyncio.create_task(sale.run()), asyncio.create_task(stop.wait())
+        await asyncio.wait((sale_task, stop_task), return_when=asyncio.FIRST_COMPLETED)
+        stop_task.cancel()
+        if sale_task.cancel():
+            await asyncio.wait([sale_task])
             return _INTERRUPTED
-        return 0 if running.result().state == "done" else 1
+        return 0 if sale_task.result().state == "done" else 1

@@ -18,23 +18,23 @@ _COUPON: Final = "WELCOME10"  # created by `python -m demo seed`
 
 async def sell_to_guest(orders: ServiceClient, sku: str) -> GuestOrderBody:
     """Buy two units as a guest at the quoted total. The coupon is omitted if it is no longer valid."""
-    wanted = {"lines": [{"sku": sku, "quantity": 2}]}
+    cart = {"lines": [{"sku": sku, "quantity": 2}]}
     quote = (
-        await orders.send("POST", "/v1/quote", body={**wanted, "country": ADDRESS["country"], "coupon": _COUPON})
+        await orders.send("POST", "/v1/quote", body={**cart, "country": ADDRESS["country"], "coupon": _COUPON})
     ).body
     body = {
-        **wanted,
+        **cart,
         **({} if quote["problem"] else {"coupon": _COUPON}),
         "expected_total": quote["total"],
         "ship_to": ADDRESS,
         "contact": {"email": "guest@example.com", "language": "en"},
         "payment": {"token": "tok_ok"},
     }
-    placed = await orders.send("POST", "/v1/guest-orders", body=body, key=uuid.uuid4().hex)
-    return msgspec.convert(placed.body, GuestOrderBody)
+    response = await orders.send("POST", "/v1/guest-orders", body=body, key=uuid.uuid4().hex)
+    return msgspec.convert(response.body, GuestOrderBody)
 
 
-async def invoice_of(orders: ServiceClient, sale: GuestOrderBody) -> str:
+async def fetch_invoice_number(orders: ServiceClient, sale: GuestOrderBody) -> str:
     """Return the order's formatted invoice number. Raises `DemoFailed` if there is no invoice yet."""
     documents = (await orders.send("GET", "/v1/orders/{}/documents", sale.order.id, token=sale.token)).body
     if not documents:

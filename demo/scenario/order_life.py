@@ -15,10 +15,10 @@ from demo.scenario.report import Report
 from demo.shoppers.accounts import ADDRESS, Account
 
 # Allows for a worker that is still starting, or for a leader election.
-_DONE_WITHIN_S: Final = 30.0
+_EVENT_TIMEOUT_S: Final = 30.0
 
 
-class OrderLife:
+class OrderLifecycle:
     """The customer and staff actions on an order for two units of one product."""
 
     def __init__(self, report: Report, customer: Account, staff: Account, sku: str, price: int) -> None:
@@ -34,15 +34,15 @@ class OrderLife:
         await self._place()
         await self._pay()
         await self._ship()
-        await self._refund_part()
-        await self._give_back()
-        await self._tell_events()
+        await self._refund_partially()
+        await self._return_unit()
+        await self._print_events()
 
     async def _place(self) -> None:
         with self._report.step("fill a cart") as step:
             cart = await post(self._customer, "/v1/carts")
             path = f"/v1/carts/{cart['id']}/lines/{self._sku}"
-            cart = (await self._customer.ask("PUT", path, body={"quantity": 2})).body
+            cart = (await self._customer.request("PUT", path, body={"quantity": 2})).body
             step.detail = f"2 × {self._sku}, {cart['total']} cents"
         with self._report.step("check out the cart") as step:
             placement = {
@@ -55,101 +55,101 @@ class OrderLife:
 
     async def _pay(self) -> None:
         with self._report.step("pay for the order") as step:
-            await self._by_customer("payments", {"token": "tok_ok"})
-            seen = await self._until_event("payment.captured")
-            order = await self._order(state="confirmed", payment_status="paid", captured=self._total)
-            step.detail = f"{_short(seen)}: {order['payment_status']}"
+            await self._post_as_customer("payments", {"token": "tok_ok"})
+            event_types = await self._wait_for_event("payment.captured")
+            order = await self._expect_order(state="confirmed", payment_status="paid", captured=self._total)
+            step.detail = f"{_format_payment_events(event_types)}: {order['payment_status']}"
 
     async def _ship(self) -> None:
         lines = [{"sku": self._sku, "quantity": 2}]
         with self._report.step("ship the order") as step:
-            shipment = await self._by_staff(
+            shipment = await self._post_as_staff(
                 "shipments", {"lines": lines, "carrier": "Royal Mail", "tracking": "RM123456785GB"}
             )
             step.detail = f"{shipment['carrier']} {shipment['tracking']}"
         with self._report.step("deliver the order") as step:
-            await self._by_staff(f"shipments/{shipment['number']}/deliver")
-            order = await self._order(state="completed", fulfilment_status="delivered")
+            await self._post_as_staff(f"shipments/{shipment['number']}/deliver")
+            order = await self._expect_order(state="completed", fulfilment_status="delivered")
             step.detail = f"{order['fulfilment_status']}, {order['state']}"
 
-    async def _refund_part(self) -> None:
+    async def _refund_partially(self) -> None:
         with self._report.step("issue a partial refund") as step:
             amount = self._price // 5
             refund = {"amount": amount, "reason": "late delivery"}
-            await self._by_staff("refunds", refund)
-            await self._until_event("refund.succeeded")
-            order = await self._order(payment_status="partially_refunded", refunded=amount)
+            await self._post_as_staff("refunds", refund)
+            await self._wait_for_event("refund.succeeded")
+            order = await self._expect_order(payment_status="partially_refunded", refunded=amount)
             step.detail = f"{order['refunded']} of {order['captured']} cents refunded"
 
-    async def _give_back(self) -> None:
+    async def _return_unit(self) -> None:
         lines = [{"sku": self._sku, "quantity": 1}]
         with self._report.step("return one of the two units") as step:
-            asked = await self._by_customer("returns", {"lines": lines, "reason": "too small"})
-            path = f"returns/{asked['number']}"
-            await self._by_staff(f"{path}/approve", {"note": "send it back"})
-            before = (await stock_of(self._staff, self._sku))["on_hand"]
-            await self._by_staff(f"{path}/receive", {"note": "as new", "restocked": lines})
-            on_hand = (await stock_of(self._staff, self._sku))["on_hand"]
+            return_request = await self._post_as_customer("returns", {"lines": lines, "reason": "too small"})
+            path = f"returns/{return_request['number']}"
+            await self._post_as_staff(f"{path}/approve", {"note": "send it back"})
+            before = (await fetch_stock(self._staff, self._sku))["on_hand"]
+            await self._post_as_staff(f"{path}/receive", {"note": "as new", "restocked": lines})
+            on_hand = (await fetch_stock(self._staff, self._sku))["on_hand"]
             if on_hand != before + 1:
                 raise DemoFailed(f"{self._sku} has {on_hand} on hand, expected {before + 1}")
             step.detail = f"requested, approved, received, restocked: {on_hand} on hand"
         with self._report.step("refund the returned unit") as step:
-            await self._until_event("refund.succeeded", times=2)
-            order = await self._order(return_status="received", refunded=self._price // 5 + self._price)
+            await self._wait_for_event("refund.succeeded", times=2)
+            order = await self._expect_order(return_status="received", refunded=self._price // 5 + self._price)
             step.detail = f"{order['refunded']} of {order['captured']} cents refunded"
 
-    async def _tell_events(self) -> None:
-        page = (await self._customer.ask("GET", "/v1/orders/{}/events", self._id, query="?limit=100")).body
+    async def _print_events(self) -> None:
+        page = (await self._customer.request("GET", "/v1/orders/{}/events", self._id, query="?limit=100")).body
         types = [event["type"] for event in reversed(page["data"])]
         if page["has_more"] or [event["seq"] for event in page["data"]] != list(range(len(types), 0, -1)):
             raise DemoFailed(f"the order's events are not numbered 1 to {len(types)}")
-        self._report.say("  [dim]the order's events:[/]")
-        for begin in range(0, len(types), 4):
-            self._report.say("  [dim]" + " → ".join(types[begin : begin + 4]) + "[/]")
+        self._report.print_markup("  [dim]the order's events:[/]")
+        for start in range(0, len(types), 4):
+            self._report.print_markup("  [dim]" + " → ".join(types[start : start + 4]) + "[/]")
 
-    async def _until_event(self, wanted: str, times: int = 1) -> list[str]:
+    async def _wait_for_event(self, event_type: str, times: int = 1) -> list[str]:
         """Wait until `event_type` has occurred `times` times, and return all event types up to that point."""
         seen: list[str] = []
         try:
             async with (
-                asyncio.timeout(_DONE_WITHIN_S),
+                asyncio.timeout(_EVENT_TIMEOUT_S),
                 aclosing(await self._customer.events(self._id)) as events,
             ):
                 async for event in events:
                     seen.append(event.type)
                     if event.type in ("order.needs_attention", "payment.failed"):
                         raise DemoFailed(f"the order failed; its events are {', '.join(seen)}")
-                    if seen.count(wanted) == times:
+                    if seen.count(event_type) == times:
                         return seen
         except TimeoutError:
             pass
-        missing = f"no {wanted} event within {_DONE_WITHIN_S:g} s, only {', '.join(seen)}"
-        raise DemoFailed(f"{missing}. Are the sandbox provider and a worker running?")
+        message = f"no {event_type} event within {_EVENT_TIMEOUT_S:g} s, only {', '.join(seen)}"
+        raise DemoFailed(f"{message}. Are the sandbox provider and a worker running?")
 
-    async def _order(self, **expected: Any) -> dict[str, Any]:
-        order: dict[str, Any] = (await self._customer.ask("GET", "/v1/orders/{}", self._id)).body
-        wrong = {name: order[name] for name, value in expected.items() if order[name] != value}
-        if wrong:
-            raise DemoFailed(f"the order has {wrong}, expected {expected}")
+    async def _expect_order(self, **expected: Any) -> dict[str, Any]:
+        order: dict[str, Any] = (await self._customer.request("GET", "/v1/orders/{}", self._id)).body
+        mismatches = {name: order[name] for name, value in expected.items() if order[name] != value}
+        if mismatches:
+            raise DemoFailed(f"the order has {mismatches}, expected {expected}")
         return order
 
-    async def _by_customer(self, path: str, body: dict[str, Any]) -> Any:
+    async def _post_as_customer(self, path: str, body: dict[str, Any]) -> Any:
         return await post(self._customer, f"/v1/orders/{self._id}/{path}", body)
 
-    async def _by_staff(self, path: str, body: dict[str, Any] | None = None) -> Any:
-        order = f"/v1/orders/{self._id}"
-        seen = (await self._staff.ask("GET", f"{order}/overview")).body["version"]
-        return (await self._staff.do(f"{order}/{path}", key=uuid.uuid4().hex, body=body, seen=seen)).body
+    async def _post_as_staff(self, path: str, body: dict[str, Any] | None = None) -> Any:
+        order_path = f"/v1/orders/{self._id}"
+        version = (await self._staff.request("GET", f"{order_path}/overview")).body["version"]
+        return (await self._staff.command(f"{order_path}/{path}", key=uuid.uuid4().hex, body=body, seen=version)).body
 
 
 async def post(account: Account, path: str, body: dict[str, Any] | None = None) -> Any:
     """Send a command with a fresh idempotency key, and return the response body."""
-    return (await account.do(path, key=uuid.uuid4().hex, body=body)).body
+    return (await account.command(path, key=uuid.uuid4().hex, body=body)).body
 
 
-async def stock_of(staff: Account, sku: str) -> Any:
-    return (await staff.ask("GET", "/v1/products/{}/stock", sku)).body
+async def fetch_stock(staff: Account, sku: str) -> Any:
+    return (await staff.request("GET", "/v1/products/{}/stock", sku)).body
 
 
-def _short(types: list[str]) -> str:
+def _format_payment_events(types: list[str]) -> str:
     return ", ".join(type_.removeprefix("payment.") for type_ in types if type_.startswith("payment."))

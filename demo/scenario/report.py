@@ -47,17 +47,17 @@ class Report:
         # `make run` forwards this output line by line, so avoid partial lines and cursor movement.
         self._console = Console(quiet=as_json, highlight=False, soft_wrap=True)
 
-    def say(self, text: str = "") -> None:
+    def print_markup(self, text: str = "") -> None:
         """Print a line containing rich markup. The caller must escape external text."""
         self._console.print(text)
 
-    def plain(self, text: str) -> None:
+    def print_plain(self, text: str) -> None:
         """Print a line verbatim, so that it can be copied."""
         self._console.print(text, markup=False, highlight=False)
 
-    def waiting(self, what: str) -> None:
+    def waiting(self, description: str) -> None:
         """Print what the demo is waiting for."""
-        text = textwrap.shorten(f"waiting for {what}", _WAITING_CHARACTERS_MAX, placeholder=" …")
+        text = textwrap.shorten(f"waiting for {description}", _WAITING_CHARACTERS_MAX, placeholder=" …")
         self._console.print(f"  [dim]… {escape(text)}[/]")
 
     @contextmanager
@@ -75,13 +75,13 @@ class Report:
         number = len(self.statistics.steps)
         detail = f"  [dim]{escape(step.detail)}[/]" if step.detail else ""
         self._console.print(
-            f"[green]✓[/] {number:>2}  {escape(step.name):<34} [bold]{_duration(duration_ms):>9}[/]{detail}"
+            f"[green]✓[/] {number:>2}  {escape(step.name):<34} [bold]{_format_duration(duration_ms):>9}[/]{detail}"
         )
 
-    def fail(self, name: str, why: str) -> None:
+    def fail(self, name: str, reason: str) -> None:
         """Print why the demo failed."""
-        self.statistics.failure = f"{name}: {why}"
-        self._console.print(f"[red]✗[/]     {escape(name)}: {escape(why)}")
+        self.statistics.failure = f"{name}: {reason}"
+        self._console.print(f"[red]✗[/]     {escape(name)}: {escape(reason)}")
 
     def end(self) -> None:
         """Print the statistics, if the output is JSON."""
@@ -89,5 +89,5 @@ class Report:
             print(msgspec.json.encode(self.statistics).decode(), flush=True)
 
 
-def _duration(duration_ms: float) -> str:
+def _format_duration(duration_ms: float) -> str:
     return f"{duration_ms / 1000:.2f} s" if duration_ms >= 1000 else f"{duration_ms:.1f} ms"

@@ -34,31 +34,31 @@ from rich.markup import escape
 import kvstore
 from demo.page.local_cluster import DemoFailed, LocalCluster, dev_store
 from demo.sandbox import PROVIDERS
-from demo.scenario.guest_sale import invoice_of, sell_to_guest
-from demo.scenario.order_life import OrderLife, post, stock_of
+from demo.scenario.guest_sale import fetch_invoice_number, sell_to_guest
+from demo.scenario.order_life import OrderLifecycle, fetch_stock, post
 from demo.scenario.report import Report, Step
 from demo.seed.drawings import image_for
 from demo.shoppers.accounts import Account
-from demo.shoppers.client import Broken, GaveUp, Refused, ServiceClient
+from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
 from demo.shoppers.tally import Tally
 from services.admin.rights import EXAMPLES_PREFIX, PROGRAMS
 from services.shared.local_shop import EXAMPLES_KEY, LocalStore
 from services.shared.private_files import ADMIN
 from services.shared.store.owners import Service
 
-_READY_WITHIN_S: Final = 90.0  # enough for a first start on a busy machine
-_BACK_WITHIN_S: Final = 60.0  # `kvstore dev` restarts a dead node after 5 s, and it must then catch up
+_STARTUP_TIMEOUT_S: Final = 90.0  # enough for a first start on a busy machine
+_RECOVERY_TIMEOUT_S: Final = 60.0  # `kvstore dev` restarts a dead node after 5 s, and it must then catch up
 _POLL_S: Final = 0.1
-_RETRY_WITHIN_S: Final = 15.0  # an election takes about a second, so a longer outage has some other cause
-_RETRY_AFTER_S: Final = (0.02, 0.02)  # short, because the demo measures failover time
+_RETRY_TIMEOUT_S: Final = 15.0  # an election takes about a second, so a longer outage has some other cause
+_RETRY_DELAY_S: Final = (0.02, 0.02)  # short, because the demo measures failover time
 # Each run picks new IP addresses, so that repeated runs do not hit the registration limit. The services see these
 # addresses only if they trust local proxies.
-_ADDRESSES: Final = 50_000
-_TELL_AFTER_S: Final = 2.0
+_IP_POOL_SIZE: Final = 50_000
+_ANNOUNCE_WAIT_AFTER_S: Final = 2.0
 # Errors such as "connection refused" are normal during startup, so print them only if the wait is unusually long.
-_EXPLAIN_EVERY_S: Final = 30.0
+_ERROR_REPORT_INTERVAL_S: Final = 30.0
 
-_PRODUCTS: Final = 96  # four listing pages
+_PRODUCT_COUNT: Final = 96  # four listing pages
 
 STAFF_EMAIL: Final = "demo-staff@example.com"
 SKU: Final = "demo-cup"
@@ -85,57 +85,61 @@ async def run_demo(
     report = Report(as_json)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    steps = asyncio.ensure_future(_play(report, users_url, orders_url, psp_url, pages_url, data_dir))
+    steps = asyncio.ensure_future(_run_scenario(report, users_url, orders_url, psp_url, pages_url, data_dir))
 
     def on_signal() -> None:
         stop.set()
         steps.cancel()
 
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, on_signal)
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(signum, on_signal)
     try:
         staff_password = await steps
         if redis:
-            report.say("[bold]Redis clients can use the store too[/]")
-            report.plain(f"  {redis}    for example, `redis-cli -p {redis.rpartition(':')[2]} SET greeting hello`")
-            report.say()
+            report.print_markup("[bold]Redis clients can use the store too[/]")
+            report.print_plain(
+                f"  {redis}    for example, `redis-cli -p {redis.rpartition(':')[2]} SET greeting hello`"
+            )
+            report.print_markup()
         if console_url:
-            report.say("[bold]The console shows the nodes and the records[/]")
-            report.plain(f"  {console_url}    sign in with the key in {data_dir}/access/{ADMIN}")
-            report.say()
+            report.print_markup("[bold]The console shows the nodes and the records[/]")
+            report.print_plain(f"  {console_url}    sign in with the key in {data_dir}/access/{ADMIN}")
+            report.print_markup()
         report.statistics.passed = True
     except asyncio.CancelledError:
         report.statistics.failure = "interrupted"  # appears only in the JSON output
         return 130
-    except (DemoFailed, Broken, GaveUp, kvstore.KvError) as error:
+    except (DemoFailed, UnexpectedResponse, RetryTimeout, kvstore.KvError) as error:
         report.fail("the demo failed", str(error) or type(error).__name__)
         return 1
     finally:
         report.end()
     if stay:
-        report.say("The shop is still running. Press Ctrl-C to stop it.")
+        report.print_markup("The shop is still running. Press Ctrl-C to stop it.")
     if pages_url:
-        report.say("To set up your own shop, stop this one and follow docs/shop/start.md.")
-        report.say(f"For the back office, sign in as {STAFF_EMAIL} with the password {escape(staff_password)}")
-        report.say()
-        report.say(f"[bold]Open the shop, its back office and the demo:  {escape(pages_url)}[/]")
+        report.print_markup("To set up your own shop, stop this one and follow docs/shop/start.md.")
+        report.print_markup(f"For the back office, sign in as {STAFF_EMAIL} with the password {escape(staff_password)}")
+        report.print_markup()
+        report.print_markup(f"[bold]Open the shop, its back office and the demo:  {escape(pages_url)}[/]")
     if stay:
         await stop.wait()
     return 0
 
 
-async def _play(report: Report, users_url: str, orders_url: str, psp_url: str, pages_url: str, data_dir: str) -> str:
+async def _run_scenario(
+    report: Report, users_url: str, orders_url: str, psp_url: str, pages_url: str, data_dir: str
+) -> str:
     """Run all steps and return the staff password."""
 
-    async def find() -> tuple[LocalStore, LocalStore]:
-        return dev_store(data_dir), dev_store(data_dir, of_users=True)
+    async def find_stores() -> tuple[LocalStore, LocalStore]:
+        return dev_store(data_dir), dev_store(data_dir, for_users=True)
 
-    first, of_users = await _until(report, "the store", find, _READY_WITHIN_S)
-    async with kvstore.connect(first.url(ADMIN)) as store, aiohttp.ClientSession() as session:
-        scenario = _Scenario(report, session, LocalCluster(store, data_dir), first, of_users)
+    orders_store, users_store = await _wait_for(report, "the store", find_stores, _STARTUP_TIMEOUT_S)
+    async with kvstore.connect(orders_store.url(ADMIN)) as store, aiohttp.ClientSession() as session:
+        scenario = _Scenario(report, session, LocalCluster(store, data_dir), orders_store, users_store)
         await scenario.wait_until_ready(users_url, orders_url, *filter(None, [pages_url]))
         if pages_url:
-            report.say(f"\n[bold]The storefront is up:  {escape(pages_url)}[/]    Adding demo data now.\n")
+            report.print_markup(f"\n[bold]The storefront is up:  {escape(pages_url)}[/]    Adding demo data now.\n")
         return await scenario.run(users_url, orders_url, psp_url, pages_url)
 
 
@@ -147,55 +151,66 @@ class _Scenario:
         report: Report,
         session: aiohttp.ClientSession,
         cluster: LocalCluster,
-        of_orders: LocalStore,
-        of_users: LocalStore,
+        orders_store: LocalStore,
+        users_store: LocalStore,
     ) -> None:
         self._report = report
         self._session = session
         self._cluster = cluster
-        self._of_orders = of_orders
-        self._of_users = of_users
+        self._orders_store = orders_store
+        self._users_store = users_store
 
     async def wait_until_ready(self, *urls: str) -> None:
         """Wait for the stores, register the services' access keys if required, then wait for the services."""
         report = self._report
-        programs = {self._of_orders: {*PROGRAMS[Service.ORDERS], "redis", EXAMPLES_KEY}}
-        programs.setdefault(self._of_users, set()).update(PROGRAMS[Service.USERS])
+        programs = {self._orders_store: {*PROGRAMS[Service.ORDERS], "redis", EXAMPLES_KEY}}
+        programs.setdefault(self._users_store, set()).update(PROGRAMS[Service.USERS])
         with report.step("wait for the store") as step:
-            cluster = await _until(report, "the store", self._cluster.ready, _READY_WITHIN_S)
+            cluster = await _wait_for(report, "the store", self._cluster.ready, _STARTUP_TIMEOUT_S)
             step.detail = f"{len(cluster.nodes)} nodes, the leader is {(await self._cluster.leader()).name}"
             step.detail += "; the user service has a cluster of its own" if len(programs) > 1 else ""
-            keys = [await _until(report, "the store", partial(_has_keys, one), _READY_WITHIN_S) for one in programs]
-        if all(keys):
+            uses_keys = [
+                await _wait_for(report, "the store", partial(_has_access_keys, store), _STARTUP_TIMEOUT_S)
+                for store in programs
+            ]
+        if all(uses_keys):
             with report.step("give each program an access key") as step:
-                for one, names in programs.items():
-                    await _run(
-                        "services", "access", *sorted(names), "--secrets", str(one.access), KVSTORE_URL=one.url(ADMIN)
+                for store, names in programs.items():
+                    await _run_command(
+                        "services",
+                        "access",
+                        *sorted(names),
+                        "--secrets",
+                        str(store.access),
+                        KVSTORE_URL=store.url(ADMIN),
                     )
                 step.detail = "each is restricted to its own service's records"
         with report.step("wait for the services"):
-            await _until(report, "the services", lambda: self._ready(*urls), _READY_WITHIN_S)
+            await _wait_for(report, "the services", lambda: self._ready(*urls), _STARTUP_TIMEOUT_S)
 
-    def _urls(self, orders_key: str, users_key: str) -> dict[str, str]:
+    def _store_env(self, orders_key: str, users_key: str) -> dict[str, str]:
         """Return environment variables that point at both stores with the given access keys."""
-        return {"KVSTORE_URL": self._of_orders.url(orders_key), "KVSTORE_USERS_URL": self._of_users.url(users_key)}
+        return {
+            "KVSTORE_URL": self._orders_store.url(orders_key),
+            "KVSTORE_USERS_URL": self._users_store.url(users_key),
+        }
 
     async def run(self, users_url: str, orders_url: str, psp_url: str, pages_url: str) -> str:
         """Run the steps and return the staff password."""
-        report, chance, tally = self._report, Random(), Tally()
+        report, rng, tally = self._report, Random(), Tally()
         users, orders = (
-            ServiceClient(self._session, [url], tally, chance, _RETRY_WITHIN_S, _RETRY_AFTER_S)
+            ServiceClient(self._session, [url], tally, rng, _RETRY_TIMEOUT_S, _RETRY_DELAY_S)
             for url in (users_url, orders_url)
         )
         with report.step("create a staff account"):
             staff_password = secrets.token_urlsafe(18)
-            await _run(
+            await _run_command(
                 "services", "create-staff", "--email", STAFF_EMAIL, "--name", "Demo Staff", "--role", "admin",
-                "--replace", KVSTORE_URL=self._of_users.url("users"), STAFF_PASSWORD=staff_password,
+                "--replace", KVSTORE_URL=self._users_store.url("users"), STAFF_PASSWORD=staff_password,
             )  # fmt: skip
         email, password = f"demo-{secrets.token_hex(4)}@example.com", secrets.token_urlsafe(12)
-        customer = Account(chance.randrange(_ADDRESSES), email, password, users, orders, chance)
-        staff = Account(chance.randrange(_ADDRESSES), STAFF_EMAIL, staff_password, users, orders, chance)
+        customer = Account(rng.randrange(_IP_POOL_SIZE), email, password, users, orders, rng)
+        staff = Account(rng.randrange(_IP_POOL_SIZE), STAFF_EMAIL, staff_password, users, orders, rng)
         with report.step("register a customer") as step:
             await customer.register("Demo Customer", 36)
             step.detail = email
@@ -207,37 +222,41 @@ class _Scenario:
             step.detail = f"signed in as user {account['id']}"
         await staff.sign_in()
         with report.step("stock a product") as step:
-            await staff.ask("PUT", "/v1/products/{}", SKU, body={"name": "A cup", "price": PRICE, "currency": "EUR"})
+            await staff.request(
+                "PUT", "/v1/products/{}", SKU, body={"name": "A cup", "price": PRICE, "currency": "EUR"}
+            )
             await post(staff, f"/v1/products/{SKU}/stock", {"delta": 10, "reason": "demo delivery"})
-            before = await stock_of(staff, SKU)
+            before = await fetch_stock(staff, SKU)
             step.detail = f"{SKU}: {before['on_hand']} on hand, {before['reserved']} reserved"
         key, two_cups = uuid.uuid4().hex, {"lines": [{"sku": SKU, "quantity": 2}]}
         with report.step("place an order") as step:
-            first = (await customer.do("/v1/orders", key=key, body=two_cups)).body
-            step.detail = f"{first['number']}, {first['state']}, {first['total']} cents"
+            first_order = (await customer.command("/v1/orders", key=key, body=two_cups)).body
+            step.detail = f"{first_order['number']}, {first_order['state']}, {first_order['total']} cents"
 
-        await self._lose_the_leader(customer, first)
+        await self._demonstrate_failover(customer, first_order)
 
         with report.step("retry the first request") as step:
-            again = await customer.do("/v1/orders", key=key, body=two_cups)
-            if not again.is_replayed or again.body != first:
+            replay = await customer.command("/v1/orders", key=key, body=two_cups)
+            if not replay.is_replayed or replay.body != first_order:
                 raise DemoFailed("a retry with the same Idempotency-Key got a different response")
             step.detail = "same Idempotency-Key: the same response, and no second order"
         with report.step("check the stock") as step:
-            now = await stock_of(staff, SKU)
-            if now != {**before, "on_hand": before["on_hand"] - 3, "reserved": before["reserved"] + 3}:
-                raise DemoFailed(f"unexpected stock after ordering three cups: was {before}, now {now}")
-            step.detail = f"{now['on_hand']} on hand, {now['reserved']} reserved: two orders with three cups"
-        await OrderLife(report, customer, staff, SKU, PRICE).run()
+            after = await fetch_stock(staff, SKU)
+            if after != {**before, "on_hand": before["on_hand"] - 3, "reserved": before["reserved"] + 3}:
+                raise DemoFailed(f"unexpected stock after ordering three cups: was {before}, now {after}")
+            step.detail = f"{after['on_hand']} on hand, {after['reserved']} reserved: two orders with three cups"
+        await OrderLifecycle(report, customer, staff, SKU, PRICE).run()
         if pages_url:
             with report.step("load test products") as step:
-                await _run("demo", "seed", f"--products={_PRODUCTS}", "--users=0", **self._urls("orders", "users"))
-                await _draw_cup(self._session, orders_url, await staff.token())
-                step.detail = f"{_PRODUCTS} products with images"
+                await _run_command(
+                    "demo", "seed", f"--products={_PRODUCT_COUNT}", "--users=0", **self._store_env("orders", "users")
+                )
+                await _upload_product_image(self._session, orders_url, await staff.token())
+                step.detail = f"{_PRODUCT_COUNT} products with images"
             await self._sell_to_guest(orders, pages_url)
         with report.step("audit both services") as step:
-            step.detail = await _audit(psp_url, self._urls("audit", "audit"))
-        self._tell_how_to_go_on(users_url, orders_url, email, password, first["id"])
+            step.detail = await _audit(psp_url, self._store_env("audit", "audit"))
+        self._print_next_steps(users_url, orders_url, email, password, first_order["id"])
         return staff_password
 
     async def _sell_to_guest(self, orders: ServiceClient, pages_url: str) -> None:
@@ -250,12 +269,14 @@ class _Scenario:
         with suppress(Refused):  # invoicing may be disabled in data from an earlier run
             await orders.send("GET", "/v1/invoicing", allowed=["not_found"])
             with report.step("issue the invoice") as step:
-                step.detail = await _until(report, "the invoice", partial(invoice_of, orders, sale), _BACK_WITHIN_S)
-        report.say("  [dim]the guest's order and invoice, and the emails sent:[/]")
-        report.plain(f"  {pages_url}/orders/{sale.order.id}?token={sale.token}")
-        report.plain(f"  {pages_url}/demo/emails")
+                step.detail = await _wait_for(
+                    report, "the invoice", partial(fetch_invoice_number, orders, sale), _RECOVERY_TIMEOUT_S
+                )
+        report.print_markup("  [dim]the guest's order and invoice, and the emails sent:[/]")
+        report.print_plain(f"  {pages_url}/orders/{sale.order.id}?token={sale.token}")
+        report.print_plain(f"  {pages_url}/demo/emails")
 
-    async def _lose_the_leader(self, customer: Account, first: dict[str, object]) -> None:
+    async def _demonstrate_failover(self, customer: Account, first_order: dict[str, object]) -> None:
         report, statistics = self._report, self._report.statistics
         with report.step("kill the store's leader") as step:
             killed = await self._cluster.kill_leader()
@@ -263,36 +284,40 @@ class _Scenario:
             statistics.killed = killed.name
             step.detail = f"sent SIGKILL to {killed.name}, process {killed.pid}"
 
-        async def since(action: Awaitable[T]) -> tuple[T, float]:
+        async def time_from_kill(action: Awaitable[T]) -> tuple[T, float]:
             return await action, (time.perf_counter() - killed_at) * 1000
 
         # Send both requests concurrently, so that neither timing includes the other.
         (read, statistics.kill_to_read_ms), (placed, statistics.kill_to_order_ms) = await asyncio.gather(
-            since(customer.ask("GET", "/v1/orders/{}", first["id"])),
-            since(customer.do("/v1/orders", key=uuid.uuid4().hex, body={"lines": [{"sku": SKU, "quantity": 1}]})),
+            time_from_kill(customer.request("GET", "/v1/orders/{}", first_order["id"])),
+            time_from_kill(
+                customer.command("/v1/orders", key=uuid.uuid4().hex, body={"lines": [{"sku": SKU, "quantity": 1}]})
+            ),
         )
-        if read.body != first:
+        if read.body != first_order:
             raise DemoFailed(f"the order changed after the failover: {read.body}")
         report.add(
-            Step("read the order during failover", 0.0, f"{first['number']}, {_times(read.attempts)}"),
+            Step("read the order during failover", 0.0, f"{first_order['number']}, {_format_attempts(read.attempts)}"),
             statistics.kill_to_read_ms,
         )
         report.add(
             Step(
-                "place another order", 0.0, f"{placed.body['number']}, {_times(placed.attempts)}; timed from the kill"
+                "place another order",
+                0.0,
+                f"{placed.body['number']}, {_format_attempts(placed.attempts)}; timed from the kill",
             ),
             statistics.kill_to_order_ms,
         )
         statistics.new_leader = (await self._cluster.leader()).name
-        back, applied = await _until(
-            report, f"{killed.name} to restart", lambda: self._cluster.caught_up(killed), _BACK_WITHIN_S
+        restarted, applied = await _wait_for(
+            report, f"{killed.name} to restart", lambda: self._cluster.check_caught_up(killed), _RECOVERY_TIMEOUT_S
         )
         statistics.kill_to_back_ms = (time.perf_counter() - killed_at) * 1000
         report.add(
             Step(
                 "the killed node is back",
                 0.0,
-                f"{back.name}, process {back.pid}, caught up to entry {applied}; the leader is {statistics.new_leader}",
+                f"{restarted.name}, process {restarted.pid}, caught up to entry {applied}; the leader is {statistics.new_leader}",
             ),
             statistics.kill_to_back_ms,
         )
@@ -307,27 +332,27 @@ class _Scenario:
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
                 raise DemoFailed(f"{url} is not responding: {error or type(error).__name__}") from None
 
-    def _tell_how_to_go_on(self, users_url: str, orders_url: str, email: str, password: str, order_id: int) -> None:
-        statistics, say, plain = self._report.statistics, self._report.say, self._report.plain
+    def _print_next_steps(self, users_url: str, orders_url: str, email: str, password: str, order_id: int) -> None:
+        statistics, say, plain = self._report.statistics, self._report.print_markup, self._report.print_plain
         statistics.addresses = [f"{users_url}/docs", f"{orders_url}/docs"]
-        folder, programs = Path.cwd(), Path(sys.executable).parent
-        if programs.is_relative_to(folder):
-            programs = programs.relative_to(folder)
+        cwd, bin_dir = Path.cwd(), Path(sys.executable).parent
+        if bin_dir.is_relative_to(cwd):
+            bin_dir = bin_dir.relative_to(cwd)
         curl = r"curl -s -w '\n'"
-        signed_in = f'{curl} -H "Authorization: Bearer $TOKEN"'
+        curl_with_token = f'{curl} -H "Authorization: Bearer $TOKEN"'
         new_key = "python3 -c 'import uuid; print(uuid.uuid4())'"
-        who = msgspec.json.encode({"email": email, "password": password}).decode()
+        credentials = msgspec.json.encode({"email": email, "password": password}).decode()
         statistics.commands = [
-            f"cd {shlex.quote(str(folder))}; export KVSTORE_URL={shlex.quote(self._of_orders.url(EXAMPLES_KEY))}",
-            f"{programs}/kvstore status",
-            f"{programs}/kvstore put {EXAMPLES_PREFIX.decode()}greeting hello",
+            f"cd {shlex.quote(str(cwd))}; export KVSTORE_URL={shlex.quote(self._orders_store.url(EXAMPLES_KEY))}",
+            f"{bin_dir}/kvstore status",
+            f"{bin_dir}/kvstore put {EXAMPLES_PREFIX.decode()}greeting hello",
             f"{curl} {orders_url}/v1/products/{SKU}",
-            f"TOKEN=$(curl -s {users_url}/v1/sessions -H 'Content-Type: application/json' -d '{who}' | "
+            f"TOKEN=$(curl -s {users_url}/v1/sessions -H 'Content-Type: application/json' -d '{credentials}' | "
             "python3 -c 'import json, sys; print(json.load(sys.stdin)[\"access_token\"])')",
-            f"{signed_in} {orders_url}/order/{order_id}",
-            f'{signed_in} {orders_url}/v1/orders -H "Idempotency-Key: $({new_key})" '
+            f"{curl_with_token} {orders_url}/order/{order_id}",
+            f'{curl_with_token} {orders_url}/v1/orders -H "Idempotency-Key: $({new_key})" '
             f'-H \'Content-Type: application/json\' -d \'{{"lines": [{{"sku": "{SKU}", "quantity": 1}}]}}\'',
-            f"{programs}/python -m services create-staff --email you@example.com",
+            f"{bin_dir}/python -m services create-staff --email you@example.com",
         ]
         if shutil.which("curl") is None:  # Debian does not install it by default
             statistics.commands = [command for command in statistics.commands if "curl" not in command]
@@ -340,39 +365,39 @@ class _Scenario:
         say("[bold]To try the store and the shop from another terminal, paste[/]")
         for command in statistics.commands:
             plain(command)
-        if self._of_orders.url(EXAMPLES_KEY) != self._of_orders.endpoints:
+        if self._orders_store.url(EXAMPLES_KEY) != self._orders_store.endpoints:
             say()
             say(f"That access key covers only keys that start with {EXAMPLES_PREFIX.decode()}, not the shop's records.")
         say()
 
 
-async def _until(report: Report, what: str, attempt: Callable[[], Awaitable[T]], within_s: float) -> T:
+async def _wait_for(report: Report, description: str, attempt: Callable[[], Awaitable[T]], timeout_s: float) -> T:
     """Retry `attempt` until it succeeds, and return its result. Raises `DemoFailed` after `timeout_s`."""
-    started = explained = time.monotonic()
-    has_told = False
+    started = last_reported = time.monotonic()
+    is_announced = False
     while True:
         try:
             return await attempt()
         except (DemoFailed, kvstore.KvError) as error:
             now = time.monotonic()
-            if now - started > within_s:
-                raise DemoFailed(f"waited {within_s:g} s for {what}: {error}") from None
-            if now - explained > _EXPLAIN_EVERY_S:
-                explained = now
-                report.waiting(f"{what}: {error}")
-            elif not has_told and now - started > _TELL_AFTER_S:
-                has_told = True
-                report.waiting(what)
+            if now - started > timeout_s:
+                raise DemoFailed(f"waited {timeout_s:g} s for {description}: {error}") from None
+            if now - last_reported > _ERROR_REPORT_INTERVAL_S:
+                last_reported = now
+                report.waiting(f"{description}: {error}")
+            elif not is_announced and now - started > _ANNOUNCE_WAIT_AFTER_S:
+                is_announced = True
+                report.waiting(description)
         await asyncio.sleep(_POLL_S)
 
 
-async def _has_keys(local: LocalStore) -> bool:
+async def _has_access_keys(local_store: LocalStore) -> bool:
     """Return whether a store has access keys. Raises `KvError` if it is unavailable."""
-    async with kvstore.connect(local.url(ADMIN)) as store:
+    async with kvstore.connect(local_store.url(ADMIN)) as store:
         return bool(await store.access_list())
 
 
-async def _draw_cup(session: aiohttp.ClientSession, orders_url: str, token: str) -> None:
+async def _upload_product_image(session: aiohttp.ClientSession, orders_url: str, token: str) -> None:
     """Upload an image for the demo product. Raises `DemoFailed`."""
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/octet-stream"}
     try:
@@ -386,11 +411,11 @@ async def _draw_cup(session: aiohttp.ClientSession, orders_url: str, token: str)
 
 async def _audit(psp_url: str, stores: dict[str, str]) -> str:
     """Run the auditor, and return a summary. Raises `DemoFailed` if it finds a violation."""
-    output = await _run("services", "audit", "--provider", PROVIDERS[0], SANDBOX_PSP_URL=psp_url, **stores)
+    output = await _run_command("services", "audit", "--provider", PROVIDERS[0], SANDBOX_PSP_URL=psp_url, **stores)
     return output.decode().splitlines()[-1].removesuffix(".")
 
 
-async def _run(package: str, command: str, *arguments: str, **variables: str) -> bytes:
+async def _run_command(package: str, command: str, *arguments: str, **variables: str) -> bytes:
     """Run `python -m PACKAGE COMMAND`, and return its output. Raises `DemoFailed`."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", package, command, *arguments,
@@ -404,10 +429,10 @@ async def _run(package: str, command: str, *arguments: str, **variables: str) ->
         await process.wait()
         raise
     if process.returncode:
-        said = (out or err).decode()[:2000]
-        raise DemoFailed(f"`python -m {package} {command}` exited with code {process.returncode}: {said}")
+        output = (out or err).decode()[:2000]
+        raise DemoFailed(f"`python -m {package} {command}` exited with code {process.returncode}: {output}")
     return out
 
 
-def _times(attempts: int) -> str:
+def _format_attempts(attempts: int) -> str:
     return "at the first attempt" if attempts == 1 else f"{attempts} attempts"

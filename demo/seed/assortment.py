@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Struct
 
 
-class Thing(NamedTuple):
+class ProductType(NamedTuple):
     """A type of product, with its price range in euros.
 
     `tagline` has no final full stop. `options` are keys of `OPTIONS`. `net_quantity` is used for unit pricing.
@@ -37,7 +37,7 @@ class Category(Struct, frozen=True, forbid_unknown_fields=True):
     path: tuple[str, ...]
     code: str
     makers: tuple[str, ...]
-    things: tuple[Thing, ...]
+    things: tuple[ProductType, ...]
 
 
 class _Assortment(Struct, frozen=True, forbid_unknown_fields=True):
@@ -46,7 +46,7 @@ class _Assortment(Struct, frozen=True, forbid_unknown_fields=True):
     categories: tuple[Category, ...]
 
 
-_ALL: Final = msgspec.toml.decode(Path(__file__).with_name("assortment.toml").read_bytes(), type=_Assortment)
-SERIES: Final = _ALL.series
-OPTIONS: Final = _ALL.options
-CATEGORIES: Final = _ALL.categories
+_ASSORTMENT: Final = msgspec.toml.decode(Path(__file__).with_name("assortment.toml").read_bytes(), type=_Assortment)
+SERIES: Final = _ASSORTMENT.series
+OPTIONS: Final = _ASSORTMENT.options
+CATEGORIES: Final = _ASSORTMENT.categories

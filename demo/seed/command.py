@@ -19,7 +19,7 @@ from demo.seed.load import (
     load_texts,
     load_users,
 )
-from demo.seed.people import user
+from demo.seed.people import generate_user
 from services.shared.local_shop import ORDERS_URL, USERS_URL
 
 
@@ -50,15 +50,15 @@ async def run_seed(
     async with kvstore.connect(endpoints) as store, kvstore.connect(users_endpoints) as users_store:
         with Progress(*columns, console=console, transient=True, disable=as_json or not console.is_terminal) as bar:
             totals = {"products": products, "pictures": products, "users": users}
-            shown = [bar.add_task(name, total=total) for name, total in totals.items()]
-            catalogue = await load_products(store, seed, products, lambda count: bar.advance(shown[0], count))
+            tasks = [bar.add_task(name, total=total) for name, total in totals.items()]
+            catalogue = await load_products(store, seed, products, lambda count: bar.advance(tasks[0], count))
             if products:
                 await load_prices(store)
                 await load_texts(store)
                 await load_manufacturers(store)
-            await load_images(store, seed, products, lambda count: bar.advance(shown[1], count))
-            people = await load_users(users_store, seed, users, password, lambda count: bar.advance(shown[2], count))
-        email = user(seed, 1, password).account.email if users else None
+            await load_images(store, seed, products, lambda count: bar.advance(tasks[1], count))
+            people = await load_users(users_store, seed, users, password, lambda count: bar.advance(tasks[2], count))
+        email = generate_user(seed, 1, password).account.email if users else None
         if email is not None and not await can_sign_in(users_store, email, password):
             email = None
     summary = Summary(
@@ -74,10 +74,10 @@ async def run_seed(
     if as_json:
         print(msgspec.json.encode(summary).decode(), flush=True)
     else:
-        _tell(summary, users)
+        _print_summary(summary, users)
 
 
-def _tell(summary: Summary, users: int) -> None:
+def _print_summary(summary: Summary, users: int) -> None:
     console = Console(highlight=False, soft_wrap=True)
     console.print(
         f"[green]✓[/] [bold]{summary.products_created}[/] new products ({summary.products_existing} existed), "

@@ -17,11 +17,11 @@ from typing import Final, NamedTuple
 
 from PIL import Image, ImageColor, ImageDraw
 
-from demo.seed.outlines import polygons_of
+from demo.seed.outlines import parse_drawing
 
-_SIDE: Final = 800  # pixels; twice the thumbnail size, and enough for a product page
-_FINER: Final = 2  # Pillow does not antialias, so draw larger and scale down
-_SHARE: Final = 0.62  # the shape's longer side as a fraction of the image
+_IMAGE_SIZE: Final = 800  # pixels; twice the thumbnail size, and enough for a product page
+_SUPERSAMPLING: Final = 2  # Pillow does not antialias, so draw larger and scale down
+_FILL_RATIO: Final = 0.62  # the shape's longer side as a fraction of the image
 
 _DRAWINGS: Final[dict[str, str]] = tomllib.loads(Path(__file__).with_name("shapes.toml").read_text(encoding="utf-8"))
 SHAPES: Final = {word: drawing for words, drawing in _DRAWINGS.items() for word in words.split(", ")}
@@ -35,7 +35,7 @@ class Colour(NamedTuple):
 
 
 # Keyed by the colour and material words that may appear in a product name.
-_NAMED: Final = {
+_NAMED_COLOURS: Final = {
     "blue": Colour("#5585b5", "#dde8f1"),
     "terracotta, copper, cognac": Colour("#c5764e", "#f4e4d8"),
     "sage": Colour("#8aa88b", "#e4ebdf"),
@@ -54,8 +54,8 @@ _NAMED: Final = {
     "oak, ash, natural, wooden, wood, bamboo, cork": Colour("#c39a63", "#f0e8da"),
     "brown, walnut, leather": Colour("#8a5d41", "#eee3d8"),
 }
-_COLOURS: Final = {word: colour for words, colour in _NAMED.items() for word in words.split(", ")}
-_FREE_COLOURS: Final = tuple(_NAMED.values())[:9]
+_COLOURS: Final = {word: colour for words, colour in _NAMED_COLOURS.items() for word in words.split(", ")}
+_FALLBACK_COLOURS: Final = tuple(_NAMED_COLOURS.values())[:9]
 # Fixed inks. `main`, `dark`, `light` and `back` depend on the product's colour.
 _INKS: Final = {
     "ink": "#33373f", "steel": "#aab3bc", "white": "#fffdf9", "cream": "#f6dfb2", "wood": "#c99b66", "brown": "#6b4a37",
@@ -75,41 +75,45 @@ class Motif(NamedTuple):
 def image_for(name: str) -> bytes:
     """Return a deterministic PNG image for a product name."""
     file = io.BytesIO()
-    draw(motif_of(name, zlib.crc32(name.encode()))).save(file, "PNG")
+    draw(motif_for(name, zlib.crc32(name.encode()))).save(file, "PNG")
     return file.getvalue()
 
 
-def motif_of(name: str, choice: int) -> Motif:
+def motif_for(name: str, colour_index: int) -> Motif:
     """Return the motif for a product name. `colour_index` selects a fallback if the name mentions no colour."""
-    thing = _last_of(SHAPES, name.partition(",")[0]) or "parcel"  # "French Press, 1 cup" is not a cup
-    colour = _last_of(_COLOURS, name)
-    return Motif(SHAPES[thing], _COLOURS[colour] if colour else _FREE_COLOURS[choice % len(_FREE_COLOURS)])
+    shape = _last_match(SHAPES, name.partition(",")[0]) or "parcel"  # "French Press, 1 cup" is not a cup
+    colour = _last_match(_COLOURS, name)
+    return Motif(
+        SHAPES[shape], _COLOURS[colour] if colour else _FALLBACK_COLOURS[colour_index % len(_FALLBACK_COLOURS)]
+    )
 
 
 def draw(motif: Motif) -> Image.Image:
     """Render a motif as a square RGB image."""
-    side, inks, polygons = _SIDE * _FINER, _inks(motif.colour), polygons_of(motif.drawing)
+    side, inks, polygons = _IMAGE_SIZE * _SUPERSAMPLING, _inks(motif.colour), parse_drawing(motif.drawing)
     points = [point for polygon in polygons if polygon.ink != "back" for point in polygon.points]
     xs, ys = [point.real for point in points], [point.imag for point in points]
     width, height = max(xs) - min(xs), max(ys) - min(ys)
-    middle = complex(min(xs) + width / 2, min(ys) + height / 2)
+    centre = complex(min(xs) + width / 2, min(ys) + height / 2)
     # Square shapes look larger than slim ones, so draw them slightly smaller.
-    scale = side * _SHARE / max(width, height, 0.56 * (width + height))
+    scale = side * _FILL_RATIO / max(width, height, 0.56 * (width + height))
     image = Image.new("RGB", (side, side), inks["back"])
     pen = ImageDraw.Draw(image)
-    floor, across, deep = side / 2 + height * scale / 2, width * scale * 0.52, side * 0.018
-    pen.ellipse((side / 2 - across, floor - deep, side / 2 + across, floor + deep), inks["shadow"])
+    floor, radius_x, radius_y = side / 2 + height * scale / 2, width * scale * 0.52, side * 0.018
+    pen.ellipse((side / 2 - radius_x, floor - radius_y, side / 2 + radius_x, floor + radius_y), inks["shadow"])
     for ink, outline in polygons:
-        placed = ((point - middle) * scale + complex(side, side) / 2 for point in outline)
-        pen.polygon([(round(point.real), round(point.imag)) for point in placed], inks[ink])
-    return image.reduce(_FINER)
+        transformed = ((point - centre) * scale + complex(side, side) / 2 for point in outline)
+        pen.polygon([(round(point.real), round(point.imag)) for point in transformed], inks[ink])
+    return image.reduce(_SUPERSAMPLING)
 
 
-def _last_of(known: Iterable[str], name: str) -> str:
+def _last_match(phrases: Iterable[str], name: str) -> str:
     """Return the phrase that ends last in `name`, or "". Longer phrases win ties, so "egg cup" beats "cup"."""
     text = f" {' '.join(re.findall(r'[a-z]+', name.lower()))} "
-    places = ((text.rfind(f" {words.replace('-', ' ')} "), words) for words in known)
-    return max(((at + len(words), len(words), words) for at, words in places if at >= 0), default=(0, 0, ""))[2]
+    matches = ((text.rfind(f" {phrase.replace('-', ' ')} "), phrase) for phrase in phrases)
+    return max(
+        ((start + len(phrase), len(phrase), phrase) for start, phrase in matches if start >= 0), default=(0, 0, "")
+    )[2]
 
 
 def _inks(colour: Colour) -> dict[str, Rgb]:
@@ -117,12 +121,12 @@ def _inks(colour: Colour) -> dict[str, Rgb]:
     main, dark = inks["main"], inks["ink"]
     is_pale = min(main) > 230  # lighter tones and white would be invisible
     return inks | {
-        "dark": _mixed(main, (20, 20, 35), 0.07 if is_pale else 0.24),
-        "light": _mixed(main, dark, 0.08) if is_pale else _mixed(main, inks["white"], 0.36),
-        "white": _mixed(main, inks["steel"], 0.4) if is_pale else inks["white"],
-        "shadow": _mixed(inks["back"], dark, 0.08),
+        "dark": _blend(main, (20, 20, 35), 0.07 if is_pale else 0.24),
+        "light": _blend(main, dark, 0.08) if is_pale else _blend(main, inks["white"], 0.36),
+        "white": _blend(main, inks["steel"], 0.4) if is_pale else inks["white"],
+        "shadow": _blend(inks["back"], dark, 0.08),
     }
 
 
-def _mixed(first: Rgb, second: Rgb, share: float) -> Rgb:
-    return tuple(round(one + (other - one) * share) for one, other in zip(first, second, strict=True))
+def _blend(first: Rgb, second: Rgb, ratio: float) -> Rgb:
+    return tuple(round(start + (end - start) * ratio) for start, end in zip(first, second, strict=True))

@@ -24,9 +24,9 @@ from msgspec.structs import asdict, replace
 import kvstore
 from demo.seed import prices
 from demo.seed.assortment import CATEGORIES
-from demo.seed.drawings import Motif, draw, motif_of
-from demo.seed.people import SeedUser, user
-from demo.seed.products import SeedProduct, product
+from demo.seed.drawings import Motif, draw, motif_for
+from demo.seed.people import SeedUser, generate_user
+from demo.seed.products import SeedProduct, generate_product
 from services.contracts import events
 from services.contracts.addresses import checked_address
 from services.contracts.shop import TextName
@@ -58,7 +58,7 @@ from services.users.email_index import email_key, find_account
 from services.users.public_events import of_address
 from services.users.records import EVENTS, NOBODY, User, address_key, user_key
 
-_EXAMPLE: Final = "This text is an example. Shop owners can write their own in the back office, under Setup."
+_PLACEHOLDER_NOTICE: Final = "This text is an example. Shop owners can write their own in the back office, under Setup."
 _TEXTS: Final = {
     TextName.TERMS: "This shop sells nothing. Its products are fictional, no real money is charged, and nothing is "
     "shipped.",
@@ -69,38 +69,40 @@ _TEXTS: Final = {
 
 # A transaction allows 1,024 operations and compares. A product with nine variants needs at most 80, and an account with
 # three addresses needs 18.
-_BATCH: Final = 12
-_AT_ONCE: Final = 4  # batches in flight, to keep the store busy while the next is prepared
+_BATCH_SIZE: Final = 12
+_CONCURRENCY: Final = 4  # batches in flight, to keep the store busy while the next is prepared
 _ATTEMPTS_MAX: Final = 8  # an attempt fails only on a write conflict
 
 T = TypeVar("T")
-Loaded = Callable[[int], None]
+ProgressCallback = Callable[[int], None]
 """Receives the number of records processed since the last call."""
 
 
-class Loading(Struct):
+class LoadCounts(Struct):
     created: int = 0
     existing: int = 0
 
 
-async def load_products(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:
+async def load_products(store: kvstore.Client, seed: int, count: int, on_progress: ProgressCallback) -> LoadCounts:
     """Create any of a seed's first `count` products that are missing. Raises `Problem` or `KvError`."""
-    loading, ids, categories = Loading(), Ids(), Categories(store)
-    category_ids = {one.path: await categories.ensure(one.path, None) for one in CATEGORIES[:count]}
+    counts, ids, categories = LoadCounts(), Ids(), Categories(store)
+    category_ids = {category.path: await categories.ensure(category.path, None) for category in CATEGORIES[:count]}
 
-    def write_of(each: SeedProduct) -> ProductWrite:
-        now, given = now_ms(), replace(each.product, category_ids=(category_ids[each.category],))
-        adjustments = [Adjustment(ids.next(), sku, delta, reason, NOBODY, now) for sku, delta, reason in each.stock]
-        made = with_confirmed_prices(build_product(given, None, ids.next(), now, NOBODY))
-        return product_write(made, None, adjustments=adjustments)
+    def build_write(item: SeedProduct) -> ProductWrite:
+        now, product_input = now_ms(), replace(item.product, category_ids=(category_ids[item.category],))
+        adjustments = [Adjustment(ids.next(), sku, delta, reason, NOBODY, now) for sku, delta, reason in item.stock]
+        new_product = with_confirmed_prices(build_product(product_input, None, ids.next(), now, NOBODY))
+        return product_write(new_product, None, adjustments=adjustments)
 
     async def write(batch: list[SeedProduct]) -> int:
-        present = await store.get_many([item_key(each.sku) for each in batch])
-        missing = [each for each, record in zip(batch, present, strict=True) if record is None]
-        return await _commit(store, [write_of(each) for each in missing])
+        records = await store.get_many([item_key(item.sku) for item in batch])
+        missing = [item for item, record in zip(batch, records, strict=True) if record is None]
+        return await _commit(store, [build_write(item) for item in missing])
 
-    await _load((product(seed, number) for number in range(1, count + 1)), write, loading, loaded)
-    return loading
+    await _load_in_batches(
+        (generate_product(seed, number) for number in range(1, count + 1)), write, counts, on_progress
+    )
+    return counts
 
 
 async def load_prices(store: kvstore.Client) -> None:
@@ -119,55 +121,68 @@ async def load_texts(store: kvstore.Client) -> None:
     home = StoredHome("Good things for every day", "For the kitchen, the desk and the great outdoors.")
     for key, record in ((IDENTITY_KEY, StoredShop("Linden & Lark")), (HOME_KEY, home)):
         await store.txn([kvstore.absent(key)], [kvstore.Put(key, encode(record))])
-    texts = {texts_prefix(name) + b"en": StoredText(f"{text}\n\n{_EXAMPLE}") for name, text in _TEXTS.items()}
+    texts = {
+        texts_prefix(name) + b"en": StoredText(f"{text}\n\n{_PLACEHOLDER_NOTICE}") for name, text in _TEXTS.items()
+    }
     await store.txn([kvstore.absent(key) for key in texts], [kvstore.Put(key, encode(texts[key])) for key in texts])
 
 
 async def load_manufacturers(store: kvstore.Client) -> None:
     """Create a fictional manufacturer for each brand, unless any brand already has one. Raises `KvError`."""
-    makers = {
+    manufacturers = {
         manufacturer_key(brand): StoredManufacturer(
             f"{brand} GmbH", "Musterstraße 2, 10115 Berlin", "DE", f"info@{slugify(brand)}.example"
         )
         for category in CATEGORIES
         for brand in category.makers
     }
-    await store.txn([kvstore.absent(key) for key in makers], [kvstore.Put(key, encode(makers[key])) for key in makers])
+    await store.txn(
+        [kvstore.absent(key) for key in manufacturers],
+        [kvstore.Put(key, encode(manufacturers[key])) for key in manufacturers],
+    )
 
 
-async def load_images(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:
+async def load_images(store: kvstore.Client, seed: int, count: int, on_progress: ProgressCallback) -> LoadCounts:
     """Add images to any of a seed's first `count` products that have none. Raises `Problem` or `KvError`."""
-    loading = Loading()
-    drawn: dict[Motif, asyncio.Task[ResizedImage]] = {}
+    counts = LoadCounts()
+    render_tasks: dict[Motif, asyncio.Task[ResizedImage]] = {}
 
-    async def image(motif: Motif) -> ResizedImage:
-        if motif not in drawn:
-            drawn[motif] = asyncio.create_task(asyncio.to_thread(seed_image, motif))
-        return await drawn[motif]
+    async def render(motif: Motif) -> ResizedImage:
+        if motif not in render_tasks:
+            render_tasks[motif] = asyncio.create_task(asyncio.to_thread(seed_image, motif))
+        return await render_tasks[motif]
 
-    async def write_of(before: StoredProduct, motifs: dict[str, Motif]) -> ProductWrite:
-        files = {sku: await image(motif) for sku, motif in motifs.items()}
-        given, hashes = to_input(before.product), dict.fromkeys(one.hash for one in files.values())
+    async def build_write(before: StoredProduct, motifs: dict[str, Motif]) -> ProductWrite:
+        files = {sku: await render(motif) for sku, motif in motifs.items()}
+        product_input, hashes = to_input(before.product), dict.fromkeys(file.hash for file in files.values())
         variants = tuple(
-            replace(one, picture=files[one.sku].hash) if one.sku in files else one for one in given.variants
+            replace(variant, picture=files[variant.sku].hash) if variant.sku in files else variant
+            for variant in product_input.variants
         )
-        given = replace(given, pictures=tuple(map(PictureInput, hashes)), variants=variants)
-        return product_write(build_product(given, before.product, 0, now_ms(), NOBODY), before, files=[*files.values()])
+        product_input = replace(product_input, pictures=tuple(map(PictureInput, hashes)), variants=variants)
+        return product_write(
+            build_product(product_input, before.product, 0, now_ms(), NOBODY), before, files=[*files.values()]
+        )
 
     async def write(batch: list[dict[str, Motif]]) -> int:
         by_sku = {next(iter(motifs)): motifs for motifs in batch}
         items = await read_values(store, map(item_key, by_sku), decode_item)
-        wanted = {item.product_id: by_sku[item.sku] for item in items}
-        records = filter(None, await store.get_many(map(product_key, wanted)))
-        found = [StoredProduct(decode_product(record.value), record.mod_revision) for record in records]
+        by_product_id = {item.product_id: by_sku[item.sku] for item in items}
+        records = filter(None, await store.get_many(map(product_key, by_product_id)))
+        products = [StoredProduct(decode_product(record.value), record.mod_revision) for record in records]
         return await _commit(
-            store, [await write_of(one, wanted[one.product.id]) for one in found if not one.product.pictures]
+            store,
+            [
+                await build_write(stored, by_product_id[stored.product.id])
+                for stored in products
+                if not stored.product.pictures
+            ],
         )
 
     # Sort by motif, so that the products in a batch share images and far fewer files are sent to the store.
-    motifs = (wanted_images(seed, number) for number in range(1, count + 1))
-    await _load(iter(sorted(motifs, key=lambda own: list(own.values()))), write, loading, loaded)
-    return loading
+    motifs = (variant_motifs(seed, number) for number in range(1, count + 1))
+    await _load_in_batches(iter(sorted(motifs, key=lambda by_sku: list(by_sku.values()))), write, counts, on_progress)
+    return counts
 
 
 @cache  # benchmarks seed many shops, and there are only about 700 motifs of 10 KB each
@@ -176,44 +191,54 @@ def seed_image(motif: Motif) -> ResizedImage:
     return resize_image(draw(motif))
 
 
-def wanted_images(seed: int, number: int) -> dict[str, Motif]:
+def variant_motifs(seed: int, number: int) -> dict[str, Motif]:
     """Return the motif for each of a product's variants, by SKU.
 
     Products without a colour cycle through three per category, so that neighbours differ but few images are needed.
     """
-    given, (turn, which) = product(seed, number).product, divmod(number - 1, len(CATEGORIES))
-    noun = given.name.partition(f" {given.tags[0]} ")[2]  # brand and series names may contain colour words
-    return {one.sku: motif_of(", ".join((noun, *one.options)), which + 2 * (turn % 3)) for one in given.variants}
+    product_input, (position, category_index) = (
+        generate_product(seed, number).product,
+        divmod(number - 1, len(CATEGORIES)),
+    )
+    noun = product_input.name.partition(f" {product_input.tags[0]} ")[
+        2
+    ]  # brand and series names may contain colour words
+    return {
+        variant.sku: motif_for(", ".join((noun, *variant.options)), category_index + 2 * (position % 3))
+        for variant in product_input.variants
+    }
 
 
-async def load_users(store: kvstore.Client, seed: int, count: int, password: str, loaded: Loaded) -> Loading:
+async def load_users(
+    store: kvstore.Client, seed: int, count: int, password: str, on_progress: ProgressCallback
+) -> LoadCounts:
     """Create any of a seed's first `count` customers that are missing.
 
     Raises `KvError`, or `Problem` if, for example, the password is too common.
     """
     check_length(password)
-    loading, ids, address_ids = Loading(), Ids(), Ids()
+    counts, ids, address_ids = LoadCounts(), Ids(), Ids()
     audit = AuditLog(store, Service.USERS)
     with closing(Passwords()) as passwords:
         password_hash = await passwords.hash_new(password, "")
 
     async def write(batch: list[SeedUser]) -> int:
-        indexes = [await email_key(store, each.account.email) for each in batch]
-        present = await store.get_many(indexes)
-        missing = [each for each in zip(batch, indexes, present, strict=True) if each[2] is None]
+        index_keys = [await email_key(store, customer.account.email) for customer in batch]
+        records = await store.get_many(index_keys)
+        missing = [row for row in zip(batch, index_keys, records, strict=True) if row[2] is None]
         compares: list[kvstore.Compare] = []
         operations: list[kvstore.Operation] = []
-        for each, index, _ in missing:
-            given, now = each.account, now_ms()
+        for customer, index_key, _ in missing:
+            registration, now = customer.account, now_ms()
             account = User(
-                ids.next(), given.email, given.name, given.age, Role.CUSTOMER, password_hash, now,
+                ids.next(), registration.email, registration.name, registration.age, Role.CUSTOMER, password_hash, now,
                 password_changed_ms=now,
             )  # fmt: skip
-            compares += account_absent(account, index)
-            operations += await account_puts(store, account, index)
+            compares += account_absent(account, index_key)
+            operations += await account_puts(store, account, index_key)
             operations += await audit.puts(Action.REGISTERED, OPERATOR, account.id)
-            for wanted in each.addresses:
-                address = new_address(address_ids.next(), checked_address(wanted), now)
+            for address_input in customer.addresses:
+                address = new_address(address_ids.next(), checked_address(address_input), now)
                 value = await personal_data(store, Service.USERS).encode(address, account.id)
                 operations.append(kvstore.Put(address_key(account.id, address.id), value))
                 operations.append(EVENTS.append(of_address(events.ADDRESS_ADDED, account.id, address.id)))
@@ -223,8 +248,10 @@ async def load_users(store: kvstore.Client, seed: int, count: int, password: str
             return -1
         return len(missing)
 
-    await _load((user(seed, number, password) for number in range(1, count + 1)), write, loading, loaded)
-    return loading
+    await _load_in_batches(
+        (generate_user(seed, number, password) for number in range(1, count + 1)), write, counts, on_progress
+    )
+    return counts
 
 
 async def can_sign_in(store: kvstore.Client, email: str, password: str) -> bool:
@@ -240,35 +267,38 @@ async def can_sign_in(store: kvstore.Client, email: str, password: str) -> bool:
 
 async def _commit(store: kvstore.Client, writes: list[ProductWrite]) -> int:
     """Commit the writes in one transaction. Return their count, or -1 on a conflict."""
-    operations = [one for write in writes for one in write.operations]
+    operations = [op for write in writes for op in write.operations]
     # Deduplicate shared image files, because a transaction may write each key only once.
-    puts = {one.key: one for one in operations if isinstance(one, kvstore.Put)}
-    operations = [*puts.values(), *(one for one in operations if not isinstance(one, kvstore.Put))]
-    if writes and not (await store.txn([one for write in writes for one in write.compare], operations)).succeeded:
+    puts = {op.key: op for op in operations if isinstance(op, kvstore.Put)}
+    operations = [*puts.values(), *(op for op in operations if not isinstance(op, kvstore.Put))]
+    if (
+        writes
+        and not (await store.txn([compare for write in writes for compare in write.compare], operations)).succeeded
+    ):
         return -1
     return len(writes)
 
 
-async def _load(
-    items: Iterator[T], write: Callable[[list[T]], Awaitable[int]], loading: Loading, loaded: Loaded
+async def _load_in_batches(
+    items: Iterator[T], write: Callable[[list[T]], Awaitable[int]], counts: LoadCounts, on_progress: ProgressCallback
 ) -> None:
     """Pass `items` to `write` in batches. `write` returns the number created, or -1 to have the batch retried."""
 
-    async def work() -> None:
-        while batch := list(islice(items, _BATCH)):
+    async def worker() -> None:
+        while batch := list(islice(items, _BATCH_SIZE)):
             for _ in range(_ATTEMPTS_MAX):
                 created = await write(batch)
                 if created >= 0:
                     break
             else:
                 raise Problem("contended", "Another process is writing the same records; run the command again")
-            loading.created += created
-            loading.existing += len(batch) - created
-            loaded(len(batch))
+            counts.created += created
+            counts.existing += len(batch) - created
+            on_progress(len(batch))
 
     try:
         async with asyncio.TaskGroup() as group:
-            for _ in range(_AT_ONCE):
-                group.create_task(work())
+            for _ in range(_CONCURRENCY):
+                group.create_task(worker())
     except BaseExceptionGroup as failures:
         raise failures.exceptions[0] from None  # the other tasks were cancelled or failed in the same way

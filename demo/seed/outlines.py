@@ -31,7 +31,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 _STEPS: Final = 12  # segments per curve or quarter circle, enough to look smooth
-_SOFT_WIDTH: Final = 1.0  # filled areas are stroked to round their corners
+_STROKE_WIDTH: Final = 1.0  # filled areas are stroked to round their corners
 
 Points = list[complex]  # the real part is x, and the imaginary part is y
 
@@ -41,70 +41,70 @@ class Polygon(NamedTuple):
     points: Points
 
 
-def polygons_of(drawing: str) -> list[Polygon]:
+def parse_drawing(drawing: str) -> list[Polygon]:
     """Return a drawing's polygons in painting order. Raises `ValueError` on invalid syntax."""
     polygons: list[Polygon] = []
-    turn = 1 + 0j
+    rotation = 1 + 0j
     for part in filter(str.strip, re.split(r"[;\n]", drawing)):
         figure, _, repeats = part.partition("*")
-        ink, kind, *words = figure.split()
+        ink, kind, *args = figure.split()
         if ink == "turn":
-            turn = cmath.rect(1, math.radians(float(kind)))
+            rotation = cmath.rect(1, math.radians(float(kind)))
             continue
-        times, right, down = map(float, repeats.split()) if repeats else (1, 0, 0)
-        for points in _figure(kind, words):
-            shifts = (count * complex(right, down) for count in range(int(times)))
-            polygons += [Polygon(ink, [(point + shift) * turn for point in points]) for shift in shifts]
+        times, dx, dy = map(float, repeats.split()) if repeats else (1, 0, 0)
+        for points in _parse_shape(kind, args):
+            shifts = (count * complex(dx, dy) for count in range(int(times)))
+            polygons += [Polygon(ink, [(point + shift) * rotation for point in points]) for shift in shifts]
     return polygons
 
 
-def _figure(kind: str, words: list[str]) -> list[Points]:
+def _parse_shape(kind: str, args: list[str]) -> list[Points]:
     if kind == "line":
-        return list(_line(_path(words[1:]), float(words[0])))
+        return list(_line(_parse_path(args[1:]), float(args[0])))
     if kind in ("fill", "both"):
-        points = _path(words)
+        points = _parse_path(args)
         if kind == "both":
             points += [-point.conjugate() for point in reversed(points)]
-        return [points, *_line([*points, points[0]], _SOFT_WIDTH)]
-    match kind, [float(word) for word in words]:
+        return [points, *_line([*points, points[0]], _STROKE_WIDTH)]
+    match kind, [float(arg) for arg in args]:
         case "box", [left, top, right, bottom]:
             return [_box(left, top, right, bottom, 0)]
         case "box", [left, top, right, bottom, radius]:
             return [_box(left, top, right, bottom, radius)]
         case "oval", [left, top, right, bottom]:
-            middle, width, height = complex(left + right, top + bottom) / 2, right - left, bottom - top
-            return [[middle + complex(one.real * width, one.imag * height) for one in _circle(0, 0.5)]]
+            centre, width, height = complex(left + right, top + bottom) / 2, right - left, bottom - top
+            return [[centre + complex(point.real * width, point.imag * height) for point in _circle(0, 0.5)]]
         case "dot", [x, y, radius]:
             return [_circle(complex(x, y), radius)]
         case "ring", [x, y, radius, width]:
             return [_circle(complex(x, y), radius + width / 2) + _circle(complex(x, y), radius - width / 2)[::-1]]
-    raise ValueError(f"Invalid drawing part: {kind} {' '.join(words)}")
+    raise ValueError(f"Invalid drawing part: {kind} {' '.join(args)}")
 
 
-def _path(words: list[str]) -> Points:
-    given = [complex(*map(float, word.removeprefix("~").split(","))) for word in words]
+def _parse_path(args: list[str]) -> Points:
+    vertices = [complex(*map(float, arg.removeprefix("~").split(","))) for arg in args]
     points: Points = []
-    for at, word in enumerate(words):
-        if word.startswith("~"):
-            start, bend, end = given[at - 1 : at + 2]
-            shares = (step / _STEPS for step in range(1, _STEPS))
-            points += [(1 - share) ** 2 * start + 2 * share * (1 - share) * bend + share**2 * end for share in shares]
+    for index, arg in enumerate(args):
+        if arg.startswith("~"):
+            start, control, end = vertices[index - 1 : index + 2]
+            fractions = (step / _STEPS for step in range(1, _STEPS))
+            points += [(1 - t) ** 2 * start + 2 * t * (1 - t) * control + t**2 * end for t in fractions]
         else:
-            points.append(given[at])
+            points.append(vertices[index])
     return points
 
 
 def _line(points: Points, width: float) -> Iterator[Points]:
     """Yield a round-capped polygon for each segment of a line."""
     for start, end in pairwise(points):
-        ahead = cmath.phase(end - start)
-        half = [cmath.rect(width / 2, ahead + math.pi * (step / _STEPS - 0.5)) for step in range(_STEPS + 1)]
-        yield [end + one for one in half] + [start - one for one in half]
+        angle = cmath.phase(end - start)
+        cap = [cmath.rect(width / 2, angle + math.pi * (step / _STEPS - 0.5)) for step in range(_STEPS + 1)]
+        yield [end + offset for offset in cap] + [start - offset for offset in cap]
 
 
-def _circle(middle: complex, radius: float) -> Points:
+def _circle(centre: complex, radius: float) -> Points:
     """Return a closed circle, clockwise from its rightmost point."""
-    return [middle + cmath.rect(radius, math.pi / 2 * step / (2 * _STEPS)) for step in range(8 * _STEPS + 1)]
+    return [centre + cmath.rect(radius, math.pi / 2 * step / (2 * _STEPS)) for step in range(8 * _STEPS + 1)]
 
 
 def _box(left: float, top: float, right: float, bottom: float, radius: float) -> Points:

@@ -11,15 +11,15 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec import Struct
 
-from demo.seed.products import tag_of
+from demo.seed.products import seed_tag
 from services.contracts.addresses import AddressInput
 from services.orders.catalogue.search.words import tokenise
 from services.users.api.bodies import Registration
 
-_ADDRESSES: Final = (1, 1, 1, 2, 2, 3)
+_ADDRESS_COUNTS: Final = (1, 1, 1, 2, 2, 3)
 
 
-class Place(NamedTuple):
+class Locale(NamedTuple):
     """A country with typical names and addresses. In streets, `{}` stands for the house number. In postal codes and
     phone numbers, `#` stands for a digit and `@` for a letter."""
 
@@ -32,50 +32,50 @@ class Place(NamedTuple):
     phone: str
 
 
-_PLACES: Final = (
-    Place(
+_LOCALES: Final = (
+    Locale(
         "DE", "Anna Lukas Mia Jonas Emma Paul Hannah Felix Lena Jürgen Käthe Moritz",
         "Müller Schmidt Schneider Fischer Weber Wagner Becker Hoffmann Schäfer Krüger",
         "Lindenstraße {}|Hauptstraße {}|Am Markt {}|Gartenweg {}|Schillerstraße {}",
         "Berlin|Hamburg|Köln|Leipzig|Freiburg|Kassel", "1####", "+49 30 ######",
     ),
-    Place(
+    Locale(
         "FR", "Camille Louis Chloé Hugo Inès Jules Zoé Léo Manon Théo Élise Noé",
         "Martin Bernard Dubois Moreau Laurent Lefèvre Garnier Faure Rousseau Mercier",
         "{} rue de la Gare|{} avenue Victor Hugo|{} place du Marché|{} rue des Lilas",
         "Paris|Lyon|Nantes|Lille|Toulouse|Rennes", "7####", "+33 1 ## ## ## ##",
     ),
-    Place(
+    Locale(
         "GB", "Olivia George Amelia Harry Isla Jack Grace Oscar Freya Arthur Ruby Alfie",
         "Smith Jones Taylor Brown Wilson Evans Thomas Walker Wright Clarke",
         "{} High Street|{} Church Lane|{} Station Road|{} Mill Close|{} Queens Avenue",
         "London|Leeds|Bristol|York|Norwich|Cardiff", "LS1 #@@", "+44 20 #### ####",
     ),
-    Place(
+    Locale(
         "ES", "Lucía Hugo Sofía Mateo Martina Leo Paula Álvaro Carmen Diego Elena Iñigo",
         "García Fernández González López Martínez Sánchez Pérez Gómez Ruiz Núñez",
         "Calle Mayor {}|Calle del Sol {}|Avenida de América {}|Plaza Nueva {}",
         "Madrid|Sevilla|Zaragoza|Valencia|Granada|Málaga", "2####", "+34 91 ### ####",
     ),
-    Place(
+    Locale(
         "IT", "Giulia Leonardo Sofia Francesco Aurora Lorenzo Alice Matteo Chiara Niccolò",
         "Rossi Russo Ferrari Esposito Bianchi Romano Colombo Ricci Marino Greco",
         "Via Roma {}|Via Garibaldi {}|Corso Italia {}|Piazza del Popolo {}",
         "Roma|Milano|Torino|Bologna|Firenze|Napoli", "4####", "+39 06 ### ####",
     ),
-    Place(
+    Locale(
         "NL", "Emma Daan Julia Sem Sanne Lars Fleur Bram Lotte Thijs",
         "Jansen Bakker Visser Smit Meijer Mulder Bos Vos Peters Hendriks",
         "Kerkstraat {}|Dorpsstraat {}|Molenweg {}|Keizersgracht {}",
         "Amsterdam|Utrecht|Groningen|Delft|Haarlem", "1### @@", "+31 20 ### ####",
     ),
-    Place(
+    Locale(
         "SE", "Alice Lucas Maja William Elsa Oskar Åsa Björn Saga Nils",
         "Andersson Johansson Karlsson Nilsson Lindqvist Öberg Svensson Berglund Sjöström Åkesson",
         "Storgatan {}|Skolgatan {}|Kungsgatan {}|Björkvägen {}",
         "Stockholm|Göteborg|Malmö|Uppsala|Umeå", "1## ##", "+46 8 ### ## ##",
     ),
-    Place(
+    Locale(
         "PL", "Zofia Antoni Julia Jan Maja Stanisław Hanna Łukasz Zuzanna Piotr",
         "Nowak Kowalski Wiśniewski Wójcik Kamiński Lewandowski Zieliński Woźniak Mazur Krawczyk",
         "ul. Polna {}|ul. Długa {}|ul. Szkolna {}|al. Niepodległości {}",
@@ -91,46 +91,46 @@ class SeedUser(Struct, frozen=True):
     addresses: tuple[AddressInput, ...]
 
 
-def user(seed: int, number: int, password: str) -> SeedUser:
+def generate_user(seed: int, number: int, password: str) -> SeedUser:
     """Return customer `number` of a seed, counting from 1."""
-    chance = random.Random(f"user {seed} {number}")
-    place = chance.choice(_PLACES)
-    first, last = chance.choice(place.first_names.split()), chance.choice(place.last_names.split())
-    local = ".".join((_plain(first), _plain(last), f"{tag_of(seed).lower()}-{number}"))
+    rng = random.Random(f"user {seed} {number}")
+    locale = rng.choice(_LOCALES)
+    first, last = rng.choice(locale.first_names.split()), rng.choice(locale.last_names.split())
+    local_part = ".".join((_to_ascii(first), _to_ascii(last), f"{seed_tag(seed).lower()}-{number}"))
     account = {
-        "email": f"{local}@example.com",
+        "email": f"{local_part}@example.com",
         "password": password,
         "name": f"{first} {last}",
-        "age": 18 + min(int(chance.gammavariate(3.0, 9.0)), 77),
+        "age": 18 + min(int(rng.gammavariate(3.0, 9.0)), 77),
     }
     addresses = tuple(
-        msgspec.convert(_address(chance, place, f"{first} {last}"), AddressInput)
-        for _ in range(chance.choice(_ADDRESSES))
+        msgspec.convert(_address(rng, locale, f"{first} {last}"), AddressInput)
+        for _ in range(rng.choice(_ADDRESS_COUNTS))
     )
     return SeedUser(msgspec.convert(account, Registration), addresses)
 
 
-def _address(chance: random.Random, place: Place, name: str) -> dict[str, Any]:
-    street = chance.choice(place.streets.split("|")).format(chance.randint(1, 180))
-    city = chance.choice(place.cities.split("|"))
+def _address(rng: random.Random, locale: Locale, name: str) -> dict[str, Any]:
+    street = rng.choice(locale.streets.split("|")).format(rng.randint(1, 180))
+    city = rng.choice(locale.cities.split("|"))
     return {
         "name": name,
         "line1": street,
-        "line2": f"c/o {chance.choice(place.last_names.split())}" if chance.random() < 0.1 else "",
-        "postal_code": _digits(chance, place.postal_code),
+        "line2": f"c/o {rng.choice(locale.last_names.split())}" if rng.random() < 0.1 else "",
+        "postal_code": _fill_pattern(rng, locale.postal_code),
         "city": city,
-        "region": city if place.country in ("ES", "IT") else "",  # these require a province, named after the city
-        "country": place.country,
-        "phone": _digits(chance, place.phone) if chance.random() < 0.7 else "",
+        "region": city if locale.country in ("ES", "IT") else "",  # these require a province, named after the city
+        "country": locale.country,
+        "phone": _fill_pattern(rng, locale.phone) if rng.random() < 0.7 else "",
     }
 
 
-def _digits(chance: random.Random, pattern: str) -> str:
-    chosen = {"#": "0123456789", "@": "BEFGHJLNPRTUWXY"}
-    return "".join(chance.choice(chosen.get(character, character)) for character in pattern)
+def _fill_pattern(rng: random.Random, pattern: str) -> str:
+    alphabets = {"#": "0123456789", "@": "BEFGHJLNPRTUWXY"}
+    return "".join(rng.choice(alphabets.get(character, character)) for character in pattern)
 
 
-def _plain(name: str) -> str:
+def _to_ascii(name: str) -> str:
     folded = "".join(tokenise(name))
     assert folded.isascii(), name
     return folded

@@ -9,9 +9,9 @@ _RATES: Final = {
     "DE": (19000, 7000), "AT": (20000, 10000), "ES": (21000, 10000), "FR": (20000, 5500), "IT": (22000, 10000),
     "NL": (21000, 9000), "PL": (23000, 8000), "SE": (25000, 12000),
 }  # fmt: skip
-_EXPORTS: Final = ["CH", "CN", "GB", "JP", "NO", "US"]
-_ABROAD: Final = sorted(_RATES.keys() - {"DE"})
-_STORE: Final = "Musterstraße 1, 10115 Berlin, 10:00–18:00"
+_EXPORT_COUNTRIES: Final = ["CH", "CN", "GB", "JP", "NO", "US"]
+_OTHER_EU: Final = sorted(_RATES.keys() - {"DE"})
+_PICKUP_DETAILS: Final = "Musterstraße 1, 10115 Berlin, 10:00–18:00"
 REDUCED: Final = "reduced"
 
 # The bodies of `PUT /v1/price-tables` and of `PUT /v1/coupons/{code}`.
@@ -22,15 +22,22 @@ TABLES: Final[dict[str, Any]] = {
         for country, rates in _RATES.items()
         for tax_class, rate in zip(("standard", REDUCED), rates, strict=True)
     ],
-    "export_countries": _EXPORTS,
+    "export_countries": _EXPORT_COUNTRIES,
     "shipping_rates": [
         {"countries": ["DE"], "currency": "EUR", "price": 490, "days_min": 2, "days_max": 4},
         {"countries": ["DE"], "currency": "EUR", "price": 0, "goods_min": 5000, "days_min": 2, "days_max": 4},
         {"countries": ["DE"], "currency": "EUR", "price": 1290, "name": "Express", "days_max": 1},
-        {"countries": ["DE"], "currency": "EUR", "price": 0, "is_pickup": True, "days_max": 1, "details": _STORE},
-        {"countries": _ABROAD, "currency": "EUR", "price": 990, "weight_max_g": 2000, "days_min": 4, "days_max": 7},
-        {"countries": _ABROAD, "currency": "EUR", "price": 1690, "days_min": 4, "days_max": 7},
-        {"countries": _EXPORTS, "currency": "EUR", "price": 1990, "days_min": 7, "days_max": 14},
+        {
+            "countries": ["DE"],
+            "currency": "EUR",
+            "price": 0,
+            "is_pickup": True,
+            "days_max": 1,
+            "details": _PICKUP_DETAILS,
+        },
+        {"countries": _OTHER_EU, "currency": "EUR", "price": 990, "weight_max_g": 2000, "days_min": 4, "days_max": 7},
+        {"countries": _OTHER_EU, "currency": "EUR", "price": 1690, "days_min": 4, "days_max": 7},
+        {"countries": _EXPORT_COUNTRIES, "currency": "EUR", "price": 1990, "days_min": 7, "days_max": 14},
     ],
 }
 COUPONS: Final[dict[str, dict[str, Any]]] = {

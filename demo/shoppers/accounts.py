@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator
 from random import Random
 from typing import Any, Final
 
-from demo.shoppers.client import GaveUp, Refused, Response, ServiceClient, StreamEvent
+from demo.shoppers.client import Refused, Response, RetryTimeout, ServiceClient, StreamEvent
 
 # Shipping addresses. In the seeded tax tables, the first is domestic, two have foreign rates and the last is an export.
 ADDRESSES: Final = tuple(
@@ -33,35 +33,35 @@ ADDRESS: Final = ADDRESSES[0]
 # Tokens are valid for 600 s, but are renewed at a random age in this range.
 RENEW_AFTER_S: Final = (60.0, 240.0)
 # Stop using a token this long before it expires, to leave time for retries.
-_MARGIN_S: Final = 120.0
+_EXPIRY_MARGIN_S: Final = 120.0
 # Password hashing is CPU-bound, so more concurrent sign-ins would only queue.
-_AT_ONCE_MAX: Final = 4
-_SESSION_OVER: Final = ("invalid_refresh_token", "refresh_token_reused")
-_SIGNED_OUT: Final = ("invalid_token", "token_expired")
+_SIGN_IN_CONCURRENCY: Final = 4
+_REFRESH_ERRORS: Final = ("invalid_refresh_token", "refresh_token_reused")
+_TOKEN_ERRORS: Final = ("invalid_token", "token_expired")
 
 
 class Account:
     """A user account that sends authenticated requests."""
 
     def __init__(
-        self, number: int, email: str, password: str, users: ServiceClient, orders: ServiceClient, chance: Random
+        self, number: int, email: str, password: str, users: ServiceClient, orders: ServiceClient, rng: Random
     ) -> None:
         """`number` determines the account's IP address."""
         self.email = email
         self.user_id = 0
-        self.newest_before = 0
+        self.baseline_order_id = 0
         """The id of the last order placed before the simulation."""
-        self.carts_left = 0
+        self.abandoned_carts = 0
         self._password = password
         self._users = users
         self._orders = orders
-        self._chance = chance
+        self._rng = rng
         # 198.18.0.0/15 is reserved for benchmarking.
         self._headers = {"X-Forwarded-For": f"198.18.{number // 250}.{number % 250 + 1}"}
-        self._access = self._account = ""
-        self._refresh = ""
-        self._renew_at = self._good_until = 0.0
-        self._renewing = asyncio.Lock()
+        self._access = self._account_token = ""
+        self._refresh_token = ""
+        self._renew_at = self._usable_until = 0.0
+        self._renew_lock = asyncio.Lock()
 
     async def register(self, name: str, age: int) -> None:
         """Register the account, unless an earlier simulation already did."""
@@ -72,7 +72,9 @@ class Account:
     async def sign_in(self, allowed: tuple[str, ...] = ()) -> None:
         """Start a new session. Raises `Refused` for the problem codes in `allowed`."""
         body = {"email": self.email, "password": self._password}
-        self._take(await self._users.send("POST", "/v1/sessions", body=body, headers=self._headers, allowed=allowed))
+        self._store_tokens(
+            await self._users.send("POST", "/v1/sessions", body=body, headers=self._headers, allowed=allowed)
+        )
 
     async def sign_in_or_register(self, name: str, age: int) -> None:
         """Sign in, registering first if necessary.
@@ -88,64 +90,70 @@ class Account:
     async def token(self) -> str:
         """Return an access token, renewing it when due. Other callers keep using the old one while it is valid."""
         now = time.monotonic()
-        if now < self._renew_at or (self._renewing.locked() and now < self._good_until):
+        if now < self._renew_at or (self._renew_lock.locked() and now < self._usable_until):
             return self._access
-        async with self._renewing:
+        async with self._renew_lock:
             try:
                 if time.monotonic() >= self._renew_at:
                     await self._renew()
-            except GaveUp:
-                if time.monotonic() >= self._good_until:
+            except RetryTimeout:
+                if time.monotonic() >= self._usable_until:
                     raise
         return self._access
 
     async def account_token(self) -> str:
         """Return a token for the user service, renewing it when due."""
         await self.token()
-        return self._account
+        return self._account_token
 
     async def _renew(self) -> None:
         try:
             response = await self._users.send(
-                "POST", "/v1/sessions/refresh", body={"refresh_token": self._refresh}, headers=self._headers,
-                allowed=_SESSION_OVER,
+                "POST", "/v1/sessions/refresh", body={"refresh_token": self._refresh_token}, headers=self._headers,
+                allowed=_REFRESH_ERRORS,
             )  # fmt: skip
         except Refused:
-            self._good_until = 0.0
+            self._usable_until = 0.0
             await self.sign_in()
         else:
-            self._take(response)
+            self._store_tokens(response)
 
-    def _take(self, response: Response) -> None:
-        self._access, self._refresh = response.body["access_token"], response.body["refresh_token"]
-        self._account = response.body["account_token"]
+    def _store_tokens(self, response: Response) -> None:
+        self._access, self._refresh_token = response.body["access_token"], response.body["refresh_token"]
+        self._account_token = response.body["account_token"]
         self.user_id = response.body["user_id"]
-        self._renew_at = time.monotonic() + self._chance.uniform(*RENEW_AFTER_S)
-        self._good_until = time.monotonic() + response.body["expires_in"] - _MARGIN_S
+        self._renew_at = time.monotonic() + self._rng.uniform(*RENEW_AFTER_S)
+        self._usable_until = time.monotonic() + response.body["expires_in"] - _EXPIRY_MARGIN_S
 
-    async def ask(
-        self, method: str, template: str, *parts: object, allowed: tuple[str, ...] = (), **more: Any
+    async def request(
+        self, method: str, template: str, *parts: object, allowed: tuple[str, ...] = (), **kwargs: Any
     ) -> Response:
         """Send a request to the order service. Raises `Refused`, `RetryTimeout` or `UnexpectedResponse`."""
         token = await self.token()
-        more["headers"] = self._headers | more.get("headers", {})
+        kwargs["headers"] = self._headers | kwargs.get("headers", {})
         try:
             return await self._orders.send(
-                method, template, *parts, token=token, allowed=(*allowed, *_SIGNED_OUT), **more
+                method, template, *parts, token=token, allowed=(*allowed, *_TOKEN_ERRORS), **kwargs
             )
-        except Refused as refused:
-            if refused.code not in _SIGNED_OUT:
+        except Refused as error:
+            if error.code not in _TOKEN_ERRORS:
                 raise
         if token == self._access:  # the session was revoked because a refresh response arrived too late
-            self._renew_at = self._good_until = 0.0
-        return await self._orders.send(method, template, *parts, token=await self.token(), allowed=allowed, **more)
+            self._renew_at = self._usable_until = 0.0
+        return await self._orders.send(method, template, *parts, token=await self.token(), allowed=allowed, **kwargs)
 
-    async def do(
-        self, template: str, *parts: object, key: str, body: Any = None, allowed: tuple[str, ...] = (), seen: str = "*"
+    async def command(
+        self,
+        template: str,
+        *parts: object,
+        key: str,
+        body: Any = None,
+        allowed: tuple[str, ...] = (),
+        if_match: str = "*",
     ) -> Response:
         """POST an idempotent command. `if_match` is the expected order version, or `*` for any."""
-        headers = {"If-Match": seen}
-        return await self.ask("POST", template, *parts, key=key, body=body, allowed=allowed, headers=headers)
+        headers = {"If-Match": if_match}
+        return await self.request("POST", template, *parts, key=key, body=body, allowed=allowed, headers=headers)
 
     async def events(self, order_id: int, after: int = 0) -> AsyncGenerator[StreamEvent, None]:
         """Stream an order's events, starting after sequence number `after`."""
@@ -156,16 +164,16 @@ class Account:
 class Guest(Account):
     """A customer who places one order without an account, using a random email and IP address."""
 
-    def __init__(self, like: Account, chance: Random) -> None:
+    def __init__(self, account: Account, rng: Random) -> None:
         """Create a guest who shares the service clients of `account`."""
-        super().__init__(0, f"guest{chance.getrandbits(48)}@example.com", "", like._users, like._orders, chance)
-        self._headers = {"X-Forwarded-For": f"198.19.{chance.randrange(256)}.{chance.randrange(256)}"}
+        super().__init__(0, f"guest{rng.getrandbits(48)}@example.com", "", account._users, account._orders, rng)
+        self._headers = {"X-Forwarded-For": f"198.19.{rng.randrange(256)}.{rng.randrange(256)}"}
 
     async def token(self) -> str:
         """Return the order's token, or "" if no order has been placed yet."""
         return self._access
 
-    def take_order(self, body: Any) -> Any:
+    def adopt_order(self, body: Any) -> Any:
         """Store the token from a `POST /v1/guest-orders` response, and return the order."""
         self._access, self.user_id = body["token"], body["order"]["user_id"]
         return body["order"]
@@ -173,15 +181,15 @@ class Guest(Account):
 
 async def open_accounts(accounts: list[Account]) -> None:
     """Register and sign in every account, and record its latest order."""
-    at_once = asyncio.Semaphore(_AT_ONCE_MAX)
+    semaphore = asyncio.Semaphore(_SIGN_IN_CONCURRENCY)
 
-    async def one(number: int, account: Account) -> None:
-        async with at_once:
+    async def open_account(number: int, account: Account) -> None:
+        async with semaphore:
             await account.register(f"Shopper {number}", 18 + number % 60)
             await account.sign_in()
-        page = (await account.ask("GET", "/v1/orders", query="?limit=1")).body
-        account.newest_before = page["data"][0]["id"] if page["data"] else 0
+        page = (await account.request("GET", "/v1/orders", query="?limit=1")).body
+        account.baseline_order_id = page["data"][0]["id"] if page["data"] else 0
 
     async with asyncio.TaskGroup() as group:
         for number, account in enumerate(accounts):
-            group.create_task(one(number, account))
+            group.create_task(open_account(number, account))

@@ -27,8 +27,8 @@ from services.shared.problems import PROBLEMS
 ATTEMPT_TIMEOUT_S: Final = 12.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(ATTEMPT_TIMEOUT_S)
 # The range of delays between attempts, roughly how long a person waits before clicking again.
-PAUSES_S: Final = (0.2, 1.5)
-_BODY_CHARS: Final = 400  # how much of a response body to quote in error messages
+RETRY_DELAY_S: Final = (0.2, 1.5)
+_EXCERPT_BYTES: Final = 400  # how much of a response body to quote in error messages
 
 
 class Response(NamedTuple):
@@ -46,11 +46,11 @@ class Refused(Exception):
         self.code = code
 
 
-class GaveUp(Exception):
+class RetryTimeout(Exception):
     """Retries timed out. The request may or may not have been executed."""
 
 
-class Broken(Exception):
+class UnexpectedResponse(Exception):
     """A service returned an incorrect response. `ServiceClient` records it in the tally before raising."""
 
 
@@ -70,16 +70,16 @@ class ServiceClient:
         session: aiohttp.ClientSession,
         urls: Sequence[str],
         tally: Tally,
-        chance: Random,
-        patience_s: float,
-        pauses_s: tuple[float, float] = PAUSES_S,
+        rng: Random,
+        retry_timeout_s: float,
+        retry_delay_s: tuple[float, float] = RETRY_DELAY_S,
     ) -> None:
         self._session = session
         self._urls = [url.rstrip("/") for url in urls]
         self._tally = tally
-        self._chance = chance
-        self._patience_s = patience_s
-        self._pauses_s = pauses_s
+        self._rng = rng
+        self._retry_timeout_s = retry_timeout_s
+        self._retry_delay_s = retry_delay_s
 
     async def send(
         self,
@@ -105,37 +105,37 @@ class ServiceClient:
             headers["Authorization"] = f"Bearer {token}"
         if key:
             headers["Idempotency-Key"] = key
-        deadline = time.monotonic() + self._patience_s
+        deadline = time.monotonic() + self._retry_timeout_s
         attempts = 0
         content: dict[str, Any] = {"data" if isinstance(body, bytes) else "json": body}
         while True:
             attempts += 1
-            began = time.monotonic()
-            pause_s = self._chance.uniform(*self._pauses_s)
-            url = self._chance.choice(self._urls)
+            started = time.monotonic()
+            delay_s = self._rng.uniform(*self._retry_delay_s)
+            url = self._rng.choice(self._urls)
             try:
                 async with self._session.request(
                     method, url + path, headers=headers, allow_redirects=False, timeout=_TIMEOUT, **content
                 ) as response:
                     raw = await response.read()
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
-                what = "no_response" if isinstance(error, TimeoutError) else "connection_lost"
-                self._tally.record(endpoint, what, _since_ms(began))
+                outcome = "no_response" if isinstance(error, TimeoutError) else "connection_lost"
+                self._tally.record(endpoint, outcome, _elapsed_ms(started))
             else:
-                judged = self._judged(endpoint, path, response, raw, began, attempts, allowed)
-                if judged is not None:
-                    return judged
-            if time.monotonic() + pause_s > deadline:
-                raise GaveUp(f"{endpoint}: no response within {self._patience_s:g} s")
-            await asyncio.sleep(pause_s)
+                result = self._check_response(endpoint, path, response, raw, started, attempts, allowed)
+                if result is not None:
+                    return result
+            if time.monotonic() + delay_s > deadline:
+                raise RetryTimeout(f"{endpoint}: no response within {self._retry_timeout_s:g} s")
+            await asyncio.sleep(delay_s)
 
-    def _judged(
+    def _check_response(
         self,
         endpoint: str,
         path: str,
         response: aiohttp.ClientResponse,
         raw: bytes,
-        began: float,
+        started: float,
         attempts: int,
         allowed: Sequence[str],
     ) -> Response | None:
@@ -146,40 +146,42 @@ class ServiceClient:
         except msgspec.DecodeError:
             body = None
         if 200 <= status < 300:
-            self._tally.record(endpoint, str(status), _since_ms(began))
+            self._tally.record(endpoint, str(status), _elapsed_ms(started))
             replayed = response.headers.get("Idempotent-Replayed") == "true"
             return Response(status, body, replayed, attempts)
         code = body.get("code") if isinstance(body, dict) else None
         kind = PROBLEMS.get(code) if isinstance(code, str) else None
         if kind is None or kind.status != status or response.content_type != PROBLEM_TYPE:
-            self._tally.record(endpoint, f"unknown_{status}", _since_ms(began))
-            self._fail(f"{endpoint} ({path}) returned {status} without a known problem: {_short(raw)}")
+            self._tally.record(endpoint, f"unknown_{status}", _elapsed_ms(started))
+            self._fail(f"{endpoint} ({path}) returned {status} without a known problem: {_excerpt(raw)}")
         assert isinstance(code, str)
-        self._tally.record(endpoint, code, _since_ms(began))
+        self._tally.record(endpoint, code, _elapsed_ms(started))
         if status == 503 or status == 429:
             if "Retry-After" not in response.headers:
-                self._fail(f"{endpoint} ({path}) returned {code} without Retry-After: {_short(raw)}")
+                self._fail(f"{endpoint} ({path}) returned {code} without Retry-After: {_excerpt(raw)}")
             return None
         if code not in allowed:
-            self._fail(f"{endpoint} ({path}) returned {code}, which is not expected here: {_short(raw)}")
+            self._fail(f"{endpoint} ({path}) returned {code}, which is not expected here: {_excerpt(raw)}")
         raise Refused(code, body)
 
     async def stream(self, template: str, *parts: object, token: str, after: int) -> AsyncGenerator[StreamEvent, None]:
         """Yield events after sequence number `after` until the stream closes. Raises `UnexpectedResponse`."""
         endpoint = f"GET {template}"
-        url = self._chance.choice(self._urls) + template.format(*parts)
+        url = self._rng.choice(self._urls) + template.format(*parts)
         headers = {"Authorization": f"Bearer {token}"}
         if after:
             headers["Last-Event-ID"] = str(after)
         timeout = aiohttp.ClientTimeout(total=None, connect=ATTEMPT_TIMEOUT_S)
-        began = time.monotonic()
+        started = time.monotonic()
         try:
             async with self._session.get(url, headers=headers, timeout=timeout) as response:
                 if response.status != 200:
                     with suppress(Refused):  # the session was just revoked; the next request renews the token
-                        self._judged(endpoint, template, response, await response.read(), began, 1, ("invalid_token",))
+                        self._check_response(
+                            endpoint, template, response, await response.read(), started, 1, ("invalid_token",)
+                        )
                     return
-                self._tally.record(endpoint, "200", _since_ms(began))
+                self._tally.record(endpoint, "200", _elapsed_ms(started))
                 seq, type_ = 0, ""
                 async for line in response.content:
                     name, _, value = line.rstrip(b"\n").partition(b": ")
@@ -193,16 +195,16 @@ class ServiceClient:
                             self._fail(f"{url}: received event {seq}, expected {after}")
                         yield StreamEvent(seq, type_, msgspec.json.decode(value))
         except (aiohttp.ClientError, TimeoutError, OSError):
-            self._tally.record(endpoint, "connection_lost", _since_ms(began))
+            self._tally.record(endpoint, "connection_lost", _elapsed_ms(started))
 
-    def _fail(self, story: str) -> None:
-        self._tally.error(story)
-        raise Broken(story)
-
-
-def _since_ms(began: float) -> float:
-    return (time.monotonic() - began) * 1000
+    def _fail(self, message: str) -> None:
+        self._tally.error(message)
+        raise UnexpectedResponse(message)
 
 
-def _short(raw: bytes) -> str:
-    return raw[:_BODY_CHARS].decode(errors="replace")
+def _elapsed_ms(started: float) -> float:
+    return (time.monotonic() - started) * 1000
+
+
+def _excerpt(raw: bytes) -> str:
+    return raw[:_EXCERPT_BYTES].decode(errors="replace")

@@ -14,7 +14,7 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
 import kvstore
-from demo.shoppers.client import Broken, GaveUp
+from demo.shoppers.client import RetryTimeout, UnexpectedResponse
 from demo.shoppers.simulation import Options, Simulation, StaffCredentials
 from demo.shoppers.tally import EndpointStatistics, Tally
 from services.shared.auth.tokens import Role
@@ -49,23 +49,23 @@ class ShoppersReport(Struct, frozen=True, kw_only=True):
 async def run_shoppers(endpoints: str, options: Options, as_json: bool) -> int:
     """Run a simulation, print its report and return the exit code, which is 0 if no errors were found."""
     console = Console(stderr=as_json, highlight=False)
-    credentials = await staff_of(endpoints)
-    began = time.monotonic()
+    credentials = await create_staff_account(endpoints)
+    started = time.monotonic()
     try:
         async with Simulation.open(options, credentials) as simulation:
-            began = time.monotonic()
-            showing = asyncio.create_task(_show(console, simulation, began))
+            started = time.monotonic()
+            progress_task = asyncio.create_task(_show_progress(console, simulation, started))
             try:
                 await simulation.run()
-                lasted_s = time.monotonic() - began
+                duration_s = time.monotonic() - started
                 read_back = await simulation.read_back()
             finally:
-                showing.cancel()
-                await asyncio.gather(showing, return_exceptions=True)
-    except (GaveUp, Broken) as error:
+                progress_task.cancel()
+                await asyncio.gather(progress_task, return_exceptions=True)
+    except (RetryTimeout, UnexpectedResponse) as error:
         console.print(f"[red]✗[/] the simulation failed: {error}", soft_wrap=True)
         return 1
-    report = report_of(simulation, lasted_s, read_back)
+    report = build_report(simulation, duration_s, read_back)
     if as_json:
         print(msgspec.json.encode(report).decode(), flush=True)
     else:
@@ -73,7 +73,7 @@ async def run_shoppers(endpoints: str, options: Options, as_json: bool) -> int:
     return 0 if report.passed else 1
 
 
-async def staff_of(endpoints: str) -> StaffCredentials:
+async def create_staff_account(endpoints: str) -> StaffCredentials:
     """Create the simulation's staff account, or reset its password. Raises `KvError`.
 
     It needs the admin role to enable invoicing and to refund bank transfers as store credit.
@@ -84,15 +84,15 @@ async def staff_of(endpoints: str) -> StaffCredentials:
     return credentials
 
 
-def report_of(simulation: Simulation, lasted_s: float, read_back: int) -> ShoppersReport:
+def build_report(simulation: Simulation, duration_s: float, orders_read_back: int) -> ShoppersReport:
     tally = simulation.tally
     return ShoppersReport(
         passed=not tally.error_count,
         seed=simulation.options.seed,
-        lasted_s=round(lasted_s, 1),
-        visits=sum(count for what, count in tally.outcomes.items() if not what.startswith("(")),
+        lasted_s=round(duration_s, 1),
+        visits=sum(count for outcome, count in tally.outcomes.items() if not outcome.startswith("(")),
         orders_placed=len(simulation.ledger.orders),
-        orders_read_back=read_back,
+        orders_read_back=orders_read_back,
         requests=tally.requests,
         outcomes=dict(tally.outcomes.most_common()),
         problems=tally.problems(),
@@ -110,17 +110,17 @@ def show_report(console: Console, report: ShoppersReport) -> None:
     for column in ("requests", "p50 ms", "p99 ms", "longest"):
         endpoints.add_column(column, justify="right")
     endpoints.add_column("responses")
-    for one in report.endpoints:
-        responses = ", ".join(f"{count} {what}" for what, count in one.responses.items())
-        figures = (one.p50_ms, one.p99_ms, one.longest_ms)
-        endpoints.add_row(one.endpoint, str(one.requests), *(f"{figure:.1f}" for figure in figures), responses)
+    for stats in report.endpoints:
+        responses = ", ".join(f"{count} {outcome}" for outcome, count in stats.responses.items())
+        figures = (stats.p50_ms, stats.p99_ms, stats.longest_ms)
+        endpoints.add_row(stats.endpoint, str(stats.requests), *(f"{figure:.1f}" for figure in figures), responses)
     outcomes = Table("outcome", title="Visits", title_justify="left", box=None, pad_edge=False)
     outcomes.add_column("count", justify="right")
-    for what, count in report.outcomes.items():
-        outcomes.add_row(what, str(count))
+    for outcome, count in report.outcomes.items():
+        outcomes.add_row(outcome, str(count))
     console.print(endpoints, "", outcomes, "")
-    for story in report.stories:
-        console.print(f"[red]✗[/] {story}", markup=False, style="red", soft_wrap=True)
+    for message in report.stories:
+        console.print(f"[red]✗[/] {message}", markup=False, style="red", soft_wrap=True)
     mark = "[green]✓[/]" if report.passed else "[red]✗[/]"
     console.print(
         f"{mark} {report.visits} visits and {report.requests} requests in {report.lasted_s:.0f} s, seed {report.seed}; "
@@ -129,7 +129,7 @@ def show_report(console: Console, report: ShoppersReport) -> None:
     )
 
 
-async def _show(console: Console, simulation: Simulation, began: float) -> None:
+async def _show_progress(console: Console, simulation: Simulation, started: float) -> None:
     """Display a progress bar with running totals until cancelled."""
     total_s = 60 * simulation.options.minutes
     tally: Tally = simulation.tally
@@ -137,12 +137,10 @@ async def _show(console: Console, simulation: Simulation, began: float) -> None:
     with Progress(*columns, console=console, auto_refresh=False, disable=not console.is_terminal) as progress:
         bar = progress.add_task("", total=total_s)
         while True:
-            passed_s = min(time.monotonic() - began, total_s)
-            is_over = passed_s >= total_s and not simulation.visitors
-            what = "checking all orders" if is_over else f"{simulation.visitors} customers"
-            text = (
-                f"{what}, {len(simulation.ledger.orders)} orders, {tally.requests} requests, {tally.error_count} errors"
-            )
-            progress.update(bar, completed=passed_s, description=text)
+            elapsed_s = min(time.monotonic() - started, total_s)
+            is_over = elapsed_s >= total_s and not simulation.visitors
+            phase = "checking all orders" if is_over else f"{simulation.visitors} customers"
+            text = f"{phase}, {len(simulation.ledger.orders)} orders, {tally.requests} requests, {tally.error_count} errors"
+            progress.update(bar, completed=elapsed_s, description=text)
             progress.refresh()
             await asyncio.sleep(_REFRESH_S)

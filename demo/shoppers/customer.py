@@ -18,42 +18,42 @@ from urllib.parse import urlencode
 import aiohttp
 from msgspec import Struct
 
-from demo.sandbox.failures import OF_RESPONSES, OF_WEBHOOKS
+from demo.sandbox.failures import REQUEST_FAILURES, WEBHOOK_FAILURES
 from demo.shoppers.accounts import ADDRESSES, Account, Guest
-from demo.shoppers.client import Broken, GaveUp, Refused
-from demo.shoppers.ledger import Ledger, OrderNote
+from demo.shoppers.client import Refused, RetryTimeout, UnexpectedResponse
+from demo.shoppers.ledger import Ledger, TrackedOrder
 from demo.shoppers.staff import COUPONS, ReturnsDesk
 from demo.shoppers.tally import Tally
 from services.contracts.orders import PaymentFlow
 from services.shared.emails.writing import SHOP_URL
 
-GOOD: Final = ("tok_ok",)
-DECLINED: Final = (
+VALID_TOKENS: Final = ("tok_ok",)
+DECLINED_TOKENS: Final = (
     "tok_declined", "tok_insufficient_funds", "tok_stolen_card", "tok_expired_card", "tok_pending_declined",
     "tok_that_is_none",
 )  # fmt: skip
-ODD: Final = (
+UNRELIABLE_TOKENS: Final = (
     "tok_pending", "tok_refund_pending", "tok_refund_fails",
-    *(f"tok_{failure}" for failure in (*OF_RESPONSES, *OF_WEBHOOKS)),
-    *(f"tok_{kind}_{failure}" for kind in ("capture", "void", "refund") for failure in OF_RESPONSES),
+    *(f"tok_{failure}" for failure in (*REQUEST_FAILURES, *WEBHOOK_FAILURES)),
+    *(f"tok_{kind}_{failure}" for kind in ("capture", "void", "refund") for failure in REQUEST_FAILURES),
 )  # fmt: skip
-ACTION: Final = ("tok_requires_action",)
-TOKENS: Final = ((GOOD, 50), (DECLINED, 10), (ODD, 25), (ACTION, 15))
+ACTION_TOKENS: Final = ("tok_requires_action",)
+TOKEN_WEIGHTS: Final = ((VALID_TOKENS, 50), (DECLINED_TOKENS, 10), (UNRELIABLE_TOKENS, 25), (ACTION_TOKENS, 15))
 
-GUESTS: Final = 0.2
+GUEST_PROBABILITY: Final = 0.2
 PAYMENTS_MAX: Final = 3  # payment attempts before a customer gives up
-CARTS_LEFT_MAX: Final = 8  # per account; leaves room for active carts within the service's limit of 20
+ABANDONED_CARTS_MAX: Final = 8  # per account; leaves room for active carts within the service's limit of 20
 POLL_MIN_S: Final = 0.3
 POLL_MAX_S: Final = 2.0
-_WAIT_S: Final = 2
+_LONG_POLL_S: Final = 2
 _ACTION_TIMEOUT_S: Final = 5.0
-_ENDED: Final = frozenset({"partially_captured", "captured", "voided", "failed"})
-_GONE: Final = ("insufficient_stock", "coupon_used_up", "order_state", "customer_erased")
-_WITHOUT_CARD: Final = {"redirect": 3, "qr": 1, "transfer": 1, "on_delivery": 1, "account": 2}
-WORDS: Final = ("hot", "cup", "kettle", "lamp", "oak")
+_FINAL_PAYMENT_STATES: Final = frozenset({"partially_captured", "captured", "voided", "failed"})
+_LATE_TRANSFER_ERRORS: Final = ("insufficient_stock", "coupon_used_up", "order_state", "customer_erased")
+_NON_CARD_FLOW_WEIGHTS: Final = {"redirect": 3, "qr": 1, "transfer": 1, "on_delivery": 1, "account": 2}
+SEARCH_TERMS: Final = ("hot", "cup", "kettle", "lamp", "oak")
 
 
-class Habits(Struct, frozen=True, kw_only=True):
+class CustomerSettings(Struct, frozen=True, kw_only=True):
     """Settings shared by all customers.
 
     `think_s` is the mean delay between steps, and `patience_s` is how long they wait for a payment or delivery.
@@ -65,7 +65,7 @@ class Habits(Struct, frozen=True, kw_only=True):
     shop_url: str = os.environ.get("SHOP_URL") or SHOP_URL  # the return URL for payments
 
 
-class Left(Exception):
+class CustomerLeft(Exception):
     """Ends a visit early. The message names the outcome."""
 
 
@@ -77,24 +77,24 @@ class Customer:
         account: Account,
         staff: Account,
         session: aiohttp.ClientSession,
-        habits: Habits,
+        settings: CustomerSettings,
         ledger: Ledger,
         tally: Tally,
         desk: ReturnsDesk,
-        chance: Random,
+        rng: Random,
     ) -> None:
         """`staff` enters telephone payments, which are captured manually. `session` is used for the bank's page."""
-        self._account = Guest(account, chance) if chance.random() < GUESTS else account
+        self._account = Guest(account, rng) if rng.random() < GUEST_PROBABILITY else account
         self._staff = staff
         self._session = session
-        self._habits = habits
+        self._settings = settings
         self._ledger = ledger
         self._tally = tally
         self._desk = desk
-        self._chance = chance
-        self._address = chance.choice(ADDRESSES)
-        self._coupon = {"coupon": chance.choice(COUPONS)} if self._happens(0.4) else {}
-        self._method: Any = None  # a non-card payment method to try first
+        self._rng = rng
+        self._address = rng.choice(ADDRESSES)
+        self._coupon = {"coupon": rng.choice(COUPONS)} if self._with_probability(0.4) else {}
+        self._preferred_method: Any = None  # a non-card payment method to try first
 
     @property
     def _is_guest(self) -> bool:
@@ -104,123 +104,131 @@ class Customer:
         """Run the visit and count its outcome, including failed requests."""
         try:
             outcome = await self._visit()
-        except Left as left:
-            outcome = str(left)
-        except GaveUp:
+        except CustomerLeft as reason:
+            outcome = str(reason)
+        except RetryTimeout:
             outcome = "gave_up"
-        except Broken:
+        except UnexpectedResponse:
             outcome = "broken"
         self._tally.outcomes[outcome] += 1
 
     async def _visit(self) -> str:
-        await self._look_around()
-        lines = self._wanted()
-        paying = {"payment": self._payment(0)} if self._happens(0.5) else {}
-        has_cart = self._happens(0.6) and not self._is_guest
-        note = await (self._order_a_cart if has_cart else self._order_at_once)(lines, paying)
-        if paying and self._happens(0.1):
-            return await self._cancel(note, "cancelled_while_paying")
-        if not paying and self._happens(0.12):
+        await self._browse()
+        lines = self._choose_lines()
+        payment_fields = {"payment": self._payment_body(0)} if self._with_probability(0.5) else {}
+        has_cart = self._with_probability(0.6) and not self._is_guest
+        tracked = await (self._order_from_cart if has_cart else self._order_directly)(lines, payment_fields)
+        if payment_fields and self._with_probability(0.1):
+            return await self._cancel(tracked, "cancelled_while_paying")
+        if not payment_fields and self._with_probability(0.12):
             return "left_unpaid"
-        if not paying and self._happens(0.1):
-            outcome = await self._cancel(note, "cancelled_unpaid")
-            if note.cart_id is None or outcome != "cancelled_unpaid" or self._happens(0.5):
+        if not payment_fields and self._with_probability(0.1):
+            outcome = await self._cancel(tracked, "cancelled_unpaid")
+            if tracked.cart_id is None or outcome != "cancelled_unpaid" or self._with_probability(0.5):
                 return outcome
-            note = await self._place(
-                dict(note.lines), {"cart_id": note.cart_id, "ship_to": self._address}, note.cart_id
+            tracked = await self._place(
+                dict(tracked.lines), {"cart_id": tracked.cart_id, "ship_to": self._address}, tracked.cart_id
             )
-        await self._pay(note, has_begun=bool(paying))
-        if self._happens(0.08):
-            return await self._cancel(note, "cancelled")
-        return await self._wait_for_parcel(note)
+        await self._pay(tracked, is_started=bool(payment_fields))
+        if self._with_probability(0.08):
+            return await self._cancel(tracked, "cancelled")
+        return await self._wait_for_parcel(tracked)
 
     # --- browsing and ordering ----------------------------------------------------------------------------------------
 
-    async def _look_around(self) -> None:
-        chance, account = self._chance, self._account
-        looks: list[tuple[str, tuple[object, ...], str]] = [
+    async def _browse(self) -> None:
+        rng, account = self._rng, self._account
+        requests: list[tuple[str, tuple[object, ...], str]] = [
             ("/v1/products", (), "?limit=20"),
-            ("/v1/products", (), f"?q={chance.choice(WORDS)}&limit=20"),
+            ("/v1/products", (), f"?q={rng.choice(SEARCH_TERMS)}&limit=20"),
             ("/v1/products", (), "?sort=newest&in_stock=true"),
             ("/v1/products", (), "?currency=EUR&max_price=2000&sort=price"),
-            ("/v1/products/{}", (chance.choice(self._habits.skus),), ""),
-            ("/v1/products/{}/stock", (chance.choice(self._habits.skus),), ""),
+            ("/v1/products/{}", (rng.choice(self._settings.skus),), ""),
+            ("/v1/products/{}/stock", (rng.choice(self._settings.skus),), ""),
         ]
         if not self._is_guest:
-            looks.append(("/v1/orders", (), "?limit=5"))
-        for template, parts, query in chance.sample(looks, chance.randint(1, 3)):
-            await account.ask("GET", template, *parts, query=query)
+            requests.append(("/v1/orders", (), "?limit=5"))
+        for template, parts, query in rng.sample(requests, rng.randint(1, 3)):
+            await account.request("GET", template, *parts, query=query)
             await self._think()
-        if self._happens(0.5):
-            offered = (await account.ask("GET", "/v1/payment-methods", query="?amount=1000&currency=EUR")).body
-            offered = [one for one in offered if not (self._is_guest and PaymentFlow(one["flow"]).needs_account)]
-            if offered := [one for one in offered if one["flow"] in _WITHOUT_CARD]:
-                (self._method,) = chance.choices(offered, [_WITHOUT_CARD[one["flow"]] for one in offered])
+        if self._with_probability(0.5):
+            methods = (await account.request("GET", "/v1/payment-methods", query="?amount=1000&currency=EUR")).body
+            methods = [
+                method for method in methods if not (self._is_guest and PaymentFlow(method["flow"]).needs_account)
+            ]
+            if methods := [method for method in methods if method["flow"] in _NON_CARD_FLOW_WEIGHTS]:
+                (self._preferred_method,) = rng.choices(
+                    methods, [_NON_CARD_FLOW_WEIGHTS[method["flow"]] for method in methods]
+                )
 
-    def _wanted(self) -> dict[str, int]:
-        skus = self._chance.sample(self._habits.skus, min(len(self._habits.skus), self._chance.choice((1, 1, 2, 3))))
-        return {sku: self._chance.choice((1, 1, 2)) for sku in skus}
+    def _choose_lines(self) -> dict[str, int]:
+        skus = self._rng.sample(self._settings.skus, min(len(self._settings.skus), self._rng.choice((1, 1, 2, 3))))
+        return {sku: self._rng.choice((1, 1, 2)) for sku in skus}
 
-    async def _order_at_once(self, lines: dict[str, int], paying: dict[str, Any]) -> OrderNote:
+    async def _order_directly(self, lines: dict[str, int], payment_fields: dict[str, Any]) -> TrackedOrder:
         body: dict[str, Any] = {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]}
-        if self._is_guest or self._happens(0.9):  # otherwise staff have to add an address
+        if self._is_guest or self._with_probability(0.9):  # otherwise staff have to add an address
             body["ship_to"] = self._address
-        return await self._place(lines, body | paying, None)
+        return await self._place(lines, body | payment_fields, None)
 
-    async def _order_a_cart(self, lines: dict[str, int], paying: dict[str, Any]) -> OrderNote:
+    async def _order_from_cart(self, lines: dict[str, int], payment_fields: dict[str, Any]) -> TrackedOrder:
         try:
-            cart = (await self._account.do("/v1/carts", key=self._key(), allowed=("too_many_carts",))).body
+            cart = (await self._account.command("/v1/carts", key=self._key(), allowed=("too_many_carts",))).body
         except Refused:
-            raise Left("too_many_carts") from None
+            raise CustomerLeft("too_many_carts") from None
         for sku, quantity in lines.items():
             path = "/v1/carts/{}/lines/{}"
-            cart = (await self._account.ask("PUT", path, cart["id"], sku, body={"quantity": quantity})).body
+            cart = (await self._account.request("PUT", path, cart["id"], sku, body={"quantity": quantity})).body
             await self._think()
-        if len(lines) > 1 and self._happens(0.1):
-            sku = self._chance.choice(sorted(lines))
+        if len(lines) > 1 and self._with_probability(0.1):
+            sku = self._rng.choice(sorted(lines))
             del lines[sku]
             try:
                 cart = (
-                    await self._account.ask("DELETE", "/v1/carts/{}/lines/{}", cart["id"], sku, allowed=("not_found",))
+                    await self._account.request(
+                        "DELETE", "/v1/carts/{}/lines/{}", cart["id"], sku, allowed=("not_found",)
+                    )
                 ).body
             except Refused:  # an earlier attempt deleted it, but the response was lost
-                cart = (await self._account.ask("GET", "/v1/carts/{}", cart["id"])).body
-        if self._happens(0.08):
-            if self._account.carts_left < CARTS_LEFT_MAX and self._happens(0.3):
-                self._account.carts_left += 1
+                cart = (await self._account.request("GET", "/v1/carts/{}", cart["id"])).body
+        if self._with_probability(0.08):
+            if self._account.abandoned_carts < ABANDONED_CARTS_MAX and self._with_probability(0.3):
+                self._account.abandoned_carts += 1
             else:
                 await self._delete_cart(cart["id"])
-            raise Left("abandoned_cart")
+            raise CustomerLeft("abandoned_cart")
         placement = {"cart_id": cart["id"], "cart_version": cart["version"], "ship_to": self._address}
         query = "?" + urlencode({"country": self._address["country"], **self._coupon})
-        cart = (await self._account.ask("GET", "/v1/carts/{}", cart["id"], query=query)).body
+        cart = (await self._account.request("GET", "/v1/carts/{}", cart["id"], query=query)).body
         if cart["problem"]:  # the coupon is exhausted, and the total excludes it
             self._coupon = {}
         if cart["total"] is not None:
             placement["expected_total"] = cart["total"]
-        if self._happens(0.3):  # prices may change while the customer reads the terms
+        if self._with_probability(0.3):  # prices may change while the customer reads the terms
             await self._think()
         try:
-            return await self._place(lines, placement | paying, cart["id"])
-        except Left:
+            return await self._place(lines, placement | payment_fields, cart["id"])
+        except CustomerLeft:
             await self._delete_cart(cart["id"])
             raise
 
     async def _delete_cart(self, cart_id: int) -> None:
         with suppress(Refused):  # an earlier attempt deleted it
-            await self._account.ask("DELETE", "/v1/carts/{}", cart_id, allowed=("not_found",))
+            await self._account.request("DELETE", "/v1/carts/{}", cart_id, allowed=("not_found",))
 
-    async def _place(self, lines: dict[str, int], body: dict[str, Any], cart_id: int | None) -> OrderNote:
+    async def _place(self, lines: dict[str, int], body: dict[str, Any], cart_id: int | None) -> TrackedOrder:
         account = self._account
-        placement = self._ledger.asks(account, lines, cart_id)
+        placement = self._ledger.record_request(account, lines, cart_id)
         if "ship_to" in body:
             # unique, because emails are limited per recipient.
-            email = f"buyer-{self._chance.getrandbits(64):x}@example.com"
-            if self._method and self._method["flow"] == "on_delivery":  # requires the account's own email
+            email = f"buyer-{self._rng.getrandbits(64):x}@example.com"
+            if (
+                self._preferred_method and self._preferred_method["flow"] == "on_delivery"
+            ):  # requires the account's own email
                 email = self._account.email
-            body = body | {"contact": {"email": email, "language": self._chance.choice(("en", "zh"))}}
-            if self._happens(0.2):
-                body["bill_to"] = self._chance.choice(ADDRESSES)
+            body = body | {"contact": {"email": email, "language": self._rng.choice(("en", "zh"))}}
+            if self._with_probability(0.2):
+                body["bill_to"] = self._rng.choice(ADDRESSES)
         try:
             allowed = (
                 "insufficient_stock",
@@ -233,39 +241,41 @@ class Customer:
             )
             path = "/v1/guest-orders" if self._is_guest else "/v1/orders"
             responses = await self._command(path, body=body | self._coupon, allowed=allowed)
-        except Refused as refused:
-            self._ledger.refused(placement)
-            if refused.code == "coupon_used_up":
+        except Refused as error:
+            self._ledger.record_rejection(placement)
+            if error.code == "coupon_used_up":
                 self._tally.outcomes[f"(used up: {self._coupon['coupon']})"] += 1
-            raise Left("sold_out" if refused.code == "insufficient_stock" else refused.code) from None
+            raise CustomerLeft("sold_out" if error.code == "insufficient_stock" else error.code) from None
         if isinstance(account, Guest):
-            responses = [*map(account.take_order, responses)]
+            responses = [*map(account.adopt_order, responses)]
             self._tally.outcomes["(orders of guests)"] += 1
-        note = self._ledger.placed(placement, responses[0])
-        if any(response["id"] != note.id for response in responses):
+        tracked = self._ledger.record_order(placement, responses[0])
+        if any(response["id"] != tracked.id for response in responses):
             self._tally.error(f"placed_twice: one Idempotency-Key, orders {[response['id'] for response in responses]}")
         self._tally.outcomes["(orders placed)"] += 1
         self._tally.outcomes["(orders with a coupon)"] += bool(self._coupon)
-        return note
+        return tracked
 
     # --- paying -------------------------------------------------------------------------------------------------------
 
-    def _payment(self, number: int) -> dict[str, Any]:
+    def _payment_body(self, number: int) -> dict[str, Any]:
         """Return the request body for payment attempt `number`, counting from 0."""
-        if self._method and number == 0:
-            return {"provider": self._method["provider"], "return_url": self._habits.shop_url}
-        tokens: Sequence[str] = GOOD
-        if number == 0 or self._happens(0.3):
-            (tokens,) = self._chance.choices([one for one, _ in TOKENS], [weight for _, weight in TOKENS])
-        body = {"token": self._chance.choice(tokens)}
-        if self._happens(0.3):
-            body["return_url"] = self._habits.shop_url
+        if self._preferred_method and number == 0:
+            return {"provider": self._preferred_method["provider"], "return_url": self._settings.shop_url}
+        tokens: Sequence[str] = VALID_TOKENS
+        if number == 0 or self._with_probability(0.3):
+            (tokens,) = self._rng.choices(
+                [group for group, _ in TOKEN_WEIGHTS], [weight for _, weight in TOKEN_WEIGHTS]
+            )
+        body = {"token": self._rng.choice(tokens)}
+        if self._with_probability(0.3):
+            body["return_url"] = self._settings.shop_url
         return body
 
-    async def _begin_payment(self, note: OrderNote, number: int, is_manual: bool) -> int:
+    async def _start_payment(self, tracked: TrackedOrder, number: int, is_manual: bool) -> int:
         """Start a payment and return its attempt number. Raises `CustomerLeft`."""
-        body = self._payment(number) | ({"capture": "manual"} if is_manual else {})
-        known = note.known()
+        body = self._payment_body(number) | ({"capture": "manual"} if is_manual else {})
+        snapshot = tracked.snapshot()
         path = "/v1/orders/{}/payments"
         allowed = (
             "order_state",
@@ -274,77 +284,86 @@ class Customer:
             "email_not_verified",
             "payment_method_unavailable",
         )
-        by = self._staff if is_manual else self._account
-        cannot_hold = ("unusable_value",) if is_manual and "provider" in body else ()
+        actor = self._staff if is_manual else self._account
+        capture_errors = ("unusable_value",) if is_manual and "provider" in body else ()
         try:
-            payment, *_ = await self._command(path, note.id, body=body, allowed=(*allowed, *cannot_hold), by=by)
-        except Refused as refused:
-            raise Left(f"pay_{refused.code}") from None
-        self._ledger.saw(note, known, ("payment", payment["attempt"]), payment["state"])
+            payment, *_ = await self._command(
+                path, tracked.id, body=body, allowed=(*allowed, *capture_errors), actor=actor
+            )
+        except Refused as error:
+            raise CustomerLeft(f"pay_{error.code}") from None
+        self._ledger.check_state(tracked, snapshot, ("payment", payment["attempt"]), payment["state"])
         return int(payment["attempt"])
 
-    async def _pay(self, note: OrderNote, *, has_begun: bool) -> None:
+    async def _pay(self, tracked: TrackedOrder, *, is_started: bool) -> None:
         """Pay for the order, returning once the payment is captured or authorised. Raises `CustomerLeft`.
 
         `is_started` means that the first payment was submitted with the order.
         """
         for number in range(PAYMENTS_MAX):
             attempt, is_manual = 1, False
-            if number or not has_begun:
-                is_manual = self._happens(0.25) and (not self._method or self._method["flow"] == "redirect")
-                attempt = await self._begin_payment(note, number, is_manual)
-            if self._happens(0.05):  # try another card without waiting
+            if number or not is_started:
+                is_manual = self._with_probability(0.25) and (
+                    not self._preferred_method or self._preferred_method["flow"] == "redirect"
+                )
+                attempt = await self._start_payment(tracked, number, is_manual)
+            if self._with_probability(0.05):  # try another card without waiting
                 continue
-            payment = await self._until_paid(note, attempt, is_manual)
+            payment = await self._wait_for_payment(tracked, attempt, is_manual)
             if payment["state"] == "requires_action" and payment["flow"] == "transfer":
-                payment = await self._transfer(note, payment)
+                payment = await self._transfer(tracked, payment)
             elif payment["state"] == "requires_action":
-                payment = await self._at_the_bank(note, payment, is_manual)
+                payment = await self._visit_bank_page(tracked, payment, is_manual)
             if payment["state"] in ("captured", "partially_captured", "authorised"):
                 self._tally.outcomes["(paid with store credit)"] += payment["flow"] == "account"
                 return
             if payment["state"] == "voided":
-                raise Left("too_late_to_pay")
-            if self._happens(0.2):
+                raise CustomerLeft("too_late_to_pay")
+            if self._with_probability(0.2):
                 break
-        raise Left("payment_failed")
+        raise CustomerLeft("payment_failed")
 
-    async def _transfer(self, note: OrderNote, payment: Any) -> Any:
+    async def _transfer(self, tracked: TrackedOrder, payment: Any) -> Any:
         """Have staff record a bank transfer, and return the updated payment. Raises `CustomerLeft`."""
-        if self._happens(0.15):  # switch to a card instead
+        if self._with_probability(0.15):  # switch to a card instead
             return payment
-        is_late = self._happens(0.3)
-        is_accepted = is_late and self._happens(0.5)
+        is_late = self._with_probability(0.3)
+        is_accepted = is_late and self._with_probability(0.5)
         if is_accepted:  # staff cancel while the transfer is in transit
-            await self._command("/v1/orders/{}/cancel", note.id, body={"reason": "not paid"}, by=self._staff)
+            await self._command("/v1/orders/{}/cancel", tracked.id, body={"reason": "not paid"}, actor=self._staff)
         elif is_late:  # the customer cancels
-            await self._cancel(note, "")
+            await self._cancel(tracked, "")
         if is_late:
-            await self._until_paid(note, payment["attempt"], False, beyond="requires_action")
-            self._ledger.paid_late.add((note.id, payment["attempt"]))
+            await self._wait_for_payment(tracked, payment["attempt"], False, ignore_state="requires_action")
+            self._ledger.paid_late.add((tracked.id, payment["attempt"]))
         path, body = "/v1/orders/{}/payments/{}/mark-paid", {"amount": payment["amount"], "reference": "statement 1"}
         if is_accepted:
-            self._ledger.reopened.add(note.id)
-            accept = "/v1/orders/{}/payments/{}/accept-late"
+            self._ledger.reopened.add(tracked.id)
+            accept_path = "/v1/orders/{}/payments/{}/accept-late"
             with suppress(Refused):
-                marked, *_ = await self._command(
-                    accept, note.id, payment["attempt"], body=body, by=self._staff, allowed=_GONE
+                updated, *_ = await self._command(
+                    accept_path,
+                    tracked.id,
+                    payment["attempt"],
+                    body=body,
+                    actor=self._staff,
+                    allowed=_LATE_TRANSFER_ERRORS,
                 )
                 self._tally.outcomes["(late transfers accepted)"] += 1
-                return marked
+                return updated
         body["if_sold_out"] = "refund"
-        marked, *_ = await self._command(path, note.id, payment["attempt"], body=body, by=self._staff)
+        updated, *_ = await self._command(path, tracked.id, payment["attempt"], body=body, actor=self._staff)
         if is_late:
-            raise Left("transferred_too_late")
-        return marked
+            raise CustomerLeft("transferred_too_late")
+        return updated
 
-    async def _at_the_bank(self, note: OrderNote, payment: Any, is_manual: bool) -> Any:
+    async def _visit_bank_page(self, tracked: TrackedOrder, payment: Any, is_manual: bool) -> Any:
         """Approve or refuse the payment on the bank's page, and return its new state. Raises `CustomerLeft`."""
-        if self._happens(0.15):
-            raise Left("left_at_the_bank")
-        if self._happens(0.15):  # the customer closes the page, and tries another card
+        if self._with_probability(0.15):
+            raise CustomerLeft("left_at_the_bank")
+        if self._with_probability(0.15):  # the customer closes the page, and tries another card
             return payment
-        decision = "refuse" if self._happens(0.2) else "approve"
+        decision = "refuse" if self._with_probability(0.2) else "approve"
         try:
             async with self._session.post(
                 payment["action_url"] or payment["action_qr"], data={"decision": decision}, allow_redirects=False,
@@ -353,39 +372,48 @@ class Customer:
                 self._tally.outcomes[f"(bank {decision}: {response.status})"] += 1
         except (aiohttp.ClientError, TimeoutError, OSError):
             self._tally.outcomes["(bank unavailable)"] += 1
-        if self._happens(0.8):  # otherwise the customer closes the page too early
-            await self._command("/v1/orders/{}/payments/{}/complete", note.id, payment["attempt"])
-        return await self._until_paid(note, payment["attempt"], is_manual, beyond="requires_action")
+        if self._with_probability(0.8):  # otherwise the customer closes the page too early
+            await self._command("/v1/orders/{}/payments/{}/complete", tracked.id, payment["attempt"])
+        return await self._wait_for_payment(tracked, payment["attempt"], is_manual, ignore_state="requires_action")
 
-    async def _until_paid(self, note: OrderNote, attempt: int, is_manual: bool, beyond: str = "") -> Any:
+    async def _wait_for_payment(
+        self, tracked: TrackedOrder, attempt: int, is_manual: bool, ignore_state: str = ""
+    ) -> Any:
         """Return the payment once it has finished or needs customer action. Raises `CustomerLeft` on timeout."""
-        wanted = _ENDED | ({"authorised"} if is_manual else set()) | ({"requires_action"} - {beyond})
-        streams = self._happens(0.3)
-        query = f"?wait={_WAIT_S}" if not streams and self._happens(0.6) else ""
-        deadline = time.monotonic() + self._habits.patience_s
-        pause_s = POLL_MIN_S
+        target_states = (
+            _FINAL_PAYMENT_STATES | ({"authorised"} if is_manual else set()) | ({"requires_action"} - {ignore_state})
+        )
+        use_stream = self._with_probability(0.3)
+        query = f"?wait={_LONG_POLL_S}" if not use_stream and self._with_probability(0.6) else ""
+        deadline = time.monotonic() + self._settings.patience_s
+        delay_s = POLL_MIN_S
         while time.monotonic() < deadline:
-            known = note.known()
-            payment = (await self._account.ask("GET", "/v1/orders/{}/payments/{}", note.id, attempt, query=query)).body
-            self._ledger.saw(note, known, ("payment", attempt), payment["state"])
-            if payment["state"] in wanted or (payment["state"], payment["flow"]) == ("authorised", "on_delivery"):
+            snapshot = tracked.snapshot()
+            payment = (
+                await self._account.request("GET", "/v1/orders/{}/payments/{}", tracked.id, attempt, query=query)
+            ).body
+            self._ledger.check_state(tracked, snapshot, ("payment", attempt), payment["state"])
+            if payment["state"] in target_states or (payment["state"], payment["flow"]) == (
+                "authorised",
+                "on_delivery",
+            ):
                 return payment
-            if streams:
-                await self._next_event(note, deadline)
+            if use_stream:
+                await self._next_event(tracked, deadline)
             else:
-                await asyncio.sleep(pause_s)
-                pause_s = min(POLL_MAX_S, 1.5 * pause_s)
-        raise Left("left_waiting_for_payment")
+                await asyncio.sleep(delay_s)
+                delay_s = min(POLL_MAX_S, 1.5 * delay_s)
+        raise CustomerLeft("left_waiting_for_payment")
 
-    async def _next_event(self, note: OrderNote, deadline: float) -> None:
+    async def _next_event(self, tracked: TrackedOrder, deadline: float) -> None:
         """Wait for the next event in the order's stream, but not past the deadline."""
         try:
             async with (
                 asyncio.timeout(max(0.0, deadline - time.monotonic())),
-                aclosing(await self._account.events(note.id, note.events_seen)) as events,
+                aclosing(await self._account.events(tracked.id, tracked.events_seen)) as events,
             ):
                 async for event in events:
-                    note.events_seen = max(note.events_seen, event.seq)
+                    tracked.events_seen = max(tracked.events_seen, event.seq)
                     return
         except TimeoutError:
             return
@@ -393,43 +421,43 @@ class Customer:
 
     # --- after payment ------------------------------------------------------------------------------------------------
 
-    async def _cancel(self, note: OrderNote, outcome: str) -> str:
-        known = note.known()
+    async def _cancel(self, tracked: TrackedOrder, outcome: str) -> str:
+        snapshot = tracked.snapshot()
         try:
             body, *_ = await self._command(
-                "/v1/orders/{}/cancel", note.id, body={"reason": "changed my mind"}, allowed=("order_state",)
+                "/v1/orders/{}/cancel", tracked.id, body={"reason": "changed my mind"}, allowed=("order_state",)
             )
         except Refused:
             return "too_late_to_cancel"
-        self._ledger.saw_order(note, known, body)
+        self._ledger.check_order(tracked, snapshot, body)
         return outcome
 
-    async def _wait_for_parcel(self, note: OrderNote) -> str:
-        deadline = time.monotonic() + self._habits.patience_s
-        pause_s = POLL_MIN_S
+    async def _wait_for_parcel(self, tracked: TrackedOrder) -> str:
+        deadline = time.monotonic() + self._settings.patience_s
+        delay_s = POLL_MIN_S
         while True:
-            known = note.known()
-            order = (await self._account.ask("GET", "/v1/orders/{}", note.id)).body
-            self._ledger.saw_order(note, known, order)
+            snapshot = tracked.snapshot()
+            order = (await self._account.request("GET", "/v1/orders/{}", tracked.id)).body
+            self._ledger.check_order(tracked, snapshot, order)
             if order["state"] not in ("confirmed", "completed") or order["fulfilment_status"] == "delivered":
                 break
             if time.monotonic() > deadline:
                 return "left_waiting_for_parcel"
-            await asyncio.sleep(pause_s)
-            pause_s = min(POLL_MAX_S, 1.5 * pause_s)
+            await asyncio.sleep(delay_s)
+            delay_s = min(POLL_MAX_S, 1.5 * delay_s)
         if order["fulfilment_status"] != "delivered":
             return str(order["state"])
-        if not self._happens(0.2):
+        if not self._with_probability(0.2):
             return "delivered"
-        line = self._chance.choice(order["lines"])
+        line = self._rng.choice(order["lines"])
         quantity = line["delivered"] - line["returned"]
         if not quantity:
             return "delivered"
-        body = {"lines": [{"sku": line["sku"], "quantity": self._chance.randint(1, quantity)}], "reason": "too small"}
-        known = note.known()
-        asked, *_ = await self._command("/v1/orders/{}/returns", note.id, body=body)
-        self._ledger.saw(note, known, ("return", asked["number"]), asked["state"])
-        self._desk.hand_in(note, asked["number"])
+        body = {"lines": [{"sku": line["sku"], "quantity": self._rng.randint(1, quantity)}], "reason": "too small"}
+        snapshot = tracked.snapshot()
+        return_request, *_ = await self._command("/v1/orders/{}/returns", tracked.id, body=body)
+        self._ledger.check_state(tracked, snapshot, ("return", return_request["number"]), return_request["state"])
+        self._desk.submit(tracked, return_request["number"])
         return "returned"
 
     # --- helpers ------------------------------------------------------------------------------------------------------
@@ -440,7 +468,7 @@ class Customer:
         *parts: object,
         body: Any = None,
         allowed: tuple[str, ...] = (),
-        by: Account | None = None,
+        actor: Account | None = None,
     ) -> list[Any]:
         """Send a command and return a list of response bodies.
 
@@ -448,25 +476,29 @@ class Customer:
         """
         key = self._key()
 
-        async def once() -> Any:
-            return (await (by or self._account).do(template, *parts, key=key, body=body, allowed=allowed)).body
+        async def send() -> Any:
+            return (await (actor or self._account).command(template, *parts, key=key, body=body, allowed=allowed)).body
 
-        if not self._happens(0.05):
-            return [await once()]
-        both = await asyncio.gather(once(), once(), return_exceptions=True)
-        told = [str(one) if isinstance(one, Refused) else one for one in both if not isinstance(one, GaveUp)]
-        if len(told) == 2 and told[0] != told[1]:
-            self._tally.error(f"answers_differ: POST {template} with one key: {told[0]} and {told[1]}")
-        for one in both:
-            if isinstance(one, BaseException):
-                raise one
-        return list(both)
+        if not self._with_probability(0.05):
+            return [await send()]
+        results = await asyncio.gather(send(), send(), return_exceptions=True)
+        responses = [
+            str(result) if isinstance(result, Refused) else result
+            for result in results
+            if not isinstance(result, RetryTimeout)
+        ]
+        if len(responses) == 2 and responses[0] != responses[1]:
+            self._tally.error(f"answers_differ: POST {template} with one key: {responses[0]} and {responses[1]}")
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
+        return list(results)
 
     def _key(self) -> str:
-        return f"{self._chance.getrandbits(128):032x}"
+        return f"{self._rng.getrandbits(128):032x}"
 
-    def _happens(self, share: float) -> bool:
-        return self._chance.random() < share
+    def _with_probability(self, probability: float) -> bool:
+        return self._rng.random() < probability
 
     async def _think(self) -> None:
-        await asyncio.sleep(self._chance.expovariate(1.0) * self._habits.think_s)
+        await asyncio.sleep(self._rng.expovariate(1.0) * self._settings.think_s)

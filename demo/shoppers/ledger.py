@@ -35,32 +35,32 @@ from services.contracts.states import (
 )
 
 # Kept low, because the final check is not a load test.
-_AT_ONCE_MAX: Final = 16
+_READ_BACK_CONCURRENCY: Final = 16
 
-Fact = tuple[str, int]
+PartId = tuple[str, int]
 """Identifies a part of an order, such as `("payment", 2)`."""
-THE_ORDER: Final[Fact] = ("order", 0)
+WHOLE_ORDER: Final[PartId] = ("order", 0)
 Lines = tuple[tuple[str, int], ...]
 
 
-def _reachable(machine: StateMachine[Any, Any], *without: StrEnum) -> dict[str, frozenset[str]]:
+def _reachable(machine: StateMachine[Any, Any], *excluded_events: StrEnum) -> dict[str, frozenset[str]]:
     """Map each state to the states reachable from it, including itself.
 
     `excluded_events` happen only when money moves outside the shop's control. `Ledger.check_state` allows for the
     declared cases.
     """
-    following: dict[str, set[str]] = {}
+    successors: dict[str, set[str]] = {}
     for transition in machine.transitions:
-        if any(transition.event is event for event in without):
+        if any(transition.event is event for event in excluded_events):
             continue
-        following.setdefault(str(transition.target), {str(transition.target)})
+        successors.setdefault(str(transition.target), {str(transition.target)})
         if transition.source is not None:
-            following.setdefault(str(transition.source), {str(transition.source)}).add(str(transition.target))
-    for middle in following:
-        for reached in following.values():
-            if middle in reached:
-                reached |= following[middle]
-    return {state: frozenset(reached) for state, reached in following.items()}
+            successors.setdefault(str(transition.source), {str(transition.source)}).add(str(transition.target))
+    for intermediate in successors:
+        for reached in successors.values():
+            if intermediate in reached:
+                reached |= successors[intermediate]
+    return {state: frozenset(reached) for state, reached in successors.items()}
 
 
 _REACHABLE: Final = {
@@ -73,10 +73,10 @@ _REACHABLE: Final = {
 }
 
 
-class Known(NamedTuple):
+class OrderSnapshot(NamedTuple):
     """An order's known states and amounts at a point in time."""
 
-    states: Mapping[Fact, str]
+    states: Mapping[PartId, str]
     captured: int
     refunded: int
 
@@ -89,7 +89,7 @@ class Placement(Struct, eq=False):
     cart_id: int | None
 
 
-class OrderNote(Struct, eq=False):
+class TrackedOrder(Struct, eq=False):
     """The latest known state of an acknowledged order."""
 
     id: int
@@ -97,19 +97,19 @@ class OrderNote(Struct, eq=False):
     account: Account
     lines: Lines
     total: int
-    states: dict[Fact, str]
+    states: dict[PartId, str]
     cart_id: int | None = None
     captured: int = 0
     refunded: int = 0
     events_seen: int = 0
 
-    def known(self) -> Known:
+    def snapshot(self) -> OrderSnapshot:
         """Return a copy of the known states and amounts."""
-        return Known(dict(self.states), self.captured, self.refunded)
+        return OrderSnapshot(dict(self.states), self.captured, self.refunded)
 
     @property
     def state(self) -> str:
-        return self.states[THE_ORDER]
+        return self.states[WHOLE_ORDER]
 
 
 class Ledger:
@@ -117,8 +117,8 @@ class Ledger:
 
     def __init__(self, tally: Tally) -> None:
         self._tally = tally
-        self._outcome_unknown: set[Placement] = set()
-        self.orders: dict[int, OrderNote] = {}
+        self._unanswered: set[Placement] = set()
+        self.orders: dict[int, TrackedOrder] = {}
         self.paid_late: set[tuple[int, int]] = set()
         self.reopened: set[int] = set()
         """The payments whose money may arrive after they have ended, as order and attempt."""
@@ -127,57 +127,63 @@ class Ledger:
 
     # --- during the simulation ----------------------------------------------------------------------------------------
 
-    def asks(self, account: Account, lines: Mapping[str, int], cart_id: int | None = None) -> Placement:
+    def record_request(self, account: Account, lines: Mapping[str, int], cart_id: int | None = None) -> Placement:
         """Record an attempt to place an order. Call this before sending the request."""
         placement = Placement(account, tuple(sorted(lines.items())), cart_id)
-        self._outcome_unknown.add(placement)
+        self._unanswered.add(placement)
         return placement
 
-    def refused(self, placement: Placement) -> None:
-        self._outcome_unknown.discard(placement)
+    def record_rejection(self, placement: Placement) -> None:
+        self._unanswered.discard(placement)
 
-    def placed(self, placement: Placement, body: Any) -> OrderNote:
+    def record_order(self, placement: Placement, body: Any) -> TrackedOrder:
         """Record an acknowledged order. Idempotent."""
-        self._outcome_unknown.discard(placement)
-        note = self.orders.get(body["id"])
-        if note is None:
-            states = {THE_ORDER: str(body["state"])}
-            note = OrderNote(
+        self._unanswered.discard(placement)
+        tracked = self.orders.get(body["id"])
+        if tracked is None:
+            states = {WHOLE_ORDER: str(body["state"])}
+            tracked = TrackedOrder(
                 body["id"], body["number"], placement.account, _lines(body), body["total"], states, placement.cart_id
             )
-            self.orders[note.id] = note
-            if note.lines != placement.lines or body["user_id"] != placement.account.user_id:
-                self._violation("order_differs", f"order {note.id} has {note.lines}, expected {placement.lines}")
-        return note
+            self.orders[tracked.id] = tracked
+            if tracked.lines != placement.lines or body["user_id"] != placement.account.user_id:
+                self._report_violation(
+                    "order_differs", f"order {tracked.id} has {tracked.lines}, expected {placement.lines}"
+                )
+        return tracked
 
-    def saw_order(self, note: OrderNote, known: Known, body: Any) -> None:
+    def check_order(self, tracked: TrackedOrder, snapshot: OrderSnapshot, body: Any) -> None:
         """Check an order response against a `snapshot` taken before the request."""
-        self.saw(note, known, THE_ORDER, body["state"])
-        same = (body["id"], body["number"], _lines(body), body["total"], body["user_id"])
-        was = (note.id, note.number, note.lines, note.total, note.account.user_id)
-        if same != was:
-            self._violation("order_differs", f"order {note.id} is {same}, expected {was}")
-        for name, may_fall in (("captured", 0), ("refunded", self.refunds_failed[note.id])):
-            if body[name] < getattr(known, name) - may_fall:
-                self._violation("money_went_back", f"order {note.id}: {name} fell to {body[name]} from {known}")
-        note.captured = max(note.captured, body["captured"])
-        note.refunded = max(note.refunded, body["refunded"])
+        self.check_state(tracked, snapshot, WHOLE_ORDER, body["state"])
+        actual = (body["id"], body["number"], _lines(body), body["total"], body["user_id"])
+        expected = (tracked.id, tracked.number, tracked.lines, tracked.total, tracked.account.user_id)
+        if actual != expected:
+            self._report_violation("order_differs", f"order {tracked.id} is {actual}, expected {expected}")
+        for name, allowed_decrease in (("captured", 0), ("refunded", self.refunds_failed[tracked.id])):
+            if body[name] < getattr(snapshot, name) - allowed_decrease:
+                self._report_violation(
+                    "money_went_back", f"order {tracked.id}: {name} fell to {body[name]} from {snapshot}"
+                )
+        tracked.captured = max(tracked.captured, body["captured"])
+        tracked.refunded = max(tracked.refunded, body["refunded"])
 
-    def saw(self, note: OrderNote, known: Known, fact: Fact, state: str) -> None:
+    def check_state(self, tracked: TrackedOrder, snapshot: OrderSnapshot, part_id: PartId, state: str) -> None:
         """Check and record the state of one part of an order. Any state is valid the first time."""
-        reachable = _REACHABLE[fact[0]]
-        before = known.states.get(fact)
-        is_late = (fact[0], state) == ("payment", "captured") and (note.id, fact[1]) in self.paid_late
-        if fact == THE_ORDER and note.id in self.reopened:  # a reopened order can move to any state
+        reachable = _REACHABLE[part_id[0]]
+        before = snapshot.states.get(part_id)
+        is_late = (part_id[0], state) == ("payment", "captured") and (tracked.id, part_id[1]) in self.paid_late
+        if part_id == WHOLE_ORDER and tracked.id in self.reopened:  # a reopened order can move to any state
             return
         if before is not None and state not in reachable[before] and not is_late:
-            self._violation("went_back", f"order {note.id}: {fact[0]} {fact[1]} went from {before} to {state}")
-        latest = note.states.get(fact)
+            self._report_violation(
+                "went_back", f"order {tracked.id}: {part_id[0]} {part_id[1]} went from {before} to {state}"
+            )
+        latest = tracked.states.get(part_id)
         if latest is None or state in reachable[latest]:
-            note.states[fact] = state
+            tracked.states[part_id] = state
 
-    def _violation(self, code: str, text: str) -> None:
-        self._tally.error(f"{code}: {text}")
+    def _report_violation(self, code: str, message: str) -> None:
+        self._tally.error(f"{code}: {message}")
 
     # --- at the end ---------------------------------------------------------------------------------------------------
 
@@ -188,65 +194,69 @@ class Ledger:
         """
         listed: dict[int, Any] = {}
         for account in accounts:
-            found = await self._orders_of(account)
-            self._judge_unasked(account, found)
-            listed.update(found)
-        at_once = asyncio.Semaphore(_AT_ONCE_MAX)
+            orders = await self._list_orders(account)
+            self._check_unacknowledged(account, orders)
+            listed.update(orders)
+        semaphore = asyncio.Semaphore(_READ_BACK_CONCURRENCY)
         async with asyncio.TaskGroup() as group:
-            for note in self.orders.values():
-                if note.id not in listed and not isinstance(note.account, Guest):  # guests cannot list orders
-                    self._violation("order_lost", f"order {note.id} of user {note.account.user_id} is not listed")
-                group.create_task(self._read_parts(note, at_once))
+            for tracked in self.orders.values():
+                if tracked.id not in listed and not isinstance(tracked.account, Guest):  # guests cannot list orders
+                    self._report_violation(
+                        "order_lost", f"order {tracked.id} of user {tracked.account.user_id} is not listed"
+                    )
+                group.create_task(self._check_parts(tracked, semaphore))
         return len(self.orders)
 
-    async def _orders_of(self, account: Account) -> dict[int, Any]:
+    async def _list_orders(self, account: Account) -> dict[int, Any]:
         """Return the account's orders from this simulation, by id."""
-        found: dict[int, Any] = {}
-        known = {note.id: note.known() for note in self.orders.values() if note.account is account}
+        orders: dict[int, Any] = {}
+        snapshots = {tracked.id: tracked.snapshot() for tracked in self.orders.values() if tracked.account is account}
         query = "?limit=100"
         while True:
-            page = (await account.ask("GET", "/v1/orders", query=query)).body
+            page = (await account.request("GET", "/v1/orders", query=query)).body
             for body in page["data"]:
-                if body["id"] <= account.newest_before:
-                    return found
-                if body["id"] in found:
-                    self._violation("order_twice", f"order {body['id']} is listed twice")
-                found[body["id"]] = body
-                if body["id"] in known:
-                    self.saw_order(self.orders[body["id"]], known[body["id"]], body)
+                if body["id"] <= account.baseline_order_id:
+                    return orders
+                if body["id"] in orders:
+                    self._report_violation("order_twice", f"order {body['id']} is listed twice")
+                orders[body["id"]] = body
+                if body["id"] in snapshots:
+                    self.check_order(self.orders[body["id"]], snapshots[body["id"]], body)
             if not page["has_more"]:
-                return found
+                return orders
             query = f"?limit=100&starting_after={page['next_cursor']}"
 
-    def _judge_unasked(self, account: Account, listed: Mapping[int, Any]) -> None:
+    def _check_unacknowledged(self, account: Account, listed: Mapping[int, Any]) -> None:
         """Check that each unacknowledged order matches a distinct unanswered request."""
-        unknown = Counter((one.lines, one.cart_id) for one in self._outcome_unknown if one.account is account)
+        unanswered = Counter(
+            (placement.lines, placement.cart_id) for placement in self._unanswered if placement.account is account
+        )
         for order_id, body in listed.items():
             if order_id in self.orders:
                 continue
-            asked = (_lines(body), body["cart_id"])
-            if not unknown[asked]:
-                self._violation("order_unasked", f"order {order_id} with {asked} has no matching request")
-            unknown[asked] -= 1
+            contents = (_lines(body), body["cart_id"])
+            if not unanswered[contents]:
+                self._report_violation("order_unasked", f"order {order_id} with {contents} has no matching request")
+            unanswered[contents] -= 1
 
-    async def _read_parts(self, note: OrderNote, at_once: asyncio.Semaphore) -> None:
-        async with at_once:
-            known = note.known()
-            body = (await note.account.ask("GET", "/v1/orders/{}", note.id)).body
-            self.saw_order(note, known, body)
-            for kind, path, number in (
+    async def _check_parts(self, tracked: TrackedOrder, semaphore: asyncio.Semaphore) -> None:
+        async with semaphore:
+            snapshot = tracked.snapshot()
+            body = (await tracked.account.request("GET", "/v1/orders/{}", tracked.id)).body
+            self.check_order(tracked, snapshot, body)
+            for kind, path, id_field in (
                 ("payment", "payments", "attempt"), ("grant", "overview", "number"), ("refund", "refunds", "number"),
                 ("shipment", "shipments", "number"), ("return", "returns", "number"),
             ):  # fmt: skip
-                told = {fact for fact in known.states if fact[0] == kind}
-                if not told:
+                expected = {part_id for part_id in snapshot.states if part_id[0] == kind}
+                if not expected:
                     continue
-                parts = (await note.account.ask("GET", "/v1/orders/{}/" + path, note.id)).body
+                parts = (await tracked.account.request("GET", "/v1/orders/{}/" + path, tracked.id)).body
                 parts = parts["grants"] if kind == "grant" else parts
                 for part in parts:
-                    self.saw(note, known, (kind, part[number]), part["state"])
-                for fact in told - {(kind, part[number]) for part in parts}:
-                    self._violation("part_lost", f"order {note.id} has no {kind} {fact[1]}")
+                    self.check_state(tracked, snapshot, (kind, part[id_field]), part["state"])
+                for part_id in expected - {(kind, part[id_field]) for part in parts}:
+                    self._report_violation("part_lost", f"order {tracked.id} has no {kind} {part_id[1]}")
 
 
 def _lines(body: Any) -> Lines:

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from demo.shoppers.accounts import Account, open_accounts
 from demo.shoppers.client import ServiceClient
-from demo.shoppers.customer import Customer, Habits
+from demo.shoppers.customer import Customer, CustomerSettings
 from demo.shoppers.ledger import Ledger
 from demo.shoppers.staff import ReturnsDesk, Staff, hot_skus
 from demo.shoppers.tally import Tally
@@ -84,11 +84,11 @@ class Simulation:
         self._ends_at = 0.0
         password = load_secret("SHOPPERS_PASSWORD")  # stable across runs, because the accounts are reused
         self.accounts = [
-            self._account(number, f"shopper{number}@example.com", password) for number in range(options.accounts)
+            self._create_account(number, f"shopper{number}@example.com", password) for number in range(options.accounts)
         ]
-        self.staff_account = self._account(options.accounts, credentials.email, credentials.password)
-        chance = Random(f"{options.seed} staff")
-        self._staff = Staff(self.staff_account, self.skus, self.ledger, self.tally, self._desk, chance)
+        self.staff_account = self._create_account(options.accounts, credentials.email, credentials.password)
+        rng = Random(f"{options.seed} staff")
+        self._staff = Staff(self.staff_account, self.skus, self.ledger, self.tally, self._desk, rng)
 
     @classmethod
     @asynccontextmanager
@@ -111,17 +111,17 @@ class Simulation:
         """Run customers and staff for the given time, or until `close`. May be called again."""
         self._ends_at = time.monotonic() + 60 * (self.options.minutes if minutes is None else minutes)
         staff = [
-            asyncio.create_task(work)
-            for work in (
+            asyncio.create_task(coroutine)
+            for coroutine in (
                 self._staff.run_stock(self.options.restock_s),
                 self._staff.run_attention(),
                 self._staff.run_returns(),
-                *(self._staff.run_parcels() for _ in range(self.options.packers)),
+                *(self._staff.run_fulfilment() for _ in range(self.options.packers)),
             )
         ]
-        shoppers = [asyncio.create_task(self._shopper(number)) for number in range(self.options.shoppers)]
+        shoppers = [asyncio.create_task(self._run_shopper(number)) for number in range(self.options.shoppers)]
         try:
-            await self._until_done(shoppers, staff)
+            await self._wait_for_shoppers(shoppers, staff)
         finally:
             for task in (*shoppers, *staff):
                 task.cancel()
@@ -136,56 +136,56 @@ class Simulation:
         """Stop admitting new customers."""
         self._ends_at = time.monotonic()
 
-    async def _until_done(self, shoppers: list[asyncio.Task[None]], staff: list[asyncio.Task[None]]) -> None:
+    async def _wait_for_shoppers(self, shoppers: list[asyncio.Task[None]], staff: list[asyncio.Task[None]]) -> None:
         """Wait for all customers to finish. Exceptions from tasks indicate a simulation bug, and are propagated."""
-        waiting = set(shoppers)
-        while waiting and (left_s := self._ends_at + GRACE_S - time.monotonic()) > 0:
+        pending = set(shoppers)
+        while pending and (remaining_s := self._ends_at + GRACE_S - time.monotonic()) > 0:
             done, _ = await asyncio.wait(
-                (*waiting, *staff), timeout=min(left_s, GRACE_S), return_when=asyncio.FIRST_COMPLETED
+                (*pending, *staff), timeout=min(remaining_s, GRACE_S), return_when=asyncio.FIRST_COMPLETED
             )
             for task in done:
                 task.result()
-            waiting -= done
-        self.tally.outcomes["(cut short)"] += len(waiting)
+            pending -= done
+        self.tally.outcomes["(cut short)"] += len(pending)
 
     async def read_back(self) -> int:
         """Check all acknowledged orders and return the count. Raises `RetryTimeout` or `UnexpectedResponse`."""
         return await self.ledger.read_back(self.accounts)
 
-    async def _shopper(self, number: int) -> None:
-        chance = Random(f"{self.options.seed} shopper {number}")
+    async def _run_shopper(self, number: int) -> None:
+        rng = Random(f"{self.options.seed} shopper {number}")
         account = self.accounts[number % len(self.accounts)]
-        habits = Habits(skus=self.skus, think_s=self.options.think_s, patience_s=self.options.patience_s)
-        await asyncio.sleep(chance.uniform(0.0, self.options.think_s))
-        while await self._turn():
+        settings = CustomerSettings(skus=self.skus, think_s=self.options.think_s, patience_s=self.options.patience_s)
+        await asyncio.sleep(rng.uniform(0.0, self.options.think_s))
+        while await self._wait_for_turn():
             self.visitors += 1
             try:
                 customer = Customer(
                     account,
                     self.staff_account,
                     self._session,
-                    habits,
+                    settings,
                     self.ledger,
                     self.tally,
                     self._desk,
-                    chance,
+                    rng,
                 )
                 await customer.visit()
             finally:
                 self.visitors -= 1
 
-    async def _turn(self) -> bool:
+    async def _wait_for_turn(self) -> bool:
         """Wait until the rate limit allows another visit. Return False if the simulation has ended."""
         if self.options.rate:
             now = time.monotonic()
-            mine = self._next_visit_at = max(now, self._next_visit_at) + 1 / self.options.rate
-            await asyncio.sleep(min(mine - now, max(0.0, self._ends_at - now)))
+            start_at = self._next_visit_at = max(now, self._next_visit_at) + 1 / self.options.rate
+            await asyncio.sleep(min(start_at - now, max(0.0, self._ends_at - now)))
         return self.is_open
 
-    def _account(self, number: int, email: str, password: str) -> Account:
-        chance = Random(f"{self.options.seed} account {number}")
-        users, orders = self._client(self.options.users_urls, chance), self._client(self.options.orders_urls, chance)
-        return Account(number, email, password, users, orders, chance)
+    def _create_account(self, number: int, email: str, password: str) -> Account:
+        rng = Random(f"{self.options.seed} account {number}")
+        users, orders = self._client(self.options.users_urls, rng), self._client(self.options.orders_urls, rng)
+        return Account(number, email, password, users, orders, rng)
 
-    def _client(self, urls: Sequence[str], chance: Random) -> ServiceClient:
-        return ServiceClient(self._session, urls, self.tally, chance, self.options.response_patience_s)
+    def _client(self, urls: Sequence[str], rng: Random) -> ServiceClient:
+        return ServiceClient(self._session, urls, self.tally, rng, self.options.response_patience_s)

@@ -16,19 +16,19 @@ from urllib.parse import urlencode
 
 from demo.seed.prices import INVOICING, REDUCED, TABLES
 from demo.shoppers.accounts import ADDRESS, Account
-from demo.shoppers.client import Broken, GaveUp, Refused
-from demo.shoppers.ledger import Ledger, OrderNote
+from demo.shoppers.client import Refused, RetryTimeout, UnexpectedResponse
+from demo.shoppers.ledger import Ledger, TrackedOrder
 from demo.shoppers.tally import Tally
 from services.contracts import credit
 from services.contracts.orders import is_guest
 
 IDLE_S: Final = 0.5  # delay between polls for work
 LOW_STOCK: Final = 3
-DELIVERY: Final = (8, 20)  # units; deliberately low, so that products sell out
+RESTOCK_RANGE: Final = (8, 20)  # units; deliberately low, so that products sell out
 # Capacity of the returns queue. Further returns are dropped.
 RETURNS_MAX: Final = 10_000
 # Problems that are expected when a customer or worker changes the order first.
-_OVERTAKEN: Final = (
+_CONFLICT_CODES: Final = (
     "order_state",
     "not_paid",
     "order_held",
@@ -53,21 +53,21 @@ def hot_skus(count: int) -> tuple[str, ...]:
 
     The last two of every five are variants of one product. They contain spaces and symbols, and differ only in case.
     """
-    names = ("hot-{:02}", "hot-{:02}", "hot-{:02}", "hot {:02}/茶 5%", "HOT {:02}/茶 5%")
-    return tuple(names[at % 5].format(at + (at % 5 < 4)) for at in range(count))
+    templates = ("hot-{:02}", "hot-{:02}", "hot-{:02}", "hot {:02}/茶 5%", "HOT {:02}/茶 5%")
+    return tuple(templates[index % 5].format(index + (index % 5 < 4)) for index in range(count))
 
 
 class ReturnsDesk:
     """A queue of returns waiting for staff."""
 
     def __init__(self) -> None:
-        self._waiting: deque[tuple[OrderNote, int]] = deque()
+        self._waiting: deque[tuple[TrackedOrder, int]] = deque()
 
-    def hand_in(self, note: OrderNote, number: int) -> None:
+    def submit(self, tracked: TrackedOrder, number: int) -> None:
         if len(self._waiting) < RETURNS_MAX:
-            self._waiting.append((note, number))
+            self._waiting.append((tracked, number))
 
-    def next(self) -> tuple[OrderNote, int] | None:
+    def next(self) -> tuple[TrackedOrder, int] | None:
         return self._waiting.popleft() if self._waiting else None
 
 
@@ -81,15 +81,15 @@ class Staff:
         ledger: Ledger,
         tally: Tally,
         desk: ReturnsDesk,
-        chance: Random,
+        rng: Random,
     ) -> None:
         self._account = account
         self._skus = skus
         self._ledger = ledger
         self._tally = tally
         self._desk = desk
-        self._chance = chance
-        self._in_hand: set[int] = set()
+        self._rng = rng
+        self._in_progress: set[int] = set()
         self._owns_tables = False  # never modify price tables that the simulation did not create
 
     # --- products -----------------------------------------------------------------------------------------------------
@@ -100,68 +100,68 @@ class Staff:
         If the shop has no tax and shipping tables, install the example ones and enable invoicing. Raises
         `UnexpectedResponse` or `RetryTimeout`.
         """
-        if not (await self._account.ask("GET", "/v1/price-tables")).body["home"]:
-            await self._account.ask("PUT", "/v1/invoicing", body=INVOICING)
-            await self._account.ask("PUT", "/v1/price-tables", body=TABLES)
+        if not (await self._account.request("GET", "/v1/price-tables")).body["home"]:
+            await self._account.request("PUT", "/v1/invoicing", body=INVOICING)
+            await self._account.request("PUT", "/v1/price-tables", body=TABLES)
             self._owns_tables = True
         for code in COUPONS:
             await self._put_coupon(code)
         for number, sku in enumerate(self._skus):
             await self._put_product(sku, number)
-            level = (await self._account.ask("GET", "/v1/products/{}/stock", sku)).body
+            level = (await self._account.request("GET", "/v1/products/{}/stock", sku)).body
             if level["on_hand"] < stock:
-                await self._adjust(sku, stock - level["on_hand"], "opening stock")
+                await self._adjust_stock(sku, stock - level["on_hand"], "opening stock")
 
-    async def run_stock(self, every_s: float) -> None:
+    async def run_stock(self, interval_s: float) -> None:
         """Restock, write off broken units and occasionally change prices, coupons and tables, until cancelled."""
         while True:
-            await asyncio.sleep(self._chance.expovariate(1.0) * every_s)
-            await self._tried(self._tend(self._chance.choice(self._skus)))
+            await asyncio.sleep(self._rng.expovariate(1.0) * interval_s)
+            await self._attempt(self._maintain_product(self._rng.choice(self._skus)))
 
-    async def _tend(self, sku: str) -> None:
-        level = (await self._account.ask("GET", "/v1/products/{}/stock", sku)).body
+    async def _maintain_product(self, sku: str) -> None:
+        level = (await self._account.request("GET", "/v1/products/{}/stock", sku)).body
         if level["on_hand"] < LOW_STOCK:
-            await self._adjust(sku, self._chance.randint(*DELIVERY), "delivery")
-        elif self._happens(0.1):
-            await self._adjust(sku, -1, "broken")
-        if self._happens(0.05):
+            await self._adjust_stock(sku, self._rng.randint(*RESTOCK_RANGE), "delivery")
+        elif self._with_probability(0.1):
+            await self._adjust_stock(sku, -1, "broken")
+        if self._with_probability(0.05):
             await self._put_product(sku, self._skus.index(sku))
-        if self._happens(0.1):
+        if self._with_probability(0.1):
             await self._import_price(sku)
-        if self._happens(0.1):
-            await self._put_coupon(self._chance.choice(COUPONS))
-        if self._owns_tables and self._happens(0.05):
+        if self._with_probability(0.1):
+            await self._put_coupon(self._rng.choice(COUPONS))
+        if self._owns_tables and self._with_probability(0.05):
             await self._change_tables()
 
     async def _import_price(self, sku: str) -> None:
         """Import a price list, so that a worker writes a product while customers order it."""
-        file = f"SKU,Regular price\n{sku},{self._chance.choice(('9.90', '12.50'))}\n".encode()
-        more: dict[str, Any] = {"query": "?currency=EUR", "headers": {"Content-Type": "text/csv"}}
+        file = f"SKU,Regular price\n{sku},{self._rng.choice(('9.90', '12.50'))}\n".encode()
+        kwargs: dict[str, Any] = {"query": "?currency=EUR", "headers": {"Content-Type": "text/csv"}}
         with suppress(Refused):
-            await self._account.ask("POST", "/v1/imports", body=file, allowed=("import_running",), **more)
+            await self._account.request("POST", "/v1/imports", body=file, allowed=("import_running",), **kwargs)
             self._tally.outcomes["(prices imported)"] += 1
 
     async def _change_tables(self) -> None:
         """Change every tax and shipping rate, and switch randomly between gross and net prices."""
-        more_tax, more_costs = self._chance.choice((-1500, 0, 1000)), self._chance.choice((0, 1, 100))
+        tax_delta, shipping_delta = self._rng.choice((-1500, 0, 1000)), self._rng.choice((0, 1, 100))
         body = TABLES | {
-            "prices": self._chance.choice(("gross", "net")),
-            "tax_rates": [row | {"rate": row["rate"] + more_tax} for row in TABLES["tax_rates"]],
-            "shipping_rates": [row | {"price": row["price"] + more_costs} for row in TABLES["shipping_rates"]],
+            "prices": self._rng.choice(("gross", "net")),
+            "tax_rates": [row | {"rate": row["rate"] + tax_delta} for row in TABLES["tax_rates"]],
+            "shipping_rates": [row | {"price": row["price"] + shipping_delta} for row in TABLES["shipping_rates"]],
         }
-        await self._account.ask("PUT", "/v1/price-tables", body=body)
+        await self._account.request("PUT", "/v1/price-tables", body=body)
         self._tally.outcomes["(tables changed)"] += 1
 
     async def _put_coupon(self, code: str) -> None:
-        body: dict[str, Any] = {"percent": self._chance.choice((5, 15, 33))}
+        body: dict[str, Any] = {"percent": self._rng.choice((5, 15, 33))}
         if code == COUPON_TWICE:
             body = {"amount": 333, "currency": "EUR", "customer_limit": 2}
         elif code == COUPON_SCARCE:
             body["limit"] = _SCARCE_USES
             with suppress(Refused):  # it does not exist yet
-                known = (await self._account.ask("GET", "/v1/coupons/{}", code, allowed=("not_found",))).body
-                body["limit"] = max(known["limit"], known["used"] + _SCARCE_USES)
-        await self._account.ask("PUT", "/v1/coupons/{}", code, body=body)
+                coupon = (await self._account.request("GET", "/v1/coupons/{}", code, allowed=("not_found",))).body
+                body["limit"] = max(coupon["limit"], coupon["used"] + _SCARCE_USES)
+        await self._account.request("PUT", "/v1/coupons/{}", code, body=body)
 
     async def _put_product(self, sku: str, number: int) -> None:
         if number % 5 >= 3:
@@ -170,226 +170,237 @@ class Staff:
             return
         body = {
             "name": f"Hot {('kettle', 'cup', 'lamp', 'oak table')[number % 4]} {number + 1}",
-            "price": self._chance.choice((499, 990, 1250, 2000, 4999)),
+            "price": self._rng.choice((499, 990, 1250, 2000, 4999)),
             "currency": "EUR",
             "category": "hot",
             "tax_class": REDUCED if number % 3 == 1 else "standard",
             "weight_g": 300 * (number % 4 + 1),
         }
-        await self._account.ask("PUT", "/v1/products/{}", sku, body=body)
+        await self._account.request("PUT", "/v1/products/{}", sku, body=body)
 
     async def _put_variants(self, skus: tuple[str, ...], number: int) -> None:
         """Save a product with variants, toggling stock tracking at random even while orders are open."""
         variants = [
-            {"sku": sku, "options": [size], "price": self._chance.choice((990, 1250)), "is_counted": self._happens(0.5)}
+            {
+                "sku": sku,
+                "options": [size],
+                "price": self._rng.choice((990, 1250)),
+                "is_counted": self._with_probability(0.5),
+            }
             for sku, size in zip(skus, "SM", strict=False)
         ]
         handle = f"hot-jumper-{number + 1}"
         body = {"name": f"Hot jumper {number + 1}", "handle": handle, "currency": "EUR", "options": ["Size"]}
         try:
-            known = await self._account.ask("GET", "/v1/catalogue/handles/{}", handle, allowed=("not_found",))
+            existing = await self._account.request("GET", "/v1/catalogue/handles/{}", handle, allowed=("not_found",))
         except Refused:
             with suppress(Refused):  # another simulation created it first
-                await self._do("/v1/catalogue/products", body=body | {"variants": variants}, allowed=("handle_taken",))
+                await self._command(
+                    "/v1/catalogue/products", body=body | {"variants": variants}, allowed=("handle_taken",)
+                )
         else:
-            await self._account.ask(
-                "PUT", "/v1/catalogue/products/{}", known.body["id"], body=body | {"variants": variants}
+            await self._account.request(
+                "PUT", "/v1/catalogue/products/{}", existing.body["id"], body=body | {"variants": variants}
             )
 
-    async def _adjust(self, sku: str, delta: int, reason: str) -> None:
+    async def _adjust_stock(self, sku: str, delta: int, reason: str) -> None:
         body = {"delta": delta, "reason": reason}
-        await self._do("/v1/products/{}/stock", sku, body=body, allowed=("insufficient_stock",))
+        await self._command("/v1/products/{}/stock", sku, body=body, allowed=("insufficient_stock",))
 
     # --- orders -------------------------------------------------------------------------------------------------------
 
-    async def run_parcels(self) -> None:
+    async def run_fulfilment(self) -> None:
         """Capture, ship and deliver confirmed orders until cancelled."""
         while True:
-            await self._tried(self._through("?state=confirmed&limit=50", self._pack))
-            await self._tried(self._take_a_call())
+            await self._attempt(self._for_each_order("?state=confirmed&limit=50", self._fulfil))
+            await self._attempt(self._simulate_support_call())
             await asyncio.sleep(IDLE_S)
 
     async def run_attention(self) -> None:
         """Resolve orders that need attention and retry dead-lettered jobs, until cancelled."""
         while True:
-            await self._tried(self._through("?needs_attention=true&limit=50", self._attend))
-            await self._tried(self._retry_parked())
+            await self._attempt(self._for_each_order("?needs_attention=true&limit=50", self._resolve_attention))
+            await self._attempt(self._retry_dead_letters())
             await asyncio.sleep(4 * IDLE_S)
 
     async def run_returns(self) -> None:
         """Process returns as they arrive, until cancelled."""
         while True:
-            handed_in = self._desk.next()
-            if handed_in is None:
+            pending = self._desk.next()
+            if pending is None:
                 await asyncio.sleep(IDLE_S)
             else:
-                await self._tried(self._take_back(*handed_in))
+                await self._attempt(self._process_return(*pending))
 
     async def finish_returns(self) -> None:
         """Handle the remaining returns."""
-        while (handed_in := self._desk.next()) is not None:
-            await self._tried(self._take_back(*handed_in))
+        while (pending := self._desk.next()) is not None:
+            await self._attempt(self._process_return(*pending))
 
-    async def _through(self, query: str, deal_with: Callable[[Any], Awaitable[None]]) -> None:
+    async def _for_each_order(self, query: str, handle: Callable[[Any], Awaitable[None]]) -> None:
         """Call `handle` for every order that matches `query`, skipping those already in progress."""
         cursor = ""
         while True:
-            page = (await self._account.ask("GET", "/v1/orders", query=query + cursor)).body
+            page = (await self._account.request("GET", "/v1/orders", query=query + cursor)).body
             for order in page["data"]:
-                if order["id"] in self._in_hand:
+                if order["id"] in self._in_progress:
                     continue
-                self._in_hand.add(order["id"])
+                self._in_progress.add(order["id"])
                 try:
-                    await self._tried(deal_with(order))
+                    await self._attempt(handle(order))
                 finally:
-                    self._in_hand.discard(order["id"])
+                    self._in_progress.discard(order["id"])
             if not page["has_more"]:
                 return
             cursor = f"&starting_after={page['next_cursor']}"
 
-    async def _take_a_call(self) -> None:
+    async def _simulate_support_call(self) -> None:
         """Search for an unshipped order by details that a caller might give, and fetch its packing slip.
 
         Raises `UnexpectedResponse` if the search misses the order.
         """
         query = "?waits_for=shipment&oldest_first=true&limit=5"
-        listed = (await self._account.ask("GET", "/v1/staff-orders", query=query)).body["data"]
-        if not listed:
+        rows = (await self._account.request("GET", "/v1/staff-orders", query=query)).body["data"]
+        if not rows:
             return
-        one = self._chance.choice(listed)
-        order, to = one["order"], (one["contact"] or {}).get("ship_to", {})
-        said = [order["number"][-6:], to.get(self._chance.choice(("name", "postal_code")), "")]
-        query = "?" + urlencode({"q": " ".join(said), "limit": 100})
-        found = (await self._account.ask("GET", "/v1/staff-orders", query=query)).body
-        is_found = any(other["order"]["id"] == order["id"] for other in found["data"])
-        if not is_found and found["is_complete"] and not found["has_more"]:
-            details = (await self._account.ask("GET", "/v1/orders/{}/details", order["id"])).body
-            if details["contact"] == one["contact"]:  # otherwise it was changed concurrently
-                raise Broken(f"staff search did not find order {order['id']}")
-        await self._account.ask("GET", "/v1/packing-slips", query=f"?orders={order['id']}")
+        row = self._rng.choice(rows)
+        order, address = row["order"], (row["contact"] or {}).get("ship_to", {})
+        terms = [order["number"][-6:], address.get(self._rng.choice(("name", "postal_code")), "")]
+        query = "?" + urlencode({"q": " ".join(terms), "limit": 100})
+        results = (await self._account.request("GET", "/v1/staff-orders", query=query)).body
+        is_found = any(other["order"]["id"] == order["id"] for other in results["data"])
+        if not is_found and results["is_complete"] and not results["has_more"]:
+            details = (await self._account.request("GET", "/v1/orders/{}/details", order["id"])).body
+            if details["contact"] == row["contact"]:  # otherwise it was changed concurrently
+                raise UnexpectedResponse(f"staff search did not find order {order['id']}")
+        await self._account.request("GET", "/v1/packing-slips", query=f"?orders={order['id']}")
 
-    async def _pack(self, listed: Any) -> None:
-        overview = await self._overview(listed["id"])  # the listing may be stale
+    async def _fulfil(self, summary: Any) -> None:
+        overview = await self._overview(summary["id"])  # the listing may be stale
         order = overview["order"]
         if order["state"] != "confirmed":
             return
-        paid = order["payment_status"]
-        if paid in ("authorised", "partially_paid"):
+        payment_status = order["payment_status"]
+        if payment_status in ("authorised", "partially_paid"):
             await self._capture(order["id"])
-        elif paid == "due_on_delivery" and order["fulfilment_status"] == "delivered":
-            await self._take_cash(order["id"])
-        elif paid == "none":
+        elif payment_status == "due_on_delivery" and order["fulfilment_status"] == "delivered":
+            await self._record_cash_payment(order["id"])
+        elif payment_status == "none":
             return
         elif overview["shipping_hold"] == "refunded":
-            rests = ((one["sku"], one["quantity"] - one["shipped"] - one["cancelled"]) for one in order["lines"])
-            await self._give_up(order["id"], [{"sku": sku, "quantity": rest} for sku, rest in rests if rest])
+            unshipped = (
+                (line["sku"], line["quantity"] - line["shipped"] - line["cancelled"]) for line in order["lines"]
+            )
+            await self._cancel_unshippable(
+                order["id"], [{"sku": sku, "quantity": quantity} for sku, quantity in unshipped if quantity]
+            )
         elif order["fulfilment_status"] in ("none", "partial"):
             await self._ship(order, overview["version"])
         if order["fulfilment_status"] in ("shipped", "partial"):
             await self._deliver(order["id"])
 
     async def _capture(self, order_id: int) -> None:
-        for payment in (await self._account.ask("GET", "/v1/orders/{}/payments", order_id)).body:
+        for payment in (await self._account.request("GET", "/v1/orders/{}/payments", order_id)).body:
             if payment["state"] == "authorised":
-                await self._change(
+                await self._update_part(
                     "payment", "/v1/orders/{}/payments/{}/capture", order_id, payment["attempt"], body={}
                 )
 
-    async def _take_cash(self, order_id: int) -> None:
+    async def _record_cash_payment(self, order_id: int) -> None:
         for action in await self._actions(order_id, "mark_paid"):
             path, body = "/v1/orders/{}/payments/{}/mark-paid", {"amount": action["amount"], "reference": "receipt 1"}
-            await self._change(
-                "payment", path, order_id, action["number"], body=body, allowed=(*_OVERTAKEN, "amount_not_due")
+            await self._update_part(
+                "payment", path, order_id, action["number"], body=body, allowed=(*_CONFLICT_CODES, "amount_not_due")
             )
 
     async def _actions(self, order_id: int, name: str) -> list[Any]:
         return [action for action in (await self._overview(order_id))["actions"] if action["name"] == name]
 
-    async def _chosen_amount(self, order_id: int, name: str) -> dict[str, Any]:
+    async def _refund_amount_field(self, order_id: int, name: str) -> dict[str, Any]:
         """Return a `refund_amount` field if the action requires one, which implies that a cent is refundable."""
         is_needed = any(action.get("needs_amount") for action in await self._actions(order_id, name))
-        return {"refund_amount": self._chance.randint(0, 1)} if is_needed else {}
+        return {"refund_amount": self._rng.randint(0, 1)} if is_needed else {}
 
     async def _overview(self, order_id: int) -> Any:
-        return (await self._account.ask("GET", "/v1/orders/{}/overview", order_id)).body
+        return (await self._account.request("GET", "/v1/orders/{}/overview", order_id)).body
 
-    async def _ship(self, order: Any, seen: str) -> None:
+    async def _ship(self, order: Any, version: str) -> None:
         lines = []
         for line in order["lines"]:
-            rest = line["quantity"] - line["shipped"] - line["cancelled"]
-            if rest and self._happens(0.8):
-                lines.append({"sku": line["sku"], "quantity": self._chance.randint(1, rest)})
+            unshipped = line["quantity"] - line["shipped"] - line["cancelled"]
+            if unshipped and self._with_probability(0.8):
+                lines.append({"sku": line["sku"], "quantity": self._rng.randint(1, unshipped)})
         if not lines:
             return
-        if self._happens(0.03):
+        if self._with_probability(0.03):
             body = {"lines": lines[:1], "reason": "fell off the shelf"}
-            if self._happens(0.5):
+            if self._with_probability(0.5):
                 body = {"lines": lines[:1], "restocked": lines[:1], "reason": "not wanted any more"}
             # Units from a lost parcel cannot be restocked.
-            allowed: tuple[str, ...] = (*_OVERTAKEN, "not_in_order")
-            await self._do("/v1/orders/{}/cancel-lines", order["id"], body=body, allowed=allowed, seen=seen)
+            allowed: tuple[str, ...] = (*_CONFLICT_CODES, "not_in_order")
+            await self._command("/v1/orders/{}/cancel-lines", order["id"], body=body, allowed=allowed, if_match=version)
             return
-        body = {"lines": lines, "carrier": "Post", "tracking": f"P{self._chance.getrandbits(32):08X}"}
-        if self._happens(0.2):
+        body = {"lines": lines, "carrier": "Post", "tracking": f"P{self._rng.getrandbits(32):08X}"}
+        if self._with_probability(0.2):
             del body["tracking"]  # `_deliver` adds it
-        allowed = (*_OVERTAKEN, _NO_ADDRESS, _SOLD_OUT)
+        allowed = (*_CONFLICT_CODES, _NO_ADDRESS, _SOLD_OUT)
         try:
-            await self._change(
-                "shipment", "/v1/orders/{}/shipments", order["id"], body=body, allowed=allowed, seen=seen
+            await self._update_part(
+                "shipment", "/v1/orders/{}/shipments", order["id"], body=body, allowed=allowed, if_match=version
             )
-        except Refused as refused:
-            if refused.code == _SOLD_OUT:  # no stock is left to replace a lost parcel
-                await self._give_up(order["id"], lines)
-            elif refused.code == _NO_ADDRESS:
+        except Refused as error:
+            if error.code == _SOLD_OUT:  # no stock is left to replace a lost parcel
+                await self._cancel_unshippable(order["id"], lines)
+            elif error.code == _NO_ADDRESS:
                 # Add an address now, and ship on the next pass.
-                await self._do("/v1/orders/{}/ship-to", order["id"], body=ADDRESS)
+                await self._command("/v1/orders/{}/ship-to", order["id"], body=ADDRESS)
             else:
                 raise
 
-    async def _give_up(self, order_id: int, lines: list[dict[str, Any]]) -> None:
+    async def _cancel_unshippable(self, order_id: int, lines: list[dict[str, Any]]) -> None:
         """Cancel lines that cannot be shipped, or the whole order if nothing else remains."""
         try:
             body: dict[str, Any] = {"lines": lines, "reason": "lost and sold out"}
-            body |= await self._chosen_amount(order_id, "cancel_lines")
-            await self._do("/v1/orders/{}/cancel-lines", order_id, body=body)
+            body |= await self._refund_amount_field(order_id, "cancel_lines")
+            await self._command("/v1/orders/{}/cancel-lines", order_id, body=body)
         except Refused:
             body = {"reason": "lost and sold out"}
-            await self._do("/v1/orders/{}/cancel", order_id, body=body)
+            await self._command("/v1/orders/{}/cancel", order_id, body=body)
 
     async def _deliver(self, order_id: int) -> None:
         """Deliver most shipments. A few are returned to sender or lost, and some lost ones arrive later."""
-        for shipment in (await self._account.ask("GET", "/v1/orders/{}/shipments", order_id)).body:
-            if not (shipment["state"] == "shipped" or (shipment["state"] == "lost" and self._happens(0.3))):
+        for shipment in (await self._account.request("GET", "/v1/orders/{}/shipments", order_id)).body:
+            if not (shipment["state"] == "shipped" or (shipment["state"] == "lost" and self._with_probability(0.3))):
                 continue
             if not shipment["tracking"]:
                 path, label = "/v1/orders/{}/shipments/{}/tracking", {"carrier": "Post", "tracking": f"L{order_id}"}
-                await self._do(path, order_id, shipment["number"], body=label)
+                await self._command(path, order_id, shipment["number"], body=label)
             missing = {line["sku"]: line["quantity"] for line in shipment["missing"]}
-            left = [line for line in shipment["lines"] if line["quantity"] > missing.get(line["sku"], 0)]
-            ending = "deliver"
+            remaining = [line for line in shipment["lines"] if line["quantity"] > missing.get(line["sku"], 0)]
+            action = "deliver"
             body: dict[str, Any] | None = None
-            if self._happens(0.05):
-                ending, body = "take-back", {"reason": "moved", "restocked": [{**left[0], "quantity": 1}]}
-            elif shipment["state"] == "shipped" and self._happens(0.05):
-                ending, body = "lose", {"reason": "nobody has seen it"}
-                if self._happens(0.3):
-                    body = {"reason": "the box was open", "lines": [{**left[0], "quantity": 1}]}
-            path = f"/v1/orders/{{}}/shipments/{{}}/{ending}"
-            await self._change("shipment", path, order_id, shipment["number"], body=body)
-        if self._happens(0.1):
+            if self._with_probability(0.05):
+                action, body = "take-back", {"reason": "moved", "restocked": [{**remaining[0], "quantity": 1}]}
+            elif shipment["state"] == "shipped" and self._with_probability(0.05):
+                action, body = "lose", {"reason": "nobody has seen it"}
+                if self._with_probability(0.3):
+                    body = {"reason": "the box was open", "lines": [{**remaining[0], "quantity": 1}]}
+            path = f"/v1/orders/{{}}/shipments/{{}}/{action}"
+            await self._update_part("shipment", path, order_id, shipment["number"], body=body)
+        if self._with_probability(0.1):
             await self._refund(order_id)
-        if self._happens(0.15):
+        if self._with_probability(0.15):
             await self._refund_to_credit(order_id)
 
     async def _refund_to_credit(self, order_id: int) -> None:
         """Refund a delivered order as store credit, if enabled, for customers to spend on later orders."""
-        order = (await self._account.ask("GET", "/v1/orders/{}", order_id)).body
+        order = (await self._account.request("GET", "/v1/orders/{}", order_id)).body
         if order["fulfilment_status"] != "delivered" or is_guest(order["user_id"]):
             return
-        offered = (await self._account.ask("GET", "/v1/payment-methods", query="?amount=1000&currency=EUR")).body
-        if any(one["provider"] == credit.PROVIDER for one in offered):
+        methods = (await self._account.request("GET", "/v1/payment-methods", query="?amount=1000&currency=EUR")).body
+        if any(method["provider"] == credit.PROVIDER for method in methods):
             body = {"reason": "it was the wrong colour", "to_credit": True}
-            await self._change("grant", "/v1/orders/{}/refunds", order_id, body=body)
+            await self._update_part("grant", "/v1/orders/{}/refunds", order_id, body=body)
             self._tally.outcomes["(refunds to store credit)"] += 1
 
     async def _refund(self, order_id: int) -> None:
@@ -398,7 +409,7 @@ class Staff:
         for action in overview["actions"]:
             if action["name"] != "refund":
                 continue
-            amount = self._chance.randint(1, 300)
+            amount = self._rng.randint(1, 300)
             bodies: list[dict[str, Any]] = [{"amount": amount, "reason": "it came late"}]
             if "shipping" in action:
                 bodies.append({"shipping": action["shipping"], "reason": "it came very late"})
@@ -406,99 +417,111 @@ class Staff:
                 bodies.append({"lines": [{"sku": line["sku"], "amount": amount}], "reason": "a scratch"})
                 if line["quantity"]:
                     bodies.append({"lines": [{**line, "quantity": 1}], "reason": "it came broken"})
-            body = self._chance.choice(bodies)
-            await self._change("grant", "/v1/orders/{}/refunds", order_id, body=body, seen=overview["version"])
+            body = self._rng.choice(bodies)
+            await self._update_part("grant", "/v1/orders/{}/refunds", order_id, body=body, if_match=overview["version"])
 
-    async def _attend(self, order: Any) -> None:
-        details = (await self._account.ask("GET", "/v1/orders/{}/details", order["id"])).body
+    async def _resolve_attention(self, order: Any) -> None:
+        details = (await self._account.request("GET", "/v1/orders/{}/details", order["id"])).body
         if {"refund_by_hand", "refund_failed"} & set(details["attention_codes"]):
             await self._settle_grants(order["id"])
         overview = await self._overview(order["id"])
-        if pending := [sent["number"] for sent in overview["withdrawals"] if sent["state"] == "open"]:
+        if pending := [withdrawal["number"] for withdrawal in overview["withdrawals"] if withdrawal["state"] == "open"]:
             verb, body = ("close", {"note": "the parcel has left"}) if overview["shipments"] else ("apply", {})
             path = "/v1/orders/{}/withdrawals/{}/" + verb
-            await self._do(path, order["id"], pending[0], body=body, seen=overview["version"])
+            await self._command(path, order["id"], pending[0], body=body, if_match=overview["version"])
         elif overview["shipping_hold"] == "held":
             if overview["is_sold_out"] and "unreserved" in details["attention_codes"]:
-                await self._do("/v1/orders/{}/cancel", order["id"], body={"reason": "sold out"})
+                await self._command("/v1/orders/{}/cancel", order["id"], body={"reason": "sold out"})
                 return
-            allowed = (*_OVERTAKEN, _SOLD_OUT)
-            await self._do("/v1/orders/{}/release", order["id"], allowed=allowed, seen=overview["version"])
+            allowed = (*_CONFLICT_CODES, _SOLD_OUT)
+            await self._command("/v1/orders/{}/release", order["id"], allowed=allowed, if_match=overview["version"])
             self._tally.outcomes["(holds released)"] += 1
-        await self._do("/v1/orders/{}/attended", order["id"], allowed=())
+        await self._command("/v1/orders/{}/attended", order["id"], allowed=())
 
     async def _settle_grants(self, order_id: int) -> None:
         """Retry some open grants, withdraw a few, and pay the others by transfer."""
-        retriable = {one["number"] for one in await self._actions(order_id, "retry_refund")}
+        retriable = {action["number"] for action in await self._actions(order_id, "retry_refund")}
         path = "/v1/orders/{}/grants/{}/"
         for action in await self._actions(order_id, "settle_outside"):
             kind, verb, body = "refund", "pay", {"via": "outside", "note": "by transfer"}
-            if action["number"] in retriable and self._happens(0.3):
+            if action["number"] in retriable and self._with_probability(0.3):
                 body = {"via": "provider"}
-            elif self._happens(0.1):
+            elif self._with_probability(0.1):
                 kind, verb, body = "grant", "withdraw", {"note": "you took a replacement"}
-            await self._change(kind, path + verb, order_id, action["number"], body=body)
+            await self._update_part(kind, path + verb, order_id, action["number"], body=body)
 
-    async def _retry_parked(self) -> None:
-        for parked in (await self._account.ask("GET", "/v1/parked-jobs", query="?limit=20")).body["data"]:
-            self._tally.outcomes[f"(parked: {parked['code']})"] += 1
+    async def _retry_dead_letters(self) -> None:
+        for job in (await self._account.request("GET", "/v1/parked-jobs", query="?limit=20")).body["data"]:
+            self._tally.outcomes[f"(parked: {job['code']})"] += 1
             path = "/v1/parked-jobs/{}/{}/retry"
-            await self._do(path, parked["kind"], parked["subject"], allowed=("not_found",))
+            await self._command(path, job["kind"], job["subject"], allowed=("not_found",))
 
-    async def _take_back(self, note: OrderNote, number: int) -> None:
+    async def _process_return(self, tracked: TrackedOrder, number: int) -> None:
         path = "/v1/orders/{}/returns/{}/"
-        if self._happens(0.15):
-            await self._change("return", path + "reject", note.id, number, body={"note": "it was worn"})
+        if self._with_probability(0.15):
+            await self._update_part("return", path + "reject", tracked.id, number, body={"note": "it was worn"})
             return
-        approved = await self._change("return", path + "approve", note.id, number, body={"note": "send it back"})
-        waits = approved["lines"]
-        if self._happens(0.2):  # only one unit arrives; the rest may follow
-            waits = [{**waits[0], "quantity": 1}]
-        receipt: dict[str, Any] = {"note": "checked", "received": waits, "restocked": waits}
-        if self._happens(0.3):
+        approved = await self._update_part(
+            "return", path + "approve", tracked.id, number, body={"note": "send it back"}
+        )
+        lines = approved["lines"]
+        if self._with_probability(0.2):  # only one unit arrives; the rest may follow
+            lines = [{**lines[0], "quantity": 1}]
+        receipt: dict[str, Any] = {"note": "checked", "received": lines, "restocked": lines}
+        if self._with_probability(0.3):
             del receipt["restocked"]
-        receipt |= await self._chosen_amount(note.id, "receive_return")
-        if self._happens(0.1):
+        receipt |= await self._refund_amount_field(tracked.id, "receive_return")
+        if self._with_probability(0.1):
             receipt["refund_amount"] = 0
-        if not self._happens(0.1):
-            known = note.known()
-            received = await self._change("return", path + "receive", note.id, number, body=receipt)
+        if not self._with_probability(0.1):
+            snapshot = tracked.snapshot()
+            received = await self._update_part("return", path + "receive", tracked.id, number, body=receipt)
             if received["grant"]:
-                self._ledger.saw(note, known, ("grant", received["grant"]), "approved")
+                self._ledger.check_state(tracked, snapshot, ("grant", received["grant"]), "approved")
             if received["state"] == "received":
                 return
-        ending, body = ("close", {"note": "it never came"})
-        if self._happens(0.5):
-            ending, body = ("receive", {"note": "the rest", **await self._chosen_amount(note.id, "receive_return")})
-        await self._change("return", path + ending, note.id, number, body=body)
+        action, body = ("close", {"note": "it never came"})
+        if self._with_probability(0.5):
+            action, body = (
+                "receive",
+                {"note": "the rest", **await self._refund_amount_field(tracked.id, "receive_return")},
+            )
+        await self._update_part("return", path + action, tracked.id, number, body=body)
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 
-    async def _change(self, kind: str, template: str, order_id: int, *parts: object, **more: Any) -> Any:
+    async def _update_part(self, kind: str, template: str, order_id: int, *parts: object, **kwargs: Any) -> Any:
         """Send a command for one part of an order, and check the part's new state against the ledger.
 
         Orders that predate the simulation are not in the ledger.
         """
-        note = self._ledger.orders.get(order_id)
-        known = note.known() if note is not None else None
-        part = await self._do(template, order_id, *parts, **more)
-        if note is not None and known is not None:
+        tracked = self._ledger.orders.get(order_id)
+        snapshot = tracked.snapshot() if tracked is not None else None
+        part = await self._command(template, order_id, *parts, **kwargs)
+        if tracked is not None and snapshot is not None:
             number = part["attempt" if kind == "payment" else "number"]
-            self._ledger.saw(note, known, (kind, number), part["state"])
+            self._ledger.check_state(tracked, snapshot, (kind, number), part["state"])
         return part
 
-    async def _do(
-        self, template: str, *parts: object, body: Any = None, allowed: tuple[str, ...] = _OVERTAKEN, seen: str = "*"
+    async def _command(
+        self,
+        template: str,
+        *parts: object,
+        body: Any = None,
+        allowed: tuple[str, ...] = _CONFLICT_CODES,
+        if_match: str = "*",
     ) -> Any:
-        key = f"{self._chance.getrandbits(128):032x}"
-        return (await self._account.do(template, *parts, key=key, body=body, allowed=allowed, seen=seen)).body
+        key = f"{self._rng.getrandbits(128):032x}"
+        return (
+            await self._account.command(template, *parts, key=key, body=body, allowed=allowed, if_match=if_match)
+        ).body
 
-    async def _tried(self, work: Awaitable[None]) -> None:
+    async def _attempt(self, work: Awaitable[None]) -> None:
         """Await `work`, counting a failed request as an outcome instead of raising."""
         try:
             await work
-        except (Refused, GaveUp, Broken) as error:
+        except (Refused, RetryTimeout, UnexpectedResponse) as error:
             self._tally.outcomes[f"(staff: {type(error).__name__.lower()})"] += 1
 
-    def _happens(self, share: float) -> bool:
-        return self._chance.random() < share
+    def _with_probability(self, probability: float) -> bool:
+        return self._rng.random() < probability

@@ -10,10 +10,10 @@ from msgspec import Struct
 
 # Buckets span 0.1 ms to 10 min and grow by 5 %, so percentiles are overestimated by at most 5 %.
 _GROWTH: Final = math.log(1.05)
-_LEAST_MS: Final = 0.1
+_LATENCY_MIN_MS: Final = 0.1
 _BUCKETS: Final = 321
 # Further errors are only counted.
-STORIES_MAX: Final = 100
+ERROR_MESSAGES_MAX: Final = 100
 
 
 class Histogram:
@@ -27,19 +27,19 @@ class Histogram:
         self.longest_ms = 0.0
 
     def add(self, latency_ms: float) -> None:
-        bucket = int(math.log(max(latency_ms, _LEAST_MS) / _LEAST_MS) / _GROWTH)
+        bucket = int(math.log(max(latency_ms, _LATENCY_MIN_MS) / _LATENCY_MIN_MS) / _GROWTH)
         self._buckets[min(bucket, _BUCKETS - 1)] += 1
         self.count += 1
         self.longest_ms = max(self.longest_ms, latency_ms)
 
-    def percentile_ms(self, share: float) -> float:
+    def percentile_ms(self, quantile: float) -> float:
         """Return the latency at `quantile` (0.99 for p99), or 0 if the histogram is empty."""
-        rank = math.ceil(share * self.count)
-        seen = 0
+        rank = math.ceil(quantile * self.count)
+        cumulative = 0
         for bucket, count in enumerate(self._buckets):
-            seen += count
-            if seen >= rank > 0:
-                return min(_LEAST_MS * math.exp((bucket + 1) * _GROWTH), self.longest_ms)
+            cumulative += count
+            if cumulative >= rank > 0:
+                return min(_LATENCY_MIN_MS * math.exp((bucket + 1) * _GROWTH), self.longest_ms)
         return 0.0
 
 
@@ -68,22 +68,22 @@ class Tally:
     def requests(self) -> int:
         return sum(histogram.count for histogram in self._latencies.values())
 
-    def record(self, endpoint: str, what: str, latency_ms: float) -> None:
+    def record(self, endpoint: str, outcome: str, latency_ms: float) -> None:
         """Record a request. `outcome` is its status, problem code or network error."""
         self._latencies.setdefault(endpoint, Histogram()).add(latency_ms)
-        self._responses.setdefault(endpoint, Counter())[what] += 1
+        self._responses.setdefault(endpoint, Counter())[outcome] += 1
 
-    def error(self, story: str) -> None:
+    def error(self, message: str) -> None:
         """Record a service error."""
         self.error_count += 1
-        if len(self.stories) < STORIES_MAX:
-            self.stories.append(story)
+        if len(self.stories) < ERROR_MESSAGES_MAX:
+            self.stories.append(message)
 
     def problems(self) -> dict[str, int]:
         """Return the counts of problems and network errors across all endpoints."""
         total: Counter[str] = Counter()
         for responses in self._responses.values():
-            total.update({what: count for what, count in responses.items() if not what.isdigit()})
+            total.update({outcome: count for outcome, count in responses.items() if not outcome.isdigit()})
         return dict(total.most_common())
 
     def endpoints(self) -> list[EndpointStatistics]:

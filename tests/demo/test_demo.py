@@ -17,7 +17,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from demo.page.local_cluster import DemoFailed, LocalCluster, _runs_kvstore
+from demo.page.local_cluster import DemoFailed, LocalCluster, _is_kvstore_process
 from services.shared.local_shop import USERS_STORE, LocalStore
 from services.shared.private_files import ADMIN, access_key
 from services.shared.store.master_keys import MASTER_KEY
@@ -145,10 +145,10 @@ async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: py
 
 
 def test_only_a_kvstore_process_is_recognised_as_one() -> None:
-    assert not _runs_kvstore(None)
-    assert not _runs_kvstore(os.getpid())
-    assert not _runs_kvstore(1)
-    assert not _runs_kvstore(2**22 + 1)  # higher than any process id
+    assert not _is_kvstore_process(None)
+    assert not _is_kvstore_process(os.getpid())
+    assert not _is_kvstore_process(1)
+    assert not _is_kvstore_process(2**22 + 1)  # higher than any process id
 
 
 @pytest.mark.parametrize("content", [None, "", "[]", '{"cluster_id":"x"}', '{"cluster_id":"x","nodes":[{"name":1}]}'])

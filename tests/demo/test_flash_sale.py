@@ -14,7 +14,7 @@ import kvstore
 from demo.page.controls import DemoControls
 from demo.page.local_cluster import DevCluster, DevNode
 from demo.page.state import ControlRefused, Sale
-from demo.scenario.flash_sale import FlashSale, SaleOptions, checked
+from demo.scenario.flash_sale import FlashSale, SaleOptions, reconcile
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, until
 from tests.support.shop.paid_shop import PaidShop
@@ -52,7 +52,7 @@ def test_the_result_comes_from_the_orders(
     """`orders` has the user of each order. User 7 is a buyer, who was told of the orders 1 and 2."""
     rest: dict[str, Any] = {"state": "confirmed", "captured": 1, "lines": [{"sku": "a", "quantity": 2, "cancelled": 0}]}
     bodies = [{"id": order, "user_id": user, **rest} for order, user in orders.items()]
-    sale = checked(Sale("a", units=4, left=left), bodies, {1: 2, 2: 2}, {7})
+    sale = reconcile(Sale("a", units=4, left=left), bodies, {1: 2, 2: 2}, {7})
     assert (sale.state, sale.sold, sale.oversold) == ("failed" if failure else "done", sold, oversold)
     assert failure in sale.failure
 

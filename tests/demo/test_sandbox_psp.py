@@ -14,7 +14,7 @@ from aiohttp import web
 
 from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.connection_faults import ConnectionFaults
-from demo.sandbox.failures import CARDS, OF_RESPONSES, TOKENS, Failure, Failures, Plan, Settings
+from demo.sandbox.failures import CARDS, REQUEST_FAILURES, TOKENS, Failure, Failures, Plan, Settings
 from demo.sandbox.records import OperationKind
 from services.orders.providers.provider import (
     Authorise,
@@ -349,20 +349,20 @@ async def test_declines_by_chance_stay(tmp_path: Path) -> None:
 
 def test_the_seed_decides_the_failures() -> None:
     def drawn(seed: int, keys: list[str]) -> dict[str, list[Failure | None]]:
-        failures = Failures(Settings(seed=seed, rates=dict.fromkeys(OF_RESPONSES, 0.1)))
-        return {key: [failures.of_response(key, OperationKind.AUTHORISE, Plan()) for _ in range(3)] for key in keys}
+        failures = Failures(Settings(seed=seed, rates=dict.fromkeys(REQUEST_FAILURES, 0.1)))
+        return {key: [failures.for_request(key, OperationKind.AUTHORISE, Plan()) for _ in range(3)] for key in keys}
 
     keys = [f"{number}:1:authorise" for number in range(1000)]
     assert drawn(1, keys) == drawn(1, keys[::-1])
     assert drawn(1, keys) != drawn(2, keys)
     counts = Counter(one for three in drawn(1, keys).values() for one in three)
     # 3,000 draws with probability 0.1 have a standard deviation of 16. Five of them are allowed.
-    assert all(abs(counts[failure] - 300) < 82 for failure in OF_RESPONSES), counts
+    assert all(abs(counts[failure] - 300) < 82 for failure in REQUEST_FAILURES), counts
 
 
 async def test_with_all_failures_there_is_still_one_charge_per_key(tmp_path: Path) -> None:
     """The caller follows the rules: it asks again until it gets a response."""
-    rates = dict.fromkeys(OF_RESPONSES, 0.08) | {"decline": 0.2}
+    rates = dict.fromkeys(REQUEST_FAILURES, 0.08) | {"decline": 0.2}
     async with Psp(tmp_path, seed=3, rates=rates, hold_ms=20, late_ms=20, slow_ms=20) as psp:
 
         async def pay(payment: Authorise) -> Result:

@@ -17,7 +17,7 @@ import pytest
 from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.failures import Failure, Settings
 from demo.sandbox.journal import FILE_NAME, Journal, JournalDamaged
-from demo.sandbox.process import run, settings_of
+from demo.sandbox.process import parse_settings, run
 from services.orders.providers.provider import (
     Authorise,
     Capture,
@@ -236,12 +236,12 @@ def test_the_process_refuses_invalid_options(tmp_path: Path) -> None:
     refused("journal_unusable")
     refused("address_not_loopback", host="0.0.0.0")
     asyncio.run(journal.close())
-    assert settings_of(3, ("slow=0.25", "decline=1")) == Settings(
+    assert parse_settings(3, ("slow=0.25", "decline=1")) == Settings(
         seed=3, rates={Failure.SLOW: 0.25, Failure.DECLINE: 1}
     )
     for wrong in ("nonsense=0.5", "slow=2", "slow=", "slow"):
         with pytest.raises(ValueError):
-            settings_of(0, (wrong,))
+            parse_settings(0, (wrong,))
 
 
 async def test_the_real_process_also_resets_and_holds_connections(tmp_path: Path) -> None:

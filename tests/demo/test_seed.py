@@ -13,11 +13,11 @@ import pytest
 
 import kvstore
 from demo.seed.assortment import CATEGORIES
-from demo.seed.drawings import SHAPES, draw, image_for, motif_of
-from demo.seed.load import can_sign_in, load_images, load_products, load_users, wanted_images
-from demo.seed.outlines import polygons_of
-from demo.seed.people import user
-from demo.seed.products import product
+from demo.seed.drawings import SHAPES, draw, image_for, motif_for
+from demo.seed.load import can_sign_in, load_images, load_products, load_users, variant_motifs
+from demo.seed.outlines import parse_drawing
+from demo.seed.people import generate_user
+from demo.seed.products import generate_product
 from services.contracts.addresses import checked_address
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.resizing import resize_upload
@@ -58,14 +58,16 @@ async def check_stock(store: kvstore.Client) -> None:
 
 
 def test_the_same_seed_makes_the_same_shop() -> None:
-    assert [product(7, number) for number in (1, 26, 4999)] == [product(7, number) for number in (1, 26, 4999)]
-    assert user(7, 3, PASSWORD) == user(7, 3, PASSWORD)
-    assert product(7, 1) != product(8, 1)
-    assert user(7, 3, PASSWORD) != user(8, 3, PASSWORD)
+    assert [generate_product(7, number) for number in (1, 26, 4999)] == [
+        generate_product(7, number) for number in (1, 26, 4999)
+    ]
+    assert generate_user(7, 3, PASSWORD) == generate_user(7, 3, PASSWORD)
+    assert generate_product(7, 1) != generate_product(8, 1)
+    assert generate_user(7, 3, PASSWORD) != generate_user(8, 3, PASSWORD)
 
 
 def test_the_seed_makes_a_complete_catalogue() -> None:
-    products = [product(1, number) for number in range(1, 5001)]
+    products = [generate_product(1, number) for number in range(1, 5001)]
     assert len({each.sku for each in products}) == len({each.product.name for each in products}) == 5000
     per_category = collections.Counter(each.category for each in products)
     assert len(per_category) == len(CATEGORIES) == 25
@@ -84,7 +86,7 @@ def test_the_seed_makes_a_complete_catalogue() -> None:
 
 
 def test_the_seed_makes_different_people() -> None:
-    people = [user(1, number, PASSWORD) for number in range(1, 2001)]
+    people = [generate_user(1, number, PASSWORD) for number in range(1, 2001)]
     assert len({each.account.email for each in people}) == 2000
     assert all(each.account.email.isascii() for each in people)
     assert {len(each.addresses) for each in people} == {1, 2, 3}
@@ -96,9 +98,9 @@ def test_the_seed_makes_different_people() -> None:
 
 def test_each_thing_has_a_drawing() -> None:
     for thing in (thing for category in CATEGORIES for thing in category.things):
-        assert motif_of(thing.noun, 0).drawing != SHAPES["parcel"], thing.noun
-    inks = {polygon.ink for drawing in set(SHAPES.values()) for polygon in polygons_of(drawing)}
-    draw(motif_of("A cup", 0)._replace(drawing=";".join(f"{ink} dot 0 0 1" for ink in inks)))  # each ink has a colour
+        assert motif_for(thing.noun, 0).drawing != SHAPES["parcel"], thing.noun
+    inks = {polygon.ink for drawing in set(SHAPES.values()) for polygon in parse_drawing(drawing)}
+    draw(motif_for("A cup", 0)._replace(drawing=";".join(f"{ink} dot 0 0 1" for ink in inks)))  # each ink has a colour
 
 
 def test_the_name_decides_the_image() -> None:
@@ -108,14 +110,14 @@ def test_the_name_decides_the_image() -> None:
         ("French Press, 1 cup", "french press"),
         ("杯", "parcel"),
     ):
-        assert motif_of(name, 0).drawing == SHAPES[shape]
-    assert motif_of("Copper Cup, sea blue", 1) == motif_of("A blue mug", 2) != motif_of("A red mug", 2)
+        assert motif_for(name, 0).drawing == SHAPES[shape]
+    assert motif_for("Copper Cup, sea blue", 1) == motif_for("A blue mug", 2) != motif_for("A red mug", 2)
     assert image_for("A cup") == image_for("A cup")
     assert resize_upload(image_for("A cup")).files
 
 
 def test_neighbours_in_a_small_shop_look_different() -> None:
-    first = [next(iter(wanted_images(1, number).values())) for number in range(1, 97)]
+    first = [next(iter(variant_motifs(1, number).values())) for number in range(1, 97)]
     assert all(one != other for one, other in itertools.pairwise(first))
 
 
@@ -128,7 +130,7 @@ async def test_products_are_as_the_service_would_have_written_them(store: kvstor
     assert (loading.created, loading.existing, sum(told)) == (100, 0, 100)
     await check_indexes(store)
     await check_stock(store)
-    wanted = next(each for each in (product(1, number) for number in range(1, 101)) if each.product.options)
+    wanted = next(each for each in (generate_product(1, number) for number in range(1, 101)) if each.product.options)
     loaded = await Catalogue(store).by_sku(wanted.sku)
     assert loaded is not None
     async with Shop(store, with_users=False) as shop:
@@ -150,7 +152,7 @@ async def test_only_products_without_an_image_get_one(store: kvstore.Client) -> 
     await load_products(store, 1, 4, ignore)
     async with Shop(store, with_users=False) as shop:
         staff = await shop.staff()
-        own = await give(shop, staff, RED, product(1, 2).sku)
+        own = await give(shop, staff, RED, generate_product(1, 2).sku)
         loadings = await asyncio.gather(*(load_images(store, 1, 5, ignore) for _ in range(2)))
         assert sum(loading.created for loading in loadings) == 3
         products = [decode_product(one.value) async for one in store.scan(prefix=b"orders/product/")]
@@ -165,7 +167,7 @@ async def test_users_sign_in_and_have_their_addresses(shop: Shop) -> None:
     assert (loading.created, loading.existing) == (40, 0)
     for prefix in (b"users/user/", EMAILS, NEWEST, ROLES, b"users/audit/entry/"):
         assert len(await keys(shop.store, prefix)) >= 40, prefix
-    wanted = user(1, 7, PASSWORD)
+    wanted = generate_user(1, 7, PASSWORD)
     person = await shop.sign_in(wanted.account.email, PASSWORD)
     me = await (await shop.users.get("/v1/users/me", headers=person.at_users)).json()
     assert (me["name"], me["age"], me["role"]) == (wanted.account.name, wanted.account.age, "customer")
@@ -200,7 +202,7 @@ async def test_loading_again_changes_no_existing_records(store: kvstore.Client) 
     assert (products.created, products.existing, users.created, users.existing) == (0, 100, 0, 50)
     assert sum(told) == 150
     assert await keys(store, b"") == whole
-    assert await can_sign_in(store, user(1, 1, PASSWORD).account.email, PASSWORD)
+    assert await can_sign_in(store, generate_user(1, 1, PASSWORD).account.email, PASSWORD)
 
 
 async def test_two_simultaneous_runs_load_everything_once(store: kvstore.Client) -> None:
@@ -234,7 +236,7 @@ async def test_the_command(tmp_path: Path) -> None:
         assert (first["users_created"], first["users_existing"]) == (10, 0)
         async with cluster.client() as store:
             assert all([decode_product(one.value).pictures async for one in store.scan(prefix=b"orders/product/")])
-        assert (first["email"], first["password"]) == (user(1, 1, PASSWORD).account.email, PASSWORD)
+        assert (first["email"], first["password"]) == (generate_user(1, 1, PASSWORD).account.email, PASSWORD)
         code, out = await command(*arguments, main="demo")
         assert code == 0, out
         assert "0 new products (12 existed), 0 new users (10 existed)" in out

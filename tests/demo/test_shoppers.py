@@ -13,8 +13,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from demo.shoppers.accounts import Account
-from demo.shoppers.client import Broken, GaveUp, Refused, ServiceClient
-from demo.shoppers.ledger import THE_ORDER, Ledger, OrderNote
+from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
+from demo.shoppers.ledger import WHOLE_ORDER, Ledger, TrackedOrder
 from demo.shoppers.simulation import Options, Simulation, StaffCredentials
 from demo.shoppers.tally import Histogram, Tally
 from services.shared.http.responses import problem_response
@@ -65,7 +65,7 @@ async def test_a_shopper_gives_up() -> None:
         return problem("overloaded")
 
     async with wire_to(respond, patience_s=0.1) as (wire, tally):
-        with pytest.raises(GaveUp):
+        with pytest.raises(RetryTimeout):
             await wire.send("GET", "/v1/orders")
     assert tally.error_count == 0
 
@@ -79,7 +79,7 @@ async def test_an_expected_problem_does_not_count_as_an_error() -> None:
             await wire.send("POST", "/v1/orders", allowed=("insufficient_stock",))
         assert refused.value.code == "insufficient_stock"
         assert tally.error_count == 0
-        with pytest.raises(Broken, match="not expected here"):
+        with pytest.raises(UnexpectedResponse, match="not expected here"):
             await wire.send("POST", "/v1/orders")
         assert tally.error_count == 1
 
@@ -101,7 +101,7 @@ async def test_any_other_answer_is_an_error(response: Callable[[], web.Response]
         return response()
 
     async with wire_to(respond) as (wire, tally):
-        with pytest.raises(Broken):
+        with pytest.raises(UnexpectedResponse):
             await wire.send("GET", "/v1/orders", allowed=("not_found",))
         assert why in tally.stories[0]
 
@@ -113,7 +113,7 @@ async def test_a_gap_in_a_stream_of_events_is_an_error() -> None:
     async with wire_to(respond) as (wire, tally):
         events = wire.stream("/v1/orders/{}/events/stream", 1, token="t", after=0)
         assert (await anext(events)).seq == 1
-        with pytest.raises(Broken, match="received event 3, expected 2"):
+        with pytest.raises(UnexpectedResponse, match="received event 3, expected 2"):
             await anext(events)
     assert tally.error_count == 1
 
@@ -137,11 +137,11 @@ class Told:
         self.ledger = Ledger(self.tally)
         self.account = Account(1, "a@example.com", "a password", wire, wire, Random(1))
         self.account.user_id = 1
-        placement = self.ledger.asks(self.account, {"cup": 2})
-        self.note: OrderNote = self.ledger.placed(placement, order_body())
+        placement = self.ledger.record_request(self.account, {"cup": 2})
+        self.note: TrackedOrder = self.ledger.placed(placement, order_body())
 
     def saw(self, **changes: Any) -> str:
-        self.ledger.saw_order(self.note, self.note.known(), order_body(**changes))
+        self.ledger.check_order(self.note, self.note.snapshot(), order_body(**changes))
         return " ".join(story.partition(":")[0] for story in self.tally.stories)
 
 
@@ -171,7 +171,7 @@ async def test_a_normal_order_is_not_an_error() -> None:
         [order_body(state="completed", captured=10, refunded=3)], [{"attempt": 1, "state": "captured"}]
     ) as it:
         assert it.saw(state="confirmed", captured=10) == ""
-        it.ledger.saw(it.note, it.note.known(), ("payment", 1), "authorising")
+        it.ledger.saw(it.note, it.note.snapshot(), ("payment", 1), "authorising")
         assert await it.ledger.read_back([it.account]) == 1
         assert it.tally.stories == []
         assert it.note.state == "completed"
@@ -197,9 +197,9 @@ async def test_an_acknowledged_state_must_not_be_lost(changes: dict[str, Any], c
 
 async def test_an_overtaken_answer_is_not_an_error() -> None:
     async with told() as it:
-        before = it.note.known()
+        before = it.note.snapshot()
         it.saw(state="completed")
-        it.ledger.saw_order(it.note, before, order_body())
+        it.ledger.check_order(it.note, before, order_body())
         assert it.tally.stories == []
         assert it.note.state == "completed"
 
@@ -213,14 +213,16 @@ async def test_an_order_that_is_not_listed_is_lost() -> None:
 
 async def test_an_order_that_nobody_placed_is_an_error() -> None:
     async with told([order_body(9), order_body(8), order_body()]) as it:
-        it.ledger.asks(it.account, {"cup": 2})  # and got no response, so one of the two orders may be its result
+        it.ledger.record_request(
+            it.account, {"cup": 2}
+        )  # and got no response, so one of the two orders may be its result
         await it.ledger.read_back([it.account])
         assert [story.partition(":")[0] for story in it.tally.stories] == ["order_unasked"]
 
 
 async def test_orders_from_before_the_run_are_ignored() -> None:
     async with told([order_body(), order_body(6)]) as it:
-        it.account.newest_before = 6
+        it.account.baseline_order_id = 6
         await it.ledger.read_back([it.account])
         assert it.tally.stories == []
 
@@ -228,10 +230,10 @@ async def test_orders_from_before_the_run_are_ignored() -> None:
 async def test_an_acknowledged_payment_that_is_missing_is_an_error() -> None:
     async with told(parts=[{"attempt": 1, "state": "captured"}]) as it:
         for attempt in (1, 2):
-            it.ledger.saw(it.note, it.note.known(), ("payment", attempt), "created")
+            it.ledger.saw(it.note, it.note.snapshot(), ("payment", attempt), "created")
         await it.ledger.read_back([it.account])
         assert it.tally.stories == ["part_lost: order 7 has no payment 2"]
-        assert it.note.states[THE_ORDER] == "pending_payment"
+        assert it.note.states[WHOLE_ORDER] == "pending_payment"
 
 
 # --- counts, and the order of visits ----------------------------------------------------------------------------------
@@ -258,7 +260,7 @@ async def test_a_run_fails_if_the_services_give_wrong_answers() -> None:
         url = str(server.make_url(""))
         options = Options(users_urls=[url], orders_urls=[url], accounts=1, hot_products=1)
         simulation = Simulation(options, StaffCredentials("staff@example.com", "x"), session)
-        with pytest.raises(Broken):
+        with pytest.raises(UnexpectedResponse):
             await simulation.prepare()
         assert simulation.tally.error_count == 1
 
@@ -266,6 +268,6 @@ async def test_a_run_fails_if_the_services_give_wrong_answers() -> None:
 async def test_a_parcel_that_comes_back_is_not_an_error() -> None:
     async with told() as it:
         for state in ("shipped", "returned_to_sender"):
-            it.ledger.saw(it.note, it.note.known(), ("shipment", 1), state)
+            it.ledger.saw(it.note, it.note.snapshot(), ("shipment", 1), state)
         assert it.tally.stories == []
         assert it.note.states["shipment", 1] == "returned_to_sender"

@@ -25,7 +25,7 @@ from bench.sale.orders import STOCK
 from bench.visit.browser import Browser
 from bench.visit.measure import Load, Run
 from bench.visit.visitors import PASSWORD, SEED, Catalogue, Plan, Storefront, email_of
-from demo.seed.load import seed_image, wanted_images
+from demo.seed.load import seed_image, variant_motifs
 from demo.seed.products import SeedProduct
 from services.pages.visitor.visit import SHARED_TTL_S
 from tests.support.rig.cluster import ROOT, free_ports
@@ -146,7 +146,7 @@ def _export(catalogue: Catalogue, customers: int, directory: Path) -> Path:
     for rank, one in enumerate(catalogue.products):
         given, is_bestseller = one.product, rank < len(catalogue.bestsellers)
         # The small file has 400 pixels, as Oscar's largest thumbnail does.
-        images = map(seed_image, wanted_images(SEED, _number(one)).values())
+        images = map(seed_image, variant_motifs(SEED, _number(one)).values())
         files = {f"{image.hash}.webp": image.files["small"] for image in images}
         for name, content in files.items():
             (media / name).write_bytes(content)

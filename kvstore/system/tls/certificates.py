@@ -83,7 +83,7 @@ class NodeContexts(Struct, frozen=True):
 class Reloader(Generic[T]):
     """Caches a value loaded from files, and reloads it within a second of any of them changing.
 
-        key = Reloader((path,), lambda: read_key(path), log.error)
+        key = Reloader((path,), lambda: validate_key(path), log.error)
         key.get()
 
     All certificate and secret files are read through this class, so they can be replaced without a restart.

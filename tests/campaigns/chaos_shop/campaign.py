@@ -33,7 +33,7 @@ import msgspec
 import kvstore
 from demo.shoppers.accounts import Account
 from demo.shoppers.client import Refused
-from demo.shoppers.command import ShoppersReport, report_of, staff_of
+from demo.shoppers.command import ShoppersReport, build_report, create_staff_account
 from demo.shoppers.simulation import Options as ShoppersOptions
 from demo.shoppers.simulation import Simulation
 from services.admin.audit.credit import CreditBooks
@@ -181,7 +181,7 @@ class ShopChaos(Campaign[Options]):
             provider = ProviderControl(session, shop.url("psp"))
             chance = random.Random(options.seed)
             messages.answer = lambda: "451 try again later" if chance.random() < _EMAILS_REFUSED else TAKEN
-            shoppers, staff = self._shoppers(shop), await staff_of(shop.clusters[Service.USERS].endpoints)
+            shoppers, staff = self._shoppers(shop), await create_staff_account(shop.clusters[Service.USERS].endpoints)
             stripe.shop_urls = shoppers.orders_urls
             with self.collecting("wrong responses from the services"):
                 async with Simulation.open(shoppers, staff) as simulation:
@@ -341,7 +341,7 @@ class ShopChaos(Campaign[Options]):
     # --- the end ------------------------------------------------------------------------------------------------------
 
     async def _end(self, world: World) -> None:
-        """Check everything after the last fault. Raises Violation, `GaveUp` and `Broken`."""
+        """Check everything after the last fault. Raises Violation, `RetryTimeout` and `Broken`."""
         shop, store, simulation, leavers, provider, stripe, late_money, messages = world
         self.say("no more faults; waiting until all work is done")
         healed_at = self.now()
@@ -361,7 +361,7 @@ class ShopChaos(Campaign[Options]):
             await self._quiet(stores, world)
             self.say("reading back everything that was acknowledged")
             read_back = await simulation.read_back()
-            self.figures.shoppers = report_of(simulation, self.now(), read_back)
+            self.figures.shoppers = build_report(simulation, self.now(), read_back)
             of_restore: dict[str, int] = {}
             if self.options.has_outages:
                 self.say("the cluster of orders is lost, and an older backup is restored")
@@ -449,16 +449,16 @@ class ShopChaos(Campaign[Options]):
     async def _one_more(self, simulation: Simulation, number: int) -> bool:
         account = simulation.accounts[number % len(simulation.accounts)]
         lines = {simulation.skus[number % len(simulation.skus)]: 1}
-        placement = simulation.ledger.asks(account, lines)
+        placement = simulation.ledger.record_request(account, lines)
         body = {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]}
         order = (await account.do("/v1/orders", key=uuid.uuid4().hex, body=body)).body
         note = simulation.ledger.placed(placement, order)
         await account.do("/v1/orders/{}/payments", note.id, key=uuid.uuid4().hex, body={"token": "tok_ok"})
 
         async def is_confirmed() -> bool:
-            known = note.known()
+            known = note.snapshot()
             found = (await account.ask("GET", "/v1/orders/{}", note.id)).body
-            simulation.ledger.saw_order(note, known, found)
+            simulation.ledger.check_order(note, known, found)
             return bool(found["state"] == "confirmed" and found["payment_status"] == "paid")
 
         try:

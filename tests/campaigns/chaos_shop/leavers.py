@@ -23,7 +23,7 @@ import jwt
 
 import kvstore
 from demo.shoppers.accounts import ADDRESS
-from demo.shoppers.client import Broken, GaveUp, Refused, ServiceClient
+from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
 from demo.shoppers.simulation import Simulation
 from demo.shoppers.tally import Tally
 from services.shared.store.owners import Service
@@ -66,11 +66,11 @@ class Leavers:
         self._numbers = count()
 
     async def run(self, simulation: Simulation) -> None:
-        """Let people come while the shop is open. Raises `GaveUp` if the user service does not come back."""
+        """Let people come while the shop is open. Raises `RetryTimeout` if the user service does not come back."""
 
         async def one_after_the_other(*, buys: bool) -> None:
             while simulation.is_open:
-                with suppress(Broken):  # the tally has it
+                with suppress(UnexpectedResponse):  # the tally has it
                     await self._visit(self._chance.choice(simulation.skus) if buys else "")
                 await asyncio.sleep(self._chance.uniform(0.0, _PAUSE_S))
 
@@ -109,7 +109,7 @@ class Leavers:
         allowed = ("insufficient_stock", "order_state")
         more: dict[str, Any] = {"token": token, "headers": address, "allowed": allowed}
         send = self._chance.choice(self._orders).send
-        with suppress(Refused, GaveUp):
+        with suppress(Refused, RetryTimeout):
             body = {"lines": [{"sku": sku, "quantity": 1}], "ship_to": ADDRESS}
             order = (await send("POST", "/v1/orders", body=body, key=uuid.uuid4().hex, **more)).body
             card = {"token": "tok_ok"}
@@ -122,7 +122,9 @@ class Leavers:
     async def watch(self, store: kvstore.Client) -> None:
         """Take the ends that have arrived out of `waiting`, until cancelled. `store` is that of orders."""
         while True:
-            with suppress(kvstore.Unavailable, GaveUp, Broken):  # orders is unavailable, or the tally has the error
+            with suppress(
+                kvstore.Unavailable, RetryTimeout, UnexpectedResponse
+            ):  # orders is unavailable, or the tally has the error
                 for end in list(self.waiting):
                     if await self._has_arrived(store, end):
                         self.waiting.remove(end)

@@ -14,14 +14,14 @@ from typing import Any
 import aiohttp
 
 from demo.sandbox.adapter import SandboxProvider, open_sandbox, sandbox_secrets
-from demo.sandbox.failures import OF_RESPONSES, OF_WEBHOOKS, Failure
+from demo.sandbox.failures import REQUEST_FAILURES, WEBHOOK_FAILURES, Failure
 
 _POLL_EVERY_S = 0.5
 _TIMEOUT = aiohttp.ClientTimeout(3.0)
 # One request in six gets no plain response, and one webhook in eight is delivered wrongly or late.
 RATES: dict[str, float] = {
-    **{str(kind): 0.02 for kind in OF_RESPONSES},
-    **{str(kind): 0.03 for kind in OF_WEBHOOKS},
+    **{str(kind): 0.02 for kind in REQUEST_FAILURES},
+    **{str(kind): 0.03 for kind in WEBHOOK_FAILURES},
     str(Failure.DECLINE): 0.04,
 }
 

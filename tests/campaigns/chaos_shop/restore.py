@@ -86,7 +86,7 @@ async def _paid(buyer: Account, sku: str) -> int:
     """Place an order, and return its id when it is paid."""
     body = {"lines": [{"sku": sku, "quantity": 1}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
     if isinstance(buyer, Guest):
-        order = buyer.take_order(await _do(buyer, "/v1/guest-orders", body=body | {"contact": {"email": buyer.email}}))
+        order = buyer.adopt_order(await _do(buyer, "/v1/guest-orders", body=body | {"contact": {"email": buyer.email}}))
     else:
         order = await _do(buyer, "/v1/orders", body=body)
 

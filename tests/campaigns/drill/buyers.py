@@ -197,7 +197,7 @@ class Buyers:
 
     async def _shop(self, buyer: Customer) -> None:
         while True:
-            placement = self.ledger.asks(buyer.account, {SKU: 1})
+            placement = self.ledger.record_request(buyer.account, {SKU: 1})
             asked_s = monotonic()
             order = await buyer.order()
             self.orders.append(Order(asked_s, monotonic()))

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from demo.seed.people import user
+from demo.seed.people import generate_user
 from kvstore.backup.format import read_backup
 from services.shared.auth.public_keys import FETCH_EVERY_S, JWKS_PATH
 from services.shared.store.owners import Service
@@ -90,7 +90,7 @@ class Drill(Campaign[Options]):
         seed, users = ("seed", f"--users={_SEEDED}", "--products=20", "--json"), shop.url_of("users", at=Service.USERS)
         await shop.command(*seed, key="orders", main="demo", KVSTORE_USERS_URL=users)
         for number in range(1, _SEEDED + 1):
-            person = user(1, number, shop.secrets["SEED_PASSWORD"])
+            person = generate_user(1, number, shop.secrets["SEED_PASSWORD"])
             self._traces.add("email", person.account.email)
             self._traces.add("name", *(address.name for address in person.addresses))
             self._traces.add("postal address", *(address.line1 for address in person.addresses))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from demo.shoppers.command import staff_of
+from demo.shoppers.command import create_staff_account
 from demo.shoppers.simulation import Options, Simulation
 from kvstore import Client, Put
 from kvstore.client.coordination.lock import LOCK_TTL_S
@@ -71,7 +71,7 @@ async def test_the_shop_keeps_selling_while_the_disk_of_the_leader_hangs(tmp_pat
             users_urls=[shop.url("users")], orders_urls=[shop.url("orders 1"), shop.url("orders 2")],
             shoppers=8, accounts=4, hot_products=4, patience_s=5.0,
         )  # fmt: skip
-        async with Simulation.open(options, await staff_of(cluster.endpoints)) as simulation:
+        async with Simulation.open(options, await create_staff_account(cluster.endpoints)) as simulation:
             await together(simulation.run(math.inf), hang_the_leader(cluster, simulation, where))
             await simulation.read_back()
         assert not simulation.tally.stories

@@ -647,7 +647,9 @@ async def test_a_payment_of_which_1_0_0_captured_a_part_goes_on(paid: PaidShop, 
         await orders.apply(order["id"], lambda draft: draft.put(payment_rules.capture(draft, 1), capture_amount=1000))
 
     def hold_the_rest(charge: Any, amount: int, _: str) -> Any:
-        return sandbox_rules._next(charge, status=ChargeStatus.PARTIALLY_CAPTURED, captured=charge.captured + amount)
+        return sandbox_rules._next_version(
+            charge, status=ChargeStatus.PARTIALLY_CAPTURED, captured=charge.captured + amount
+        )
 
     with patch.object(sandbox_rules, "capture", hold_the_rest):
         await capture_a_part()
