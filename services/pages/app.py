@@ -1,4 +1,4 @@
-"""The pages for browsers: the shop and the back office. docs/shop/pages.md shows them."""
+"""Build the web application that serves the storefront and the back office (docs/shop/pages.md)."""
 
 from __future__ import annotations
 
@@ -71,8 +71,8 @@ from services.shared.telemetry import tracing
 from services.shared.telemetry.logs import AccessLog
 from services.shared.time_zone import shop_zone
 
-_SECRET_CHARS_MIN = 24  # anybody can get a cookie, and try secrets on it without limit
-_ASK_AGAIN_S = 1.0  # the pages may start before the order service, and should soon show the shop's name
+_SECRET_CHARS_MIN = 24  # anyone can obtain a cookie and brute-force the secret offline
+_ASK_AGAIN_S = 1.0  # short, because the storefront may start before the order service
 _PARTS = (
     products,
     product,
@@ -117,14 +117,16 @@ def checked_site(
     *,
     has_cache: bool = True,
 ) -> Site:
-    """Return the settings for these options. Raises `CannotServe`, and `kvstore.StartupError` if the file with the
-    secret cannot be used."""
+    """Validate the command-line options and return the site settings.
+
+    Raises `CannotServe` if an option is invalid, and `kvstore.StartupError` if the secret is unusable.
+    """
     for option, url in (("--public-url", public_url), ("--console-url", console_url)):
         if url:
             check_service_url(option, url, insecure=True)
     if public_url.startswith("http:") and not is_loopback(urlsplit(public_url).hostname or ""):
-        why = "browsers on other machines get the cookies only over https. See docs/shop/pages.md, In production"
-        raise CannotServe("startup_failed", f"--public-url (SHOP_URL of `make shop`) must begin with https: {why}")
+        why = 'remote browsers accept the cookies only over https. See "In production" in docs/shop/pages.md'
+        raise CannotServe("startup_failed", f"--public-url (SHOP_URL for `make shop`) must start with https: {why}")
     overlay = Overlay(Path(overlay_folder)) if overlay_folder else NO_OVERLAY
     check_templates(overlay)
     overlay.warn()
@@ -142,7 +144,7 @@ def checked_site(
 
 def _checked_secret(secret: str) -> str:
     if min(map(len, secret.splitlines())) < _SECRET_CHARS_MIN:
-        raise kvstore.StartupError(f"PAGES_SECRET needs at least {_SECRET_CHARS_MIN} random characters in each line")
+        raise kvstore.StartupError(f"PAGES_SECRET needs at least {_SECRET_CHARS_MIN} random characters on each line")
     return secret
 
 
@@ -155,7 +157,7 @@ def create_app(
     open_extension: OpenExtension | None = None,
     file_cache: Path | None = None,
 ) -> web.Application:
-    """Make the application. Only an extension uses `store`, so the pages start without a store."""
+    """Create the application. Only extensions use `store`, so it need not be reachable at startup."""
     pages = [page for part in _PARTS for page in part.PAGES]
     extension = open_extension(store, site) if open_extension is not None else None
     if extension is not None:
@@ -172,7 +174,7 @@ def create_app(
     add_admitted_routes(app, routes, lambda request: app[GATE].enter(request, Stage.FILE, time.time()))
 
     async def running(_: web.Application) -> AsyncIterator[None]:
-        # Requests in flight and streams have their own limits. With one more here, streams could keep pages waiting.
+        # Requests and streams are limited elsewhere. A connection limit here would let streams starve page requests.
         async with aiohttp.ClientSession(
             connector=create_connector(limit=0),
             cookie_jar=aiohttp.DummyCookieJar(),
@@ -190,7 +192,10 @@ def create_app(
 
 
 async def _keep_fresh(backends: Backends) -> None:
-    """Poll the shop's name, logo and top categories, so that no page waits for them. A failure keeps the old ones."""
+    """Poll the shop's name, logo and top-level categories, so that requests never wait for them.
+
+    If a poll fails, the previous values remain in use.
+    """
     is_known = False
     while True:
         is_up = await backends.known_shop.refresh()

@@ -1,4 +1,4 @@
-"""`python -m services.pages`: runs the pages for browsers."""
+"""The `python -m services.pages` command, which runs the storefront and the back office."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from services.shared.serving.serve import check_service_url, is_loopback, load_f
 @click.command(cls=Command)
 @endpoints_option("pages")
 @serving_options(8000)
-@click.option("--users-url", default=USERS_URL, show_default=True, help="Address of the user service.")
-@click.option("--orders-url", default=ORDERS_URL, show_default=True, help="Address of the order service.")
-@click.option("--public-url", default="", help="The public URL of the pages, if they are behind a proxy.")
+@click.option("--users-url", default=USERS_URL, show_default=True, help="URL of the user service.")
+@click.option("--orders-url", default=ORDERS_URL, show_default=True, help="URL of the order service.")
+@click.option("--public-url", default="", help="Public URL of the storefront, if it is behind a proxy.")
 @overlay_option
-@click.option("--console-url", default="", help="The address of `kvstore console`. Staff get a link to it.")
+@click.option("--console-url", default="", help="URL of `kvstore console`, shown to staff as a link.")
 @click.option(
     "--cache/--no-cache", default=True,
     help="Cache lists, product pages and legal texts for a few seconds. Images are always cached.",
@@ -31,7 +31,7 @@ from services.shared.serving.serve import check_service_url, is_loopback, load_f
 )  # fmt: skip
 @click.option(
     "--extension", default="", metavar="MODULE:FUNCTION",
-    help="Add pages and test cards to a shop that only this machine can reach. See services/pages/extension.py.",
+    help="Load extra pages and test cards. For local use only. See services/pages/extension.py.",
 )  # fmt: skip
 def main(
     users_url: str,
@@ -44,13 +44,13 @@ def main(
     extension: str,
     **options: Any,
 ) -> None:
-    """Run the web pages: the storefront and the back office.
+    """Run the storefront and the back office.
 
-    They need both services, and ask the store only for its status. To try them, type `make run`.
+    Requires the user and order services. The store is only queried for its status. For a demo, use `make run`.
 
     \b
     Variables:
-      KVSTORE_URL           the cluster against which the pages check their clock
+      KVSTORE_URL           the cluster that the local clock is checked against
       KVSTORE_CLUSTER_FILE  a file that records its cluster id
       PAGES_SECRET          encrypts the cookies. Default: a new file in data/secrets
       SHOP_LANGUAGE         the default language, such as de, the same for all processes. Default: en
@@ -66,7 +66,7 @@ def main(
     site = checked_site(users_url, orders_url, public_url, overlay, console_url, has_cache=cache)
     if extension and (not is_loopback(options["host"]) or options["workers"] > 1):
         raise click.UsageError(
-            "--extension is only for trying the shop. It needs --host 127.0.0.1, and only one worker"
+            "--extension is for local testing only. It requires --host 127.0.0.1 and a single worker"
         )
     open_extension = load_function(extension) if extension else None
     serve("pages", partial(create_app, site=site, open_extension=open_extension, file_cache=file_cache), **options)

@@ -1,4 +1,4 @@
-"""Lets an outside module add pages: `python -m services pages --extension module:function`."""
+"""The hook that lets an external module add pages: `python -m services pages --extension module:function`."""
 
 from __future__ import annotations
 
@@ -14,10 +14,12 @@ from services.pages.visitor.visit import Site, TestCard
 
 
 class Extension(Struct, frozen=True, kw_only=True):
-    """More pages. `overlay` is a folder like the owner's, which wins over it. `test_cards` become those of the `Site`.
+    """Additional pages and their resources.
 
-    - `admit` sees each request for any page first, and may raise `Refusal`.
-    - `close` is awaited when the process stops.
+    - `overlay`: an overlay directory. The owner's overlay takes precedence over it.
+    - `test_cards`: replaces `Site.test_cards`.
+    - `admit`: called before every page request. It may raise `Refusal`.
+    - `close`: awaited at shutdown.
     """
 
     pages: Sequence[Page]

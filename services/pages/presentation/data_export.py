@@ -1,7 +1,7 @@
-"""The file with all data of a person, from both services.
+"""Export a customer's personal data from both services as a JSON file.
 
-A customer may have any number of orders. So the file is sent while its pages are read. If a service fails in the
-middle, the connection is broken off, and the browser shows a failed download.
+The file is streamed, because a customer may have any number of orders. If a service fails partway through, the
+connection is aborted and the browser reports a failed download.
 """
 
 from __future__ import annotations
@@ -21,8 +21,10 @@ _ORDERS: Final = "/v1/order-exports"
 
 
 async def export_account(visit: Visit, user_id: str | None = None, guest_email: str = "") -> web.Response:
-    """Return the data of the visitor's account. An admin gets that of `user_id`, and the orders that guests have placed
-    with `guest_email`. Raises `Refusal`."""
+    """Export the visitor's account. Raises `Refusal`.
+
+    Admins can pass `user_id` to export another account, and `guest_email` to include guest orders.
+    """
     path = f"/v1/users/{user_id or 'me'}"
     lists = {
         "orders": await items(visit.orders, _ORDERS, user_id=user_id),
@@ -35,17 +37,20 @@ async def export_account(visit: Visit, user_id: str | None = None, guest_email: 
 
 
 async def export_guest(visit: Visit, email: str) -> web.Response:
-    """Return the orders that guests have placed with this email. Raises `Refusal`."""
+    """Export the guest orders placed with this email address. Raises `Refusal`."""
     return _file("guest-orders.json", b"null", {"orders": await guest_orders(visit, email)})
 
 
 async def guest_orders(visit: Visit, email: str) -> AsyncIterator[Raw]:
-    """Return the exports of a guest's orders, as `items` does."""
+    """Return an iterator over the guest orders placed with this email address, as raw JSON."""
     return await items(visit.orders, _ORDERS, guest_email=email)
 
 
 async def items(service: Service, path: str, **parameters: str | None) -> AsyncIterator[Raw]:
-    """Return all items of a list. The first page is read at once, so that a refusal comes before the file has begun."""
+    """Return an iterator over all items of a paginated list.
+
+    The first page is fetched eagerly, so that errors are raised before the download starts.
+    """
 
     async def read(after: str | None) -> paging.Page[Raw]:
         return await service.get(path, paging.Page[Raw], limit=100, starting_after=after, **parameters)

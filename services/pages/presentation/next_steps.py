@@ -1,4 +1,4 @@
-"""The words for what an order waits for. The order service says whose turn it is."""
+"""Describe an order's pending steps. The order service determines the steps and who must take them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from services.pages.presentation.wording import N_
 from services.pages.visitor.localization import Reader
 
 _WAITS_FOR_GOODS = (ReturnState.APPROVED, ReturnState.PARTIALLY_RECEIVED)
-# By whether the carrier is known, and whether the tracking number is.
+# Keyed by (carrier is known, tracking number is known).
 _ON_ITS_WAY = {
     (True, True): N_("A parcel is on its way with %(carrier)s. Its tracking number is %(tracking)s."),
     (True, False): N_("A parcel is on its way with %(carrier)s."),
@@ -24,20 +24,20 @@ _ON_ITS_WAY = {
 
 
 class Wait(Struct, frozen=True):
-    """One thing that has to happen. `party` is the one who has to do it. `text` is in the reader's language."""
+    """A pending step: the party that must act, and a translated description."""
 
     party: Party
     text: str
 
 
 def _to_ship(order: OrderBody) -> int:
-    """Return how many units of a confirmed order are not shipped yet."""
+    """Return the number of unshipped units, or 0 if the order is not confirmed."""
     units = sum(line.quantity - line.cancelled - line.shipped for line in order.lines)
     return units if order.state is OrderState.CONFIRMED else 0
 
 
 def owed(order: OrderBody) -> int:
-    """Return the price of the units that were not cancelled, with shipping, in minor units."""
+    """Return the order total less cancelled items, in minor units. It includes shipping."""
     return price_without(order.total, [(line, line.cancelled) for line in order.lines])
 
 
@@ -50,7 +50,7 @@ def _waits_for_cash(order: OrderBody) -> bool:
 
 
 def in_short(order: OrderBody) -> str:
-    """Return a message for a list: the first thing that the order waits for. It is empty if there is nothing."""
+    """Return an untranslated label for the order's first pending step, or an empty string."""
     if order.state is OrderState.PENDING_PAYMENT:
         return N_("Payment") if order.expires_at else N_("Shipment")
     if order.state is OrderState.CANCELLING:
@@ -69,7 +69,7 @@ def in_short(order: OrderBody) -> str:
 
 
 def in_full(view: OrderView, reader: Reader) -> list[Wait]:
-    """Return all that the order waits for."""
+    """Return all pending steps of the order."""
     return [Wait(party, reader.text(message, **values)) for party, message, values in _waits(view, reader)]
 
 
@@ -94,7 +94,7 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
 
 
 def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, object]]:
-    """Return the message for a turn, and its values."""
+    """Return the message for a step and the values of its placeholders."""
     order, state = view.order, view.payment.state if view.payment else None
     until: dict[str, object] = {"time": reader.deadline(order.expires_at) if order.expires_at else ""}
     match turn.step:

@@ -1,6 +1,6 @@
-"""An order with all its parts, as its page shows it.
+"""The view model of an order page, and the form actions that customers and staff share.
 
-The order service says which actions the order allows. The page offers these, and knows none of the rules.
+The order service reports which actions are allowed, so the storefront contains none of those rules.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from services.contracts.states import AT_THE_PROVIDER, OrderState, PaymentState
 from services.pages.presentation.wording import EVENTS_FOR_STAFF, N_
 from services.pages.visitor.visit import Visit
 
-_EVENTS_SHOWN = 50  # a usual order has a dozen. A link leads to older ones
+_EVENTS_SHOWN = 50  # a typical order has a dozen; older events are paginated
 
-# No provider works on a bank transfer or on cash. So these states are told in other words.
+# Bank transfers and cash payments involve no provider, so these states are labelled differently.
 _BY_HAND = {"authorising": "created", "authorised": "due_on_delivery", "voided": "cancelled"}
 
 
 class OrderView(OrderPageBody, frozen=True, kw_only=True):
-    """`attention_codes` is empty on the customer's page. `names` has the name of each line, by SKU."""
+    """An order prepared for display. `names` maps SKUs to line names. `attention_codes` is empty for customers."""
 
     names: dict[str, str]
     ship_to: PostalAddress | None
@@ -45,13 +45,16 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
     is_email_blocked: bool = False
 
     def action(self, name: str, number: int | None = None) -> ActionBody | None:
-        """Return an action if the visitor can take it now. `name` is an `OrderAction`. `number` chooses a part."""
+        """Return the named `OrderAction` if the visitor may take it now, or None.
+
+        `number` selects a specific payment, shipment, return or refund.
+        """
         wanted = OrderAction(name)
         return next((one for one in self.actions if one.name is wanted and number in (None, one.number)), None)
 
     @property
     def holds(self) -> list[str]:
-        """The attention codes that are reasons of a hold."""
+        """The attention codes that put the order on hold."""
         return [code for code in self.attention_codes if code in set(HoldReason)]
 
     def name_of(self, sku: str) -> str:
@@ -61,7 +64,10 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
         return tracking_link(parcel.carrier, parcel.tracking)
 
     def is_for_customer(self, event: EventBody) -> bool:
-        """Return whether the customer's history shows an event. It omits provisional grants, and hidden refunds."""
+        """Return whether an event appears in the customer's history.
+
+        Internal events, provisional grants and hidden refunds do not.
+        """
         number = event.data.get("number")
         if event.type.startswith("refund."):
             return any(one.number == number for one in self.refunds)
@@ -70,7 +76,7 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
         return event.type not in EVENTS_FOR_STAFF
 
     def shown_state(self, kind: str, number: int, state: str) -> str:
-        """Return the key in `wording.STATES` for a state of a part, such as payment 2."""
+        """Return the `wording.STATES` key for the state of a payment, shipment, return or refund."""
         if kind == "shipment" and self.order.quote.is_pickup and state in ("shipped", "delivered"):
             return f"pickup_{state}"
         is_by_hand = kind == "payment" and any(one.flow.is_by_hand for one in self.payments if one.attempt == number)
@@ -78,12 +84,12 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
 
     @property
     def payment(self) -> PaymentBody | None:
-        """The newest attempt to pay."""
+        """The latest payment attempt."""
         return self.payments[-1] if self.payments else None
 
     @property
     def is_paying(self) -> bool:
-        """Whether the provider works on a payment. A payment that waits for the customer does not count."""
+        """Whether the provider is processing a payment, as opposed to waiting for the customer."""
         return self.payment is not None and self.payment.state in AT_THE_PROVIDER
 
     @property
@@ -92,36 +98,37 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
 
     @property
     def waiting_flow(self) -> PaymentFlow | None:
-        """The flow of the payment that waits for the customer, or None."""
+        """The flow of the payment that requires customer action, or None."""
         payment = self.payment
         return payment.flow if payment is not None and payment.state is PaymentState.REQUIRES_ACTION else None
 
     @property
     def progress(self) -> int:
-        """How far the order is: 1 placed, 2 paid, 3 shipped, 4 delivered. 0 if it has ended early."""
+        """The progress step: 1 placed, 2 paid, 3 shipped, 4 delivered, or 0 if cancelled or expired."""
         if self.order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
             return int(self.order.state is OrderState.PENDING_PAYMENT)
         return {"shipped": 3, "delivered": 4}.get(self.order.fulfilment_status, 2)
 
 
 def order_path(visit: Visit, rest: str = "") -> str:
-    """Return the path of this page's order in the order service."""
+    """Return the API path of the order in the request URL."""
     return f"/v1/orders/{visit.part('id')}{rest}"
 
 
 async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
-    """Return this page's order. Only staff can read it `with_details`. Raises `Refusal`."""
+    """Fetch the order in the request URL. `with_details` applies only to staff. Raises `Refusal`."""
     get, path, after = visit.orders.get, order_path(visit), visit.parameter("starting_after")
     page = await get(f"{path}/page", OrderPageBody, limit=_EVENTS_SHOWN, starting_after=after)
     visit.shown_event = page.last_event
     fields = msgspec.structs.asdict(page)
-    # The details come second. So the address that staff see is never older than the version in their forms.
+    # Fetch the details last, so that the address shown to staff is never older than the version in their forms.
     if visit.is_staff:
         details = await get(f"{path}/details", StaffOrderBody)
         fields["contact"] = details.contact
         if with_details:
             fields |= {"attention_codes": details.attention_codes, "is_email_blocked": details.is_email_blocked}
-    # Listing the documents issues those that wait. A confirmation has no time for that, and links to its invoice.
+    # Listing documents also issues the pending ones. That would slow down the confirmation page, which only links to
+    # its invoice.
     if page.waiting_documents and (with_details or page.waiting_documents + len(page.documents) > 1):
         fields["documents"] = await get(f"{path}/documents", list[Summary])
     names = {line.sku: line.name for line in page.order.lines}
@@ -129,7 +136,7 @@ async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
 
 
 def order_changes(visit: Visit) -> AsyncGenerator[None, None]:
-    """Yield whenever this page's order has an event that the browser does not show yet."""
+    """Yield whenever the order has an event that the browser has not displayed yet."""
     return visit.orders.changes(order_path(visit, "/events/stream"), lambda: visit.shown_event)
 
 

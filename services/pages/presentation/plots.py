@@ -1,6 +1,6 @@
-"""The geometry of plots. `templates/parts.html` draws it as SVG, so plots also work without JavaScript.
+"""Chart geometry. `templates/parts.html` renders it as SVG, so charts work without JavaScript.
 
-A plot is 1000 wide and 100 high, and the stylesheet stretches it. Its labels are HTML, so they are never stretched.
+A plot measures 1000 by 100 units and is stretched by the stylesheet. Its labels are HTML to avoid distortion.
 """
 
 from __future__ import annotations
@@ -14,12 +14,15 @@ from msgspec import Struct
 
 WIDTH: Final = 1000
 HEIGHT: Final = 100
-_BAR_SHARE: Final = 0.7  # the rest of a bar's place is the gap
+_BAR_SHARE: Final = 0.7  # bar width as a fraction of its slot
 
 
 class Plot(Struct, frozen=True):
-    """`top` is the value at the upper edge. `line` and `area` are paths of SVG. `marks` are places from the left, for
-    vertical lines."""
+    """A chart, ready to render.
+
+    `top` is the maximum of the y axis, `line` and `area` are SVG paths, and `marks` are the x coordinates of vertical
+    markers.
+    """
 
     top: float
     line: str
@@ -30,7 +33,7 @@ class Plot(Struct, frozen=True):
 def curve(
     points: Sequence[tuple[float, float | None]], begin: float, end: float, marks: Iterable[float] = (), top: float = 0
 ) -> Plot:
-    """Return the plot of values over the time from `begin` to `end`. A value that is None leaves a gap."""
+    """Return a line chart of the points between `start` and `end`. A value of None leaves a gap."""
 
     def x_of(moment: float) -> int:
         return round((moment - begin) / (end - begin) * WIDTH)
@@ -48,7 +51,7 @@ def curve(
 
 
 def bars(values: Sequence[int]) -> Plot:
-    """Return a plot with one bar for each value. There must be at least one."""
+    """Return a bar chart. `values` must not be empty."""
     top, place = round_up(max(values)), WIDTH / len(values)
     width = place * _BAR_SHARE
     area = "".join(
@@ -60,7 +63,7 @@ def bars(values: Sequence[int]) -> Plot:
 
 
 def round_up(value: float) -> float:
-    """Return a round number that is at least `value`, and whose half is a whole number: 2, 4, 6, 10, 20, 40."""
+    """Round up to an axis maximum whose half is an integer: 2, 4, 6, 10, 20, 40 and so on."""
     power = 10 ** math.floor(math.log10(max(value, 1)))
     return float(next(step * power for step in (1, 2, 4, 6, 10) if step * power >= max(value, 2)))
 

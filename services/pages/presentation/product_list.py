@@ -1,4 +1,4 @@
-"""The search behind the lists of products, in the shop and in the back office."""
+"""Product search for the listings in the storefront and the back office."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from services.pages.visitor.visit import Visit
 
 PRODUCTS_SHOWN: Final = 24  # full rows with two, three, four or six columns
 PARAMETERS: Final = ("q", "category", "currency", "min_price", "max_price", "sort", "starting_after")
-_ROUNDS_MAX: Final = 4  # requests for one page. Only a filter on stock, or very many variants, need a second one
+_ROUNDS_MAX: Final = 4  # requests per page; only a stock filter or a very large number of variants needs more than one
 _SORTS: Final = {
     Sort.RELEVANCE: N_("Best match"),
     Sort.NAME: N_("Name"),
@@ -26,8 +26,12 @@ _SORTS: Final = {
 
 
 class Listing(Struct, frozen=True):
-    """A page of products, and what its form needs. `sorts` are the choices with their texts. The prices of the form are
-    in `currency`, which is empty if there is no product. `wrong_prices` are the fields that hold no amount."""
+    """A page of products and the state of its filter form.
+
+    - `sorts`: the sort options, as (value, label) pairs.
+    - `currency`: the currency of the price filters. It may be empty if there are no products.
+    - `wrong_prices`: the names of the price fields that could not be parsed.
+    """
 
     page: ProductList
     sorts: list[tuple[str, str]]
@@ -36,8 +40,7 @@ class Listing(Struct, frozen=True):
 
 
 async def read_listing(visit: Visit, **filters: str | None) -> Listing:
-    """Return the products that the address asks for. `filters` are further parameters of the search. Raises
-    `Refusal`."""
+    """Search for products using the request's query string and any extra `filters`. Raises `Refusal`."""
     words, sort, currency = (
         visit.parameter("q")[:SEARCH_CHARS_MAX],
         visit.parameter("sort"),

@@ -1,7 +1,7 @@
-"""The words for the codes of the services: states, events, refusals, and reasons for attention.
+"""User-facing messages for the services' codes: states, events, errors and attention reasons.
 
-`N_` marks a message for the catalogue. It is translated when it is shown. If a newer service sends a code that is
-missing here, a refusal gets a general sentence. A page never shows the service's own words for a refusal.
+`N_` marks a message for extraction; it is translated when rendered. An unknown error code, such as one from a newer
+service, gets a generic message. The service's own error text is never displayed.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from services.pages.visitor.backend import Refusal
 from services.shared.problems import FieldError
 
 
-def N_(message: str) -> str:  # noqa: N802  # gettext's name for this
+def N_(message: str) -> str:  # noqa: N802  # the conventional gettext name
     return message
 
 
-BILLING: Final = "billing_"  # the names of the fields of a billing address begin with it
-# The name of a state, and the colour of its badge. Orders and their parts share some states.
+BILLING: Final = "billing_"  # prefix of the billing address field names
+# The label and badge colour of each state. Orders, payments, shipments, returns and refunds share this table.
 STATES: Final = {
     "pending_payment": (N_("Unpaid"), "warn"),
     "confirmed": (N_("Confirmed"), "info"),
@@ -59,7 +59,7 @@ STATES: Final = {
     "received": (N_("Received"), "good"),
     "closed": (N_("Closed"), "plain"),
 }
-# An event of a part is told as "Parcel 1: Shipped".
+# Prefixes for history entries such as "Parcel 1: Shipped".
 PARTS: Final = {
     "payment": N_("Payment %(number)s"),
     "grant": N_("Refund %(number)s"),
@@ -90,7 +90,7 @@ ORDER_EVENTS: Final = {
     "order.withdrawal_decided": N_("Withdrawal processed"),
     "order.attended": N_("Reviewed by staff"),
 }
-# These events would tell a customer nothing.
+# Internal events, which are hidden from customers.
 EVENTS_FOR_STAFF: Final = frozenset(
     {"order.needs_attention", "order.attended"}
     | {f"payment.{state}" for state in ("created", "authorising", "unknown", "authorised", "capturing", "voiding")}
@@ -215,7 +215,7 @@ JOB_KINDS: Final = {
     "users.forget-activity": N_("Erase customer activity"),
     **dict.fromkeys(("users.mail", "order-mail", "order-mails"), N_("Send an email")),
 }
-# The subject of these jobs begins with the id of an order.
+# Job kinds whose subject starts with an order id.
 JOBS_OF_ORDERS: Final = ("payment", "refund", "expire", "failed-documents")
 PAYMENT_FAILURES: Final = {
     **dict.fromkeys(("other", "stolen_card"), N_("The bank declined the card.")),
@@ -225,14 +225,14 @@ PAYMENT_FAILURES: Final = {
     "expired_card": N_("The card has expired."),
     "hold_lost": N_("The payment authorisation has expired."),
 }
-# The titles of the providers that come with the shop.
+# Titles of the built-in payment providers.
 PROVIDERS: Final = {
     "bank_transfer": N_("Bank transfer"),
     "cash_on_delivery": N_("Cash on delivery"),
     "stripe": N_("Card or wallet"),
     "store_credit": N_("Store credit"),
 }
-N_("Card")  # a usual title of a provider
+N_("Card")  # a common provider title
 PAYMENT_FLOWS: Final = {
     "redirect": N_("Pay securely on the payment provider's page"),
     "qr": N_("Scan a QR code with your phone"),
@@ -240,7 +240,7 @@ PAYMENT_FLOWS: Final = {
     "transfer": N_("We ship once your payment arrives"),
     "on_delivery": N_("Pay when you receive your order"),
 }
-# The labels of the postal code and the region, by their kinds in google-i18n-address.
+# Postal code and region labels, keyed by google-i18n-address field type.
 ADDRESS_LABELS: Final = {"zip": N_("ZIP code"), "state": N_("State or territory"), "province": N_("Province")}
 LINE_PROBLEMS: Final = {
     "product_unavailable": N_("This product is no longer for sale. Please remove it."),
@@ -253,12 +253,12 @@ LINE_PROBLEMS: Final = {
 
 _UNAVAILABLE: Final = N_("The shop is temporarily unavailable. Please try again in a few seconds.")
 _LATER: Final = N_("Too many attempts. Please try again in a few minutes.")
-_OF_FIELDS: Final = ("invalid_body", "unusable_value")  # the error of each field says what is wrong
+_OF_FIELDS: Final = ("invalid_body", "unusable_value")  # the details are in the per-field errors
 _MARKED: Final = N_("Please correct the highlighted field.")
 _CHANGED: Final = N_("Your cart or a price has changed. Please review the new total before placing your order.")
 _OUTDATED: Final = N_("This page was out of date. Please review it and try again.")
 REFUSALS: Final = {
-    # of the pages themselves
+    # Raised by the storefront
     "users_unavailable": N_("Accounts are temporarily unavailable. You can still order as long as you are signed in."),
     "orders_unavailable": N_(
         "Products, carts and orders are temporarily unavailable. You can still sign in and manage your account."
@@ -294,7 +294,7 @@ REFUSALS: Final = {
     "shipping_not_quoted": N_(
         "We have updated the total for your shipping method. Please check it and place your order."
     ),
-    # of the services
+    # Returned by the services
     "shipping_method_unavailable": N_(
         "Your shipping method has changed or is no longer available. Please select a method to complete your order."
     ),
@@ -442,10 +442,10 @@ _FIELD_ERRORS: Final = {
     "stock_of_variants": N_("Stock is tracked per variant. Clear this field and save, then add stock to each variant."),
     "other_digits": N_("This currency uses a different number of decimal places. Enter one price for all variants."),
 }
-# These refusals are about one field, though they do not name it.
+# Errors that concern a single field but do not name it.
 _FIELD_OF: Final = {"email_taken": "email"}
 
-# For each legal page: its title, and what its writer should put into it.
+# The title of each legal page, and a hint for its author.
 LEGAL_TEXTS: Final = {
     "terms": (
         N_("Terms of sale"),
@@ -458,19 +458,19 @@ LEGAL_TEXTS: Final = {
 
 
 def refusal_text(refusal: Refusal) -> str:
-    """Return the message for a refusal."""
+    """Return the untranslated message for an error."""
     return refusal.text or REFUSALS.get(refusal.code, N_("This request could not be completed."))
 
 
 def page_text(refusal: Refusal, names: Container[str]) -> str:
-    """Return the message at the top of a page whose form has the fields with these names."""
+    """Return the error summary for a page whose form contains the fields `names`."""
     if refusal.code in _OF_FIELDS and not any(field_of(error) in names for error in refusal.errors):
         return N_("Some details are not valid. Please check your entries.")
     return refusal_text(refusal)
 
 
 def failure_text(flow: str, failure: str) -> str:
-    """Return the message for a payment that has failed."""
+    """Return the message for a failed payment."""
     failures = (
         {"insufficient_funds": N_("Your credit does not cover the amount.")} if flow == "account" else PAYMENT_FAILURES
     )
@@ -478,7 +478,7 @@ def failure_text(flow: str, failure: str) -> str:
 
 
 def field_text(refusal: Refusal, name: str, typed: str) -> str:
-    """Return the message for one field of a refused form. It is empty if the field is right."""
+    """Return the error message for a field of a rejected form, or an empty string if it is valid."""
     if _FIELD_OF.get(refusal.code) == name or (name == "coupon" and refusal.code.startswith("coupon_")):
         return refusal_text(refusal)
     error = next((error for error in refusal.errors if field_of(error) == name), None)
@@ -494,20 +494,21 @@ def field_text(refusal: Refusal, name: str, typed: str) -> str:
 
 
 def is_refused(refusal: Refusal | None, name: str) -> bool:
-    """Return whether a refusal names this field."""
+    """Return whether the refusal includes an error for this field."""
     return refusal is not None and any(field_of(error) == name for error in refusal.errors)
 
 
 def field_of(error: FieldError) -> str:
-    """Return the name of the field in a form. It is the last part of the pointer into the service's body."""
+    """Return the form field name for an error, based on the last segment of its JSON pointer."""
     name = error.pointer.rpartition("/")[2].replace("~1", "/").replace("~0", "~")
     return (BILLING if error.pointer.startswith("/bill_to/") else "") + name
 
 
 def device_name(user_agent: str) -> str:
-    """Return the browser and the system that a User-Agent names: "Firefox, Linux". Otherwise return the header.
+    """Summarise a User-Agent as, for example, "Firefox, Linux". Return it unchanged if it is not recognised.
 
-    Browsers also name those from which they descend. So the order of the names matters."""
+    The order of the entries matters, because browsers also list the ones they are derived from.
+    """
     browsers = {"Edg": "Edge", "OPR": "Opera", "Firefox": "Firefox", "Chrome": "Chrome", "Safari": "Safari"}
     systems = {"Android": "Android", "iPhone": "iPhone", "iPad": "iPad", "Windows": "Windows", "Mac OS": "macOS"}
     systems["Linux"] = "Linux"
@@ -516,7 +517,7 @@ def device_name(user_agent: str) -> str:
 
 
 _ADJUSTMENT: Final = N_("This entry reallocates a credit note to the payment method actually used.")
-# The name of each kind of document, and the sentence below its sums.
+# The title of each document kind, and the note printed below its totals.
 DOCUMENTS: Final = {
     "invoice": (N_("Invoice"), N_("Paid in full. Thank you.")),
     "cancellation": (N_("Invoice cancellation"), N_("A new invoice replaces the cancelled one. No refund is due.")),

@@ -1,11 +1,11 @@
-"""Compresses responses with gzip, without exposing their secrets.
+"""Gzip compression that is safe against the BREACH attack.
 
-The size of a compressed page reveals whether a text that an attacker has put into it repeats one of its secrets
-(BREACH). The attacker needs many requests from the victim's browser, each with another guess. Therefore:
+The size of a compressed page reveals whether text injected by an attacker matches one of its secrets. The attack needs
+many requests from the victim's browser, each with a different guess. Two rules prevent it:
 
-- A shared page is compressed once, in segments that have no secrets. Its personal parts stay uncompressed between them.
-- Any other page is compressed only if its address has no parameters, and the browser says that no other site has caused
-  the request. Large pages are no exception, because an attacker can make a page large with a long address.
+- A shared page is compressed once, in segments that contain no secrets. Personal fragments are inserted uncompressed.
+- Any other page is compressed only if its URL has no query string and the browser reports that no other site initiated
+  the request. Large pages are not exempt, because an attacker can inflate a page with a long URL.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from typing import Final
 from aiohttp import web
 
 _ACCEPTS_GZIP: Final = re.compile(r"\bgzip\b(?!\s*;\s*q=0(\.0*)?\s*(,|$))", re.IGNORECASE)
-_LEVEL: Final = 3  # higher levels cost more CPU time than their few bytes are worth, because each search is a new page
-_GZIP_HEADER: Final = b"\x1f\x8b\x08\0\0\0\0\0\0\xff"  # RFC 1952: deflate, without a name or a time
+_LEVEL: Final = 3  # every search is compressed separately, so higher levels are not worth their CPU time
+_GZIP_HEADER: Final = b"\x1f\x8b\x08\0\0\0\0\0\0\xff"  # RFC 1952: deflate, no file name, no timestamp
 _LAST_BLOCK: Final = b"\x03\0"  # RFC 1951: an empty block that ends the stream
 
 
@@ -34,12 +34,12 @@ def may_compress_secrets(request: web.Request) -> bool:
 
 
 def segment(data: bytes, *, is_secret: bool = False) -> bytes:
-    """Return deflate blocks that refer to no other segment. The size of a secret one depends only on its length."""
+    """Return self-contained deflate blocks. Secret data is stored uncompressed, so only its length is revealed."""
     compressor = zlib.compressobj(0 if is_secret else _LEVEL, wbits=-zlib.MAX_WBITS)
     return compressor.compress(data) + compressor.flush(zlib.Z_SYNC_FLUSH)
 
 
 def gzipped(plain: bytes, segments: Iterable[bytes] = ()) -> bytes:
-    """Return the gzip file of `plain`. `segments` are those of all its parts, if they are known already."""
+    """Return `plain` in gzip format, reusing its precompressed `segments` if given."""
     trailer = struct.pack("<II", zlib.crc32(plain), len(plain))
     return b"".join([_GZIP_HEADER, *(segments or [segment(plain)]), _LAST_BLOCK, trailer])

@@ -1,11 +1,11 @@
-"""Sends a page again whenever it changes: server-sent events, each with the whole HTML.
+"""Live page updates over server-sent events. Each event carries the page's complete HTML.
 
-So the same template makes a page with and without JavaScript. The script (`static/live.js`) only has to bring the
-browser's page up to date. Nothing is missed between a page and its stream: the stream either continues after the event
-that the parameter `shown_event` names, or starts with the whole page.
+The same template therefore works with and without JavaScript, and `static/live.js` only has to patch the DOM. No update
+is lost between loading a page and opening its stream: the stream either resumes after the event in the `shown_event`
+parameter or starts with the whole page.
 
-A stream ends if the visitor's token expires, if a service fails, or after `LIFE_S`. Then the script opens a new one,
-and the visitor's rights are checked again.
+A stream ends when the visitor's token expires, when a service fails, or after `LIFETIME_S`. The script then reconnects,
+and the visitor's permissions are checked again.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from services.shared.http.in_flight import STATE, mark_streaming
 from services.shared.http.responses import add_headers
 from services.shared.http.streams import HEARTBEAT_S, POLL_EVERY_S, is_disconnected, write_event
 
-LIFE_S: Final = 120.0  # somebody who has lost a role sees a page for at most this long
-STREAMS_MAX: Final = 500  # per process. Each has two connections: to the browser, and to the order service
-STREAMS_EACH_MAX: Final = 10  # of one visitor. Only tabs that can be seen have a stream
+LIFE_S: Final = 120.0  # bounds how long a user keeps receiving updates after losing a role
+STREAMS_MAX: Final = 500  # per process; each uses one connection to the browser and one to the order service
+STREAMS_EACH_MAX: Final = 10  # only visible tabs keep a stream open
 
 log = structlog.get_logger("services.pages")
 
 
 class Streams:
-    """Serves the streams. Make one per process."""
+    """Serves live update streams. Create one per process."""
 
     def __init__(self) -> None:
-        self._open: Counter[int | str] = Counter()  # by user, or by network address
+        self._open: Counter[int | str] = Counter()  # by user id or IP address
         self._streams_max = min(STREAMS_MAX, connections_max() // 4)
 
     async def serve(
@@ -51,8 +51,10 @@ class Streams:
         changes: AsyncGenerator[None, None],
         remember: Callable[[web.StreamResponse], None],
     ) -> web.StreamResponse:
-        """Send the page unless the browser already shows it, and then whenever `changes` yields. `remember` adds the
-        cookie to the response. Raises `Refusal` if the stream cannot begin."""
+        """Stream the page whenever `changes` yields, and at the start unless the browser already has it.
+
+        Raises `Refusal` if the stream cannot be opened.
+        """
         request, visit.is_stream = visit.request, True
         visitor = visit.user.user_id if visit.user is not None else client_bucket(request)
         if self._open.total() >= self._streams_max or self._open[visitor] >= STREAMS_EACH_MAX:
@@ -107,4 +109,4 @@ async def _follow(
                     following = asyncio.ensure_future(anext(changes, False))
         finally:
             following.cancel()
-            await asyncio.wait((following,))  # a generator cannot be closed while it runs
+            await asyncio.wait((following,))  # a running generator cannot be closed

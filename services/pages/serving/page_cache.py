@@ -1,8 +1,8 @@
-"""Makes and caches the pages and files that are the same for all visitors: those declared with `shared`.
+"""Render and cache the pages and files that are identical for all visitors (see `Page.shared`).
 
-Such a page is made for nobody (`Visit.for_everybody`): its `show` and its template get no cookie, no token, no header,
-and only the declared parameters. So they cannot put anything of a visitor into the cache. The personal parts of the
-page (`templates/personal.html`) are added for each response.
+These pages are rendered without any visitor's data (`Visit.for_shared_page`). The handler and template see no cookie,
+token or header, and only the declared query parameters, so nothing private can leak into the cache. Personal fragments
+(`templates/personal.html`) are inserted into each response.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ T = TypeVar("T")
 Show = Callable[[Visit], Awaitable[View | web.Response]]
 Query = tuple[tuple[str, str], ...]
 
-# Room for about a thousand lists or products, each plain and compressed. A process makes few more within their TTL.
+# Holds about 1,000 listing or product pages, plain and compressed, which is roughly what a process can render per TTL.
 _PAGE_REGION_BYTES: Final = 32 * 2**20
-_FILE_REGION_BYTES: Final = 128 * 2**20  # the small and the large image of about 1,000 products with photos
-# A deleted image must be gone within five minutes, and a proxy's copy may last `proxy_files.PERIOD_S` longer than this.
+_FILE_REGION_BYTES: Final = 128 * 2**20  # both image sizes for about 1,000 products
+# A deleted image must disappear within five minutes, and the proxy's copy may outlive ours by `proxy_files.PERIOD_S`.
 _FILE_TTL_S: Final = 180
 _STALE_S: Final = 30  # allows several attempts to render an expired page again, even on an overloaded machine
-# A browser asks each time, because the next page may have a cart.
+# Browsers must not reuse the page, because the visitor may have a cart by the next request.
 _FOR_A_CDN: Final = {
     "Cache-Control": f"public, max-age=0, s-maxage={SHARED_TTL_S}",
     "Vary": "Cookie, Accept-Language, Accept-Encoding",
@@ -46,8 +46,11 @@ class _File(NamedTuple):
 
 
 class PageCache:
-    """Make one per process. In all methods, `show` and `names` are the `show` and `shared` of a `Page`. They raise
-    `Refusal`, and after a miss `MustWait`."""
+    """The cache of shared pages and files. Create one per process.
+
+    `show` and `parameters` are `Page.show` and `Page.shared`. All methods raise `Refusal`, and may raise `MustWait` on
+    a miss.
+    """
 
     def __init__(self, site: Site, backends: Backends, room: WaitingRoom) -> None:
         self._room = room
@@ -57,24 +60,24 @@ class PageCache:
         self._files: Cache[_File] = backends.new_cache("files", _FILE_TTL_S, _FILE_REGION_BYTES)
 
     async def anonymous(self, show: Show, names: Sequence[str], request: web.Request) -> web.Response:
-        """Return a page for a visitor without a cookie. A CDN may keep it."""
+        """Return the page for a visitor without a cookie. A CDN may cache it."""
         response = (await self._html(show, names, request, "")).response(request)
         if self._site.has_cache:
             response.headers.update(_FOR_A_CDN)
         return response
 
     async def personal(self, show: Show, names: Sequence[str], visit: Visit) -> web.Response:
-        """Return a page with the personal parts of a visitor."""
+        """Return the page with the visitor's personal fragments."""
         html = await self._html(show, names, visit.request, visit.memory.language)
         return html.response(visit.request, visit)
 
     async def file(self, show: Show, names: Sequence[str], request: web.Request) -> web.Response:
-        """Return a file. It is cached only if its response says that it is public."""
+        """Return a file, caching it only if its Cache-Control header is public."""
         query = _query(request, names)
 
         async def make() -> Entry[_File]:
             made = await show(Visit.for_everybody(request, self._site, self._backends, query, ""))
-            assert isinstance(made, web.Response), "a file has no template"
+            assert isinstance(made, web.Response), "a file handler must return a Response"
             file = _File(
                 made.body if isinstance(made.body, bytes) else b"", CIMultiDictProxy(CIMultiDict(made.headers))
             )
@@ -90,7 +93,7 @@ class PageCache:
             is_real = refusal.status != 404
             raise
         finally:
-            if not is_real:  # invented addresses are never cached, so they count against the rate limit
+            if not is_real:  # made-up URLs always miss the cache, so they count against the rate limit
                 release_slot(request)
                 await self._room.enter(request, None)
         return web.Response(body=file.body, headers=file.headers)
@@ -101,10 +104,10 @@ class PageCache:
         async def make() -> Entry[SharedHtml]:
             visit = Visit.for_everybody(request, self._site, self._backends, query, language)
             view = await show(visit)
-            assert isinstance(view, View), "a shared page redirects by raising `Moved`"
+            assert isinstance(view, View), "a shared page must return a View; raise `Moved` to redirect"
             html, address = view.shared_html(visit), str(visit.request.rel_url)
             region = Region.CANONICAL if address == view.canonical else Region.OTHER
-            size_bytes = html.size_bytes + 4 * len(address)  # a character of the key has up to four bytes
+            size_bytes = html.size_bytes + 4 * len(address)  # the key takes up to four bytes per character
             return Entry(html, size_bytes, None if visit.unavailable else region)
 
         reader = negotiate(request.headers.get("Accept-Language", ""), language, self._site.overlay.languages)
@@ -128,7 +131,7 @@ class PageCache:
 
 
 def _query(request: web.Request, names: Sequence[str]) -> Query:
-    """Return the parameters that a page reads. Others, such as those of an advertisement, make no new entry."""
+    """Return the declared query parameters. Others, such as ad tracking parameters, are not part of the cache key."""
     if not (names and request.rel_url.raw_query_string):
         return ()
     return tuple((name, value) for name in names if (value := request.query.get(name, "").strip()))

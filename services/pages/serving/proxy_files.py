@@ -1,12 +1,12 @@
-"""Copies images and the stylesheet into a directory, from which a proxy serves them without asking the pages.
+"""Copy images and the stylesheet to a directory that the reverse proxy serves directly.
 
-The file for `/pictures/abc/small` is `DIRECTORY/PERIOD/pictures/abc/small`, where PERIOD is the Unix time without its
-last two digits. The proxy looks only in the current period (`deploy/one-machine/Caddyfile`), so each file expires
-within 100 seconds, even if no process is there to delete it. A request for a missing file reaches the pages, which
-write it again.
+`/pictures/abc/small` is stored as `DIRECTORY/PERIOD/pictures/abc/small`, where PERIOD is the Unix time without its last
+two digits. The proxy looks only in the current period (`deploy/one-machine/Caddyfile`), so every file expires within
+100 seconds even if no process deletes it. A request for a missing file falls through to the storefront, which writes it
+again.
 
-The directory must be a file system of its own (`deploy/one-machine/run-shop-files.mount`). Its size is the bound of
-this cache, and its options keep the proxy from following links.
+The directory must be a dedicated file system (`deploy/one-machine/run-shop-files.mount`). Its size bounds the cache,
+and its mount options stop the proxy from following symlinks.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 PERIOD_S: Final = 100
-# The Caddyfile matches the same paths. They contain the hash of their content, so they are the same for all visitors.
+# Keep in sync with the Caddyfile. These paths contain a content hash, so the files are identical for all visitors.
 _PATHS: Final = re.compile(r"/(pictures/[A-Za-z0-9_-]{1,64}/(small|large)|style-[0-9a-f]{12}\.css)")
 
 log = structlog.get_logger("services.pages")
 
 
 def copying_to(directory: Path) -> Middleware:
-    """Empty the directory, because the shop may have been restored, and return the middleware that fills it."""
+    """Return the middleware that fills `directory`. Clear it first, in case the shop was restored from a backup."""
     _delete_periods(directory, kept=())
-    failed_period = 0  # after an error, such as a full file system, nothing more is tried or logged in that period
+    failed_period = 0  # after an error, such as a full disk, writes are skipped for the rest of the period
 
     @web.middleware
     async def copy(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -49,19 +49,19 @@ def copying_to(directory: Path) -> Middleware:
                 await asyncio.to_thread(_write, directory, period, path[1:], body)
             except OSError as error:
                 failed_period = period
-                log.warning("the file cache takes no more files, so the pages serve them", error=str(error))
+                log.warning("cannot write to the file cache; serving files directly", error=str(error))
         return response
 
     return copy
 
 
 def _write(directory: Path, period: int, name: str, content: bytes) -> None:
-    """Write a file atomically, and delete the expired ones if it is the first of its period. Raises OSError."""
+    """Write a file atomically. The first write in a period deletes expired periods. Raises `OSError`."""
     folder = directory / str(period)
     if not folder.exists():
-        _delete_periods(directory, kept=(period, period + 1))  # another process may have begun the next one
+        _delete_periods(directory, kept=(period, period + 1))  # another process may already be in the next period
     (folder / name).parent.mkdir(parents=True, exist_ok=True)
-    compressed = {f"{name}.gz": gzip.compress(content)} if name.endswith(".css") else {}  # saves the proxy that work
+    compressed = {f"{name}.gz": gzip.compress(content)} if name.endswith(".css") else {}  # precompress for the proxy
     for file, data in (compressed | {name: content}).items():
         draft = folder / f"draft-{secrets.token_hex(8)}"
         draft.write_bytes(data)

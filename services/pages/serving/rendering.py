@@ -1,7 +1,7 @@
-"""Turns a template and its values into HTML.
+"""Render templates to HTML.
 
-A page loads one more file: the stylesheet, whose address changes with its content. Scripts stand in the page, and
-the Content-Security-Policy names their hashes. A live page needs three requests: itself, the stylesheet and its stream.
+The stylesheet is served separately, under a URL that contains its hash. Scripts are inlined, and allowed by hash in the
+Content-Security-Policy. A live page needs three requests: the HTML, the stylesheet and the event stream.
 """
 
 from __future__ import annotations
@@ -46,22 +46,22 @@ from services.shared.untrusted_files import open_inside
 
 TEMPLATES: Final = Path(__file__).parent.parent / "templates"
 _STATIC: Final = Path(__file__).parent.parent / "static"
-# Removes comments and the spaces around punctuation, except in strings.
+# Minify: strip comments and the whitespace around punctuation, except inside strings.
 _STYLE: Final = re.sub(
     rb'(?s)("[^"]*")|/\*.*?\*/|\s+(?=[{}])|(?<=[{};:,])\s+', rb"\1", (_STATIC / "style.css").read_bytes()
 )
-_SOFT_BACKGROUNDS: Final = ("#eeeeea", "#262b29")  # `--soft`, light and dark: links have the least contrast on it
+_SOFT_BACKGROUNDS: Final = ("#eeeeea", "#262b29")  # light and dark `--soft`, where links have the least contrast
 
 
 def _script(name: str) -> str:
-    """Return a script without its lines of comment and its indentation, because it is repeated in each page."""
+    """Read a script and strip its comment lines and indentation, because it is inlined in pages."""
     lines = (line.strip() for line in (_STATIC / name).read_text(encoding="utf-8").splitlines())
     return "\n".join(line for line in lines if line and not line.startswith("//"))
 
 
 _PAGE_SCRIPT: Final = _script("page.js")
 _SCRIPT: Final = _script("live.js")
-# The form may have a field named "submit", which would hide the method.
+# Call submit() through the prototype, because a field named "submit" would shadow it.
 _RETRY_SCRIPT: Final = (
     "const f=document.forms[0];f.firstChild.hidden=false;f.lastElementChild.hidden=true;"
     "setTimeout(()=>HTMLFormElement.prototype.submit.call(f),f.dataset.retry*1e3)"
@@ -76,19 +76,22 @@ _HEADERS: Final = {
         f"default-src 'none'; script-src {_SCRIPT_HASHES}; style-src 'self'; img-src 'self' data:; "
         "font-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
     ),
-    "Referrer-Policy": "same-origin",  # the bank does not learn the address of the order
+    "Referrer-Policy": "same-origin",  # hides the order URL from the bank
 }
 _GZIP_HEADERS: Final = _HEADERS | {"Content-Encoding": "gzip"}
-# The address of an image changes with its content. A CDN still asks again each hour, so that a deleted one disappears.
+# Image URLs contain a content hash. A CDN still revalidates hourly, so that deleted images disappear.
 IMAGE_CACHING: Final = "public, max-age=31536000, s-maxage=3600, immutable"
-# It stands around the name of a personal part while a shared page is made. No text can forge it: it never leaves this
-# process, and the text of a visitor cannot have a `<`.
+# Delimits the placeholders for personal fragments in a shared page. It cannot be forged, because it never leaves this
+# process and `<` is escaped in user input.
 _MARK: Final = f"<{secrets.token_hex(16)}>"
 
 
 class SharedHtml:
-    """A page for all visitors. `texts` are its shared parts. Between them are the personal parts, each of which `calls`
-    gives as the name and the arguments of its macro. `visit` is that of a visitor without a cookie."""
+    """A rendered shared page with gaps for personal fragments.
+
+    `chunks` is the shared HTML. `calls` contains the macro name and arguments for each gap between two chunks. `visit`
+    is used to prerender the fragments for visitors without a cookie.
+    """
 
     def __init__(self, texts: list[bytes], calls: list[list[str]], visit: Visit) -> None:
         self._texts, self._calls = texts, calls
@@ -98,7 +101,7 @@ class SharedHtml:
         self.size_bytes = sum(map(len, (*texts, *self._segments, *self._anonymous_parts, self._anonymous_gzipped)))
 
     def response(self, request: web.Request, visit: Visit | None = None) -> web.Response:
-        """Return the page with the personal parts of `visit`, or with those of a visitor without a cookie."""
+        """Return the page personalised for `visit`, or the anonymous version if it is None."""
         is_gzip = accepts_gzip(request)
         if visit is None and is_gzip:
             return _html_response(self._anonymous_gzipped, is_gzip)
@@ -120,7 +123,7 @@ def _interleaved(outer: list[bytes], inner: list[bytes]) -> list[bytes]:
 
 
 class View:
-    """A template with its values. A shared page names its `canonical` address: the one to which the shop links."""
+    """A template and its context. Shared pages also pass their `canonical` URL."""
 
     def __init__(self, template: str, *, canonical: str = "", **values: Any) -> None:
         self.canonical = canonical
@@ -128,7 +131,7 @@ class View:
         self._values = {**values, "canonical": canonical}
 
     def html(self, visit: Visit) -> bytes:
-        """Return the page. Unless it is for a stream, it shows the visitor's notice, which is then forgotten."""
+        """Render the page. This consumes the visitor's flash message, except in a stream."""
         notice = ""
         if not visit.is_stream:
             notice, visit.memory.notice = visit.memory.notice, ""
@@ -136,16 +139,16 @@ class View:
         values["style_path"] = _style(visit.site.overlay, visit.shop.colour).path
         templates = _templates(visit.reader.language, visit.site.overlay)
         page = templates.render(name, lambda jinja: jinja.get_template(name).render(values))
-        return page.encode(errors="replace")  # an address may have bytes that are not UTF-8
+        return page.encode(errors="replace")  # the URL may contain invalid UTF-8
 
     def fragment(self, visit: Visit, reader: Reader) -> Markup:
-        """Return a part of a page for another reader than the visitor, such as a packing slip for a customer."""
+        """Render a fragment in someone else's locale, such as a packing slip in the customer's language."""
         name, values = self._template, {**self._values, "visit": visit, "reader": reader}
         templates = _templates(reader.language, visit.site.overlay)
         return Markup(templates.render(name, lambda jinja: jinja.get_template(name).render(values)))  # noqa: S704
 
     def shared_html(self, visit: Visit) -> SharedHtml:
-        """Return the page for a visit that `Visit.for_everybody` has made."""
+        """Render the page for caching. `visit` must come from `Visit.for_shared_page`."""
         chunks = self.html(visit).split(_MARK.encode())
         return SharedHtml(chunks[::2], [call.decode().split(" ", 1) for call in chunks[1::2]], visit)
 
@@ -162,7 +165,7 @@ def _html_response(body: bytes, is_gzip: bool, status: int = 200) -> web.Respons
 def waiting_response(
     visit: Visit, status: int, retry_s: int, form: Mapping[str, str], facts: Mapping[str, Any]
 ) -> web.Response:
-    """Return the waiting page. After `retry_s` seconds it sends `form`, or if that is empty, loads its address."""
+    """Return the waiting page, which resubmits `form` after `retry_s` seconds, or reloads if `form` is empty."""
     view = View("waiting.html", status=status, retry_s=retry_s, form=form, **facts)
     response = view.response(visit, status)
     response.headers.update({"Retry-After": str(retry_s), "Shop-Queue": "waiting"})
@@ -172,8 +175,10 @@ def waiting_response(
 
 
 def _personal(visit: Visit, *call: str) -> Markup:
-    """Return a personal part, or its placeholder if the page is made for everybody. `call` is the name of a macro in
-    `personal.html`, and at most one argument."""
+    """Render a personal fragment, or a placeholder for it if the page is being rendered for the cache.
+
+    `call` is the name of a macro in `personal.html`, followed by at most one argument.
+    """
     return Markup(_MARK + " ".join(call) + _MARK) if visit.is_for_everybody else _render_part(visit, *call)  # noqa: S704
 
 
@@ -181,17 +186,17 @@ def _render_part(visit: Visit, name: str, *arguments: str) -> Markup:
     templates = _templates(visit.reader.language, visit.site.overlay)
 
     def render_macro(jinja: Environment) -> Markup:
-        macro = vars(jinja.get_template("personal.html").module).get(name)  # a template has chosen the name
+        macro = vars(jinja.get_template("personal.html").module).get(name)  # the name may come from an overlay
         if not isinstance(macro, Macro):
             raise TypeError(f"personal.html has no macro {name}")
-        return Markup(macro(visit, *arguments))  # noqa: S704  # a macro has escaped its values
+        return Markup(macro(visit, *arguments))  # noqa: S704  # macro output is already escaped
 
     try:
         return templates.render("personal.html", render_macro)
     except TypeError:
         if not templates.sources:
             raise
-        return Markup()  # the overlay's part has failed, which `render` has logged, and we have no such part
+        return Markup()  # the overlay's macro failed (already logged), and there is no built-in fallback
 
 
 class _Style(NamedTuple):
@@ -202,7 +207,7 @@ class _Style(NamedTuple):
 
 @lru_cache(16)  # the owner may try any number of colours
 def _style(overlay: Overlay, colour: str) -> _Style:
-    """Return the stylesheet with the shop's colour, which may be empty. The overlay's rules come last, so they win."""
+    """Build the stylesheet, with the shop's colour if set. The overlay's rules come last to take precedence."""
     style = _STYLE + (_colour_rules(colour) if colour else "").encode() + overlay.style.encode()
     return _Style(f"/style-{hashlib.sha256(style).hexdigest()[:12]}.css", style, gzipped(style))
 
@@ -227,8 +232,10 @@ def _favicon(name: str, colour: str) -> str:
 
 
 async def read_style(overlay: Overlay, known: KnownShop, request: web.Request) -> web.Response:
-    """Respond with the stylesheet. After an upgrade or a change of the colour, a page may ask for another version,
-    and must not keep this one."""
+    """Serve the stylesheet.
+
+    After an upgrade or a colour change, a page may request a different version. That response must not be cached.
+    """
     style = _style(overlay, known.shop.colour)
     kept = "public, max-age=31536000, immutable" if request.path == style.path else "no-store"
     headers = {"Cache-Control": kept, "Vary": "Accept-Encoding", "Content-Type": "text/css; charset=utf-8"}
@@ -238,35 +245,35 @@ async def read_style(overlay: Overlay, known: KnownShop, request: web.Request) -
 
 
 async def read_static(overlay: Overlay, request: web.Request) -> web.StreamResponse:
-    """Respond with a static file of the overlay. Its address stays when it changes, so it is cached only briefly."""
+    """Serve a static file from the overlay. Its URL is not versioned, so it is cached only briefly."""
     name, task = request.match_info["name"], asyncio.current_task()
     assert task is not None
     try:
         handle = open_inside(overlay.static[name], f"static/{name}")
-    except (KeyError, OSError):  # a link may have replaced it since the start
+    except (KeyError, OSError):  # the file may have been replaced by a link since startup
         raise web.HTTPNotFound from None
     task.add_done_callback(lambda _: os.close(handle))  # the request's task also sends the response
     kind = mimetypes.guess_type(name)[0] or "application/octet-stream"
     headers = {"Cache-Control": "public, max-age=300", "Content-Type": kind}
-    return web.FileResponse(f"/dev/fd/{handle}", headers=headers)  # by its name, it could open another file
+    return web.FileResponse(f"/dev/fd/{handle}", headers=headers)  # reopening by name would be racy
 
 
 def _option_list(options: Iterable[tuple[str, str]], chosen: str) -> Markup:
-    """Return the HTML of a list to choose from. `options` are pairs of a value and its text."""
+    """Render `<option>` elements from (value, label) pairs."""
     option = Markup('<option value="{}"').format(chosen)
     return _options(tuple(options)).replace(option, option + " selected")
 
 
-@lru_cache(64)  # the page of an order has a list of 250 countries
+@lru_cache(64)  # the order page lists 250 countries
 def _options(options: tuple[tuple[str, str], ...]) -> Markup:
     option = Markup('<option value="{}">{}</option>')
     return Markup().join(option.format(value, text or "–") for value, text in options)
 
 
 def _translator(translated: Callable[[str], str]) -> Callable[..., Markup]:
-    """Return the `_` of the templates. It escapes a message and its values. Jinja's extension is much slower."""
+    """Return the templates' `_` function, which escapes messages and values. Jinja's i18n extension is much slower."""
 
-    @lru_cache(4096)  # more than the templates have
+    @lru_cache(4096)  # enough for all messages in the templates
     def plain(message: str) -> Markup:
         return escape(translated(message)) % {}
 
@@ -277,14 +284,14 @@ def _translator(translated: Callable[[str], str]) -> Callable[..., Markup]:
 
 
 def check_templates(overlay: Overlay) -> None:
-    """Add the mistakes in the templates of pages to those of the overlay."""
+    """Check the overlay's page templates, and record any errors on the overlay."""
     _templates("en", overlay).check(
         lambda name: (name, "base.html"), product=dir(ProductBody) + dir(ProductSummary), order=dir(OrderBody)
     )
 
 
 def _is_exposed(value: object, name: str) -> bool:
-    """Return whether an overlay's template may use an attribute. Nothing here may lead to a secret or a file."""
+    """Return whether overlay templates may access an attribute. No secret or file may be reachable through it."""
     if isinstance(value, web.BaseRequest):
         return name in ("method", "path", "query", "headers", "match_info")
     if isinstance(value, Site):

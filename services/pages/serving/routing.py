@@ -1,30 +1,29 @@
-"""Declares pages, and serves them.
+"""Declare and serve pages.
 
-    Page("/orders/{id}", show_order, Who.SIGNED_IN, actions={"cancel": cancel_order}, changes=order_changes)
+    Page("/orders/{id}", show_order, Access.SIGNED_IN, actions={"cancel": cancel_order}, changes=order_changes)
 
-Each page has one address, which takes three kinds of request:
+Each page has one URL, which accepts three kinds of request:
 
 - **GET** calls `show`, which returns a `View`.
-- **POST** is a form of this page. Its field `do` names one of `actions`. If the action succeeds, the browser is sent to
-  the address that it returns, or back to the page. If it is refused, the page is shown again, with the reason and with
-  all that the visitor has typed.
-- **GET with `Accept: text/event-stream`** sends the page again whenever `changes` yields (`live_updates.py`).
+- **POST** submits a form, whose `do` field selects one of `actions`. On success the browser is redirected to the URL
+  that the action returns, or back to the page. On failure the page is redisplayed with the error and the user's input.
+- **GET with `Accept: text/event-stream`** resends the page whenever `changes` yields (`live_updates.py`).
 
-A form is accepted only with the token of the visitor's cookie, and only if the browser does not say that another site
-has sent it. There is one exception, so that a visitor who only looks needs no cookie: the form of a shared page
-(`page_cache.py`) may lack the token, if the browser says that our own page has sent it.
+A form is accepted only if it carries the CSRF token from the visitor's cookie and the browser does not report it as
+cross-site. So that browsing needs no cookie, a form on a shared page (`page_cache.py`) may omit the token if the
+browser reports it as same-origin.
 
-**Typing is never lost**, and a page needs no code for that:
+**User input is never lost.** The router takes care of this for every page:
 
-| what has happened | the response to the form |
+| situation | response |
 |---|---|
-| it is refused | the page, with all that was typed |
-| its token is old, but it is from our page in this browser | the same. Nothing is done |
-| its author has to sign in again | the page to sign in, and then the same (`held_forms.py`) |
-| the shop is overloaded | the waiting page, which sends the same form again (`waiting_room.py`) |
-| a service is unavailable, or a limit is reached | a button that sends the same form again |
-| the page no longer has the form, or cannot be shown | a list of what was typed, to copy it |
-| it is large, and was not admitted to be parsed | an error page. Reloading it in the browser sends the form again |
+| the form is rejected | the page, with the input filled in |
+| the token is stale, but the form came from our page in this browser | the same; the action is not run |
+| the user must sign in again | the sign-in page, and then the same (`held_forms.py`) |
+| the shop is overloaded | the waiting page, which resubmits the form (`waiting_room.py`) |
+| a service is unavailable, or a rate limit is reached | a button that resubmits the form |
+| the page no longer contains the form, or cannot be rendered | the input as text to copy |
+| the form is large and was not admitted for parsing | an error page; reloading it resubmits the form |
 """
 
 from __future__ import annotations
@@ -67,15 +66,15 @@ from services.shared.problems import Problem
 Action = Callable[[Visit], Awaitable[str | web.Response | None]]
 
 SECOND_FACTOR_PAGE: Final = "/account/second-factor"
-_FIELDS_MAX: Final = 2 * LINES_MAX + 20  # the receipt of a return has two for each line, and a few of its own
-# The name of such a field has a SKU, with three characters for a byte. The cart of a guest is much smaller.
+_FIELDS_MAX: Final = 2 * LINES_MAX + 20  # the form for receiving a return has two fields per line, plus a few more
+# Those field names contain a percent-encoded SKU, at up to three characters per byte. Guest carts are much smaller.
 _USERS_FORM_BYTES_MAX: Final = BODY_BYTES_MAX + 2 * LINES_MAX * 3 * SKU_BYTES_MAX
 _SMALL_FORM_BYTES: Final = 8192  # parsed before admission, because the waiting page has to resubmit it
-_PARTS_MAX: Final = 1000  # of a form with files. The editor has 15 variants of 23 fields, and 250 images
-_TEXTS_BYTES_MAX: Final = 2**20  # all fields of such a form. The longest description has 400 KB
-_UPLOAD_TIMEOUT_S: Final = 120.0  # the largest image, at 70 KB a second
-_UPLOADS_MAX: Final = 8  # at once; each holds up to the `upload_bytes_max` of its page
-_SIGN_IN_BYTES: Final = 4096  # the other fields of the form to sign in
+_PARTS_MAX: Final = 1000  # per multipart form; the product editor has 15 variants with 23 fields each, and 250 images
+_TEXTS_BYTES_MAX: Final = 2**20  # all text fields of a multipart form; a description can reach 400 KB
+_UPLOAD_TIMEOUT_S: Final = 120.0  # enough for the largest image at 70 KB/s
+_UPLOADS_MAX: Final = 8  # concurrent uploads; each buffers up to its page's `upload_bytes_max`
+_SIGN_IN_BYTES: Final = 4096  # space for the sign-in form's fields other than `held`
 _READS: Final = ("GET", "HEAD")
 _TOKEN_REFUSED: Final = frozenset({"invalid_token", "token_expired", "authentication_required", "sign_in_too_old"})
 
@@ -83,22 +82,22 @@ log = structlog.get_logger("services.pages")
 
 
 class Who(Enum):
-    """The visitors to whom a page is shown. The services check each call again."""
+    """Who may view a page. The services also authorise every call themselves."""
 
     ANYONE = auto()
-    BUYER = auto()  # signed in, or a guest with the token of the order `id`
+    BUYER = auto()  # a signed-in user, or a guest with the token for the order in the URL
     SIGNED_IN = auto()
     STAFF = auto()
 
 
 class Page(Struct, frozen=True):
-    """One declaration.
+    """A page declaration.
 
-    - `shared`: if the page is the same for all visitors, the names of the parameters that it reads. It is then cached.
-      Its `actions` must be harmless, because they need no token.
-    - `is_file`: the response is the same for all visitors and is no HTML. The cookie is neither read nor written.
-    - `stage`: the priority under overload. Forms and visitors without a cart may get another one: see `_stage_of`.
-    - `upload_bytes_max`: for all files of a form together.
+    - `shared`: marks the page as identical for all visitors, and therefore cacheable, and lists the query parameters it
+      reads. Its `actions` must be harmless, because they do not require a CSRF token.
+    - `is_file`: the response is not HTML and is identical for all visitors. Cookies are neither read nor written.
+    - `stage`: the priority under overload. `_admission_stage` may adjust it for forms and for visitors without a cart.
+    - `upload_bytes_max`: the maximum total size of a form's files.
     """
 
     path: str
@@ -114,11 +113,11 @@ class Page(Struct, frozen=True):
     def __post_init__(self) -> None:
         is_for_everybody = self.shared is not None or self.is_file
         if is_for_everybody and (self.who is not Who.ANYONE or self.changes is not None):
-            raise ValueError(f"{self.path} is the same for all visitors, so it can have neither `who` nor `changes`")
+            raise ValueError(f"{self.path} is the same for all visitors, so it cannot set `access` or `changes`")
 
 
 class Moved(Refusal):
-    """A shared page raises this to redirect. Like each refusal, it is never cached: the address may be used again."""
+    """Raised by a shared page to redirect. Like any `Refusal` it is not cached, because the URL may be reused."""
 
     def __init__(self, address: str, status: int = 301) -> None:
         super().__init__("moved", status)
@@ -126,12 +125,12 @@ class Moved(Refusal):
 
 
 def redirect(address: str) -> web.Response:
-    """Return the response that sends the browser to another address."""
+    """Return a 303 See Other response."""
     return web.Response(status=303, headers={"Location": address})
 
 
 class Router:
-    """Serves pages. Make one per process. `check` sees each request first, and may raise `Refusal`."""
+    """Serves pages. Create one per process. `check` runs before every page request and may raise `Refusal`."""
 
     def __init__(
         self, site: Site, backends: Backends, limit: Limit | None, check: Callable[[web.Request], None] | None
@@ -144,17 +143,17 @@ class Router:
         self._streams = Streams()
         self._sent = SentForms()
         self._shared = PageCache(site, backends, self._room)
-        self._uploads = {True: 0, False: 0}  # by whether staff send them, so that former staff cannot block them
+        self._uploads = {True: 0, False: 0}  # keyed by `is_staff`, so that former staff cannot block current staff
 
     def routes(self, pages: list[Page]) -> list[web.RouteDef]:
-        """Return the routes of these pages, of the stylesheet, and of all other addresses."""
+        """Return the routes for `pages`, the stylesheet and a catch-all 404 page."""
         routes = [web.get("/style-{hash}.css", partial(read_style, self._site.overlay, self._backends.known_shop))]
         for page in (*pages, Page("/{other:.*}", _no_such_page)):
             routes.append(web.route("*", page.path, partial(self._serve, page)))
         return routes
 
     async def _serve(self, page: Page, request: web.Request) -> web.StreamResponse:
-        """Respond to a request. If the response does not depend on its sender, a hit needs no `Visit`."""
+        """Handle a request. Cache hits for files and anonymous visitors avoid creating a `Visit`."""
         if not (page.is_file or (_is_shared(page, request) and not sent_cookies(request))):
             return await self._serve_visitor(page, request)
         try:
@@ -175,7 +174,7 @@ class Router:
         before = msgspec.msgpack.encode(visit.memory)
 
         def remember(response: web.StreamResponse) -> None:
-            # After a form from another site, the browser has not sent its cookie. A new one would sign the user out.
+            # Browsers omit the cookie from a cross-site POST. Setting a new one would sign the user out.
             may_write = visit.has_cookie or request.method != "POST" or _is_from_us(visit)
             needs_cookie = visit.has_issued_token and not visit.has_cookie
             if may_write and (needs_cookie or msgspec.msgpack.encode(visit.memory) != before):
@@ -197,14 +196,14 @@ class Router:
             elif visit.form.pop(WAITED, ""):
                 visit.refusal = Refusal("waited_form", 200)
             if visit.token_expires_soon and await visit.renew(is_optional=True):
-                # The old refresh token is good for only ten more seconds. So the browser gets the new one at once,
-                # and not with a page that may be slow. Then it sends the same request again.
+                # The old refresh token is valid for only ten more seconds, and the page may be slow. Deliver the new
+                # one immediately with a redirect, which makes the browser repeat the request.
                 response = web.Response(status=307, headers={"Location": visit.link()})
             elif page.changes is not None and request.method == "GET" and _wants_stream(request):
                 _check_who(page, visit)
                 return await self._streams.serve(visit, page.show, page.changes(visit), remember)
-            # A copy without the token must not get a cookie. And an update is no double click: page.js sends the
-            # same form again when a quantity goes from 2 to 3 and back.
+            # Skip deduplication for a form without a valid token, which must not receive the original's cookie, and for
+            # updates, which page.js legitimately repeats when a quantity goes from 2 to 3 and back.
             elif request.method == "POST" and visit.refusal is None and visit.text("then") != "update":
                 response = await self._sent.once(visit, partial(self._respond_in_turn, page, visit, stage))
             else:
@@ -220,8 +219,11 @@ class Router:
         return response
 
     async def _receive(self, page: Page, request: web.Request, visit: Visit | None) -> None:
-        """Check a request, and read its form into `visit`. This precedes admission, so that a slow sender holds no slot
-        and a forged form is not resubmitted. A rejected request is admitted here, before its error page is rendered."""
+        """Validate a request and parse its form into `visit`.
+
+        This runs before admission, so that a slow client holds no slot and the waiting page never resubmits a forged
+        form. A rejected request goes through admission here, before its error page is rendered.
+        """
         try:
             if request.method not in _READS and (request.method != "POST" or visit is None):
                 raise Refusal("method_not_allowed", 405)
@@ -232,23 +234,23 @@ class Router:
                 await self._read_form(page, visit)
         except HoldInProxy:
             raise
-        except MustWait as wait:  # the waiting page would lose the unparsed form, whereas reloading this one resends it
+        except MustWait as wait:  # the waiting page would lose the unparsed form; reloading an error page resends it
             raise Refusal("rate_limited" if wait.status == 429 else "overloaded", wait.status) from None
         except Exception:
             if visit is not None and not visit.is_staff:
-                visit.form = {}  # a partly read upload has not passed the check against cross-site requests
+                visit.form = {}  # a partially read upload has not passed the CSRF check
             if visit is None or not visit.is_staff:
                 await self._take_turn(request)
             raise
 
     async def _take_turn(self, request: web.Request) -> None:
-        """Admit work that only uses the CPU, with the lowest priority. Raises `MustWait`."""
+        """Admit CPU-bound work at the lowest priority. Raises `MustWait`."""
         await self._room.enter(request, Stage.SEARCH, request[NOTES].caller_id)
-        await asyncio.sleep(0)  # otherwise no other request would ever find the slot taken
+        await asyncio.sleep(0)  # yield, or other requests would never see the slot as taken
         release_slot(request)
 
     async def _respond_in_turn(self, page: Page, visit: Visit, stage: Stage | None) -> web.Response:
-        if stage is not None:  # the copy of a form has given up its slot to wait for the original, which has failed
+        if stage is not None:  # a duplicate submission releases its slot while it waits for the original
             await self._room.enter(visit.request, stage, visit.request[NOTES].caller_id)
         return await self._respond(page, visit)
 
@@ -258,7 +260,7 @@ class Router:
             return redirect(visit.link(lang=None))
         if _uses_cache(page, visit):
             return await self._shared.personal(page.show, page.shared or (), visit)
-        # Only the pages that emails link to: a provider may add a `token` of its own when it sends the customer back.
+        # Accept `token` only on the pages that emails link to, because a provider may add its own to the return URL.
         path = visit.request.path.removesuffix("/documents")
         is_link = page.who is Who.BUYER and path == f"/orders/{visit.part('id')}"
         if visit.request.method != "POST" and is_link and visit.parameter("token"):
@@ -280,7 +282,7 @@ class Router:
             if page.who is Who.STAFF and request.headers.get("Content-Type", "").startswith("multipart/form-data"):
                 if not visit.memory.was_staff:
                     _check_who(page, visit)
-                # If the session has expired, the files are dropped, and the other fields are held.
+                # If the session has expired, discard the files but keep the other fields.
                 await self._read_upload(visit, page.upload_bytes_max if visit.is_staff else 0)
             else:
                 if visit.user is not None:
@@ -288,7 +290,7 @@ class Router:
                 body = await read_body(request)
                 for _ in range(0 if visit.is_staff else len(body) // _SMALL_FORM_BYTES):
                     await self._take_turn(request)
-                if re.search(rb"%(?![0-9A-Fa-f]{2})", body):  # no browser sends this, and it is very slow to parse
+                if re.search(rb"%(?![0-9A-Fa-f]{2})", body):  # invalid escapes are slow to parse; browsers send none
                     raise Refusal("malformed_request", 400)
                 text = body.decode(errors="replace")
                 visit.form = dict(parse_qsl(text, keep_blank_values=True, max_num_fields=_FIELDS_MAX))
@@ -305,8 +307,11 @@ class Router:
             visit.refusal = Refusal("stale_form" if sent_cookies(request) else why_no_cookie, 403)
 
     async def _read_upload(self, visit: Visit, bytes_max: int) -> None:
-        """Read a form with files. If they have more than `bytes_max` together, drop them, and still read the other
-        fields. So the form can be shown again with all that was typed."""
+        """Parse a multipart form.
+
+        If the files exceed `bytes_max` in total, discard them but read the other fields, so that the form can be
+        redisplayed.
+        """
         is_staff = visit.is_staff
         if self._uploads[is_staff] >= _UPLOADS_MAX:
             raise Refusal("overloaded", 503)
@@ -325,7 +330,7 @@ class Router:
                         visit.form[part.name or ""] = content.decode(errors="replace")
                     elif (bytes_max := bytes_max - len(content)) < 0:
                         visit.uploads, visit.has_too_large_files = [], True
-                    elif content:  # a field in which no file was chosen is sent as an empty file
+                    elif content:  # an unused file input is sent as an empty file
                         visit.uploads.append(content)
                     if texts_left < 0:
                         break
@@ -342,20 +347,27 @@ async def _read_part(part: BodyPartReader, bytes_max: int) -> bytes:
 
 
 def _is_shared(page: Page, request: web.Request) -> bool:
-    """Return whether a request reads a shared page. With `lang`, the response sets the cookie instead. Over plain
-    http, the page has a warning."""
+    """Return whether the request can be served with a shared page.
+
+    It cannot with `lang`, which sets the cookie, or over plain HTTP, where the page shows a warning.
+    """
     is_read = page.shared is not None and request.method in _READS
     return is_read and "lang" not in request.query and not is_plain_http(request)
 
 
 def _uses_cache(page: Page, visit: Visit) -> bool:
-    """Staff see their edits at once. A notice, and the note on an unpaid order, are no personal parts of a page."""
+    """Return whether to serve this visitor from the cache.
+
+    Staff must see their edits immediately. Flash messages and the unpaid order reminder need a full render.
+    """
     return _is_shared(page, visit.request) and not (visit.is_staff or visit.memory.notice or visit.memory.last_order)
 
 
 def _stage_of(page: Page, visit: Visit, room: WaitingRoom) -> Stage | None:
-    """Return how far a visitor has come, or None for staff, who never wait. Only the encrypted cookie proves a pass or
-    an order, so nobody advances by asking for a later page first."""
+    """Return the visitor's admission stage, or None for staff, who never queue.
+
+    Only the encrypted cookie can prove a pass or an order, so requesting a later page does not jump the queue.
+    """
     if visit.is_staff:
         return None
     is_form = visit.request.method == "POST"
@@ -367,14 +379,13 @@ def _stage_of(page: Page, visit: Visit, room: WaitingRoom) -> Stage | None:
         return Stage.ACCOUNT
     if page.stage not in (Stage.ORDER, Stage.CART) or _is_shared(page, visit.request):
         return Stage.PAGE if page.shared is not None else page.stage
-    is_addition = page.shared is not None  # the form of a product page
+    is_addition = page.shared is not None  # the product page's form
     if is_addition or not room.has_pass(visit, is_order=is_form and page.stage is Stage.ORDER):
         return Stage.NEW_CART
     return page.stage if is_form else Stage.CART
 
 
 def _is_from_us(visit: Visit) -> bool:
-    """Return whether the browser says that one of our own pages has sent the request."""
     headers = visit.request.headers
     return headers.get("Sec-Fetch-Site") == "same-origin" or headers.get("Origin") == visit.origin
 
@@ -392,8 +403,10 @@ def _check_who(page: Page, visit: Visit) -> None:
 
 
 async def _take_link(visit: Visit) -> None:
-    """Move the token of a guest's link into the cookie. It is tried first: otherwise a stranger's link could replace a
-    good token. Raises `Refusal`."""
+    """Store the token from a guest's order link in the cookie. Raises `Refusal`.
+
+    The token is verified first, because otherwise an attacker's link could overwrite a valid one.
+    """
     order_id, token = visit.part("id"), visit.parameter("token")
     if not re.fullmatch(r"[!-~]{1,200}", token):
         raise Refusal("invalid_link", 404)
@@ -407,7 +420,7 @@ async def _take_link(visit: Visit) -> None:
 
 
 async def _run(page: Page, visit: Visit) -> web.Response:
-    """Do the action of the form, if there is one, and return the response. Raises `Refusal`."""
+    """Run the form's action, if any, and return the response. Raises `Refusal`."""
     if visit.is_others_form:
         raise Refusal("authentication_required", 401)
     _check_who(page, visit)
@@ -427,17 +440,19 @@ async def _run(page: Page, visit: Visit) -> web.Response:
             return done if isinstance(done, web.Response) else redirect(done or visit.link())
     shown = await page.show(visit)
     if isinstance(shown, web.Response):
-        if visit.refusal is not None and visit.form:  # another page would show neither the reason nor what was typed
+        if visit.refusal is not None and visit.form:  # a redirect would lose the error and the user's input
             raise visit.refusal
         return shown
-    # A browser would ask for a password of its own at 401.
+    # Avoid 401, which would trigger the browser's own password prompt.
     status = 200 if visit.refusal is None else 403 if visit.refusal.status == 401 else visit.refusal.status
     return shown.response(visit, status)
 
 
 def _can_repeat(visit: Visit, refusal: Refusal) -> bool:
-    """Return whether the visitor is offered to send the same form again, with the same idempotency key. A password or a
-    file is never written into a page."""
+    """Return whether to offer resubmitting the form with the same idempotency key.
+
+    Forms with a password or a file are excluded, because those are never written into a page.
+    """
     return (refusal.is_transient or refusal.status == 429) and bool(visit.form) and not visit.has_secret
 
 

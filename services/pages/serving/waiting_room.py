@@ -1,11 +1,11 @@
-"""Admits visitors (`shared/http/admission.py`), and shows the others a waiting page that retries by itself.
+"""Admission control (see `shared/http/admission.py`), and the auto-retrying page for visitors who must wait.
 
-A visitor's position is the time of first arrival, which a **ticket** keeps: a signed cookie that any process can read.
-It is bound to the visitor's address and stage, and says when the next attempt is due, so reloading gains nothing.
-A new cart that is admitted trades its ticket for a pass (`visitor/checkout_pass.py`). Each process remembers which
-tickets and passes it has seen used.
+Visitors are ordered by their first arrival time, which is recorded in a **ticket**: a signed cookie that any process
+can verify. A ticket is bound to the visitor's IP address and stage and states when the next attempt is due, so
+reloading gains nothing. When a new cart is admitted, its ticket is exchanged for a pass (`visitor/checkout_pass.py`).
+Each process tracks the tickets and passes that it has redeemed.
 
-The ticket is not one of `sent_cookies`, so its holder still gets cached pages, and it is never set on such a page.
+`request_cookies` ignores the ticket, so its holder is still served cached pages. It is never set on a cached page.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ from services.shared.http.responses import NOTES
 from services.shared.private_files import current_value
 from services.shared.problems import Problem
 
-SLOTS: Final = 32  # enough to keep a process busy while requests wait for the store. 16 was no fairer in a crowd
-WAITED: Final = "waited"  # the field that marks a form which has lost its password in the queue
+SLOTS: Final = 32  # keeps a process busy while requests wait for the store; 16 was no fairer under load
+WAITED: Final = "waited"  # marks a form whose password was dropped while it was queued
 _TICKET: Final = re.compile(r"(?:^|; ?)queue=([-.0-9]{1,99})_([0-9a-f]{24})")
-_USED_MAX: Final = 100_000  # tickets, and passes. That is more than a process admits while one is valid
-_STOCK_FRESH_S: Final = 1.0  # stock returns when a reservation expires, so "sold out" must not last
+_USED_MAX: Final = 100_000  # more tickets or passes than a process can redeem during their lifetime
+_STOCK_FRESH_S: Final = 1.0  # short, because expired reservations put units back in stock
 _CLOCKS_DIFFER_S: Final = 0.25  # between the machines that issue and check a ticket
 _REDIRECT_S: Final = 0.1  # a typical round trip to a browser
-_PROMPT_RELOADS: Final = 5, 1.0  # early reloads that a process answers without a delay, in seconds: 1 % of its time
-_HOLDS_S: Final = (2, 4, 8, 16, 30)  # the delays that our proxy configurations offer
-_DELAYED_BEHIND_PROXY_MAX: Final = 32  # such a proxy opens only a limited number of connections
-_DELAYED_MAX: Final = 4096  # requests. Each has only a connection and its form
+_PROMPT_RELOADS: Final = 5, 1.0  # (count, seconds): early reloads served without delay, about 1% of a process's time
+_HOLDS_S: Final = (2, 4, 8, 16, 30)  # the delays that our proxy configurations support
+_DELAYED_BEHIND_PROXY_MAX: Final = 32  # the proxy has a limited number of upstream connections
+_DELAYED_MAX: Final = 4096  # a delayed request holds only its connection and its form
 
 
 class _Ticket(NamedTuple):
@@ -65,11 +65,14 @@ class MustWait(Exception):
 
 
 class HoldInProxy(MustWait):
-    """The proxy should wait for `retry_s` without a connection to the pages, and then serve its own waiting page."""
+    """Asks the proxy to release its upstream connection, wait `retry_s`, and then serve its own waiting page."""
 
 
 class WaitingRoom:
-    """Make one per process. `limit` is the rate limit of each user, and of each address without one."""
+    """Queues requests under overload. Create one per process.
+
+    `limit` is the rate limit per user, or per IP address for anonymous visitors.
+    """
 
     def __init__(self, site: Site, limit: Limit | None) -> None:
         self._site = site
@@ -77,13 +80,13 @@ class WaitingRoom:
         self._delayed, self._delayed_max = 0, min(_DELAYED_MAX, connections_max() // 4)
         self._reading_stock = asyncio.Lock()
         self._used_tickets: TTLCache[float, bool] = TTLCache(_USED_MAX, VALID_S)
-        # By pass: the hashed idempotency key of each order that has used it, or is in flight.
+        # For each pass, the hashed idempotency keys of the placed and in-flight orders that use it.
         self._order_keys: TTLCache[float, list[int]] = TTLCache(_USED_MAX, VALID_S)
         self._unadmitted = Limit("unadmitted", *FAIR_REQUESTS)
         self._prompt_reloads = Limit("prompt reloads", *_PROMPT_RELOADS)
 
     def has_pass(self, visit: Visit, *, is_order: bool) -> bool:
-        """Return whether the visitor's cart has passed the queue. The retry of an order can still use its pass."""
+        """Return whether the visitor holds a usable checkout pass. A retried order may reuse its pass."""
         held, key = visit.memory.checkout_pass, hash(visit.text("key"))
         if held is None or not held.is_valid or set(self._order_keys.get(held.arrived_s, ())) - {key}:
             return False
@@ -105,7 +108,7 @@ class WaitingRoom:
                 keys.remove(key)
 
     async def enter_new_cart(self, visit: Visit) -> None:
-        """Like `enter`, but report goods that are sold out instead of queuing for them, and issue a pass."""
+        """Admit a new cart and issue a pass. Sold-out items are reported immediately instead of being queued for."""
         request = visit.request
         units = await self._units(visit) if time.time() - request.app[GATE].last_rejection_s < RETRY_GRACE_S else None
         if units == 0:
@@ -117,25 +120,30 @@ class WaitingRoom:
             visit.memory.checkout_pass = CheckoutPass(arrived_s, time.time())
 
     async def _units(self, visit: Visit) -> int | None:
-        """Return the stock of the form's SKU, if a recent cart contained it. One request refreshes it for all."""
+        """Return the available units of the form's SKU, or None if unknown.
+
+        Only SKUs from recent carts are tracked, and only one request at a time refreshes a value.
+        """
         sku, now_s = visit.text("sku"), time.monotonic()
         units, read_s = visit.stock.get(sku, (None, now_s))
         if now_s - read_s > _STOCK_FRESH_S and not self._reading_stock.locked():
             async with self._reading_stock:
                 units = 1 if units == 0 else units
-                with suppress(Refusal):  # the visitor then queues, and retries soon
+                with suppress(Refusal):  # on failure, the visitor queues and retries soon
                     quote = await visit.orders.send("POST", "/v1/quote", {"lines": [{"sku": sku, "quantity": 1}]})
                     units = quote.decoded(QuoteBody).lines[0].available
                 visit.stock[sku] = units, now_s
         elif units == 0 and now_s - read_s > _STOCK_FRESH_S + WAIT_S:
-            return 1  # too old to turn anybody away, but a reason to retry soon
+            return 1  # too stale to report as sold out; low stock makes the visitor retry soon
         return units
 
     async def enter(
         self, request: web.Request, stage: Stage | None, user_id: int | None = None, units: int | None = None
     ) -> float:
-        """Wait until a request may cause work, unless it has a slot already, and return its time of first arrival.
-        Without a `stage`, only the rate limit applies. Raises `MustWait`."""
+        """Acquire a slot unless the request already holds one, and return its first arrival time.
+
+        If `stage` is None, only the rate limit applies. Raises `MustWait`.
+        """
         sent, now_s = self._ticket(request), time.time()
         ticket = sent if sent is not None and sent.stage == stage else _Ticket(now_s, stage or 0)
         if request[NOTES].release_slot is not None:
@@ -143,7 +151,7 @@ class WaitingRoom:
         if now_s < ticket.due_s - _CLOCKS_DIFFER_S:
             if self._prompt_reloads.wait_s("all") or self._is_flooding(request):
                 await self._delay(request, min(ticket.due_s - now_s, _HOLDS_S[-1]))
-            else:  # a person who has pressed reload should not think that the shop is down
+            else:  # respond promptly to a manual reload, so that the shop does not appear to be down
                 self._prompt_reloads.add("all", 1)
             raise MustWait(503, Overloaded(ticket.due_s - time.time()).retry_s, ticket)
         client = rate_limit_key(request, user_id) if stage is None or stage.is_rate_limited else None
@@ -164,17 +172,20 @@ class WaitingRoom:
             is_other_tab = sent is not None and sent.stage == Stage.NEW_CART != stage
             raise MustWait(503, refusal.retry_s, None if stage is Stage.FILE or is_other_tab else renewed) from None
         except Problem as problem:
-            await self._delay(request, WAIT_S)  # otherwise a flood would come straight back
+            await self._delay(request, WAIT_S)  # otherwise a flooding client would retry immediately
             raise MustWait(429, int((problem.headers or {})["Retry-After"]), None, is_flood=True) from None
         if ticket is sent:
-            if ticket.arrived_s in self._used_tickets:  # a copy was waiting at the same time
+            if ticket.arrived_s in self._used_tickets:  # a concurrent request redeemed the same ticket
                 raise MustWait(503, 0, None)
             self._used_tickets[ticket.arrived_s] = True
         return ticket.arrived_s
 
     def leave(self, request: web.Request, response: web.StreamResponse) -> None:
-        """Delete a used ticket. In a crowd, also keep the slot of a redirect for a moment: adding to a cart takes no
-        time, so one slot would otherwise admit the whole queue before any of its load arrives."""
+        """Delete a used ticket and, under load, briefly hold on to the slot of a redirect.
+
+        Adding to a cart is almost instant, so a single slot would otherwise admit the whole queue before any follow-up
+        request arrives.
+        """
         if "queue=" in request.headers.get("Cookie", "") and self._ticket(request) is None:
             response.del_cookie("queue")
         notes = request[NOTES]
@@ -183,8 +194,10 @@ class WaitingRoom:
             notes.release_slot = None
 
     def page(self, visit: Visit, wait: MustWait) -> web.Response:
-        """Return the waiting page. The form that it resubmits has passed the check against cross-site requests. A form
-        with a password is resubmitted without it, and marked so that it is only shown again."""
+        """Return the waiting page. Any form that it resubmits has already passed the CSRF check.
+
+        Passwords are removed, and such a form is marked so that it is redisplayed instead of processed.
+        """
         if isinstance(wait, HoldInProxy):
             return web.Response(
                 status=503, content_type="text/html", headers={"X-Accel-Redirect": f"@hold{wait.retry_s}"}
@@ -202,7 +215,7 @@ class WaitingRoom:
         return response
 
     def _is_flooding(self, request: web.Request) -> bool:
-        """Count a request that is answered without admission, and return whether its address sends too many."""
+        """Count a request that is handled without admission, and return whether its client is over the limit."""
         is_flooding = bool(self._unadmitted.wait_s(client := client_bucket(request)))
         self._unadmitted.add(client, not is_flooding)
         return is_flooding
@@ -220,7 +233,7 @@ class WaitingRoom:
                 self._delayed -= 1
 
     def _ticket(self, request: web.Request) -> _Ticket | None:
-        """Return the request's ticket, unless it is missing, forged, overdue or used."""
+        """Return the request's ticket, or None if it is missing, forged, expired or used."""
         match = _TICKET.search(request.headers.get("Cookie", ""))
         if match is None or not hmac.compare_digest(match[2], self._signature(request, match[1])):
             return None

@@ -1,4 +1,4 @@
-"""The pages of a user's own account: orders, credit, addresses, sign-in and sessions, export and erasure."""
+"""Account pages: orders, store credit, addresses, credentials, sessions, and data export and erasure."""
 
 from __future__ import annotations
 
@@ -26,15 +26,14 @@ _ME: Final = "/v1/users/me"
 
 async def _orders(visit: Visit, limit: int, after: str | None) -> paging.Page[OrderBody]:
     assert visit.user is not None
-    user_id = visit.user.user_id  # without it, staff would get the orders of everybody
+    user_id = visit.user.user_id  # without this filter, staff would see everyone's orders
     return await visit.orders.get(
         "/v1/orders", paging.Page[OrderBody], limit=limit, user_id=user_id, starting_after=after
     )
 
 
 async def show_orders(visit: Visit) -> View:
-    """Show the user's orders. If the order service is unavailable, the page still leads to the other pages of the
-    account."""
+    """Show the user's orders. The account navigation is rendered even if the order service is unavailable."""
     page = await visit.optional(visit.orders, _orders(visit, ORDERS_SHOWN, visit.parameter("starting_after")))
     return View("shop/account_orders.html", page=page)
 
@@ -56,7 +55,7 @@ async def show_addresses(visit: Visit) -> View:
 
 
 async def add_address(visit: Visit) -> str | web.Response:
-    if visit.text("then") == "update":  # show the fields of another country
+    if visit.text("then") == "update":  # redisplay the form for the selected country
         return (await show_addresses(visit)).response(visit)
     await visit.users.send("POST", f"{_ME}/addresses", visit.confirmed_address())
     visit.say(N_("Address saved."))
@@ -114,13 +113,13 @@ async def verify_email(visit: Visit) -> None:
 
 
 async def show_confirmation(visit: Visit) -> View:
-    """Show the page of the link in an email. It has a button, because mail programs open links by themselves."""
+    """Show the email confirmation page. It requires a click, because some mail clients prefetch links."""
     return View("shop/account_email.html")
 
 
 async def confirm_email(visit: Visit) -> str:
     await visit.users.send("POST", "/v1/email-confirmations", {"token": visit.text("token")})
-    await visit.renew(is_optional=True)  # the order service learns of it from the new token
+    await visit.renew(is_optional=True)  # the new token tells the order service that the email is verified
     visit.say(N_("Your email address has been verified."))
     return "/account/settings"
 

@@ -1,4 +1,4 @@
-"""The cart. The order service keeps the cart of a user. The cart of a guest is in cookies until the sign-in."""
+"""The cart page. A user's cart is stored by the order service; a guest's is kept in cookies until sign-in."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _NOT_ALL_STAYED: Final = N_("Some items are no longer available. Please review y
 
 
 def sku_path(sku: str) -> str:
-    """Return the path of a SKU at the order service. Raises `Refusal` if the text cannot be one, such as `..`."""
+    """Return the API path for a SKU. Raises `Refusal` if it is not a valid SKU, such as `..`."""
     if len(sku) > SKU_CHARS_MAX or not re.fullmatch(SKU_PATTERN, sku):
         raise Refusal("not_found", 404)
     return f"/v1/products/{escaped(sku)}"
@@ -39,11 +39,13 @@ async def read_sku(visit: Visit, sku: str) -> SkuBody:
 
 
 async def read_cart(visit: Visit) -> CartBody | QuoteBody | None:
-    """Return the visitor's cart with the prices and the stock of this moment, or None if it is empty. Its figures are
-    those for the country and the coupon that the visitor has chosen. Raises `Refusal`."""
+    """Return the visitor's cart with current prices and stock, or None if it is empty. Raises `Refusal`.
+
+    Totals reflect the selected country and coupon.
+    """
     cart = await _priced_cart(visit)
     if cart is not None and cart.problem is not None and cart.problem.startswith("coupon_"):
-        # The service counts each look at an unknown code as a guess. So a coupon that does not hold is forgotten.
+        # Drop an invalid coupon, because the service counts every lookup of an unknown code as a guess.
         visit.memory.coupon = ""
         if visit.refusal is None:
             visit.say(REFUSALS[cart.problem])
@@ -53,13 +55,13 @@ async def read_cart(visit: Visit) -> CartBody | QuoteBody | None:
 
 async def _priced_cart(visit: Visit) -> CartBody | QuoteBody | None:
     terms = {"country": visit.memory.country, "coupon": visit.memory.coupon}
-    if re.fullmatch(METHOD_ID, visit.text("shipping_method")):  # only the checkout's form has it
+    if re.fullmatch(METHOD_ID, visit.text("shipping_method")):  # only the checkout form has this field
         terms["shipping_method"] = visit.text("shipping_method")
     cart = await (users_cart if visit.user is not None else _guests_cart)(visit, **terms)
     if cart is not None and cart.problem is QuoteProblem.SHIPPING_METHOD_UNAVAILABLE:
         del visit.form["shipping_method"]
         is_told = visit.refusal is not None and visit.refusal.code == cart.problem
-        if not is_told and visit.memory.country in ("", visit.text("quoted_country")):  # not for another country
+        if not is_told and visit.memory.country in ("", visit.text("quoted_country")):  # the country is unchanged
             visit.say(REFUSALS[cart.problem])
         return await _priced_cart(visit)
     if cart is None or not cart.lines:
@@ -75,13 +77,13 @@ async def read_countries(visit: Visit) -> CountriesBody:
 
 
 def served_with(cart: CartBody | QuoteBody | None, countries: CountriesBody) -> tuple[str, ...]:
-    """Return the countries to which the goods of a cart are sold, or none for all."""
+    """Return the countries in which the cart's items are sold. An empty tuple means all countries."""
     needs_shipping = cart is None or any(line.needs_shipping for line in cart.lines)
     return countries.served if needs_shipping else countries.served_without_shipping
 
 
 async def take_coupon(visit: Visit) -> None:
-    """Remember the coupon of the form, or none if its field is empty. Raises `Refusal` if it does not hold."""
+    """Apply the form's coupon, or clear it if the field is empty. Raises `Refusal` if it is not valid."""
     code = visit.text("coupon").upper()
     if code == visit.memory.coupon:
         return
@@ -95,11 +97,11 @@ async def take_coupon(visit: Visit) -> None:
 
 
 async def users_cart(visit: Visit, **terms: str) -> CartBody | None:
-    """Return the user's cart, or None for a guest. `terms` are the parameters of its quote. Raises `Refusal`.
+    """Return the user's cart, or None for a guest. `terms` are the quote parameters. Raises `Refusal`.
 
-    First move the lines that the user chose as a guest into it. They stay in the cookies until they have arrived, so
-    none is lost while the order service is unavailable. If the cart has the product already, the larger quantity
-    counts. So it does no harm to move a line twice."""
+    Any guest cart is merged in first. It stays in the cookies until the merge completes, so an outage loses nothing. If
+    both carts contain a product, the larger quantity wins, which makes the merge idempotent.
+    """
     if visit.user is None:
         return None
     cart = await _newest_cart(visit, terms)
@@ -110,7 +112,7 @@ async def users_cart(visit: Visit, **terms: str) -> CartBody | None:
         try:
             cart = await _set_lines(visit, cart, wanted, skip_refused=True)
         except Refusal as refusal:
-            if refusal.status not in (404, 409, 422):  # another attempt may succeed
+            if refusal.status not in (404, 409, 422):  # a retry may succeed
                 raise
         if not wanted.items() <= _held(cart).items():
             visit.say(_NOT_ALL_STAYED)
@@ -121,16 +123,16 @@ async def users_cart(visit: Visit, **terms: str) -> CartBody | None:
 
 
 async def show_cart(visit: Visit) -> View:
-    if visit.parameter("first") and not visit.has_cookie:  # the browser has refused the cookie that `add` has set
+    if visit.parameter("first") and not visit.has_cookie:  # the browser rejected the cookie set by `add`
         visit.refusal = Refusal("no_cookie", 403)
     cart, countries, unpaid = await asyncio.gather(read_cart(visit), read_countries(visit), unpaid_order(visit))
     return View("shop/cart.html", cart=cart, countries=countries, served=served_with(cart, countries), unpaid=unpaid)
 
 
 async def add(visit: Visit) -> str:
-    """Add units of the variant that the page showed to the cart. A guest's cart is only checked when it is shown."""
+    """Add the form's variant to the cart. A guest cart is only validated when it is displayed."""
     sku, more = visit.text("sku"), visit.number("quantity")
-    sku_path(sku)  # refuses a text that cannot be a SKU
+    sku_path(sku)  # validates the SKU
     if more < 1:
         raise wrong_field("quantity", "invalid_value")
     cart = await users_cart(visit)
@@ -143,7 +145,7 @@ async def add(visit: Visit) -> str:
 
 
 async def refill(visit: Visit) -> str:
-    """Put the goods of this page's order into the cart. If it has a product already, the larger quantity counts."""
+    """Copy an order's items into the cart. For a product that is already there, the larger quantity wins."""
     order, cart = await visit.orders.get(order_path(visit), OrderBody), await users_cart(visit)
     held = _held(cart) if visit.user is not None else visit.memory.guest_cart
     wanted = {line.sku: max(held.get(line.sku, 0), line.quantity) for line in order.lines}
@@ -154,7 +156,7 @@ async def refill(visit: Visit) -> str:
 
 
 async def update(visit: Visit) -> str | None:
-    """Save all fields of the form, whichever of its buttons was pressed. So nothing that was typed is lost."""
+    """Save the whole cart form regardless of which button was pressed, so that no input is lost."""
     cart, goes_on = await users_cart(visit), visit.text("then") == "checkout"
     held = _held(cart) if cart is not None else dict(visit.memory.guest_cart)
     changed = {line.sku for line in cart.lines if line.problem is LineProblem.PRODUCT_CHANGED} if cart else set()
@@ -164,7 +166,7 @@ async def update(visit: Visit) -> str | None:
     others = {sku: count for sku, count in wanted.items() if count and (count != held[sku] or sku in accepted)}
     if visit.memory.checkout_pass is not None:
         visit.memory.checkout_pass.note_removal(held, held.keys() - removed)
-    for quantities in filter(None, (removed, others)):  # a refusal must not keep a removed product
+    for quantities in filter(None, (removed, others)):  # removals must apply even if another change is rejected
         cart = await _set_lines(visit, cart, quantities)
     if visit.text("country") in COUNTRIES and visit.text("country") != visit.text("quoted_country"):
         visit.memory.country = visit.text("country")
@@ -178,7 +180,7 @@ async def update(visit: Visit) -> str | None:
 async def _set_lines(
     visit: Visit, cart: CartBody | None, quantities: dict[str, int], *, skip_refused: bool = False
 ) -> CartBody | None:
-    """Set the quantities of products, by SKU. 0 removes one. Returns the cart of a user, and None for a guest."""
+    """Set quantities by SKU, where 0 removes the line. Return the user's cart, or None for a guest."""
     if min(quantities.values()) < 0:
         raise Refusal("no_quantity")
     if max(quantities.values()) > QUANTITY_MAX:
@@ -199,16 +201,19 @@ async def _set_lines(
 
 
 async def _newest_cart(visit: Visit, terms: dict[str, str]) -> CartBody | None:
-    """Return the user's newest cart, unless it is ordered. Older ones do not count: if an order is cancelled, its cart
-    becomes active again, and nobody expects these goods in the next order. So the checkout begins a new cart."""
+    """Return the user's newest cart if it is active, or None.
+
+    Cancelling an order reactivates its cart, but customers do not expect those items to reappear. The checkout
+    therefore starts a new cart, and older ones are ignored.
+    """
     cart = await visit.orders.find("/v1/carts/newest", CartBody, **terms)
     return cart if cart is not None and cart.state is CartState.ACTIVE else None
 
 
 async def _guests_cart(visit: Visit, **terms: str) -> QuoteBody | None:
-    """Have the order service price the cart in the cookies."""
+    """Request a quote for the guest cart, or return None if it is empty."""
     lines, units = _as_lines(visit.memory.guest_cart), sum(visit.memory.guest_cart.values())
-    if visit.user is None and units < visit.memory.cart_units:  # the browser has not kept or sent all cookies
+    if visit.user is None and units < visit.memory.cart_units:  # the browser dropped some of the cart cookies
         visit.say(_NOT_ALL_STAYED)
         visit.memory.cart_units = units
     body = {"lines": lines, **{name: value for name, value in terms.items() if value}}

@@ -1,8 +1,8 @@
-"""The checkout: one form with the addresses, the way to pay, and all costs.
+"""The checkout: a single form with the addresses, the payment method and the totals.
 
-Tax, shipping and the fields of an address depend on the country. Without JavaScript, the form cannot change by itself.
-So it has buttons that only show it again, with all that was typed. And it remembers for which countries and which
-coupon it was made. If the customer orders with others, it is shown again too: nobody pays figures that were not shown.
+Tax, shipping and address fields depend on the country. To work without JavaScript, the form has buttons that only
+redisplay it with the customer's input. It also records the country and coupon it was priced for, and is redisplayed if
+either has changed on submission, so customers never pay a total they have not seen.
 """
 
 from __future__ import annotations
@@ -32,13 +32,12 @@ from services.shared.http.admission import Stage
 
 
 async def saved_addresses(visit: Visit) -> list[AddressBody]:
-    """Return all addresses of the user's account. Raises `Refusal`."""
+    """Return the user's saved addresses. Raises `Refusal`."""
     return (await visit.users.get("/v1/users/me/addresses", paging.Page[AddressBody], limit=100)).data
 
 
 async def _known_of_user(visit: Visit) -> tuple[list[AddressBody] | None, AccountBody | None]:
-    """Return the saved addresses and the account. Both are None for a guest, and while the user service is
-    unavailable."""
+    """Return the saved addresses and the account. Both are None for guests, or if the user service is unavailable."""
     if visit.user is None:
         return None, None
     return await asyncio.gather(
@@ -48,7 +47,7 @@ async def _known_of_user(visit: Visit) -> tuple[list[AddressBody] | None, Accoun
 
 
 async def show_checkout(visit: Visit) -> View | web.Response:
-    """Show the cart with the form for its order. If the user service is unavailable, the customer types the address."""
+    """Show the checkout form. If the user service is unavailable, the address must be entered manually."""
     countries, (saved, account) = await asyncio.gather(read_countries(visit), _known_of_user(visit))
     if not visit.memory.country:
         known = (one.country for one in saved or () if not countries.served or one.country in countries.served)
@@ -56,9 +55,10 @@ async def show_checkout(visit: Visit) -> View | web.Response:
     cart = await read_cart(visit)
     served = served_with(cart, countries)
     addresses = [one for one in saved or () if not served or one.country in served]
-    if cart is None and (unpaid := await unpaid_order(visit)) is not None:  # the customer has pressed Back at the bank
+    # The customer pressed Back on the bank's site.
+    if cart is None and (unpaid := await unpaid_order(visit)) is not None:
         return redirect(f"/orders/{unpaid.id}")
-    # If only the country is wrong, the customer can choose another one here.
+    # An unsupported country can be corrected here, but problems with lines must be fixed in the cart.
     if cart is None or not (cart.can_be_ordered or cart.problem) or any(line.problem for line in cart.lines):
         return await show_cart(visit) if visit.form else redirect("/cart")
     country = visit.memory.country or countries.home or visit.reader.country
@@ -78,15 +78,14 @@ async def show_checkout(visit: Visit) -> View | web.Response:
 
 
 def _goods(cart: CartBody | QuoteBody) -> dict[str, object]:
-    """Return the hidden fields that name the goods as they are shown. A guest's cart has no version, so the form has
-    its lines."""
+    """Return the hidden fields that identify the displayed cart. A guest cart has no version, so its lines are used."""
     if isinstance(cart, CartBody):
         return {"cart_id": cart.id, "cart_version": cart.version}
     return {f"pieces:{line.sku}": line.quantity for line in cart.lines}
 
 
 def _as_choice(address: PostalAddress) -> str:
-    """Return a saved address as the value of its choice. The form has all of it, so an order needs no user service."""
+    """Encode a saved address as a radio button value, so that ordering does not depend on the user service."""
     return msgspec.json.encode({name: getattr(address, name) for name in ADDRESS_FIELDS}).decode()
 
 
@@ -104,7 +103,7 @@ def _ship_to(visit: Visit) -> dict[str, str]:
 
 
 async def submit(visit: Visit) -> str | web.Response:
-    """Place the order, or show the form again for another country or coupon."""
+    """Place the order, or redisplay the form if the country, coupon or shipping method has changed."""
     ship_to = _ship_to(visit)
     if (country := ship_to.get("country", "")) in COUNTRIES:
         visit.memory.country = country
@@ -123,14 +122,14 @@ async def submit(visit: Visit) -> str | web.Response:
     try:
         return await _place_order(visit, ship_to)
     except Refusal as refusal:
-        # A saved address may be older than a rule. It moves into the fields, where the customer can complete it.
+        # A saved address may predate a validation rule. Copy it into the form so that the customer can correct it.
         if any(error.pointer.startswith("/ship_to/") for error in refusal.errors):
             visit.form |= {name: ship_to.get(name, "") for name in ADDRESS_FIELDS} | {"address": "new"}
         raise
 
 
 async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
-    """Order the cart as the customer saw it, and pay."""
+    """Order the cart as displayed, start the payment, and return the next URL."""
     body: dict[str, object] = {
         "expected_total": visit.number("total"),
         "expected_currency": visit.text("currency"),
@@ -153,14 +152,14 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         cart = {name: visit.number(name) for name in ("cart_id", "cart_version")}
         reply = await order_and_wait(visit, "/v1/orders", body | cart)
         order = reply.decoded(OrderBody)
-        with suppress(Refusal):  # the order matters more. At worst, a cancellation puts its goods into the cart again
+        with suppress(Refusal):  # best effort; at worst, cancelling the order puts its items back in the cart
             await visit.command("/v1/carts")
     else:
         reply = await order_and_wait(visit, "/v1/guest-orders", body | {"lines": visit.quantities()})
         placed = reply.decoded(GuestOrderBody)
         order = placed.order
         visit.keep_order_token(order.id, placed.token)
-    memory = visit.memory  # another tab may have added more to the cart of a guest
+    memory = visit.memory  # another tab may have added items to the guest cart
     memory.guest_cart = dict(Counter(memory.guest_cart) - Counter({line.sku: line.quantity for line in order.lines}))
     memory.cart_units, memory.coupon, memory.last_order = sum(memory.guest_cart.values()), "", order.id
     memory.checkout_pass = None

@@ -23,7 +23,7 @@ async def show_document(visit: Visit) -> View:
 
 
 async def find_document(visit: Visit) -> web.Response:
-    """Lead from an email to the newest invoice, or to the document of a refund. Without one, lead to the order."""
+    """Redirect an email link to the latest invoice or a refund's credit note, or to the order if there is none."""
     documents = await visit.orders.get(order_path(visit, "/documents"), list[Summary])
     refund = visit.parameter("refund")
     kind = DocumentKind.CREDIT_NOTE if refund else DocumentKind.INVOICE

@@ -1,4 +1,4 @@
-"""The notice of the legal guarantee (Regulation (EU) 2025/1960). The owner uploads its artwork."""
+"""The legal guarantee notice required by Regulation (EU) 2025/1960. The owner uploads the image."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NOTICES: Final = "/v1/shop/guarantee-notices"
 
 
 async def show_guarantee(visit: Visit) -> View:
-    """Show the notice in the reader's language, or else in the shop's, in English, or in any other."""
+    """Show the notice in the visitor's language, falling back to the shop's language, English, and then any other."""
     if not visit.shop.is_in_eu:
         raise Refusal("not_found", 404)
     languages = await visit.orders.get(NOTICES, list[str])

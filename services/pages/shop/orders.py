@@ -1,4 +1,4 @@
-"""The page of a customer's order."""
+"""The customer's order page."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def erase_contact(visit: Visit) -> None:
     try:
         await visit.command(order_path(visit, "/erase-contact"))
     except Refusal as refusal:
-        if refusal.code == "order_state":  # the page offers this only for an order that has ended
+        if refusal.code == "order_state":  # erasure is only offered for closed orders, so a refund must be due
             raise Refusal("refund_owed", refusal.status) from refusal
         raise
     visit.say(N_("Your contact details have been deleted from this order."))

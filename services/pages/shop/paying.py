@@ -1,8 +1,8 @@
-"""Paying: the ways to pay that a form offers, and the trip to the bank and back.
+"""Payment options, and the redirects to and from the bank.
 
-A worker sends a payment to the provider, so its result comes a moment after the form. The pages wait for this moment.
-So the customer goes straight to the bank or to the paid order, also without JavaScript. If the result takes longer, the
-order's page says what it waits for.
+A worker submits payments to the provider asynchronously. The storefront waits briefly for the result, so that the
+customer goes straight to the bank or the paid order, even without JavaScript. If the result takes longer, the order
+page shows the payment as pending.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _PLACED_WITHIN_S: Final = 0.25  # a call that takes longer is assumed to be wait
 
 
 class Way(NamedTuple):
-    """One choice in a form, in the reader's language. `value` is `PROVIDER` or `PROVIDER:TOKEN`."""
+    """A translated payment choice. `value` is `PROVIDER` or `PROVIDER:TOKEN`."""
 
     value: str
     title: str
@@ -41,15 +41,17 @@ class Way(NamedTuple):
 
 
 async def ways_to_pay(visit: Visit, amount: int, currency: str, *, as_guest: bool) -> list[Way]:
-    """Return the ways in which the visitor can pay an amount of minor units. After them comes store credit
-    that is too small, so that the customer learns why it cannot be chosen. Raises `Refusal`."""
+    """Return the visitor's payment options for an amount in minor units. Raises `Refusal`.
+
+    Insufficient store credit is listed last as a disabled option, with an explanation.
+    """
     if not amount:
         return []
     text, ways, too_small = visit.reader.text, list[Way](), list[Way]()
     path = f"/v1/payment-methods?amount={amount}&currency={currency}"
     for one in await visit.setting(path, list[PaymentMethodBody], is_always_cached=True):
         title, cards = visit.reader.translated(one.title), visit.site.test_cards.get(one.provider)
-        # Any other provider of the flow `token` needs its own form, which turns a card into a token.
+        # Token providers without test cards are skipped, because they need their own form to tokenise a card.
         if cards:
             ways += [
                 Way(f"{one.provider}:{card.token}", f"{title} •••• {card.last_digits}", text(card.effect), is_test=True)
@@ -66,7 +68,7 @@ async def ways_to_pay(visit: Visit, amount: int, currency: str, *, as_guest: boo
 
 
 async def _credit(visit: Visit, currency: str) -> int:
-    """Return the visitor's store credit in minor units. It is 0 while the user service is unavailable."""
+    """Return the visitor's store credit in minor units, or 0 if the user service is unavailable."""
     if visit.user is None:
         return 0
     found = await visit.optional(visit.users, visit.users.get("/v1/users/me/credit", credit.CreditBody))
@@ -74,20 +76,20 @@ async def _credit(visit: Visit, currency: str) -> int:
 
 
 def chosen_payment(visit: Visit, order_id: str) -> dict[str, str]:
-    """Return the payment that the form has chosen, for the order service."""
+    """Return the request body for the payment option selected in the form."""
     provider, _, token = visit.text("way").partition(":")
     return {"provider": provider, "token": token, "return_url": f"{visit.origin}/orders/{order_id}/from-bank"}
 
 
 def qr_image(payment: PaymentBody | None) -> str:
-    """Return the QR code that the customer has to scan, as the address of an image. It is empty if there is none."""
+    """Return the payment's QR code as a data URL, or an empty string if there is none to scan."""
     if payment is None or payment.state is not PaymentState.REQUIRES_ACTION or not payment.action_qr:
         return ""
     return str(segno.make(payment.action_qr, micro=False).svg_data_uri(scale=5, light="white"))
 
 
 async def unpaid_order(visit: Visit) -> OrderBody | None:
-    """Return the order that this browser has placed last, if it still waits for payment. Raises `Refusal`."""
+    """Return this browser's latest order if it is still awaiting payment. Raises `Refusal`."""
     if not visit.memory.last_order or not (visit.has_token or visit.order_token(visit.memory.last_order)):
         return None
     order = await visit.orders.find(f"/v1/orders/{visit.memory.last_order}", OrderBody)
@@ -113,15 +115,15 @@ async def order_and_wait(visit: Visit, path: str, body: dict[str, object]) -> Re
 
 
 async def after_paying(visit: Visit, order_id: int, attempt: int, *, wait_s: int) -> str:
-    """Return the address of the next page of a customer who has begun a payment."""
+    """Wait up to `wait_s` for a payment's result, and return the URL to send the customer to."""
     payment = await _result(visit, order_id, attempt, wait_s)
     if payment is not None and payment.state is PaymentState.FAILED:
-        visit.memory.notice = ""  # the order's page says what has happened
+        visit.memory.notice = ""  # the order page reports the failure
     return f"/orders/{order_id}{'/to-bank' if _bank_address(payment) else ''}"
 
 
 def _bank_address(payment: PaymentBody | None) -> str:
-    """Return the address at which the customer has to go on with a payment, or an empty text."""
+    """Return the external URL at which the customer must complete the payment, or an empty string."""
     if payment is None or payment.state is not PaymentState.REQUIRES_ACTION or payment.flow is PaymentFlow.QR:
         return ""
     address = payment.action_url or ""
@@ -131,11 +133,13 @@ def _bank_address(payment: PaymentBody | None) -> str:
 async def _result(
     visit: Visit, order_id: int, attempt: int, wait_s: int, *, was_at_bank: bool = False
 ) -> PaymentBody | None:
-    """Return a payment when it has a result, or after `wait_s`. For a customer who comes from the
-    bank, also wait while it is `requires_action`. Return None if the service does not tell."""
+    """Return a payment once it has a result or `wait_s` has elapsed, or None if the request fails.
+
+    With `is_returning`, the customer is back from the bank, so also wait for `requires_action` to change.
+    """
     path, wait = f"/v1/orders/{order_id}/payments/{attempt}", {"wait": wait_s}
     release_slot(visit.request)  # a slow provider must not keep other customers waiting
-    with suppress(Refusal):  # the payment goes on without us, and the order's page shows it
+    with suppress(Refusal):  # the payment continues regardless, and the order page shows its state
         reply = await visit.orders.send("GET", path, parameters=wait)
         if was_at_bank and reply.decoded(PaymentBody).state is PaymentState.REQUIRES_ACTION:
             changed = await visit.orders.send(
@@ -152,7 +156,7 @@ async def _newest_payment(visit: Visit) -> PaymentBody | None:
 
 
 async def go_to_bank(visit: Visit) -> web.Response:
-    """Send the customer to the bank's page. A form may only lead to our own site, so this is not a redirect."""
+    """Send the customer to the bank. This uses `Refresh` because the CSP blocks off-site redirects after a form."""
     address = _bank_address(await _newest_payment(visit))
     if not address:
         return redirect(f"/orders/{visit.part('id')}")
@@ -163,7 +167,7 @@ async def go_to_bank(visit: Visit) -> web.Response:
 
 
 async def come_from_bank(visit: Visit) -> web.Response:
-    """Have the provider asked for the result now. Anybody may cause that: it changes nothing else."""
+    """Trigger an immediate status check with the provider. This is safe on GET because it has no other effect."""
     payment = await _newest_payment(visit)
     if payment is not None:
         path = order_path(visit, f"/payments/{payment.attempt}/complete")

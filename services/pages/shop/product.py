@@ -1,7 +1,7 @@
-"""The page of one product, and the images.
+"""The product page and product images.
 
-Each value of an option is a link to a variant. So the price, the stock and the image on the page are always those of
-the variant that its button puts into the cart, also without JavaScript.
+Each option value links to a variant, so the displayed price, stock and image always match the variant that is added to
+the cart, even without JavaScript.
 """
 
 from __future__ import annotations
@@ -28,14 +28,16 @@ from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 from services.shared.http.admission import Stage
 
-_SUMMARY_CHARS_MAX: Final = 300  # search engines show less, and the page has the whole description
-_SUMMARY_HTML_CHARS: Final = 2000  # that a summary is made from. A whole description may cost more than its page
+_SUMMARY_CHARS_MAX: Final = 300  # more than search engines display
+_SUMMARY_HTML_CHARS: Final = 2000  # HTML parsed for the summary; parsing all of it can cost more than the page
 _RELATED_SHOWN: Final = 4  # one row
 
 
 class Choice(NamedTuple):
-    """One value of an option, and the variant that it leads to. If `is_exact` is false, the value does not exist
-    together with the other chosen values."""
+    """An option value and the variant it links to.
+
+    `is_exact` is false if no variant combines this value with the other selected values.
+    """
 
     value: str
     variant: VariantBody
@@ -43,8 +45,10 @@ class Choice(NamedTuple):
 
 
 def choices(variants: list[VariantBody], chosen: VariantBody, option: int) -> list[Choice]:
-    """Return the values of the option at this place. Each leads to the variant that differs least from the chosen one,
-    and of these to one that is in stock."""
+    """Return the choices for the option at index `option`.
+
+    Each links to the variant closest to the selected one. Ties favour variants that are in stock.
+    """
 
     def distance(variant: VariantBody) -> tuple[int, bool]:
         pairs = enumerate(zip(variant.options, chosen.options, strict=True))
@@ -58,13 +62,13 @@ def choices(variants: list[VariantBody], chosen: VariantBody, option: int) -> li
 
 
 async def read_categories(visit: Visit) -> list[CategoryBody]:
-    """Return all categories, each one after its parent. Raises `Refusal`."""
+    """Return all categories, parents before their children. Raises `Refusal`."""
     return (await visit.setting("/v1/categories", paging.Page[CategoryBody])).data
 
 
 async def show_product(visit: Visit) -> View:
-    """Show the product with this handle. If there is none, try it as a SKU: people type these from a label."""
-    handle = visit.part("handle").encode(errors="replace").decode()  # an address may have bytes that are not UTF-8
+    """Show a product by its handle, falling back to a SKU lookup because people copy SKUs from labels."""
+    handle = visit.part("handle").encode(errors="replace").decode()  # the URL may contain invalid UTF-8
     product, countries = await asyncio.gather(
         visit.orders.find(f"/v1/catalogue/handles/{escaped(handle)}", ProductBody), cart.read_countries(visit)
     )
@@ -74,11 +78,11 @@ async def show_product(visit: Visit) -> View:
         sold = await cart.read_sku(visit, handle)
         product = await visit.orders.get(f"/v1/catalogue/products/{sold.product_id}", ProductBody)
         wanted = wanted or sold.sku
-    variants = [variant for variant in product.variants if variant.is_active]  # staff also get the others
+    variants = [variant for variant in product.variants if variant.is_active]  # staff also receive inactive variants
     if not (product.is_active and variants):
         raise Refusal("not_found", 404)
     canonical = f"/products/{escaped(product.handle)}"
-    if has_moved and not visit.form:  # a refused form stays, with its reason
+    if has_moved and not visit.form:  # redirecting a rejected form would lose its error
         raise Moved(f"{canonical}?{urlencode({'sku': wanted}, errors='replace')}" if wanted else canonical)
     chosen = min(variants, key=lambda variant: (variant.sku != wanted, variant.available == 0))
     unpaid = await unpaid_order(visit) if chosen.available == 0 else None
@@ -110,14 +114,18 @@ def _summary(description: str) -> str:
 
 @lru_cache(64)  # the parser is slow for thousands of open tags
 def _cleaned(description: str) -> Markup:
-    """Clean a description once more. Somebody who has taken over the order service must not get a form into a page.
-    All headings get the level below the product's name, because a screen reader expects that no level is left out."""
+    """Sanitise a description again, so that a compromised order service cannot inject a form.
+
+    All headings become `h2`, because screen readers expect no heading level to be skipped.
+    """
     return Markup(re.sub(r"<(/?)h[1-6]\b", r"<\1h2", nh3.clean(description)))  # noqa: S704
 
 
 async def _related(visit: Visit, product: ProductBody, category: CategoryBody | None) -> list[ProductSummary]:
-    """Return the newest other products of a category, those in stock first. Return none while the search is
-    unavailable or slow, because the product can be sold without them."""
+    """Return the newest other products in a category, in-stock ones first.
+
+    The list is empty if search is unavailable or slow, because the page works without it.
+    """
     if category is None:
         return []
     query = f"category={category.id}&sort=newest&limit={2 * _RELATED_SHOWN}&is_active=true&allow_partial=true"
@@ -128,7 +136,7 @@ async def _related(visit: Visit, product: ProductBody, category: CategoryBody | 
 
 
 async def _category_path(visit: Visit, deepest: CategoryBody | None) -> list[CategoryBody]:
-    """Return a category with those above it, from the top down."""
+    """Return a category and its ancestors, root first."""
     if deepest is None or not deepest.parent_id:
         return [deepest] if deepest else []
     above = {deepest.path[:depth] for depth in range(len(deepest.path))}
@@ -136,15 +144,15 @@ async def _category_path(visit: Visit, deepest: CategoryBody | None) -> list[Cat
 
 
 async def show_variant(visit: Visit) -> web.Response:
-    """Lead from a line of a cart, which knows only a SKU, to the page of its product."""
+    """Redirect a SKU to its product page. Cart lines link here because they do not include the handle."""
     sold = await cart.read_sku(visit, visit.parameter("sku"))
     return redirect(f"/products/{escaped(sold.handle)}?{urlencode({'sku': sold.sku})}")
 
 
 async def read_image(visit: Visit) -> web.Response:
-    """Pass an image on from the order service."""
+    """Proxy an image from the order service."""
     reply = await visit.orders.send("GET", f"/v1/pictures/{visit.part('hash')}/{visit.part('size')}")
-    # Never pass on the type. Somebody who has taken over the order service could send a page with a script.
+    # Never forward the content type: a compromised order service could return HTML with a script.
     return web.Response(body=reply.body, content_type="image/webp", headers={"Cache-Control": IMAGE_CACHING})
 
 

@@ -1,4 +1,4 @@
-"""The home page, and the lists of products."""
+"""The home page and product listings."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from services.pages.visitor.visit import Visit
 
 
 async def show_home(visit: Visit) -> View:
-    """Show the home page, or a list if the address has one of its parameters."""
+    """Show the home page, or a listing if the URL contains search or filter parameters."""
     if any(map(visit.parameter, PARAMETERS)):
         return await show_products(visit)
     is_active = "true" if visit.is_staff else None
@@ -53,7 +53,7 @@ async def show_products(visit: Visit) -> View:
 
 
 def _item_list(origin: str, products: list[ProductSummary]) -> Markup:
-    """Return the schema.org data of a list, for a script element. A template needs several times as long for it."""
+    """Return a listing's schema.org JSON-LD. Building it in a template is several times slower."""
     items = []
     for position, one in enumerate(products, 1):
         offers: dict[str, object] = {
@@ -69,11 +69,11 @@ def _item_list(origin: str, products: list[ProductSummary]) -> Markup:
         item = {"@type": "Product", "name": one.name, "url": url, "offers": offers}
         items.append({"@type": "ListItem", "position": position, "item": item})
     data = msgspec.json.encode({"@context": "https://schema.org", "@type": "ItemList", "itemListElement": items})
-    return Markup(data.decode().replace("<", r"\u003c"))  # noqa: S704  # without "<", no name can end the element
+    return Markup(data.decode().replace("<", r"\u003c"))  # noqa: S704  # escaping "<" prevents "</script>"
 
 
 async def read_banner(visit: Visit) -> web.Response:
-    """Pass the image of the home page on. A cached page may have the hash of an older one, and gets the present one."""
+    """Proxy the home page banner. Cached pages may request an outdated hash, and receive the current image."""
     reply = await visit.orders.send("GET", "/v1/shop/banner")
     headers = {"Cache-Control": IMAGE_CACHING if visit.parameter("v") == logo_hash(reply.body) else "no-cache"}
     return web.Response(body=reply.body, content_type="image/webp", headers=headers)

@@ -1,7 +1,6 @@
-"""Redirects from the addresses of Shopify and WooCommerce, so that a shop that moves in keeps its visitors.
+"""Redirect Shopify and WooCommerce URLs, so that existing links keep working after a migration.
 
-If the shop does not know a slug, the visitor gets a search for its words. That redirect is temporary, so a search
-engine asks again.
+An unknown product or category slug redirects to a search. That redirect is temporary, so search engines try again.
 """
 
 from __future__ import annotations
@@ -20,15 +19,18 @@ from services.pages.visitor.visit import Visit
 async def to_product(visit: Visit) -> NoReturn:
     slug = _slug(visit)
     product = await visit.orders.find(f"/v1/catalogue/handles/{escaped(slug)}", ProductBody)
-    if product is None and visit.part("base") == "shop":  # WooCommerce may also have its categories there
+    if product is None and visit.part("base") == "shop":  # WooCommerce may also put categories under /shop
         await to_category(visit)
     raise Moved(f"/products/{escaped(product.handle)}") if product else _search(slug)
 
 
 async def to_category(visit: Visit) -> NoReturn:
-    """Lead to the category that fits most parts of the path. If two categories have one name, WooCommerce adds the
-    parent to the second slug: `/product-category/women/shirts-women/`. Hyphens are ignored, because "A&B" is `ab` in
-    WooCommerce and `a-b` in Shopify."""
+    """Redirect to the category that matches the most path segments.
+
+    If two categories share a name, WooCommerce appends the parent to the second slug:
+    `/product-category/women/shirts-women/`. Hyphens are ignored, because "A&B" becomes `ab` in WooCommerce and `a-b` in
+    Shopify.
+    """
     slug, parts = _slug(visit).lower(), set(visit.request.path.lower().split("/"))
 
     def has_slug(path: tuple[str, ...]) -> bool:
@@ -44,7 +46,7 @@ async def to_category(visit: Visit) -> NoReturn:
 
 
 async def to_page(visit: Visit) -> NoReturn:
-    """Lead to the owner's page of this name, or to ours for one of Shopify's policies."""
+    """Redirect to the custom page with this slug, or to our equivalent of a Shopify policy page."""
     slug = _slug(visit).lower()
     if any(one.name == slug for one in visit.shop.pages):
         raise Moved(f"/pages/{slug}")
@@ -58,7 +60,7 @@ async def to_all_products(visit: Visit) -> NoReturn:
 
 
 def _slug(visit: Visit) -> str:
-    return visit.part("slug").encode(errors="replace").decode()  # an address may have bytes that are not UTF-8
+    return visit.part("slug").encode(errors="replace").decode()  # the URL may contain invalid UTF-8
 
 
 def _search(slug: str) -> Moved:
@@ -75,11 +77,11 @@ _POLICIES: Final = {
     "shipping-policy": "/shipping-and-payment",
 }
 _SLUG: Final = f"{{slug:[^/]{{1,{TEXT_CHARS_MAX}}}}}"
-# WordPress may put index.php/ first. A language is such as de/, en-gb/, es-419/ or zh-hans/.
+# An optional WordPress index.php/, followed by an optional language such as de/, en-gb/, es-419/ or zh-hans/.
 _PREFIX: Final = "{prefix:(?:index[.]php/)?(?:[a-z]{2}(?:-[A-Za-z0-9]{2,4})?/)?}"
 _PARENTS: Final = "{parents:(?:[^/]+/)*?}"
 _END: Final = "{end:(?:/page/[0-9]+)?/?}"
-# The first one that fits is taken. WooCommerce translates its paths: these are the English and the German ones.
+# The first match wins. WooCommerce translates its paths; the English and German ones are supported.
 _PATHS: Final = {
     "{base:shop|products|collections|collections/(?:all|frontpage)(?:/[^/]+)?}": to_all_products,
     f"{{base:(?:collections/[^/]+/)?products}}/{_SLUG}": to_product,

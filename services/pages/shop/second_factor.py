@@ -1,6 +1,6 @@
-"""The page on which staff set up their second factor.
+"""Two-factor authentication setup for staff.
 
-The user service tells the secret and the recovery codes only once. So they stay in the form until it has succeeded.
+The user service returns the secret and recovery codes only once, so the form carries them until setup is confirmed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from services.pages.visitor.visit import Visit
 
 _FACTOR: Final = "/v1/users/me/second-factor"
 _SECRET: Final = re.compile(r"[A-Z2-7]{32}")
-_LABEL_CHARS_MAX: Final = 64  # a longer one makes a QR code that is hard to scan
+_LABEL_CHARS_MAX: Final = 64  # longer labels make the QR code hard to scan
 
 
 async def show(visit: Visit) -> View:

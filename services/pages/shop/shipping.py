@@ -1,4 +1,4 @@
-"""The page of shipping costs, delivery countries and payment methods (§ 312j BGB). It is made from the settings."""
+"""The page that lists shipping costs, delivery countries and payment methods, as § 312j BGB requires."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def show_shipping_and_payment(visit: Visit) -> View:
 
 
 def _zones(body: ShippingAndPaymentBody) -> list[tuple[list[str], tuple[ShippingRate, ...]]]:
-    """Return the groups of countries that have the same rates, each with these rates. The main country comes first."""
+    """Group countries with identical rates into (countries, rates) pairs, with the main country first."""
     rows = sorted(body.shipping_rates, key=lambda row: (row.is_pickup, row.name, row.goods_min, row.price))
     places: dict[str, list[int]] = {}
     for place, row in enumerate(rows):

@@ -1,4 +1,4 @@
-"""Sign in and out, register, and set a forgotten password."""
+"""Sign-in, sign-out, registration and password reset."""
 
 from __future__ import annotations
 
@@ -33,16 +33,16 @@ async def sign_in(visit: Visit) -> str | web.Response:
     credentials = {"email": visit.text("email"), "password": visit.password(), "code": visit.text("code") or None}
     granted = (await visit.users.send("POST", "/v1/sessions", credentials)).decoded(SessionBody)
     guest = visit.memory
-    visit.forget_user()  # the forms get a new token, because somebody else may know the guest's
+    visit.forget_user()  # rotates the CSRF token, in case someone else knows the guest's
     visit.memory.checkout_pass = guest.checkout_pass
     visit.take_tokens(granted)
     visit.memory.guest_cart, visit.memory.cart_units = guest.guest_cart, sum(guest.guest_cart.values())
     visit.memory.country, visit.memory.coupon = guest.country, guest.coupon
     visit.memory.order_tokens, visit.memory.last_order = guest.order_tokens, guest.last_order
-    with suppress(Refusal):  # the sign-in has succeeded, and must stay. The page of the cart tries again
+    with suppress(Refusal):  # a failed cart merge must not fail the sign-in; the cart page retries it
         await visit.optional(visit.orders, users_cart(visit))
     following = own_address(visit.parameter("next"), "/staff" if visit.is_staff else "/")
-    if visit.text("held"):  # with 307, the browser sends this form there, and that page takes only `held` from it
+    if visit.text("held"):  # 307 reposts this form to the original page, which reads only `held`
         return web.Response(status=307, headers={"Location": following})
     return SECOND_FACTOR_PAGE if granted.needs_second_factor else following
 
@@ -56,7 +56,7 @@ async def register(visit: Visit) -> str | web.Response:
     }
     await visit.users.send("POST", "/v1/users", body)
     following = await sign_in(visit)
-    with suppress(Refusal):  # the account is ready all the same, and its settings offer the email again
+    with suppress(Refusal):  # best effort; the email can be resent from the account settings
         await visit.users.send("POST", "/v1/email-verifications")
     if not visit.memory.notice:
         visit.say(N_("Welcome. Your account is ready."))
@@ -64,13 +64,14 @@ async def register(visit: Visit) -> str | web.Response:
 
 
 async def sign_out(visit: Visit) -> str:
-    """Revoke the session. Even if the user service is unavailable, the browser must forget its tokens."""
+    """Revoke the session. The browser's tokens are cleared even if the user service is unavailable."""
     notice = N_("You have been signed out.")
     try:
         if visit.user is not None:
             await visit.users.send("DELETE", "/v1/sessions/current")
     except Refusal as refusal:
-        if refusal.status != 401 or not visit.has_token:  # a token that has expired could not be renewed
+        # Without a valid token, a 401 does not prove the session is gone.
+        if refusal.status != 401 or not visit.has_token:
             notice = N_(
                 "You have been signed out of this browser, but the session is still active. You can end it in your "
                 "account settings."

@@ -1,7 +1,7 @@
 """`robots.txt` and the sitemap (sitemaps.org).
 
-`/sitemap.xml` is an index of small files, so no request is slow in a large catalogue. Addresses begin with
-`--public-url`, and never with the `Host` of a request: a stranger could put their own into the cache.
+`/sitemap.xml` is an index of small files, which keeps requests fast for large catalogues. URLs are built from
+`--public-url` and never from the Host header, which would allow cache poisoning.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from services.pages.shop import shipping
 from services.pages.shop.product import read_categories
 from services.pages.visitor.visit import Visit
 
-_CACHING: Final = {"Cache-Control": "public, max-age=3600"}  # a crawler comes about once a day
-# Personal pages, and the endless variations of a list. Each rule is a prefix.
+_CACHING: Final = {"Cache-Control": "public, max-age=3600"}  # crawlers visit about once a day
+# Private pages, and the unbounded variations of listings. Each rule matches a prefix.
 _NOT_CRAWLED: Final = (
     "/account", "/api/", "/cart", "/checkout", "/orders/", "/recovery", "/register", "/sign-in", "/staff",
     "/*?*q=", "/*?*sort=", "/*?*_price=", "/*?*lang=",
@@ -54,7 +54,7 @@ async def list_categories(visit: Visit) -> web.Response:
 async def list_products(visit: Visit) -> web.Response:
     part = await visit.orders.get(f"/v1/catalogue/sitemap/{visit.part('part')}", SitemapPart)
     paths = [f"/products/{escaped(handle)}" for handle in part.handles]
-    return _xml(visit, "urlset", "url", paths or ["/"])  # the format allows no empty file
+    return _xml(visit, "urlset", "url", paths or ["/"])  # a sitemap must not be empty
 
 
 def _xml(visit: Visit, root: str, tag: str, paths: Iterable[str]) -> web.Response:

@@ -1,4 +1,4 @@
-"""The legal texts, the owner's other pages, and the logo. The owner edits them in `staff/setup.py`."""
+"""Legal pages, custom pages and the logo. Their editors are in `staff/setup.py`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def _show(name: str, visit: Visit) -> View:
 
 @lru_cache(PAGES_MAX)  # the parser is slow for thousands of open tags
 def _cleaned(text: str) -> Markup:
-    """Sanitise a text once more, so that a compromised order service cannot put a form into a page."""
+    """Sanitise HTML again, so that a compromised order service cannot inject a form."""
     return Markup(with_line_breaks(clean_html(text)))  # noqa: S704
 
 
@@ -42,7 +42,7 @@ async def show_page(visit: Visit) -> View:
 
 
 async def read_logo(background: str, visit: Visit) -> web.Response:
-    """Pass the logo on from the order service. Old emails have the hash of an old logo, and get the present one."""
+    """Proxy the logo from the order service. Old emails request an outdated hash, and receive the current logo."""
     reply = await visit.orders.send("GET", "/v1/shop/logo", parameters={"background": background})
     is_named = reply.headers.get("ETag") == f'"{visit.parameter("v")}"'
     headers = {"Cache-Control": IMAGE_CACHING if is_named else "no-cache"}

@@ -1,6 +1,6 @@
-"""The withdrawal function: a form, a summary with the button that confirms it, and the receipt.
+"""The EU right of withdrawal, in three steps: form, confirmation and receipt.
 
-`/withdraw` is for anybody, and `/orders/{id}/withdraw` for a customer who has the order's link or is signed in.
+`/withdraw` is public. `/orders/{id}/withdraw` requires the order link or a signed-in customer.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _FIELDS: Final = ("order", "name", "email", "items")
 
 
 async def show_form(visit: Visit, **step: Any) -> View:
-    """Return the page. `step` has `summary` or `receipt` for the later steps."""
+    """Show the withdrawal page. Later steps pass `summary` or `receipt` in `context`."""
     if not visit.shop.is_in_eu:
         raise Refusal("not_found", 404)
     view = await read_order(visit) if "id" in visit.request.match_info else None
@@ -38,7 +38,7 @@ def _typed(visit: Visit) -> dict[str, str]:
 
 
 def _chosen_lines(visit: Visit, view: OrderView) -> list[dict[str, Any]] | None:
-    """Return the units that the form names, or None for the whole order. Raises `Refusal`."""
+    """Return the lines selected in the form, or None for the whole order. Raises `Refusal`."""
     if not any(name.startswith("pieces:") for name in visit.form):
         return None
     lines = visit.quantities()

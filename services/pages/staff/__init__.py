@@ -1,1 +1,1 @@
-"""The back office, under `/staff`, with one file per topic. Begin with `overview.py`."""
+"""The back office, served under `/staff`, with one module per topic. Start with `overview.py`."""

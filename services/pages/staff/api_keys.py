@@ -1,4 +1,4 @@
-"""The page on which admins create and revoke the API keys of programs."""
+"""The page where admins create and revoke API keys."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def show_keys(visit: Visit) -> View:
 
 
 async def create(visit: Visit) -> web.Response:
-    """Show the secret in the response to the form. A redirect would need it in the cookie or in the address."""
+    """Create a key and show its secret directly, because a redirect would put it in the cookie or the URL."""
     if not (scopes := [scope for scope in SCOPES if scope in visit.form]):
         raise Refusal("no_scope", 422)
     reply = await visit.command("/v1/api-keys", {"name": visit.text("name"), "scopes": scopes})

@@ -1,6 +1,6 @@
-"""The audit logs of both services, as one list. The services show them only to admins.
+"""The combined audit log of both services, for admins only.
 
-A cursor is a place in time, and means the same at both services. So one cursor leads to the next page of both.
+Cursors are time-based and mean the same in both services, so a single cursor paginates both logs.
 """
 
 from __future__ import annotations
@@ -27,8 +27,10 @@ class Row(NamedTuple):
 
 
 def merged(pages: Mapping[str, paging.Page[AuditEntryBody]], limit: int) -> paging.Page[Row]:
-    """Return the newest `limit` entries of some pages, which are by service. If a service has more entries, the result
-    ends where its page ends. Otherwise the next page would skip the entries that come between."""
+    """Merge the services' pages into one with at most `limit` entries, newest first.
+
+    If a service has more entries, the result stops at the end of its page. Otherwise the next page would skip some.
+    """
     rows = [Row(service, entry) for service, page in pages.items() for entry in page.data]
     rows.sort(key=lambda row: paging.key_after_cursor(row.entry.cursor))
     ends = [page.next_cursor for page in pages.values() if page.next_cursor is not None]

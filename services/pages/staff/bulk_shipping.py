@@ -1,6 +1,6 @@
-"""Ships many orders, from a carrier's file of tracking numbers or from a selection in the packing list.
+"""Ship orders in bulk, from a carrier's file of tracking numbers or a selection in the packing list.
 
-Each order is a separate command, so a bad row does not affect the others, and an interrupted import can be repeated.
+Each order is a separate command, so a bad row does not affect the others and an interrupted import can be repeated.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _INTERRUPTED: Final = N_("Interrupted. Submit the same orders again; none will b
 
 
 class Parcel(NamedTuple):
-    """`label` identifies it in the report. `version` is that of the order as staff saw it, or empty."""
+    """A parcel to ship. `label` identifies it in the report. `version` is the order version that staff saw, if any."""
 
     label: str
     order_id: int | None
@@ -47,11 +47,13 @@ class Parcel(NamedTuple):
 
 
 def read_parcels(content: bytes, default_carrier: str) -> list[Parcel]:
-    """Return a parcel for each row of a CSV file. Order numbers are recognised in any column, because carriers name
-    their reference field differently. Raises `Refusal` `invalid_tracking_file`."""
+    """Parse a CSV file into one parcel per row. Raises `Refusal` with the code `invalid_tracking_file`.
+
+    Order numbers are recognised in any column, because each carrier names its reference field differently.
+    """
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     text = content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
-    if "单号".encode("gb18030") in content.partition(b"\n")[0]:  # the encoding of Chinese Excel
+    if "单号".encode("gb18030") in content.partition(b"\n")[0]:  # the encoding used by Chinese versions of Excel
         text = content.decode("gb18030", errors="replace")
     delimiter = max(",;\t", key=text.partition("\n")[0].count)
     try:
@@ -97,7 +99,7 @@ async def ship_parcels(visit: Visit, parcels: list[Parcel]) -> web.Response:
 
 
 async def _ship(visit: Visit, parcel: Parcel) -> str:
-    """Return why the parcel was skipped, or an empty string. Raises `Refusal`."""
+    """Ship a parcel. Return the reason it was skipped, or an empty string on success. Raises `Refusal`."""
     path, version = f"/v1/orders/{parcel.order_id}", parcel.version
     if not version:
         overview = await visit.orders.find(f"{path}/overview", OverviewBody) if parcel.order_id else None
@@ -106,7 +108,7 @@ async def _ship(visit: Visit, parcel: Parcel) -> str:
         recorded = {shipment.tracking.replace(" ", "").upper() for shipment in overview.shipments}
         if parcel.tracking.replace(" ", "").upper() in recorded:
             return N_("This tracking number is already recorded.")
-        if "" in recorded or (recorded and not overview.order.is_handed_over):  # the row may be that parcel's
+        if "" in recorded or (recorded and not overview.order.is_handed_over):  # the row may duplicate a shipment
             return N_("The order already has a shipment. Open it to add or correct one.")
         version = overview.version
     body = {"carrier": parcel.carrier or None, "tracking": parcel.tracking or None}

@@ -1,4 +1,4 @@
-"""The back office's tree of categories."""
+"""Category management in the back office."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _ADDRESS: Final = "/staff/categories"
 
 
 async def show_categories(visit: Visit) -> View:
-    """Show the tree, with the form of the category that the address names, or with that for a new one."""
+    """Show the category tree, with a form to edit the selected category or add a new one."""
     categories = await read_categories(visit)
     chosen = next((one for one in categories if str(one.id) == visit.parameter("change")), None)
     outside = [one for one in categories if chosen is None or one.path[: len(chosen.path)] != chosen.path]

@@ -1,4 +1,4 @@
-"""The back office's accounts. Staff read them, and admins also change them."""
+"""Account management in the back office. Staff can view accounts, and admins can change them."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 
 _ACCOUNTS_SHOWN: Final = 25
-_ORDERS_SHOWN: Final = 10  # a link leads to the others
+_ORDERS_SHOWN: Final = 10  # the page links to the full list
 
 
 async def show_customers(visit: Visit) -> View:
     email = visit.parameter("email")
-    filters = {"email": email} if email else {"role": visit.parameter("role")}  # the service takes only one of them
+    filters = {"email": email} if email else {"role": visit.parameter("role")}  # the filters are mutually exclusive
     after = visit.parameter("starting_after")
     try:
         page = await visit.users.page(
@@ -68,7 +68,7 @@ class _Acknowledged(Struct):
 
 
 def _say(visit: Visit, reply: Reply, done: str) -> None:
-    """Say what is done, and whether the order service knows that the account's sessions are revoked."""
+    """Flash `result`, adding whether the order service has acknowledged the session revocation."""
     if reply.decoded(_Acknowledged).orders_acknowledged:
         message = N_("%(done)s The change is now in effect.")
     else:
@@ -107,7 +107,7 @@ async def end_sessions(visit: Visit) -> None:
 
 
 async def _verified_email(visit: Visit) -> str:
-    """Return the account's email, or an empty text if it may be that of somebody else."""
+    """Return the account's email address if it is verified, or else an empty string."""
     account = await visit.users.get(_path(visit), AccountForStaffBody)
     return account.email if account.is_email_verified else ""
 
@@ -124,7 +124,7 @@ async def erase(visit: Visit) -> str:
     try:
         if email:
             await _erase_orders(visit, email)
-    except Refusal:  # the account is gone, so its form cannot be sent again
+    except Refusal:  # the account no longer exists, so the form cannot be retried
         message = N_("%(done)s Some guest orders may remain. Erase them later using this address: %(email)s")
         visit.say(message, done=visit.memory.notice, email=email)
     return "/staff/customers"
@@ -135,7 +135,7 @@ class _GuestOrder(Struct):
 
 
 def _guests_email(visit: Visit) -> str:
-    """Return the email of the form. Without one, the order service would export the admin's own orders."""
+    """Return the form's email address. It is required, or the order service would export the admin's own orders."""
     if "@" not in visit.text("email"):
         raise wrong_field("email", "invalid_value")
     return visit.text("email")
@@ -146,10 +146,12 @@ async def export_of_guest(visit: Visit) -> web.Response:
 
 
 async def _erase_orders(visit: Visit, email: str) -> tuple[int, int]:
-    """Erase the personal data of all orders of a guest. Return how many are erased now, and how many are still open,
-    and will be erased when they end. It does no harm to repeat this. Raises `Refusal`."""
+    """Erase the personal data in a guest's orders. This is idempotent. Raises `Refusal`.
+
+    Return the number of orders erased now, and the number that are still open and will be erased when they close.
+    """
     ids = [msgspec.json.decode(one, type=_GuestOrder).order.id async for one in await guest_orders(visit, email)]
-    # The user service comes first: an order that is erased can no longer be found by its email.
+    # Call the user service first, because erased orders can no longer be found by email.
     for start in range(0, len(ids), GUEST_ORDERS_MAX):
         body = {"password": visit.password(), "order_ids": ids[start : start + GUEST_ORDERS_MAX]}
         await visit.users.send("POST", "/v1/guest-erasures", body)

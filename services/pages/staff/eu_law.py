@@ -1,4 +1,4 @@
-"""The back office's page for manufacturers, prior prices and the notice of the legal guarantee."""
+"""EU compliance settings: manufacturers, prior prices and the legal guarantee notice."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from services.pages.visitor.visit import Visit
 _ADDRESS: Final = "/staff/eu-law"
 _MANUFACTURER: Final = "/v1/catalogue/manufacturer"
 _PRICES: Final = "/v1/catalogue/prior-prices"
-_CONFIRM_FOR_S: Final = 10.0  # a proxy may give up on a longer request. The page then offers the remaining products
+_CONFIRM_FOR_S: Final = 10.0  # stays below proxy timeouts; the page then lists the remaining products
 
 
 async def show_duties(visit: Visit) -> View:
@@ -64,7 +64,7 @@ async def remove_manufacturer(visit: Visit) -> str:
 
 
 async def confirm_prices(visit: Visit) -> None:
-    """Confirm the prices of one product, or of as many as fit into `_CONFIRM_FOR_S`."""
+    """Confirm the prior prices of one product, or of as many as possible within `_CONFIRM_BUDGET_S`."""
     body = {"revision": visit.number("revision"), "product_id": visit.number("product", 0) or None}
     clock = asyncio.get_running_loop().time
     ends_s, done, count = clock() + _CONFIRM_FOR_S, ConfirmedPrices(0, 0), 0

@@ -1,4 +1,4 @@
-"""The back office's editor of the home page."""
+"""The home page editor."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def show_home(visit: Visit) -> View:
 
 
 async def save(visit: Visit) -> None:
-    """Save the form. The text in its field `product` adds the product that a search for it finds first."""
+    """Save the home page. If the `product` field contains a search query, feature its top result."""
     products, categories = _ids(visit, "products"), _ids(visit, "categories")
     if words := visit.text("product")[:SEARCH_CHARS_MAX]:
         found = await visit.orders.get("/v1/products", ProductList, q=words, is_active="true", limit=1)
@@ -40,7 +40,7 @@ async def save(visit: Visit) -> None:
     headers = {"If-None-Match": "*"} if etag == '"0"' else {"If-Match": etag}
     body = {**texts, "product_ids": products, "category_ids": categories}
     saved = await visit.orders.send("PUT", _HOME, body, headers=headers)
-    visit.form["etag"] = saved.headers["ETag"]  # if the image is refused, the form comes back for this version
+    visit.form["etag"] = saved.headers["ETag"]  # if the image is rejected, the redisplayed form needs the new ETag
     if visit.uploads:
         await visit.orders.send("PUT", _BANNER, visit.uploads[0])
     elif "no_banner" in visit.form:

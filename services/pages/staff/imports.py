@@ -1,4 +1,4 @@
-"""The back office's import and export of products. While a worker imports, the browser keeps loading the page."""
+"""Product import and export. The page refreshes automatically while an import is running."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 
 _REFRESH_S: Final = 2
-_PLAIN_PRODUCTS_MAX: Final = 10_000  # as a plain CSV file, these can be uploaded again if each takes up to 6 KB
+_PLAIN_PRODUCTS_MAX: Final = 10_000  # at up to 6 KB per product, an uncompressed export fits the upload limit
 _FIELDS: Final = {
     "name": N_("Name"), "description": N_("Description"), "brand": N_("Brand"), "tags": N_("Tags"),
     "currency": N_("Currency"), "options": N_("Options"), "is_active": N_("For sale"), "variants": N_("Variants"),
@@ -77,7 +77,7 @@ async def read_remarks(visit: Visit) -> web.Response:
 
 
 async def read_export(visit: Visit) -> web.Response:
-    """Send the catalogue. A large one is streamed as a ZIP archive, which is small enough to be uploaded again."""
+    """Download the catalogue. A large one is streamed as a ZIP archive, so that it fits the upload limit."""
     if ((await visit.orders.get("/v1/products", ProductList, limit=1)).count or 0) > _PLAIN_PRODUCTS_MAX:
         parts = await visit.orders.download("/v1/catalogue/export.zip", shop_url=visit.origin)
         return _download(parts, "products.zip", "application/zip")

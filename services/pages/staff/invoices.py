@@ -35,7 +35,7 @@ async def show_documents(visit: Visit) -> View:
 
 
 async def _settings(visit: Visit) -> tuple[Invoicing | None, str]:
-    """Return the settings, if there are any, and their ETag."""
+    """Return the invoicing settings, or None if they are not configured, and their ETag."""
     try:
         reply = await visit.orders.send("GET", _SETTINGS)
     except Refusal as refusal:
@@ -64,7 +64,7 @@ async def save_settings(visit: Visit) -> None:
 
 
 async def export(visit: Visit) -> web.Response:
-    """Respond with the file of whole days. They are days in the time zone of the documents' dates."""
+    """Export the documents in a date range as CSV. Dates are in the invoicing time zone."""
     first, last = _day(visit, "issued_from"), _day(visit, "issued_to")
     settings, _ = await _settings(visit)
     zone = shop_zone(settings.time_zone if settings else "UTC")

@@ -1,4 +1,4 @@
-"""The back office's list of orders, and one order with all that staff can do with it."""
+"""The back office's order list, order page and order actions."""
 
 from __future__ import annotations
 
@@ -42,15 +42,18 @@ from services.shared.api import paging
 from services.shared.work.api import ParkedJobBody, WaitingJobBody
 
 _ORDERS_SHOWN: Final = 25
-_UNPAID_SHOWN: Final = 100  # the most that one form cancels
+_UNPAID_SHOWN: Final = 100  # also the maximum for one bulk cancellation
 _SELECTED: Final = re.compile(r"order-([0-9]{1,16})")
 _EMAIL: Final = re.compile(r"[^\s@]+@[^\s@]+")
 _TO_CREDIT: Final = N_("The refund will be issued as store credit.")
-_JOBS_READ: Final = 100  # if more jobs have failed, an order's page may miss its own. The page of jobs has all
+_JOBS_READ: Final = 100  # an order page may miss failed jobs beyond this limit; the jobs page lists them all
 
 
 async def _account_of(visit: Visit, words: str) -> int | None:
-    """Return the id of the account with this email. Its orders may have another email, or none. Raises `Refusal`."""
+    """Return the id of the account whose email is `query`, or None. Raises `Refusal`.
+
+    This lets a search find the account's orders even if they have a different email or none.
+    """
     if not _EMAIL.fullmatch(words):
         return None
     try:
@@ -60,7 +63,7 @@ async def _account_of(visit: Visit, words: str) -> int | None:
     except Refusal as refusal:
         if refusal.code != "invalid_parameter":
             raise
-        return None  # no account can have such an email
+        return None  # not a valid email address
     return found.data[0].id if found and found.data else None
 
 
@@ -102,7 +105,7 @@ def _is_unpaid(order: OrderBody) -> bool:
 
 
 async def cancel_unpaid(visit: Visit) -> None:
-    """Cancel the selected orders, except those that were paid, shipped or ended since the list was shown."""
+    """Cancel the selected orders, skipping any that were paid, shipped or closed since the list was rendered."""
     ids, cancelled = [found[1] for name in visit.form if (found := _SELECTED.fullmatch(name))][:_UNPAID_SHOWN], 0
     for order_id in ids:
         try:
@@ -195,7 +198,7 @@ async def refund(visit: Visit) -> None:
     body |= {name: name in visit.form for name in ("to_credit", "in_addition")}
     try:
         await visit.command(order_path(visit, "/refunds"), body)
-    except Refusal as refusal:  # otherwise the `amount` of a line would mark the field for goodwill
+    except Refusal as refusal:  # remap errors, or a line's `amount` would highlight the goodwill field
         fields = {f"/lines/{place}/amount": pointer_to(f"reduction:{line['sku']}") for place, line in enumerate(lines)}
         refusal.errors = tuple(replace(one, pointer=fields.get(one.pointer, one.pointer)) for one in refusal.errors)
         raise
@@ -274,7 +277,7 @@ async def write_off(visit: Visit) -> None:
 async def reissue_invoice(visit: Visit) -> None:
     try:
         await visit.command(order_path(visit, "/reissue-invoice"), visit.address(BILLING))
-    except Refusal as refusal:  # otherwise it would mark a field of the delivery address
+    except Refusal as refusal:  # remap errors, or they would highlight the delivery address fields
         refusal.errors = tuple(replace(one, pointer=f"/{BILLING}{one.pointer[1:]}") for one in refusal.errors)
         raise
     visit.say(N_("Invoice cancelled and reissued."))
@@ -286,7 +289,7 @@ async def withdraw_link(visit: Visit) -> None:
 
 
 async def receive(visit: Visit) -> None:
-    # Both numbers begin as those of the whole return. Staff who lower only the first one also mean the second.
+    # Both quantities default to the full return. Cap the restocked one in case staff lowered only the received one.
     restocked = [
         {**line, "quantity": count}
         for line in visit.quantities("restocked", may_be_none=True)
@@ -304,7 +307,7 @@ async def receive(visit: Visit) -> None:
 
 
 def _with_note(kind: str, verb: str, notice: str, **fixed: str) -> Action:
-    """Return the action of a form that has at most a note. `fixed` are further fields of the request."""
+    """Build an action for a form whose only input is an optional note. `extra_fields` are added to the request."""
 
     async def act(visit: Visit) -> None:
         note = {"note": visit.text("note")} if "note" in visit.form else {}

@@ -1,4 +1,4 @@
-"""The first page of the back office, and the page of background jobs."""
+"""The back office dashboard and the background jobs page."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from services.shared.api import paging
 from services.shared.http.admission import GATE
 from services.shared.work.api import DueJobsBody, ParkedJobBody, WaitingJobBody
 
-_OF_EACH_LIST: Final = 5  # a link leads to the others
+_OF_EACH_LIST: Final = 5  # each list links to the rest
 _JOBS_SHOWN: Final = 25
-_LATE: Final = timedelta(seconds=15)  # a job is also due while it runs, and a provider may need ten seconds
-_QUEUE_SHOWN_S: Final = 24 * 3600  # an owner who looks once a day learns of it
-_YEARS: Final = range(2000, 3000)  # near the ends of the calendar, the day before or after does not exist
+_LATE: Final = timedelta(seconds=15)  # a running job still counts as due, and a provider may take ten seconds
+_QUEUE_SHOWN_S: Final = 24 * 3600  # long enough for an owner who checks once a day
+_YEARS: Final = range(2000, 3000)  # avoids overflow in date arithmetic
 
 
 def day_of(visit: Visit, name: str) -> date | None:
-    """Return the day in a parameter of the address, or None if it is empty. Raises `Refusal`."""
+    """Parse a query parameter as a date, or return None if it is empty. Raises `Refusal`."""
     try:
         day = date.fromisoformat(visit.parameter(name)) if visit.parameter(name) else None
     except ValueError:
@@ -40,7 +40,7 @@ def day_of(visit: Visit, name: str) -> date | None:
 
 
 class Queue(NamedTuple):
-    """The failed jobs of one service. `late` has the jobs that wait for a worker, if they have waited for too long."""
+    """A service's failed jobs. `late` is set if due jobs have been waiting too long for a worker."""
 
     service: str
     parked: paging.Page[ParkedJobBody]
@@ -49,7 +49,7 @@ class Queue(NamedTuple):
 
 
 async def _queues(visit: Visit) -> list[Queue]:
-    """Return the queue of each service that is available. Raises `Refusal`."""
+    """Return the job queue of each available service. Raises `Refusal`."""
 
     async def read(service: Service) -> Queue:
         after = {state: visit.parameter(f"{service.name}_{state}_after") for state in ("parked", "waiting")}
@@ -114,8 +114,8 @@ async def show_jobs(visit: Visit) -> View:
 
 
 async def _try_job(visit: Visit, state: str, verb: str) -> None:
-    """Have the form's job tried now, at the service that has it."""
-    subject = quote(visit.text("subject").replace(".", ""), safe="")  # the subject of an email has slashes
+    """Ask the owning service to run the form's job now."""
+    subject = quote(visit.text("subject").replace(".", ""), safe="")  # the subject of an email job contains slashes
     service = visit.users if visit.text("service") == "users" else visit.orders
     headers = {"Idempotency-Key": visit.header_value("key")}
     await service.send("POST", f"/v1/{state}-jobs/{visit.name('kind')}/{subject}/{verb}", headers=headers)

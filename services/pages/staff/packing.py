@@ -1,4 +1,4 @@
-"""The packing table: the orders to ship, the oldest first, their packing slips, and the export for a carrier."""
+"""The packing page: orders to ship (oldest first), packing slips and the carrier export."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def show_packing(visit: Visit) -> View:
 
 
 async def export(visit: Visit) -> web.Response:
-    """Download the orders to ship. The file's name says if more follow."""
+    """Download the orders to ship. The file name indicates whether the list was truncated."""
     reply = await visit.orders.send("GET", "/v1/shipping-export", is_large=True)
     name = "oldest-orders-to-ship" if NEXT_CURSOR in reply.headers else "orders-to-ship"
     headers = {"Content-Disposition": f'attachment; filename="{name}-{visit.reader.now():%Y-%m-%d}.csv"'}
@@ -41,7 +41,7 @@ async def export(visit: Visit) -> web.Response:
 
 
 def tracking_of(visit: Visit) -> dict[str, str | None]:
-    """Return the carrier and the tracking number in the form."""
+    """Return the form's carrier and tracking number."""
     return {name: visit.text(name) or None for name in ("carrier", "tracking")}
 
 
@@ -55,7 +55,7 @@ async def import_tracking(visit: Visit) -> web.Response:
 
 
 async def with_selected(visit: Visit) -> web.Response | str:
-    """Ship the selected orders, or show their packing slips. A checkbox contains the order's version."""
+    """Ship the selected orders, or show their packing slips. Each checkbox's value is its order's version."""
     ids = {name: parse_order_number(name.removeprefix("order:")) for name in visit.form if name.startswith("order:")}
     parcels = [Parcel("", order_id, version=visit.header_value(name)) for name, order_id in ids.items() if order_id]
     if not parcels:
@@ -72,13 +72,13 @@ async def show_slips(visit: Visit) -> View:
     except Refusal as refusal:
         if refusal.code != "invalid_parameter":
             raise
-        slips = []  # the page says how many orders to choose
+        slips = []  # the page explains how many orders can be selected
     sheets = {slip.order.id: _sheet(visit, slip) for slip in slips if slip.lines}
     return View("staff/slips.html", slips=slips, sheets=sheets, most=SLIPS_MAX)
 
 
 def _sheet(visit: Visit, slip: PackingSlipBody) -> Markup:
-    """Return a slip in the customer's language, or in the shop's if the order has none."""
+    """Render a packing slip in the customer's language, falling back to the shop's."""
     language = (slip.language or "").replace("_", "-")
     packed = {line.sku: line.quantity for line in slip.lines}
     reader = Reader(language, "", visit.site.zone, visit.site.overlay)

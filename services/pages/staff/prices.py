@@ -1,4 +1,4 @@
-"""The back office's tables of tax and shipping, and its coupons."""
+"""Tax rates, shipping rates and coupons in the back office."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Json = dict[str, Any]
 
 
 async def show_tables(visit: Visit) -> View:
-    await visit.known_shop.refresh()  # a change of the tables leads here, and the owner should see its effect at once
+    await visit.known_shop.refresh()  # every edit redirects here, and the owner should see its effect immediately
     reply = await visit.orders.send("GET", TABLES)
     tables = reply.decoded(PriceTables)
     taxed = {country for row in tables.tax_rates for country in row.countries}
@@ -36,7 +36,7 @@ async def show_tables(visit: Visit) -> View:
 
 
 async def _change(visit: Visit, change: Callable[[Json], None]) -> None:
-    """Change the tables, if they are still those that the form has shown. Raises `Refusal`."""
+    """Apply `change` to the tables, unless they were modified after the form was rendered. Raises `Refusal`."""
     reply, etag = await visit.orders.send("GET", TABLES), visit.header_value("etag")
     if reply.headers["ETag"] != etag:
         raise Refusal("precondition_failed", 412)
@@ -55,7 +55,7 @@ async def save_settings(visit: Visit) -> None:
 
 
 async def set_row(table: str, read: Callable[[Visit], Json] | None, visit: Visit) -> str:
-    """Replace the row that the form names, or add one after the last. Without `read`, remove the row."""
+    """Replace or append the row at the form's index. If `parse_row` is None, delete the row."""
     place, rows = visit.number("row"), [] if read is None else [read(visit)]
 
     def change(tables: Json) -> None:

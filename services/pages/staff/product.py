@@ -1,4 +1,4 @@
-"""The product editor. It is one form, and each of its buttons saves all of it. So no button loses what was typed."""
+"""The product editor. It is a single form, and every button saves all of it, so no input is lost."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 
 _ADJUSTMENTS_SHOWN: Final = 10
-_VARIANTS_SHOWN: Final = 15  # each has a dozen fields, and the page stays under 100 KB
-_SKUS_ASKED: Final = 5  # in one address. There the longest SKU has 1,200 bytes, and a request line may have 8 KB
-_UPLOAD_BYTES_MAX: Final = 4 * IMAGE_BYTES_MAX  # some ten photos from a phone
+_VARIANTS_SHOWN: Final = 15  # keeps the page under 100 KB
+_SKUS_ASKED: Final = 5  # an encoded SKU can reach 1,200 bytes, and the request line is limited to 8 KB
+_UPLOAD_BYTES_MAX: Final = 4 * IMAGE_BYTES_MAX  # about ten phone photos
 _CURRENCIES: Final = [(code, code) for code in sorted(MINOR_DIGITS)]
 
 
@@ -58,7 +58,7 @@ def _path(product_id: int | str) -> str:
 
 
 async def usual_currency(visit: Visit) -> str:
-    """Return the currency to propose for new products: that of the others, because a cart can have only one."""
+    """Return the currency of the existing products. New ones default to it, because a cart cannot mix currencies."""
     others = (await visit.orders.get("/v1/products", paging.Page[_Priced], limit=1)).data
     return others[0].currency if others else "EUR"
 
@@ -73,7 +73,7 @@ async def show_product(visit: Visit) -> View:
 
 
 async def _editor(visit: Visit, product: ProductBody, etag: str) -> View:
-    """Show the variants around the one that the address names, and the changes of this one's stock."""
+    """Show the page of variants that contains the selected SKU, and that SKU's stock history."""
     variants = product.variants
     place = next((place for place, one in enumerate(variants) if one.sku == visit.parameter("sku")), 0)
     groups = [variants[start : start + _VARIANTS_SHOWN] for start in range(0, len(variants), _VARIANTS_SHOWN)]
@@ -122,17 +122,18 @@ async def _read_stock(
 
 
 async def show_variant(visit: Visit) -> web.Response:
-    """Lead from a line of an order, which knows only a SKU, to the editor of its product."""
+    """Redirect a SKU to its product's editor. Order lines link here."""
     sold = await read_sku(visit, visit.parameter("sku"))
     return redirect(f"/staff/products/{sold.product_id}?{urlencode({'sku': sold.sku})}")
 
 
 async def save(visit: Visit) -> str:
-    """Save the whole form, and return the address of the part that its button belongs to.
+    """Save the whole form, and return the URL of the section that contains the pressed button.
 
-    The stock is changed first. If that or the product is refused, the form is shown again as it was typed, without the
-    changes of stock that are done. It keeps its `stock_key` until the order service has responded about the stock. So
-    units whose first response was lost are not added twice, whatever else is wrong with the form."""
+    Stock is adjusted first. If an adjustment or the product is rejected, the form is redisplayed without the
+    adjustments that succeeded. It keeps its `stock_key` until the order service has responded to them, so a lost
+    response cannot add units twice, whatever other errors the form has.
+    """
     is_new = "id" not in visit.request.match_info
     stored = _empty_product("") if is_new else await visit.orders.get(_path(visit.part("id")), ProductBody)
     form, known = ProductForm(visit, stored), {(key_of(stored, one), one.sku) for one in stored.variants}
@@ -142,7 +143,7 @@ async def save(visit: Visit) -> str:
         if row.delta < 0:
             raise wrong_field(f"delta{row.key}", "invalid_value")
     stock_key = visit.header_value("stock_key")
-    next_key = hashlib.sha256(stock_key.encode()).hexdigest()[:32]  # the same for each copy of the form
+    next_key = hashlib.sha256(stock_key.encode()).hexdigest()[:32]  # deterministic, so duplicate submissions agree
     try:
         for row in changed:
             if row not in of_new:
@@ -170,11 +171,11 @@ async def save(visit: Visit) -> str:
             await _adjust_stock(visit, row, stock_key)
         await _add_images(visit, product_id)
     except Refusal as refusal:
-        if is_new:  # its page has another address
+        if is_new:  # must still redirect to the new product's URL
             reason = visit.reader.text(refusal_text(refusal))
             visit.say(N_("Product created, but an image or the stock could not be saved. %(reason)s"), reason=reason)
         else:
-            visit.form = {}  # all that was typed is stored
+            visit.form = {}  # the other fields are already saved
             raise
     button, _, subject = visit.text("then").partition(":")
     sku = subject if button in ("variants", "stock") else visit.parameter("sku")
@@ -196,14 +197,14 @@ async def _adjust_stock(visit: Visit, row: Row, stock_key: str) -> None:
     except Refusal as refusal:
         if any(error.pointer in ("/delta", "/counts/0/on_shelf") for error in refusal.errors):
             refusal.errors = wrong_field(field + row.key, "invalid_value").errors
-        if refusal.code == "idempotency_key_reused":  # an earlier copy of the form has changed this stock
+        if refusal.code == "idempotency_key_reused":  # an earlier submission already adjusted this stock
             del visit.form[field + row.key]
         raise
     del visit.form[field + row.key]
 
 
 async def _add_images(visit: Visit, product_id: int) -> None:
-    """Add each file that is an image. Then raise the `Refusal` of the first file that is not."""
+    """Upload all valid images, then raise the `Refusal` for the first invalid one, if any."""
     refusals = []
     for file in visit.uploads:
         try:

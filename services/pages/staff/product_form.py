@@ -1,7 +1,7 @@
-"""Turns the form of the product editor into a product for the order service.
+"""Convert the product editor's form into a request body for the order service.
 
-The form has only some of a product's variants. The others stay as they are stored. The names of a variant's fields end
-with its *key*, and those of an image with its hash. So they still fit if a colleague has removed another one.
+The form may contain only some of the variants; the rest are left unchanged. Field names end with the variant's *key* or
+the image's hash instead of an index, so they remain valid if someone else removes a variant or image.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from services.pages.visitor.backend import Refusal, wrong_field
 from services.pages.visitor.localization import Reader
 from services.pages.visitor.visit import Visit, as_typed
 
-NEW: Final = "-new"  # the key of the empty fields for one more variant
-EMPTY_OPTIONS: Final = 2  # one save can add size and colour
+NEW: Final = "-new"  # the key of the blank row for adding a variant
+EMPTY_OPTIONS: Final = 2  # enough to add size and colour in one save
 _TEXTS: Final = ("name", "handle", "description", "brand", "currency", "safety_information")
 _OF_VARIANT: Final = ("sku", "barcode", "tax_class", "weight_g", "customer_limit")
 
 
 def key_of(product: ProductBody, variant: VariantBody) -> str:
-    """Return the end of the names of a variant's fields. A SKU will not do: browsers change quotes in such a name."""
+    """Return the suffix for a variant's field names. The SKU is hashed because browsers escape quotes in names."""
     return "-" + hashlib.sha256(variant.sku.encode()).hexdigest()[:12] if product.options else ""
 
 
 def _stored_fields(product: ProductBody, variants: Iterable[VariantBody], reader: Reader) -> dict[str, str]:
-    """Return what the editor sends for a product and these of its variants, if nothing is typed."""
+    """Return the fields that an unedited form would submit for the product and these variants."""
     is_active = product.is_active and (bool(product.options) or product.variants[0].is_active)
     fields = {name: getattr(product, name) for name in _TEXTS}
     fields |= {"tags": ", ".join(product.tags), "is_active": "on" if is_active else ""}
@@ -59,14 +59,13 @@ def _checksum(text: str) -> str:
 
 
 def checksums(product: ProductBody, variants: Iterable[VariantBody], reader: Reader) -> str:
-    """Return the hidden field `checksums`: a pair for the name and the stored value of each field that is not empty."""
+    """Return the hidden `checksums` field: checksums of the name and stored value of each non-empty field."""
     fields = _stored_fields(product, variants, reader)
     return ".".join(f"{_checksum(name)}-{_checksum(value)}" for name, value in fields.items() if value)
 
 
 def refresh_untouched(visit: Visit, product: ProductBody) -> None:
-    """In a form that comes back, give each field that the visitor has not changed its present value. So the next save
-    does not undo what a colleague has changed in other fields."""
+    """Update the unedited fields of a redisplayed form, so that resubmitting it does not revert concurrent changes."""
     shown = dict(pair.partition("-")[::2] for pair in visit.text("checksums").split("."))
     variants = (one for one in product.variants if f"sku{key_of(product, one)}" in visit.form)
     gone = {name: "" for name in visit.form if name.startswith(("in-", "option-"))}
@@ -80,8 +79,11 @@ def refresh_untouched(visit: Visit, product: ProductBody) -> None:
 
 @dataclass
 class Row:
-    """A variant as it will be saved, and the units to add to its stock. `made_by` is the field with the value of an
-    option, if the variant was made for that value. Then it has no fields yet, and `key` is not its own."""
+    """A variant to save, and its stock adjustment.
+
+    If the variant was generated from a new option value, `source_field` names the field that contains the value. Such a
+    variant has no fields yet, and `key` belongs to the variant it was copied from.
+    """
 
     variant: VariantBody
     key: str
@@ -91,7 +93,7 @@ class Row:
 
 
 class ProductForm:
-    """The form, applied to the stored product. Raises `Refusal` if a field cannot be read."""
+    """The submitted form, applied to the stored product. Raises `Refusal` if a field is invalid."""
 
     def __init__(self, visit: Visit, product: ProductBody) -> None:
         self._visit, self._product = visit, product
@@ -104,9 +106,9 @@ class ProductForm:
             raise wrong_field("delta", "stock_of_variants")
 
     def body(self) -> dict[str, Any]:
-        """Return the product, as the order service takes it."""
+        """Return the request body for the order service."""
         visit, tags = self._visit, self._product.tags
-        if visit.text("tags") != ", ".join(tags):  # an imported tag may have a comma
+        if visit.text("tags") != ", ".join(tags):  # reparse only if edited, because an imported tag may contain a comma
             tags = _distinct(re.split("[,，]", visit.text("tags")))
         variants = [msgspec.structs.asdict(row.variant) for row in self.rows]
         for variant in variants:
@@ -124,7 +126,7 @@ class ProductForm:
         }
 
     def marked(self, refusal: Refusal) -> Refusal:
-        """Return a refusal of `body` whose errors name the fields of the form."""
+        """Rewrite the error pointers in `refusal` to refer to form fields, and return it."""
         refusal.errors = tuple(
             msgspec.structs.replace(error, pointer=f"/{self._field_of(error.pointer)}") for error in refusal.errors
         )
@@ -150,7 +152,7 @@ class ProductForm:
                 return parts[0] if parts else ""
 
     def _read_images(self) -> dict[str, str]:
-        """Return the text of each image by its hash, in the order that the pressed button asks for."""
+        """Return alt texts by image hash, after applying any move or removal."""
         images = list(self._product.pictures)
         place = next((place for place, one in enumerate(images) if one.hash == self._subject), None)
         if place is not None and self._button in ("earlier", "later", "remove-image"):
@@ -173,7 +175,7 @@ class ProductForm:
                 rows.append(Row(variant, key))
             elif visit.text("all_prices"):
                 rows.append(Row(msgspec.structs.replace(variant, former_price=0), key))
-            else:  # a price that is not in the form would change from 12.50 to 1250
+            else:  # prices outside the form would change scale, for example from 12.50 to 1250
                 raise wrong_field("currency", "other_digits")
         asked = ("sku", "price", "delta", *(f"value-{option}" for option in range(len(product.options))))
         if any(visit.text(name + NEW) for name in asked):
@@ -213,7 +215,7 @@ class ProductForm:
         return Row(variant, key, delta, on_shelf=on_shelf)
 
     def _read_options(self) -> dict[int, str]:
-        """Return the names of the options by their place in the form, and make the variants for new values."""
+        """Return the option names by form index, and generate variants for new values."""
         visit, stored = self._visit, len(self._product.options)
         names = {option: visit.text(f"option-{option}") for option in range(stored + EMPTY_OPTIONS)}
         for row in self.rows:
@@ -235,8 +237,10 @@ class ProductForm:
         return kept
 
     def _add_variants(self, option: int, values: tuple[str, ...]) -> None:
-        """Add each value to each combination of the other options that lacks it. The new variant is a copy of the first
-        one with that combination, without its barcode, its net quantity and its stock."""
+        """Add the missing variants that pair each of `values` with each existing combination of the other options.
+
+        A new variant is copied from the first one with that combination, without its barcode, net quantity or stock.
+        """
         known = {row.variant.options for row in self.rows}
         for row in list(self.rows):
             for value in values:
@@ -247,12 +251,12 @@ class ProductForm:
                     self.rows.append(Row(variant, row.key, made_by=f"values-{option}"))
                 if len(self.rows) > VARIANTS_MAX:
                     raise wrong_field(f"values-{option}", "too_many_variants")
-        if values:  # a new variant stands beside its like
+        if values:  # group the variants by their first option
             ranks: dict[str, int] = {}
             self.rows.sort(key=lambda row: ranks.setdefault(row.variant.options[0], len(ranks)))
 
     def _name_variants(self) -> None:
-        """Give a SKU to each variant that has none: `blue-shirt-M`."""
+        """Generate a SKU such as `blue-shirt-M` for each variant that has none."""
         product, first = self._product, self.rows[0]
         stem = self._visit.text("sku") or product.handle or "-".join(self._visit.text("name").lower().split())
         if not product.id and first.variant.options:

@@ -1,4 +1,4 @@
-"""The back office's list of products."""
+"""The back office product list."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The page on which an admin checks the shop after a restore."""
+"""The page where an admin reviews the shop after a restore from backup."""
 
 from __future__ import annotations
 

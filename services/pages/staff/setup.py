@@ -1,4 +1,4 @@
-"""The first steps of a new shop, and the forms for its name, its logo, its legal texts and a test email."""
+"""The setup checklist for a new shop, and the forms for its name, logo, legal pages and email settings."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ from services.pages.visitor.visit import Visit
 from services.shared.emails.writing import SHOP_COLOUR
 
 _SHOP: Final = "/v1/shop"
-_NO_TEXT: Final = '"0"'  # as an ETag
+_NO_TEXT: Final = '"0"'  # the ETag of a page that does not exist yet
 
 
 class Step(NamedTuple):
-    """One thing that a shop needs. `address` is the page on which it is done."""
+    """An item on the setup checklist. `address` is the URL of the page where it is completed."""
 
     name: str
     title: str
@@ -46,7 +46,7 @@ class Step(NamedTuple):
 
 
 async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
-    """Return the state of the shop, and its steps by name. Raises `Refusal`."""
+    """Return the setup status and the checklist steps by name. Raises `Refusal`."""
     setup = await visit.orders.get(f"{_SHOP}/setup", SetupBody)
     has_email = setup.mail is MailDelivery.SMTP and setup.test_mail is not None and not setup.test_mail.failure
     takes_money = bool(set(setup.providers) - {credit.PROVIDER}) and not setup.test_providers
@@ -87,7 +87,7 @@ async def show_setup(visit: Visit) -> View:
 
 
 async def save_name(visit: Visit) -> None:
-    """Save the name and the colour, and the logo if the form has one."""
+    """Save the shop's name and colour, and the logo if one was uploaded."""
     colour = "" if visit.text("colour") == SHOP_COLOUR else visit.text("colour")  # a colour picker is never empty
     body = {"name": visit.text("name"), "colour": colour, "shows_name": "shows_name" in visit.form}
     await visit.orders.send("PUT", _SHOP, body)
@@ -129,7 +129,7 @@ def _text_path(visit: Visit, language: str = "") -> str:
 
 
 async def add_page(visit: Visit) -> str:
-    """Lead to the editor of a new page. Its name is made from its title, unless the owner has chosen one."""
+    """Redirect to the editor for a new page. Its slug defaults to one derived from the title."""
     if len(visit.text("title")) > NAME_CHARS_MAX or not visit.text("title").isprintable():
         raise Refusal("invalid_body", 422)
     words = re.findall("[a-z0-9]+", anyascii(visit.text("name") or visit.text("title")).lower())
@@ -160,7 +160,7 @@ async def save_text(visit: Visit) -> str:
 
 
 async def move_text(visit: Visit) -> None:
-    """Move a text that was saved under the wrong language to the editor's. It is copied first, so it cannot be lost."""
+    """Move a page saved under the wrong language to the one being edited. Copy it first, so that it cannot be lost."""
     reply = await visit.orders.send("GET", source := _text_path(visit, visit.text("source")))
     body = {"text": (found := reply.decoded(TextBody)).text, "title": found.title or None}
     await visit.orders.send("PUT", _text_path(visit), body, headers={"If-None-Match": "*"})

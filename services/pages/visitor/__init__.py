@@ -1,1 +1,1 @@
-"""A visitor's cookies, language, forms and calls to the services. Begin with `visit.py`."""
+"""Per-visitor state: cookies, locale, forms and service calls. Start with `visit.py`."""

@@ -1,11 +1,10 @@
-"""Calls the user service and the order service for a visitor.
+"""HTTP clients that call the user and order services on behalf of a visitor.
 
-The pages have no rights of their own there. Each call has the visitor's token, so the service decides what is allowed.
-No redirect is followed. Otherwise one service could make the pages send requests to the other, or to any address.
+The storefront has no credentials of its own: it forwards the visitor's token, and the service authorises the call.
+Redirects are never followed, because a service could use them to send the storefront's requests anywhere.
 
-Either service may be unavailable, or hang. Then only the pages that need it fail. A page that can do without a response
-asks with `Visit.optional`. And only `_VISITS_MAX` visits wait for one service, so the process keeps room for the
-others.
+If a service is down or hangs, only the pages that depend on it fail. Non-essential calls go through `Visit.optional`,
+and at most `_VISITS_MAX` visits may wait for one service, which leaves capacity for the rest.
 """
 
 from __future__ import annotations
@@ -32,18 +31,21 @@ Parameters = Mapping[str, str | int | None]
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=15.0)  # a service waits 5 s for the store, and may do that twice
 _LARGE_TIMEOUT: Final = aiohttp.ClientTimeout(total=55.0)  # proxies usually wait for 60 s
 _STREAM_TIMEOUT: Final = aiohttp.ClientTimeout(connect=5.0, sock_read=45.0)  # a stream has a heartbeat every 15 s
-# A search may return few items, though more follow. Then a list asks again, at most this often for one page.
+# A search may return a short page even though more results exist. This limits the requests made to fill one page.
 _ROUNDS_MAX: Final = 4
-_VISITS_MAX: Final = IN_FLIGHT_MAX * 2 // 5  # if both services hang, a fifth is left for responses that need neither
-# With these codes, a service says that it can do nothing at the moment, and that nothing has changed.
+_VISITS_MAX: Final = IN_FLIGHT_MAX * 2 // 5  # leaves a fifth of the capacity free even if both services hang
+# These codes mean that the service is temporarily unavailable and the request had no effect.
 _UNAVAILABLE_CODES: Final = frozenset({"store_unavailable", "overloaded", "shutting_down"})
 
 log = structlog.get_logger("services.pages")
 
 
 class Refusal(Exception):
-    """A service or a page has refused a request. `code` is one of `services/shared/problems.py`, or of `wording.py`. If
-    `is_transient` is true, the same request may succeed later. An extension gives the `text` for its own codes."""
+    """A request was rejected by a service or by the storefront.
+
+    `code` is defined in `services/shared/problems.py` or `wording.py`; extensions set `text` for their own codes. If
+    `is_transient` is true, a retry may succeed.
+    """
 
     text = ""
 
@@ -65,12 +67,12 @@ class Refusal(Exception):
 
 
 def pointer_to(name: str) -> str:
-    """Return the JSON pointer to a field of a form. Its name may have a SKU, and so a slash."""
+    """Return the JSON pointer for a form field. The name is escaped because it may include a SKU with a slash."""
     return "/" + name.replace("~", "~0").replace("/", "~1")
 
 
 def wrong_field(name: str, code: str) -> Refusal:
-    """Return the refusal of one field of a form."""
+    """Return a validation error for a single form field."""
     return Refusal("invalid_body", errors=(FieldError(pointer_to(name), code, ""),))
 
 
@@ -86,31 +88,30 @@ class Reply(Struct, frozen=True):
 
 
 class Backend:
-    """One service, for all visitors. Make one per process, and set `session` before the first call."""
+    """The connection to one service, shared by all visitors. Set `session` before the first call."""
 
     session: aiohttp.ClientSession
 
     def __init__(self, name: ServiceName, url: str) -> None:
         self.name: ServiceName = name
         self.url = url
-        self._calls: dict[object, int] = {}  # under way, by visit
+        self._calls: dict[object, int] = {}  # number of calls in flight per visit
 
     def unavailable(self) -> Refusal:
-        """Return the refusal that says that this service is unavailable."""
         return Refusal(f"{self.name}_unavailable", 503, is_transient=True)
 
     async def check_readiness(self) -> Problem | None:
-        """Return why the service is not ready, or None. Its own check already tolerates an election."""
+        """Return the reason the service is not ready, or None. Its readiness probe already tolerates elections."""
         url, timeout = f"{self.url}/readyz?exclude=writes", aiohttp.ClientTimeout(total=OUTAGE_GRACE_S)
         try:
-            async with self.session.head(url, timeout=timeout, raise_for_status=True, middlewares=()):  # no trace
+            async with self.session.head(url, timeout=timeout, raise_for_status=True, middlewares=()):  # untraced
                 return None
         except (aiohttp.ClientError, TimeoutError) as error:
             return Problem("store_unavailable", f"{self.name} is not ready: {str(error) or 'it does not respond'}")
 
     @contextmanager
     def calling(self, visit: object) -> Iterator[None]:
-        """Count a call of a visit. Raises `Refusal` if too many other visits wait for the service."""
+        """Track an in-flight call. Raises `Refusal` if too many other visits are waiting for the service."""
         if visit not in self._calls and len(self._calls) >= _VISITS_MAX:
             raise self.unavailable()
         self._calls[visit] = self._calls.get(visit, 0) + 1
@@ -122,7 +123,7 @@ class Backend:
 
 
 class Service:
-    """One service, for one visitor. `headers` returns those for a call to a path. All methods raise `Refusal`."""
+    """A visitor's client for one service. `headers` maps a path to its request headers. All methods raise `Refusal`."""
 
     def __init__(self, backend: Backend, headers: Callable[[str], Mapping[str, str]]) -> None:
         self.name = backend.name
@@ -130,11 +131,11 @@ class Service:
         self._headers = headers
 
     async def get(self, path: str, kind: type[T], **parameters: str | int | None) -> T:
-        """Return the body of the response. Parameters that are empty or None are not sent."""
+        """Return the decoded response body. Parameters that are empty or None are omitted."""
         return (await self.send("GET", path, parameters=parameters)).decoded(kind)
 
     async def find(self, path: str, kind: type[T], **parameters: str) -> T | None:
-        """Return the body of the response, or None if there is no such thing."""
+        """Like `get`, but return None if the resource does not exist."""
         try:
             return await self.get(path, kind, **parameters)
         except Refusal as refusal:
@@ -143,7 +144,7 @@ class Service:
             return None
 
     async def page(self, path: str, kind: type[Page[T]], limit: int, **parameters: str | int | None) -> Page[T]:
-        """Return a page of a list. It is full if a few requests can find enough items."""
+        """Return one page of a list, making up to `_REQUESTS_MAX` requests to fill it."""
         items: list[T] = []
         for _ in range(_ROUNDS_MAX):
             page = await self.get(path, kind, limit=limit - len(items), **parameters)
@@ -163,8 +164,10 @@ class Service:
         headers: Mapping[str, str] | None = None,
         is_large: bool = False,
     ) -> Reply:
-        """Send a request. A `body` of bytes is sent as it is, and any other as JSON. With `is_large`, the service
-        gets more time, for a file of the whole catalogue."""
+        """Send a request. `body` is encoded as JSON unless it is bytes.
+
+        `is_large` extends the timeout, for imports and exports.
+        """
         all_headers = {**self._headers(path), **(headers or {})}
         if body is not None and not isinstance(body, bytes):
             body, all_headers["Content-Type"] = msgspec.json.encode(body), "application/json"
@@ -186,13 +189,13 @@ class Service:
             raise self._unavailable(error) from None
 
     async def download(self, path: str, **parameters: str) -> AsyncIterator[bytes]:
-        """Return a file in parts, as they arrive. A refusal is raised here, before the file has begun."""
+        """Return an iterator over a file's chunks. Error responses are raised here, before the download starts."""
         parts = self._stream(path, parameters, {})
         await anext(parts)
         return parts
 
     async def changes(self, path: str, known_id: Callable[[], int]) -> AsyncGenerator[None, None]:
-        """Follow the server-sent events after `known_id()`, which may advance. Yield once for each group of them."""
+        """Yield once per batch of server-sent events newer than `last_seen_id()`, which may advance between batches."""
         async with aclosing(self._stream(path, {}, {"Last-Event-ID": str(known_id())})) as parts:
             async for arrived in parts:
                 if (ids := re.findall(rb"(?m)^id: ([0-9]+)\n", arrived)) and int(ids[-1]) <= known_id():
@@ -201,7 +204,7 @@ class Service:
                     yield
 
     async def _stream(self, path: str, query: dict[str, str], headers: dict[str, str]) -> AsyncGenerator[bytes, None]:
-        """Yield an empty part when the service has accepted the request, and then the body as it arrives."""
+        """Yield an empty chunk once the service accepts the request, and then the body as it arrives."""
         url, headers = self._backend.url + path, {**self._headers(path), **headers}
         try:
             async with self._backend.session.get(
@@ -223,8 +226,8 @@ class Service:
             return
         try:
             problem = msgspec.json.decode(await response.read(), type=ProblemBody)
-        except msgspec.DecodeError:  # the response is from a proxy between the pages and the service
-            raise aiohttp.ClientError(f"status {response.status}, without a problem body") from None
+        except msgspec.DecodeError:  # the response came from a proxy in front of the service
+            raise aiohttp.ClientError(f"status {response.status} without a problem details body") from None
         if problem.code in _UNAVAILABLE_CODES:
             raise self._backend.unavailable()
         is_transient = problem.retryable and problem.status == 503

@@ -1,10 +1,10 @@
-"""An in-memory cache for values that come from the order service, and are the same for all visitors.
+"""An in-memory cache for order service data that is identical for all visitors.
 
-- **Entries only expire.** Nothing invalidates them, so a second process, an import and a restore need no message.
-- **Concurrent misses of one key make its value once.** An error is never cached.
-- **An expired value is served for up to `stale_s`** while one request makes it again.
-- **A stranger can invent any number of keys**, such as searches. These have a region of their own, so they evict only
-  each other. Each region has a limit in bytes, and evicts its least recently used entries.
+- **Entries only expire.** Nothing invalidates them, so other processes, imports and restores need no coordination.
+- **Concurrent misses on a key share one load.** Errors are never cached.
+- **An expired value is served for up to `stale_s`** while one request reloads it.
+- **Clients can generate unlimited keys**, for example by searching. These live in a separate region, where they evict
+  only each other. Each region is an LRU cache with a size limit in bytes.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from services.pages.visitor.backend import Refusal
 T = TypeVar("T")
 Admit = Callable[[], Awaitable[object]]
 
-_OVERHEAD_BYTES: Final = 1000  # of the Python objects around a value
-_ENTRIES_MIN: Final = 16  # a value that needs more than this part of its region is not cached: it would evict too many
+_OVERHEAD_BYTES: Final = 1000  # Python object overhead per entry
+_ENTRIES_MIN: Final = 16  # values larger than 1/16 of a region are not cached, as they would evict too much
 
 
 class Region(Enum):
-    """`CANONICAL` is for the addresses that the catalogue has, in any locale. `OTHER` is for invented keys."""
+    """`CANONICAL` holds the shop's canonical URLs in every locale. `OTHER` holds arbitrary client-chosen keys."""
 
     CANONICAL = auto()
     OTHER = auto()
 
 
 class Entry(NamedTuple, Generic[T]):
-    """A value with the size of itself and its key. If `region` is None, it is not cached."""
+    """A cache entry. `size_bytes` includes the key. If `region` is None, the entry is not stored."""
 
     value: T
     size_bytes: int
@@ -45,20 +45,22 @@ class Entry(NamedTuple, Generic[T]):
 
 
 class Cache(Generic[T]):
-    """Keeps values for `ttl_s`, or not at all if it is 0. Each region has at most `region_bytes`.
-    `lookups` has the labels `cache` and `result`."""
+    """Caches values for `ttl_s` seconds, up to `region_bytes` per region. A TTL of 0 disables caching.
+
+    `lookups` must have the labels `cache` and `result`.
+    """
 
     def __init__(self, name: str, ttl_s: float, region_bytes: int, stale_s: float, lookups: Counter) -> None:
         self._ttl_s = ttl_s
         self._regions: dict[Region, TTLCache[Hashable, Entry[T]]] = {
             region: TTLCache(region_bytes, ttl_s + stale_s, time.monotonic, _size_of) for region in Region
         }
-        # Each belongs to a request in flight. The result is None if the waiting requests have to try for themselves.
+        # Loads in flight. A result of None means that each waiter must load the value itself.
         self._making: dict[Hashable, asyncio.Future[Entry[T] | Refusal | None]] = {}
         self._hits, self._misses = lookups.labels(name, "hit"), lookups.labels(name, "miss")
 
     def find(self, key: Hashable) -> Entry[T] | None:
-        """Return the entry of a key, which may have expired up to `stale_s` ago, or None."""
+        """Return the entry for `key`, or None. It may have expired up to `stale_s` ago."""
         for entries in self._regions.values():
             try:
                 return entries[key]
@@ -67,8 +69,11 @@ class Cache(Generic[T]):
         return None
 
     async def get(self, key: Hashable, make: Callable[[], Awaitable[Entry[T]]], admit: Admit | None = None) -> T:
-        """Return the cached value, or the one that `make` returns. A request passes `admit` before it makes a value or
-        waits for one. Raises `Refusal`, and whatever these two raise."""
+        """Return the cached value, calling `load` on a miss.
+
+        `admit` is awaited before starting or joining a load. Raises `Refusal`, and propagates errors from both
+        callbacks.
+        """
         entry = self.find(key)
         if entry is not None and (time.monotonic() < entry.expires_s or key in self._making):
             self._hits.inc()
@@ -94,10 +99,10 @@ class Cache(Generic[T]):
         try:
             made = entry = await make()
         except Refusal as refusal:
-            if refusal.is_transient:  # any other may concern only this visitor, such as a rate limit
+            if refusal.is_transient:  # other errors, such as rate limits, may be specific to this visitor
                 made = refusal
             else:
-                self._discard(key)  # the product may be gone
+                self._discard(key)  # the product may have been deleted
             raise
         finally:
             del self._making[key]

@@ -1,7 +1,7 @@
-"""The proof that a cart has passed the queue, which gives priority at the checkout.
+"""Checkout passes, which give priority to carts that have already been through the queue.
 
-A pass is part of the encrypted cookie. It covers the products that were in the cart, and in stock, right after the
-admission. An order for anything else joins the queue again, as does a second order (`waiting_room.py`).
+A pass is stored in the encrypted cookie. It covers the products that were in the cart and in stock just after
+admission. An order for anything else must queue again, as must a second order (`waiting_room.py`).
 """
 
 from __future__ import annotations
@@ -20,8 +20,11 @@ VALID_S: Final = 900  # enough to sign in and type an address
 
 
 class CheckoutPass(Struct, array_like=True):
-    """Times are in seconds since 1970. `arrived_s` also identifies the pass. `goods` is the `fingerprint` of the SKUs,
-    or None until the cart is known. `cart` is the id and version of an account's cart with these SKUs."""
+    """Proof of admission. Times are Unix timestamps, and `arrived_s` doubles as the pass's id.
+
+    `goods` is the `fingerprint` of the SKUs, or None until the cart is known. `cart` is the id and version of the
+    signed-in user's cart that contains them.
+    """
 
     arrived_s: float
     admitted_s: float
@@ -46,7 +49,7 @@ class CheckoutPass(Struct, array_like=True):
             self.goods = fingerprint(after)
 
     def covers(self, form: Mapping[str, str]) -> bool:
-        """Return whether the checkout's form names only admitted goods."""
+        """Return whether the checkout form orders exactly the admitted products."""
         if skus := [name.removeprefix("pieces:") for name in form if name.startswith("pieces:")]:
             return self.is_priced and "cart_id" not in form and self.goods == fingerprint(skus)
         return self.cart == f"{form.get('cart_id')}:{form.get('cart_version')}"

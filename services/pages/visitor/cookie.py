@@ -1,16 +1,15 @@
-"""The cookies of a browser. They have all that the pages remember about a visitor.
+"""The cookies that hold all of the storefront's state about a visitor.
 
-The main cookie is encrypted and signed (Fernet), so the browser can neither read the tokens in it nor change it. The
-server keeps nothing. So any number of processes can serve one visitor, if they have the same secret.
+The main cookie is encrypted and signed with Fernet, so the browser can neither read its tokens nor modify it. Nothing
+is stored on the server, so any process with the same secret can serve any visitor.
 
-The secret may have several lines. The first one encrypts, and all decrypt. So it can be replaced without signing out.
+The secret may contain several keys, one per line. The first encrypts and all of them decrypt, which allows rotation
+without signing users out. The secret alone cannot forge a session, because only the user service issues tokens: an
+attacker would also need a victim's cookie.
 
-The secret makes no session. A cookie is worth only as much as the tokens in it, and only the user service makes these.
-So a thief of the secret also needs somebody's cookie.
-
-The cart of a guest is too large for one cookie. So it is in up to five more: `cup:2|tray:1`. They are plain text,
-because a guest may put anything into the cart anyway. Each has whole lines, so it can be read without the others. A
-SKU is written as in an address: `a%2Fb` for `a/b`.
+A guest cart may not fit in one cookie, so it is spread over up to five more, in the format `cup:2|tray:1` with
+percent-encoded SKUs. They are not encrypted, because guests control their cart anyway. Lines are never split, so each
+cookie can be parsed on its own.
 """
 
 from __future__ import annotations
@@ -36,9 +35,9 @@ from services.shared.auth.tokens import Role
 from services.shared.private_files import Reloadable, current_value
 from services.shared.serving.serve import is_loopback
 
-KEPT_S: Final = 30 * 24 * 3600  # as long as a refresh token
-_CART_BYTES_EACH: Final = 3900  # a browser keeps 4,096 bytes of a cookie, with its name and its attributes
-_CART_COOKIES: Final = 5  # room for the most lines, if their SKUs have up to 64 letters and digits
+KEPT_S: Final = 30 * 24 * 3600  # matches the lifetime of a refresh token
+_CART_BYTES_EACH: Final = 3900  # browsers allow 4,096 bytes per cookie, including its name and attributes
+_CART_COOKIES: Final = 5  # enough for a full cart with alphanumeric SKUs of up to 64 characters
 _CART_LINE: Final = re.compile(r"([A-Za-z0-9._~%-]+):([1-9][0-9]{0,6})")
 HEADER_BYTES_MAX: Final = 4096 * (1 + _CART_COOKIES)  # a browser sends all cookies in one header
 _OURS: Final = re.compile(r'(?:^|;) ?((?:__Host-)?shop[-a-z0-9]*)="?([^";]*)')
@@ -48,7 +47,7 @@ _PROXY_HEADERS: Final = ("X-Forwarded-For", "X-Forwarded-Proto", "X-Forwarded-Ho
 
 
 class SignedIn(Struct, frozen=True):
-    """A session of the user service. `expires_s` is when both tokens expire, in seconds since 1970."""
+    """A user service session. `expires_s` is the Unix time at which the access and account tokens expire."""
 
     user_id: int
     role: Role
@@ -64,18 +63,19 @@ def _new_form_token() -> str:
 
 
 class Memory(Struct):
-    """The content of the cookies.
+    """The visitor state stored in the cookies.
 
-    - `form_token`: each form must send it back. Another site cannot know it.
-    - `browser`: each form has it too, but it stays at a sign-in or sign-out. It allows only to show a form again.
-    - `was_staff`: staff have signed in with this browser. Uploads from other browsers are never parsed.
-    - `guest_cart`: units by SKU, until the visitor signs in. Then the order service keeps the cart.
-    - `cart_units`: the number beside the link to the cart, as it was when the cart was last read.
-    - `language`: empty, unless the visitor has chosen one.
-    - `notice`: a sentence for the next page, which says what a form has done.
-    - `country`, `coupon`: the cart is priced with these. They are empty until the visitor chooses them.
-    - `last_order`: the id of the order that this browser has placed last, until it is seen paid or ended. Or 0.
-    - `order_tokens`: the tokens of the newest orders of a guest, by the id of the order.
+    - `form_token`: the CSRF token.
+    - `browser`: a browser id that forms also carry. It survives sign-in and sign-out, and only permits redisplaying a
+      form.
+    - `was_staff`: whether staff have signed in from this browser. Uploads from other browsers are never parsed.
+    - `guest_cart`: quantities by SKU. After sign-in, the order service stores the cart.
+    - `cart_units`: the count on the cart link, as of the last time the cart was read.
+    - `language`: empty unless the visitor has selected one.
+    - `notice`: a flash message for the next page.
+    - `country`, `coupon`: used to price the cart. Empty until selected.
+    - `last_order`: the id of this browser's latest order, or 0 once it is known to be paid or closed.
+    - `order_tokens`: the tokens of a guest's most recent orders, by order id.
     """
 
     form_token: str = field(default_factory=_new_form_token)
@@ -83,7 +83,7 @@ class Memory(Struct):
     user: SignedIn | None = None
     was_staff: bool = False
     guest_cart: dict[str, int] = {}
-    cart_units: int = field(default=0, name="cart_pieces")  # the name in the cookies that browsers have
+    cart_units: int = field(default=0, name="cart_pieces")  # the name used in existing cookies
     language: str = ""
     notice: str = ""
     country: str = ""
@@ -94,14 +94,13 @@ class Memory(Struct):
 
 
 class Cookies:
-    """Reads and writes the cookies. Make one per process."""
+    """Reads and writes the cookies. Create one per process."""
 
     def __init__(self, secret: Reloadable[str]) -> None:
         self._secret = secret
 
     def read(self, request: web.Request, *, is_secure: bool) -> Memory | None:
-        """Return the content of the request's cookies. Returns None if the main one is missing, expired, or not
-        ours."""
+        """Decode the request's cookies. Return None if the main cookie is missing, expired or invalid."""
         sent = sent_cookies(request)
         sealed = sent.get(_name(is_secure), "").encode(errors="replace")
         try:
@@ -118,8 +117,10 @@ class Cookies:
     def write(
         self, response: web.StreamResponse, memory: Memory, *, is_secure: bool, sent: Container[str] = ()
     ) -> None:
-        """Add the cookies to a response. `sent` are the names of the browser's cookies: those that the cart no longer
-        needs are deleted. All are `Lax`, because customers come back from their bank's site."""
+        """Set the cookies on a response, and delete any `existing` cart cookies that are no longer needed.
+
+        They use `SameSite=Lax`, so that they are sent when a customer returns from the bank's site.
+        """
         put = partial(response.set_cookie, httponly=True, samesite="Lax", secure=is_secure)
         main = msgspec.msgpack.encode(msgspec.structs.replace(memory, guest_cart={}))
         put(_name(is_secure), cipher(self._secret).encrypt(main).decode(), max_age=KEPT_S)
@@ -131,17 +132,20 @@ class Cookies:
 
 
 def needs_secure(request: web.Request, public_url: str) -> bool:
-    """Return whether the cookies are `Secure`. They are, unless everything says that the browser is on this machine.
-    A proxy may pass on `Host: 127.0.0.1`, and anybody can send that. So no header can switch `Secure` off."""
+    """Return whether to mark cookies `Secure`, which is always unless the browser is clearly on this machine.
+
+    Headers alone cannot disable it, because anyone can send `Host: 127.0.0.1` and a proxy may forward it.
+    """
     is_here = is_own_host(request) and is_loopback(request.remote or "")
     return request.secure or public_url.startswith("https:") or _has_proxy(request) or not is_here
 
 
 def is_plain_http(request: web.Request) -> bool:
-    """Return whether the browser seems to use plain http with another machine, so it drops `Secure` cookies.
+    """Return whether a remote browser appears to be using plain HTTP, in which case it drops `Secure` cookies.
 
-    Browsers send `Sec-Fetch-Site` only with https, and to their own machine. Behind a proxy that says nothing about it,
-    only the `Origin` of a form tells."""
+    Browsers send `Sec-Fetch-Site` only over HTTPS or to localhost. Behind a proxy that does not report the scheme, a
+    form's `Origin` header is the only evidence.
+    """
     headers = request.headers
     if request.secure or "Sec-Fetch-Site" in headers or is_own_host(request):
         return False
@@ -150,7 +154,7 @@ def is_plain_http(request: web.Request) -> bool:
 
 
 def is_own_host(request: web.Request) -> bool:
-    """Return whether the request names this machine as its host."""
+    """Return whether the Host header refers to the loopback interface."""
     named = _HOST.fullmatch(request.headers.get("Host", "").lower())
     return named is not None and is_loopback(named[1] or named[2])
 
@@ -160,7 +164,7 @@ def _has_proxy(request: web.Request) -> bool:
 
 
 def cart_fits(cart: dict[str, int]) -> bool:
-    """Return whether the cookies have room for this cart of a guest."""
+    """Return whether a guest cart fits in the cart cookies."""
     return len(_cart_texts(cart)) <= _CART_COOKIES
 
 
@@ -176,13 +180,16 @@ def _cart_texts(cart: dict[str, int]) -> list[str]:
 
 
 def sent_cookies(request: web.Request) -> dict[str, str]:
-    """Return the values of our cookies in a request, by name. `request.cookies` makes an object for each cookie. So a
-    stranger's header with thousands of them would stop the process for almost 100 ms."""
+    """Return the shop's cookies in a request, by name.
+
+    This avoids `request.cookies`, which creates an object per cookie: a malicious header with thousands of cookies
+    would block the process for almost 100 ms.
+    """
     return dict(_OURS.findall(request.headers.get("Cookie", "")))
 
 
 def cipher(secret: Reloadable[str]) -> MultiFernet:
-    """Return what encrypts and signs with the present secret."""
+    """Return the cipher for the current secret."""
     return _fernet(current_value(secret))
 
 
@@ -193,7 +200,7 @@ def _fernet(secret: str) -> MultiFernet:
 
 
 def _name(is_secure: bool) -> str:
-    return "__Host-shop" if is_secure else "shop"  # with this prefix, a neighbouring domain cannot set the cookie
+    return "__Host-shop" if is_secure else "shop"  # the prefix stops sibling domains from setting the cookie
 
 
 def _cart_name(number: int, is_secure: bool) -> str:

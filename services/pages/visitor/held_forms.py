@@ -1,11 +1,11 @@
-"""Keeps what was typed into a form whose author has to sign in again.
+"""Preserve a submitted form while its user signs in again.
 
-The session may have expired, the action may need a recent sign-in, or somebody else may have signed in in another tab.
-Then the response to the form is the page to sign in. Its hidden field `held` has the form, encrypted, and without
-passwords. So the server keeps nothing, and the next person at this browser cannot read it.
+This is needed when the session has expired, the action requires a recent sign-in, or someone else has signed in from
+another tab. The response is the sign-in page, whose hidden `held` field contains the form, encrypted and without
+passwords. The server stores nothing, and the next user of the browser cannot read it.
 
-After the sign-in, the browser sends `held` to the form's own page. If its author is signed in, the page comes with all
-that was typed. A held form is never carried out: its author checks it, and sends it again.
+After sign-in, the browser posts `held` to the original page, which restores the input if the same user signed in. A
+held form is never processed automatically: the user must review and resubmit it.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from cryptography.fernet import InvalidToken
 from services.pages.visitor.cookie import cipher
 from services.pages.visitor.visit import Visit
 
-_KEPT_S: Final = 7 * 24 * 3600  # somebody may leave the page open over a long weekend
-_PURPOSE: Final = b"held form"  # so that a cookie cannot stand for a form, nor a form for a cookie
+_KEPT_S: Final = 7 * 24 * 3600  # the page may be left open over a long weekend
+_PURPOSE: Final = b"held form"  # domain separation from cookies, which use the same key
 
 
 def hold(visit: Visit) -> str:
-    """Return the visitor's form as the value of the field `held`."""
+    """Encrypt the submitted form for the `held` field."""
     fields = {name: value for name, value in visit.form.items() if not visit.is_secret(name) and name != "form_token"}
     packed = zlib.compress(msgspec.json.encode((visit.request.path, fields)), 1)
     return cipher(visit.site.secret).encrypt(_PURPOSE + packed).decode()
 
 
 def held_form(visit: Visit) -> dict[str, str] | None:
-    """Return the form in the field `held`. Returns None if there is none for this page, or if it is too old."""
+    """Decrypt the `held` field. Return None if it is invalid, expired or meant for another page."""
     try:
         plain = cipher(visit.site.secret).decrypt(visit.text("held").encode(errors="replace"), _KEPT_S)
     except InvalidToken:

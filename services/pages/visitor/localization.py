@@ -1,7 +1,7 @@
-"""The reader's language, and how the reader writes money, dates and addresses.
+"""Language negotiation and locale-aware formatting of money, dates and addresses.
 
-A browser that asks for a language without a catalogue, such as French, gets the shop's language. It keeps its own
-formats, such as 12,50 €, unless they contain words.
+If the browser requests a language that has no catalogue, the shop's language is used. The browser's formats, such as
+12,50 €, still apply unless they contain words.
 """
 
 from __future__ import annotations
@@ -34,14 +34,17 @@ _FORMAT_LANGUAGES: Final = (
 )
 _STAFF_PATHS: Final = ("/staff", "/account/second-factor")
 _NAME_LAST: Final = frozenset({"zh", "ja", "ko"})
-_ACCENTS: Final = dict.fromkeys(range(0x300, 0x370))  # the combining marks, which the order of names ignores
+_ACCENTS: Final = dict.fromkeys(range(0x300, 0x370))  # combining marks, ignored when sorting names
 _TYPED_MOMENT: Final = "%Y-%m-%dT%H:%M"
 _AMOUNT_CHARS_MAX: Final = 24  # the largest amount has 13 digits
 
 
 class AddressForm(NamedTuple):
-    """How a form asks for the postal code and the region. A kind is `zip`, `state` and so on, or empty if the country
-    has no such part. `regions` has the choices if the country needs one of a list."""
+    """The address fields for a country.
+
+    `postal_kind` and `region_kind` are types such as `zip` or `state`, or empty if the country does not use the field.
+    `regions` lists the choices if the region must come from a fixed list.
+    """
 
     postal_kind: str = "postal"
     needs_postal_code: bool = False
@@ -54,13 +57,15 @@ class AddressForm(NamedTuple):
 
 
 class Reader:
-    """Writes values for one reader. `zone` is the shop's time zone."""
+    """Translates, formats and parses values in one person's locale. `zone` is the shop's time zone."""
 
     def __init__(
         self, accept_language: str, chosen: str, zone: tzinfo, overlay: Overlay = NO_OVERLAY, path: str = "/"
     ) -> None:
-        """`accept_language` is the browser's header. `chosen` is the language that the reader has chosen, or empty.
-        If `path` is in the back office, a language also needs the staff's catalogue, so that no page mixes two."""
+        """Negotiate the locale from the Accept-Language header and the `selected` language, which may be empty.
+
+        Back office paths only offer languages with a staff catalogue, so that no page mixes two languages.
+        """
         self.languages = overlay.staff_languages if path.startswith(_STAFF_PATHS) else overlay.languages
         self.language, self._locale = negotiate(accept_language, chosen, self.languages)
         self._dates = _date_locale(self._locale, self.language)
@@ -68,18 +73,18 @@ class Reader:
         self._overlay = overlay
 
     def text(self, message: str, **values: object) -> str:
-        """Return a message in the reader's language, with its values."""
+        """Translate a message and fill in its placeholders."""
         return self.translated(message) % values
 
     def translated(self, text: str) -> str:
-        """Return a text in the reader's language if a catalogue has it, and otherwise unchanged."""
+        """Translate a string, or return it unchanged if it has no translation."""
         return self._overlay.translated(self.language, text)
 
     def number(self, value: float, digits: int = 0) -> str:
         return numbers.format_decimal(round(value, digits), locale=self._locale)
 
     def size(self, size_bytes: int) -> str:
-        """Return a number of bytes in a unit that suits it."""
+        """Format a byte count in a suitable unit."""
         power = min((len(str(size_bytes)) - 1) // 3, 3)
         unit = ("byte", "kilobyte", "megabyte", "gigabyte")[power]
         length: Literal["short", "long"] = "short" if power else "long"  # the short form of "2 bytes" is "2 byte"
@@ -89,18 +94,19 @@ class Reader:
         return dates.format_timedelta(round(seconds), threshold=2, locale=self.language)
 
     def money(self, amount: int, currency: str) -> str:
-        """Return an amount of minor units with its currency."""
+        """Format an amount in minor units, with its currency."""
         return _money(amount, currency, self._locale)
 
     def amount(self, amount: int, currency: str) -> str:
-        """Return an amount of minor units as the reader would type it."""
+        """Format an amount in minor units for an input field."""
         return str(_major(amount, currency)).replace(".", numbers.get_decimal_symbol(self._locale))
 
     def parse_amount(self, text: str, currency: str) -> int | None:
-        """Return the minor units of an amount that the reader has typed, or None if it is not an amount.
+        """Parse user input into minor units, or return None if it is not a valid amount.
 
-        A point and a comma both begin the cents, and groups of thousands are refused. So 1,250 euros cannot be
-        misread. With three digits after the mark, only the reader's own mark is clear enough."""
+        Both a point and a comma are accepted as the decimal separator. Thousands separators are rejected, so 1,250
+        euros cannot be misread. Three decimal places are ambiguous, and require the locale's own separator.
+        """
         digits = MINOR_DIGITS.get(currency, 0)
         found = re.fullmatch(r"([0-9]+)(?:([.,])([0-9]+))?", unicodedata.normalize("NFKC", text[:_AMOUNT_CHARS_MAX]))
         if found is None or len(text) > _AMOUNT_CHARS_MAX:
@@ -111,13 +117,12 @@ class Reader:
         return int(whole + part.ljust(digits, "0"))
 
     def net_quantity(self, net_quantity: str) -> str:
-        """Return a `NetQuantity` as the reader would type it."""
+        """Format a `NetQuantity` for an input field."""
         amount, _, unit = net_quantity.partition(" ")
         return f"{amount.replace('.', numbers.get_decimal_symbol(self._locale))} {_symbol(unit)}".strip()
 
     def parse_net_quantity(self, text: str) -> str | None:
-        """Return the `NetQuantity` that the reader has typed, or None. As in `parse_amount`, three digits after the
-        mark need the reader's own mark."""
+        """Parse user input into a `NetQuantity`, or return None. Separators are handled as in `parse_amount`."""
         found = re.fullmatch(r"([0-9]{1,7})(?:([.,])([0-9]{1,4}))? *(\w+)", unicodedata.normalize("NFKC", text).lower())
         if found is None or found[4] not in UNITS:
             return None
@@ -131,15 +136,15 @@ class Reader:
         return f"{self.money(amount, currency)}/{_symbol(unit)}"
 
     def rate(self, rate: int) -> str:
-        """Return a tax rate in percent, without the sign."""
+        """Format a tax rate as a percentage, without the percent sign."""
         return rate_text(rate).replace(".", numbers.get_decimal_symbol(self._locale))
 
     def typed_moment(self, timestamp: str | None) -> str:
-        """Return a service's timestamp as the value of a field for day and time, in the shop's time zone."""
+        """Format an ISO timestamp for a `datetime-local` input, in the shop's time zone."""
         return datetime.fromisoformat(timestamp).astimezone(self._zone).strftime(_TYPED_MOMENT) if timestamp else ""
 
     def parse_moment(self, text: str) -> str | None:
-        """Return the value of a field for day and time as the services take it, or None if it is not one."""
+        """Convert a `datetime-local` value to an ISO timestamp in UTC, or return None if it is invalid."""
         try:
             local = datetime.strptime(text, _TYPED_MOMENT).replace(tzinfo=self._zone)
             return local.astimezone(UTC).isoformat()
@@ -147,20 +152,20 @@ class Reader:
             return None
 
     def moment(self, timestamp: str) -> str:
-        """Return the day and the time of a service's timestamp."""
+        """Format an ISO timestamp as a date and time."""
         local = datetime.fromisoformat(timestamp).astimezone(self._zone)
         return _minute(local.replace(second=0, microsecond=0, tzinfo=None), self._dates)
 
     def deadline(self, timestamp: str) -> str:
-        """Return a moment with its time zone. A reader in another zone must not miss it."""
+        """Format a date and time with the time zone, so that readers in other zones do not miss the deadline."""
         return f"{self.moment(timestamp)} ({self.zone_name(datetime.fromisoformat(timestamp))})"
 
     def zone_name(self, moment: datetime) -> str:
-        """Return the name of the shop's time zone at a moment, such as "Mitteleuropäische Sommerzeit"."""
+        """Return the name of the shop's time zone at the given time, such as "Mitteleuropäische Sommerzeit"."""
         return dates.get_timezone_name(moment.astimezone(self._zone), locale=self.language)
 
     def clock(self, timestamp: str | float, length: str = "short") -> str:
-        """Return the time of day of a service's timestamp, or of seconds since 1970."""
+        """Format an ISO or Unix timestamp as a time of day."""
         moment = datetime.fromisoformat(timestamp) if isinstance(timestamp, str) else datetime.fromtimestamp(timestamp)
         return dates.format_time(moment.astimezone(self._zone), length, locale=self._dates)
 
@@ -168,32 +173,31 @@ class Reader:
         return dates.format_date(day, "medium", locale=self._dates)
 
     def now(self) -> datetime:
-        """Return the present moment in the shop's time zone."""
+        """Return the current time in the shop's time zone."""
         return datetime.now().astimezone(self._zone)
 
     def midnight(self, day: date, days_later: int = 0) -> str:
-        """Return the beginning of a day in the shop's time zone, as the services take it."""
+        """Return the start of a day in the shop's time zone, as an ISO timestamp."""
         begins = datetime.combine(day + timedelta(days_later), datetime.min.time(), self._zone)
         return begins.astimezone(self._zone).isoformat()
 
     @property
     def default_language(self) -> str:
-        """The language of customers who ask for none."""
+        """The language used for customers without a preference."""
         return shop_language(self._overlay.languages)
 
     @property
     def country(self) -> str:
-        """The country that the reader's browser suggests, or an empty text."""
+        """The country of the reader's locale, or an empty string."""
         return str(self._locale.territory) if self._locale.territory in COUNTRIES else ""
 
     @property
     def writes_name_last(self) -> bool:
-        """Whether the reader is used to addresses that begin with the province."""
+        """Whether addresses in the reader's locale start with the province and end with the name."""
         return self._locale.language in _NAME_LAST
 
     def countries(self, only: Collection[str] = ()) -> tuple[tuple[str, str], ...]:
-        """Return an empty choice, and then the code and the name of each country, sorted by name. If `only` has codes,
-        return just these countries."""
+        """Return (code, name) choices sorted by name: those in `only` if given, or a blank choice and all countries."""
         countries = _countries(self.language)
         return tuple(one for one in countries if one[0] in only) if only else countries
 
@@ -201,22 +205,22 @@ class Reader:
         return str(Locale(self.language).territories.get(code, code))
 
     def address_form(self, country: str) -> AddressForm:
-        """Return the fields that an address in this country has. `country` may be empty, or any text."""
+        """Return the address fields for a country, or generic fields if it is unknown."""
         return _address_form(country if country in COUNTRIES else "", is_latin=not self.writes_name_last)
 
     def address(self, address: PostalAddress) -> list[str]:
-        """Return the lines of an address, in the order of its country. No part is left out."""
+        """Return all lines of an address, in its country's format."""
         lines = address_lines(address, self.country_name(address.country), is_latin=not self.writes_name_last)
         return [*lines, address.phone] if address.phone else lines
 
 
 def language_name(language: str) -> str:
-    """Return the name of a language in this language."""
+    """Return a language's native name."""
     return Locale(language).get_display_name() or language
 
 
 def negotiate(accept_language: str, chosen: str, languages: frozenset[str]) -> tuple[str, Locale]:
-    """Return the language of the texts, and the locale of the formats."""
+    """Return the language for messages and the locale for formatting."""
     return _negotiate(accept_language[:_HEADER_CHARS_MAX], chosen, languages, shop_language_tag())
 
 
@@ -239,13 +243,16 @@ def _date_locale(locale: Locale, language: str) -> Locale:
 
 
 def _locale(tag: str, languages: frozenset[str]) -> Locale | None:
-    """Return the locale of a tag such as `en-de`. If Babel does not know the country, return that of the language."""
+    """Return the locale for a tag such as `en-de`, falling back to its language if the country is unknown."""
     return _locales(languages).get(tag) or (_locale(tag.rpartition("-")[0], languages) if "-" in tag else None)
 
 
 @cache
 def _locales(languages: frozenset[str]) -> dict[str, Locale]:
-    """Return the locales by tag. Babel never sees a client's tag, because it is slow to reject one and remembers it."""
+    """Return the supported locales by tag.
+
+    Client-supplied tags are never passed to Babel, which is slow to reject unknown ones and caches them.
+    """
     offered, locales = languages.union(_FORMAT_LANGUAGES.split()), {}
     for name in (name for name in localedata.locale_identifiers() if name.partition("_")[0] in offered):
         with suppress(UnknownLocaleError):
@@ -254,7 +261,7 @@ def _locales(languages: frozenset[str]) -> dict[str, Locale]:
     return locales
 
 
-@lru_cache(4096)  # Babel needs 0.1 ms, and a list has the same prices again and again
+@lru_cache(4096)  # Babel takes 0.1 ms per call, and listings repeat the same prices
 def _money(amount: int, currency: str, locale: Locale) -> str:
     return numbers.format_currency(_major(amount, currency), currency, locale=locale, decimal_quantization=False)
 
@@ -271,10 +278,10 @@ def _major(amount: int, currency: str) -> Decimal:
 
 @cache
 def _countries(language: str) -> tuple[tuple[str, str], ...]:
-    names = {**Locale("en").territories, **Locale(language).territories}  # a rare language lacks some
+    names = {**Locale("en").territories, **Locale(language).territories}  # fall back to English for missing names
 
     def place(code: str) -> bytes:
-        if language == "zh":  # this encoding has the common characters in the order of their pinyin
+        if language == "zh":  # GB 18030 orders common characters by pinyin
             return str(names[code]).encode("gb18030")
         return unicodedata.normalize("NFKD", names[code]).casefold().translate(_ACCENTS).encode()
 
@@ -297,7 +304,7 @@ def _address_form(country: str, *, is_latin: bool) -> AddressForm:
     for key, name in rules.country_area_choices if needs_region else ():
         if key not in names or (is_familiar(name) and not is_familiar(names[key])):
             names[key] = name
-    # The library has Chinese and Japanese names in their usual order, which is not that of their characters.
+    # The library lists Chinese and Japanese regions in their conventional order, which sorting would destroy.
     regions = sorted(names.items(), key=lambda region: region[1]) if is_latin else names.items()
     return AddressForm(
         rules.postal_code_type if "postal_code" in rules.allowed_fields else "",

@@ -1,9 +1,9 @@
-"""Renews tokens in the background, so that no page has to wait for a slow user service.
+"""Refresh tokens in the background, so that a slow user service does not block pages.
 
-A refresh token is good only once. If a page gave up its request, the user service might still replace the token. Then
-the visitor's next attempt would look like a theft, and revoke the session. So the request goes on after the page is
-sent, and the visitor's next page takes its result. If that page reaches another process, the visitor may have to sign
-in.
+Refresh tokens are single-use. If a page abandoned its refresh request, the user service might still rotate the token,
+and would treat the next attempt as token theft and revoke the session. The request therefore outlives the page, and the
+visitor's next request collects the result. If that request reaches another process, the visitor may have to sign in
+again.
 """
 
 from __future__ import annotations
@@ -19,23 +19,25 @@ from services.contracts.users import SessionBody
 from services.pages.visitor.backend import Refusal, Service
 from services.shared.auth.tokens import TOKEN_TTL_S
 
-_RENEWALS_MAX: Final = 4096  # some 10 MB. A renewal stays only if its page did not wait for it
+_RENEWALS_MAX: Final = 4096  # about 10 MB; an entry is retained only if its page stopped waiting
 
 
 class _Renewal(NamedTuple):
-    began_s: float  # by `time.monotonic`
+    began_s: float  # monotonic time
     task: asyncio.Task[SessionBody | Refusal]
 
 
 class Renewals:
-    """Make one per process."""
+    """Tracks token refreshes that are in flight or not yet collected. Create one per process."""
 
     def __init__(self) -> None:
         self._renewals: TTLCache[str, _Renewal] = TTLCache(_RENEWALS_MAX, TOKEN_TTL_S)  # by refresh token
 
     async def renew(self, users: Service, refresh_token: str, within_s: float | None) -> SessionBody | None:
-        """Return new tokens. Returns None if they have not come `within_s` after the request began. With None, wait for
-        the end of the request. Raises `Refusal`."""
+        """Return new tokens, or None if they do not arrive within `timeout_s` of the start of the refresh.
+
+        If `timeout_s` is None, wait until the refresh completes. Raises `Refusal`.
+        """
         renewal = self._renewals.get(refresh_token)
         if renewal is None or (renewal.task.done() and isinstance(renewal.task.result(), Refusal)):
             task = asyncio.create_task(_refresh(users, refresh_token))
@@ -44,7 +46,7 @@ class Renewals:
         await asyncio.wait([renewal.task], timeout=left_s)
         if not renewal.task.done():
             return None
-        self._renewals.pop(refresh_token, None)  # a later copy of the cookie must meet the user service's check
+        self._renewals.pop(refresh_token, None)  # a replayed cookie must reach the user service's reuse detection
         result = renewal.task.result()
         if isinstance(result, Refusal):
             raise result
@@ -52,7 +54,7 @@ class Renewals:
         return msgspec.structs.replace(result, expires_in=result.expires_in - late_s)
 
     async def close(self) -> None:
-        """Give up the requests that are under way."""
+        """Cancel all refreshes in flight."""
         tasks = [renewal.task for renewal in self._renewals.values()]
         for task in tasks:
             task.cancel()
@@ -60,7 +62,7 @@ class Renewals:
 
 
 async def _refresh(users: Service, refresh_token: str) -> SessionBody | Refusal:
-    """Return the new tokens, or the refusal. It is not raised, because perhaps nobody waits for it any more."""
+    """Return the new tokens or the error. The error is not raised, because the task may never be awaited."""
     try:
         return (await users.send("POST", "/v1/sessions/refresh", {"refresh_token": refresh_token})).decoded(SessionBody)
     except Refusal as refusal:

@@ -1,4 +1,4 @@
-"""One request of a browser: who sends it, what its form says, and the services that it may call."""
+"""The context of a browser request: the visitor, the submitted form and the service clients."""
 
 from __future__ import annotations
 
@@ -37,32 +37,32 @@ from services.shared.private_files import Reloadable
 
 T = TypeVar("T")
 
-# A page waits this long for a response that it can do without. An election in the store takes about half of it.
+# The timeout for non-essential calls. A leader election in the store takes about half as long.
 OPTIONAL_WITHIN_S: Final = 2.0
-# A list or a product page is cached this long. It may show a price or a stock that is as old, but a cart never does.
+# How long listings and product pages are cached. Their prices and stock may be this stale; a cart's never are.
 SHARED_TTL_S: Final = 5
-_STOCK_SKUS_MAX: Final = 10_000  # about 3 MB. A crowd wants only a few
-_SETTINGS_BYTES: Final = 64 * 2**20  # the largest tree of categories has to be cached too
-# An access token is replaced this long before its end. So it does not expire between the calls of one page.
+_STOCK_SKUS_MAX: Final = 10_000  # about 3 MB; a flash sale involves only a few SKUs
+_SETTINGS_BYTES: Final = 64 * 2**20  # must be able to hold the largest category tree
+# Refresh an access token this long before it expires, so that it stays valid for all of a page's calls.
 _RENEW_BEFORE_S: Final = 60.0
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # SKUs, ids and codes. It cannot be `..`
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # SKUs, ids and codes, but never `..`
 _WHOLE_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,16}")  # ids have 16 digits
 _ORDER_PATH: Final = re.compile(r"/v1/orders/([0-9]+)")
-_ORDER_TOKENS_MAX: Final = 5  # each takes 120 of the 4,096 bytes of the cookie
+_ORDER_TOKENS_MAX: Final = 5  # each takes 120 of the cookie's 4,096 bytes
 _CHOICES: Final = (
     "address",
     "way",
     "then",
     "shipping_method",
     "quoted_shipping",
-)  # their values mean nothing to people
+)  # fields whose values are not human-readable
 _NOT_CARRIED_OUT: Final = ("stale_form", "no_cookie", "needs_https", "held_form", "waited_form")
-SHOWN_EVENT: Final = "shown_event"  # a parameter of a stream, which the links in its pages must not inherit
+SHOWN_EVENT: Final = "shown_event"  # a stream's query parameter, which links must not inherit
 ADDRESS_FIELDS: Final = ("name", "line1", "line2", "postal_code", "district", "city", "region", "country", "phone")
 
 
 class TestCard(Struct, frozen=True):
-    """A card of a provider for tests. `effect` says in English what happens to a payment with it."""
+    """A payment provider's test card. `effect` describes, in English, the outcome of paying with it."""
 
     token: str
     last_digits: str
@@ -70,15 +70,15 @@ class TestCard(Struct, frozen=True):
 
 
 class Site(Struct, frozen=True, kw_only=True):
-    """The settings of the pages.
+    """The storefront's settings.
 
     - `secret`: encrypts the cookies.
-    - `public_url`: the address at which browsers reach the pages. If it is empty, the request says it.
+    - `public_url`: the external base URL. If empty, it is derived from the request.
     - `zone`: the shop's time zone.
-    - `console_url`: the address of `kvstore console`, or empty. Staff get a link to it.
+    - `console_url`: the URL of `kvstore console`, shown to staff as a link. May be empty.
     - `overlay`: the owner's templates, styles and translations.
-    - `test_cards`: the providers that move no real money, each with the cards that the checkout offers for it.
-    - `has_cache`: if it is false, each page is made from fresh data. Images are cached all the same.
+    - `test_cards`: the cards that the checkout offers for each test provider.
+    - `has_cache`: if false, every page is rendered from fresh data. Images are still cached.
     """
 
     users_url: str
@@ -91,18 +91,18 @@ class Site(Struct, frozen=True, kw_only=True):
     test_cards: Mapping[str, Sequence[TestCard]] = {}
     has_cache: bool = True
 
-    __repr__ = object.__repr__  # a template could print the secret
+    __repr__ = object.__repr__  # stops templates from printing the secret
 
 
 class Backends:
-    """The part of the calls that all visits of a process share."""
+    """The service connections and caches shared by all requests in a process."""
 
     def __init__(self, site: Site, registry: CollectorRegistry) -> None:
         self.users = Backend("users", site.users_url)
         self.orders = Backend("orders", site.orders_url)
         self.renewals = Renewals()
         self.stock: LRUCache[str, tuple[int | None, float]] = LRUCache(_STOCK_SKUS_MAX)
-        """By SKU: the available units in the latest priced cart, and its monotonic time."""
+        """Maps each SKU to its last known available units and the monotonic time at which they were read."""
         self.known_shop = KnownShop(partial(ask_for_shop, site.orders_url))
         self.top_categories: list[CategoryCount] = []
         self.page_ttl_s = SHARED_TTL_S if site.has_cache else 0
@@ -110,21 +110,21 @@ class Backends:
         self.settings: Cache[Any] = self.new_cache("settings", self.page_ttl_s, _SETTINGS_BYTES)
 
     def new_cache(self, name: str, ttl_s: float, region_bytes: int, stale_s: float = 0) -> Cache[Any]:
-        """Return a cache for values from the order service. `name` is its label in the metrics."""
+        """Create a cache for order service data. `name` is its metrics label."""
         return Cache(name, ttl_s, region_bytes, stale_s, self._lookups)
 
 
 class Visit:
-    """One request. Templates know it as `visit`. If a form was refused, `form` still has what the visitor typed."""
+    """The request context, available to templates as `visit`. If a form is rejected, `form` retains its input."""
 
     def __init__(self, request: web.Request, site: Site, backends: Backends, memory: Memory | None) -> None:
-        """`memory` is None if the browser has sent no valid cookie."""
+        """Create the context. `memory` is None if the browser sent no valid cookie."""
         self.request = request
         self.site = site
         self.has_cookie = memory is not None
         self.memory = memory = memory or Memory()
         self.is_anonymous = False
-        """Whether this is a visitor without a cookie on a shared page. Then its forms have no token."""
+        """Whether a visitor without a cookie is viewing a shared page, in which case forms have no CSRF token."""
         self.is_for_everybody = False
         self.has_issued_token = False
         accepted = request.headers.get("Accept-Language", "")
@@ -133,12 +133,12 @@ class Visit:
         self.uploads: list[bytes] = []
         self.has_too_large_files = False
         self.is_form_shown = False
-        """Whether the page has the form that was sent. If not, it lists what was typed."""
+        """Whether the page contains the submitted form. If not, the input is displayed as text."""
         self.refusal: Refusal | None = None
         self.wrong_fields: dict[str, tuple[str, str]] = {}
-        """The label and the message of each field that the page has marked as wrong, by its id."""
+        """The label and error message of each invalid field rendered so far, by element id."""
         self.unavailable: set[ServiceName] = set()
-        """The services without whose responses the page is made. It says so at its top."""
+        """The services whose data is missing from the page. A banner reports them."""
         self.known_shop = backends.known_shop
         self.top_categories = backends.top_categories
         self.stock = backends.stock
@@ -160,20 +160,24 @@ class Visit:
     def for_everybody(
         cls, request: web.Request, site: Site, backends: Backends, query: Sequence[tuple[str, str]], language: str
     ) -> Visit:
-        """Return the visit for which a shared page is made. It has only the path, this query and the reader's locale.
-        Its calls have no token, but still name the visitor's address."""
+        """Return a visit for rendering a shared page, which exposes only the path, `query` and the locale.
+
+        Its service calls carry no token, but still forward the client's IP address.
+        """
         notes = request[NOTES]
         caller_id, visit = notes.caller_id, cls(request, site, backends, Memory("", "", language=language))
         notes.caller_id = caller_id
-        # Build it only from what the key of the cache has. A stranger's request line may also have a fragment.
+        # Use only what is in the cache key. An attacker could also put a fragment in the request line.
         address = URL.build(path=request.rel_url.raw_path, encoded=True).with_query(query)
         visit.request = request.clone(method="GET", rel_url=address, headers={}, scheme="https", host="", remote="")
         visit.has_cookie, visit.is_anonymous, visit.is_for_everybody = False, True, True
         return visit
 
     async def setting(self, path: str, kind: type[T], *, is_always_cached: bool = False) -> T:
-        """Return a resource of the order service that many pages need. Only a page for everybody gets it from the
-        cache, unless `is_always_cached`. It must be the same for all visitors. Raises `Refusal`."""
+        """Fetch an order service resource that is identical for all visitors. Raises `Refusal`.
+
+        Only shared pages use the cache, unless `is_always_cached` is true.
+        """
 
         async def read() -> Entry[T]:
             reply = await self.orders.send("GET", path)
@@ -187,7 +191,7 @@ class Visit:
         """The shop's name and logo."""
         return self.known_shop.shop
 
-    # --- the visitor --------------------------------------------------------------------------------------------------
+    # --- authentication -----------------------------------------------------------------------------------------------
 
     @property
     def user(self) -> SignedIn | None:
@@ -202,8 +206,10 @@ class Visit:
         return self.user is not None and self.user.role is Role.ADMIN
 
     def set_user(self, user: SignedIn | None) -> None:
-        """Make the following calls with the token of this user, or without a token. A token that has expired is not
-        sent, so the products can be seen while it cannot be renewed."""
+        """Authenticate subsequent calls as `user`, or make them anonymous if it is None.
+
+        An expired token is not sent, so that products remain visible while it cannot be refreshed.
+        """
         self.memory.user = user
         self.memory.was_staff |= self.is_staff
         self.request[NOTES].caller_id = user.user_id if user is not None else None
@@ -214,11 +220,11 @@ class Visit:
             self._to_orders["Authorization"] = f"Bearer {user.access_token}"
 
     def order_token(self, order_id: int | str) -> str:
-        """Return the token of an order that the visitor has placed as a guest, or an empty text. Staff need none."""
+        """Return the visitor's token for a guest order, or an empty string. Staff never use one."""
         return "" if self.is_staff else self.memory.order_tokens.get(str(order_id), "")
 
     def keep_order_token(self, order_id: int | str, token: str) -> None:
-        """Remember the token of a guest's order. The oldest one is forgotten: its link still works."""
+        """Store a guest order's token. The oldest may be evicted, but its link still works."""
         others = [pair for pair in self.memory.order_tokens.items() if pair[0] != str(order_id)]
         self.memory.order_tokens = dict([*others, (str(order_id), token)][-_ORDER_TOKENS_MAX:])
 
@@ -228,20 +234,20 @@ class Visit:
         return {**self._to_orders, "Authorization": f"Bearer {token}"} if token else self._to_orders
 
     def take_tokens(self, granted: SessionBody) -> None:
-        """Remember the tokens that the user service has granted."""
+        """Store the tokens issued by the user service."""
         expires_s = time.time() + granted.expires_in
         tokens = granted.access_token, granted.account_token, granted.refresh_token
         self.set_user(SignedIn(granted.user_id, granted.role, *tokens, expires_s, granted.needs_second_factor))
 
     def take_session(self, granted: SessionBody) -> None:
-        """Go on with a new session. The forms get a new token, because somebody else may know the old one."""
+        """Switch to a new session, and rotate the CSRF token in case someone else knows the old one."""
         old = self.memory
         self.forget_user()
         self.memory.guest_cart, self.memory.cart_units = old.guest_cart, old.cart_units
         self.take_tokens(granted)
 
     def forget_user(self) -> None:
-        """Forget everything about the visitor, except for the browser, its language, and whether staff use it."""
+        """Clear all visitor state except the browser id, the language and `was_staff`."""
         self.memory = Memory(
             browser=self.memory.browser, language=self.memory.language, was_staff=self.memory.was_staff
         )
@@ -257,9 +263,11 @@ class Visit:
         return self.user is not None and self.user.expires_s - time.time() < _RENEW_BEFORE_S
 
     async def renew(self, *, is_optional: bool = False) -> bool:
-        """Replace the user's tokens, and return whether there are new ones. If the session is no longer valid, forget
-        the user. With `is_optional`, keep the old tokens if the user service is unavailable or slow. Raises
-        `Refusal`."""
+        """Refresh the user's tokens, and return whether new ones were issued. Raises `Refusal`.
+
+        If the session is no longer valid, the user is signed out. With `is_optional`, the old tokens are kept when the
+        user service is unavailable or slow.
+        """
         user = self.user
         if user is None:
             return False
@@ -277,8 +285,10 @@ class Visit:
         return granted is not None
 
     async def optional(self, service: Service | None, calls: Awaitable[T]) -> T | None:
-        """Return the result of calls to a service. If the service is unavailable or slow, return None, and add it to
-        `unavailable` unless it is None. Raises any other `Refusal`."""
+        """Await non-essential service calls, returning None on a timeout or a server error.
+
+        In that case `service`, if given, is added to `unavailable`. Any other `Refusal` is raised.
+        """
         try:
             async with asyncio.timeout(OPTIONAL_WITHIN_S):
                 return await calls
@@ -292,108 +302,114 @@ class Visit:
         return None
 
     def say(self, message: str, **values: object) -> None:
-        """Show a sentence at the top of the next page."""
+        """Show a message at the top of the next page."""
         self.memory.notice = self.reader.text(message, **values)
 
-    # --- the address --------------------------------------------------------------------------------------------------
+    # --- URL ----------------------------------------------------------------------------------------------------------
 
     @property
     def origin(self) -> str:
-        """The scheme and the host at which the browser reaches the pages."""
+        """The storefront's scheme and host, as seen by the browser."""
         return self.site.public_url or f"{self.request.scheme}://{self.request.host}"
 
     @property
     def is_plain_http(self) -> bool:
-        """Whether the browser drops the cookies, because it does not use https."""
+        """Whether the browser is using plain HTTP and will therefore drop the cookies."""
         return is_plain_http(self.request)
 
     def part(self, name: str) -> str:
-        """Return a part of the path."""
         return self.request.match_info[name]
 
     def parameter(self, name: str) -> str:
-        """Return a parameter of the address, or an empty text."""
+        """Return a query parameter, or an empty string."""
         return self.request.query.get(name, "").strip()
 
     def link(self, **changes: str | None) -> str:
-        """Return the address of this page with other parameters. A parameter that is empty or None is left out."""
+        """Return the current URL with updated query parameters. Those that are empty or None are removed."""
         query = {name: value for name, value in {**self.request.query, SHOWN_EVENT: None, **changes}.items() if value}
         return own_address(str(self.request.rel_url.with_query(query)))
 
-    # --- the form -----------------------------------------------------------------------------------------------------
+    # --- forms --------------------------------------------------------------------------------------------------------
 
     def issue_form_token(self) -> str:
-        """Return the token for a form. If the browser has no cookie yet, the response sets one."""
+        """Return the CSRF token, and ensure that the response sets a cookie if the browser has none."""
         self.has_issued_token = True
         return self.memory.form_token
 
     @property
     def author(self) -> str:
-        """The last hidden field of each form: the browser, and the user or 0."""
+        """The value of every form's last hidden field: the browser id and the user id, which is 0 for guests."""
         return f"{self.memory.browser}:{self.user.user_id if self.user is not None else 0}"
 
     @property
     def is_others_form(self) -> bool:
-        """Whether the form has something that a user has typed who is not signed in now."""
+        """Whether the form contains input from a user who is no longer signed in."""
         author = self.text("author").partition(":")[2]
         return author not in ("0", self.author.partition(":")[2]) and bool(self.typed) and "held" not in self.form
 
     @property
     def typed(self) -> list[str]:
-        """The values of the fields that the visitor has filled in, without secrets and choices."""
+        """The values that the visitor entered, excluding secrets and choice fields."""
         names = list(self.form)
         shown = names[names.index("author") + 1 :] if "author" in names else []
         texts = (self.text(name) for name in shown if not self.is_secret(name) and name not in _CHOICES)
         return [text for text in texts if text not in ("", "on")]
 
     def is_secret(self, name: str) -> bool:
-        """Return whether a field must never be written into a page: a password, or the code that comes with one."""
+        """Return whether a field must never be rendered: a password, or a one-time code submitted with it."""
         is_password = "password" in name.partition(":")[0]  # a SKU may follow the colon
         return is_password or (name == "code" and "password" in self.form)
 
     @property
     def has_secret(self) -> bool:
-        """Whether the form has a password or a file, so that no page can offer to send it again."""
+        """Whether the form contains a password or a file, and so cannot be embedded in a page for resubmission."""
         return bool(self.uploads) or any(map(self.is_secret, self.form))
 
     def shows(self, form_id: str) -> bool:
-        """Note that the page has this form. Return whether it is the one that was sent."""
+        """Record that the page renders this form, and return whether it is the submitted one."""
         is_sent = self.form.get("form") == form_id
         self.is_form_shown |= is_sent
         return is_sent
 
     def marks(self, field_id: str, label: str, message: str) -> str:
-        """Note that the page marks a field as wrong, for the summary at its top. Return the message."""
+        """Add a field error to the page's error summary, and return the message."""
         self.wrong_fields[field_id] = label, message
         return message
 
     def chosen(self, name: str) -> list[str]:
-        """Return the values of a `forms.several` field: those that stay checked, and then the added ones."""
+        """Return the values of a `forms.several` field: those still checked, followed by the newly added ones."""
         kept = [field.partition(":")[2] for field in self.form if field.startswith(f"{name}:")]
         return list(dict.fromkeys([*kept, *self.text(name).replace(",", " ").split()]))
 
     def etag(self, form_id: str, present: str) -> str:
-        """Return the version that a form is for. A form that comes back keeps its old one, until the visitor was told
-        of the change. Otherwise it would overwrite that change unseen."""
+        """Return the ETag to embed in a form.
+
+        A redisplayed form keeps its original ETag until the user has been warned of a conflict. Otherwise it would
+        silently overwrite the other change.
+        """
         is_told = self.refusal is not None and self.refusal.code in ("precondition_failed", "outdated_form")
         is_kept = self.refusal is not None and not is_told and self.form.get("form") == form_id
         return self.form.get("etag", present) if is_kept else present
 
     def kept(self, form_id: str, name: str, fresh: str) -> str:
-        """Return the hidden field `key` or `seen` of a form. A form that comes back without a response of the service
-        keeps both. An earlier copy of it may have taken effect, and with a new key a refund would be paid twice."""
+        """Return the value for a form's hidden `key` or `seen` field.
+
+        A form that is redisplayed without a definite response from the service keeps its old values. An earlier
+        submission may have taken effect, and a new idempotency key could, for example, pay a refund twice.
+        """
         is_open = self.refusal is not None and (self.refusal.is_transient or self.refusal.code in _NOT_CARRIED_OUT)
         return self.form.get(name, fresh) if is_open and self.form.get("form") == form_id else fresh
 
     @staticmethod
     def new_key() -> str:
-        """Return the idempotency key for a new form. If a browser sends the form twice, it takes effect once."""
+        """Return a new idempotency key."""
         return secrets.token_urlsafe(16)
 
     async def command(self, path: str, body: Any = None, *, for_any_version: bool = False) -> Reply:
-        """Send an idempotent command to the order service, with the key of the form. If the form names the version of
-        the order that its page showed, the command counts only for that version, unless it is
-        `for_any_version`. Raises `Refusal`."""
+        """POST a command to the order service with the form's idempotency key. Raises `Refusal`.
+
+        If the form includes an order version, the command is conditional on it unless `ignore_version` is true.
+        """
         headers = {"Idempotency-Key": self.header_value("key")}
         if "seen" in self.form and not for_any_version:
             headers["If-Match"] = self.header_value("seen")
@@ -403,27 +419,27 @@ class Visit:
             raise Refusal("order_changed", 412) if refusal.code == "precondition_failed" else refusal from None
 
     def text(self, name: str) -> str:
-        """Return a field `as_typed`, or an empty text."""
+        """Return a form field's normalised value, or an empty string."""
         return as_typed(self.form.get(name, ""))
 
     def password(self, name: str = "password") -> str:
-        """Return a field exactly as it was typed."""
+        """Return a form field's raw value."""
         return self.form.get(name, "")
 
     def name(self, name: str) -> str:
-        """Return a field that becomes a part of a path. Raises `Refusal`."""
+        """Return a form field, validated for use in a URL path. Raises `Refusal`."""
         if not _NAME.fullmatch(self.text(name)):
             raise wrong_field(name, "invalid_name")
         return self.text(name)
 
     def header_value(self, name: str) -> str:
-        """Return a hidden field that becomes a header. Raises `Refusal`."""
+        """Return a form field, validated for use in a header. Raises `Refusal`."""
         if not re.fullmatch(r"[!-~]{1,100}", self.text(name)):
             raise Refusal("malformed_request", 400)
         return self.text(name)
 
     def number(self, name: str, default: int | None = None) -> int:
-        """Return a field with a whole number. If it is empty, return `default`, if there is one. Raises `Refusal`."""
+        """Parse an integer field. If it is empty, return `default` if given. Raises `Refusal`."""
         text = unicodedata.normalize("NFKC", self.text(name))
         if not text and default is not None:
             return default
@@ -432,14 +448,14 @@ class Visit:
         return int(text)
 
     def amount(self, name: str, currency: str) -> int:
-        """Return a field with money, in minor units. Raises `Refusal`."""
+        """Parse a money field into minor units. Raises `Refusal`."""
         amount = self.reader.parse_amount(self.text(name), currency)
         if amount is None:
             raise wrong_field(name, "invalid_amount")
         return amount
 
     def quantities(self, group: str = "pieces", *, may_be_none: bool = False) -> list[dict[str, Any]]:
-        """Return the fields `group:SKU` that are not 0, as lines for the order service. Raises `Refusal`."""
+        """Return the non-zero `group:SKU` fields as order lines. Raises `Refusal`."""
         counts = {name: self.number(name, 0) for name in self.form if name.startswith(f"{group}:")}
         lines = [{"sku": name.partition(":")[2], "quantity": count} for name, count in counts.items() if count]
         if not lines and not may_be_none:
@@ -447,7 +463,7 @@ class Visit:
         return lines
 
     def address(self, prefix: str = "") -> dict[str, str]:
-        """Return the fields of a postal address. In the form, their names begin with `prefix`."""
+        """Return the postal address in the form fields that start with `prefix`."""
         return {name: self.text(prefix + name) for name in ADDRESS_FIELDS}
 
     def confirmed_address(self, prefix: str = "") -> dict[str, str]:
@@ -459,10 +475,10 @@ class Visit:
 
 
 def as_typed(value: str) -> str:
-    """Return the value of a field without the spaces around it. Browsers end lines with two characters."""
+    """Convert CRLF to LF and tabs to spaces, and strip surrounding whitespace."""
     return value.replace("\r\n", "\n").replace("\t", " ").strip()
 
 
 def own_address(address: str, default: str = "/") -> str:
-    """Return the address if it is a path on this site, otherwise `default`. So no link of ours leads to a stranger."""
+    """Return `url` if it is a path on this site, or else `default`. This prevents open redirects."""
     return address if re.fullmatch(r"/(?![/\\])[!-~]*", address) else default
