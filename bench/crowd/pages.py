@@ -14,7 +14,7 @@ from services.__main__ import main
 from services.pages import app
 from services.pages.visitor.visit import Site, TestCard
 
-_checked_site = app.checked_site
+_checked_site = app.load_site
 
 
 def _site_with_card(*arguments: Any, **options: Any) -> Site:
@@ -23,5 +23,5 @@ def _site_with_card(*arguments: Any, **options: Any) -> Site:
 
 
 if __name__ == "__main__":
-    app.checked_site = _site_with_card
+    app.load_site = _site_with_card
     main()

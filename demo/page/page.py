@@ -24,9 +24,9 @@ from services.pages.extension import Extension
 from services.pages.presentation import plots
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Page, Who
+from services.pages.serving.routing import Access, Page
 from services.pages.visitor.backend import Refusal
-from services.pages.visitor.cookie import is_own_host
+from services.pages.visitor.cookie import has_loopback_host
 from services.pages.visitor.visit import Site, TestCard, Visit
 from services.shared.emails.writing import split_paragraphs
 from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
@@ -76,7 +76,7 @@ def open_demo(store: kvstore.Client, site: Site) -> Extension:
 def _require_local_request(request: web.Request) -> None:
     # The Host check stops a malicious site from using the controls through DNS rebinding. Proxied requests to /demo are
     # rejected too, because they can spoof a local Host and the emails contain secret account and order links.
-    if not is_own_host(request) or (request.path.startswith("/demo") and FORWARDED_FOR in request.headers):
+    if not has_loopback_host(request) or (request.path.startswith("/demo") and FORWARDED_FOR in request.headers):
         raise _Refusal("wrong_host", 421)
 
 
@@ -88,7 +88,7 @@ class DemoPage:
     def pages(self) -> list[Page]:
         actions = {"kill": self._kill, "sale": self._start_sale, "crowd": self._start_sale}
         return [
-            Page("/demo", self._show, Who.ANYONE, actions, _refresh_ticks),
+            Page("/demo", self._show, Access.ANYONE, actions, _refresh_ticks),
             Page("/demo/emails", self._show_emails),
         ]
 

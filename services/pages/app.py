@@ -16,9 +16,9 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts.catalogue.product_lists import ProductList
 from services.contracts.shop import FRESH_S, read_public
-from services.pages.extension import OpenExtension
-from services.pages.serving.proxy_files import copying_to
-from services.pages.serving.rendering import check_templates, read_static
+from services.pages.extension import ExtensionFactory
+from services.pages.serving.proxy_files import file_cache_middleware
+from services.pages.serving.rendering import check_templates, serve_static
 from services.pages.serving.routing import Router
 from services.pages.serving.waiting_room import SLOTS
 from services.pages.shop import (
@@ -72,8 +72,8 @@ from services.shared.telemetry.logs import AccessLog
 from services.shared.time_zone import shop_zone
 
 _SECRET_CHARS_MIN = 24  # anyone can obtain a cookie and brute-force the secret offline
-_ASK_AGAIN_S = 1.0  # short, because the storefront may start before the order service
-_PARTS = (
+_STARTUP_POLL_S = 1.0  # short, because the storefront may start before the order service
+_PAGE_MODULES = (
     products,
     product,
     cart,
@@ -108,11 +108,11 @@ _PARTS = (
 )
 
 
-def checked_site(
+def load_site(
     users_url: str,
     orders_url: str,
     public_url: str,
-    overlay_folder: str,
+    overlay_directory: str,
     console_url: str,
     *,
     has_cache: bool = True,
@@ -125,15 +125,15 @@ def checked_site(
         if url:
             check_service_url(option, url, insecure=True)
     if public_url.startswith("http:") and not is_loopback(urlsplit(public_url).hostname or ""):
-        why = 'remote browsers accept the cookies only over https. See "In production" in docs/shop/pages.md'
-        raise CannotServe("startup_failed", f"--public-url (SHOP_URL for `make shop`) must start with https: {why}")
-    overlay = Overlay(Path(overlay_folder)) if overlay_folder else NO_OVERLAY
+        reason = 'remote browsers accept the cookies only over https. See "In production" in docs/shop/pages.md'
+        raise CannotServe("startup_failed", f"--public-url (SHOP_URL for `make shop`) must start with https: {reason}")
+    overlay = Overlay(Path(overlay_directory)) if overlay_directory else NO_OVERLAY
     check_templates(overlay)
     overlay.warn()
     return Site(
         users_url=users_url.rstrip("/"),
         orders_url=orders_url.rstrip("/"),
-        secret=reloading_secret("PAGES_SECRET", _checked_secret),
+        secret=reloading_secret("PAGES_SECRET", _validate_secret),
         public_url=public_url.rstrip("/"),
         zone=shop_zone(),
         overlay=overlay,
@@ -142,7 +142,7 @@ def checked_site(
     )
 
 
-def _checked_secret(secret: str) -> str:
+def _validate_secret(secret: str) -> str:
     if min(map(len, secret.splitlines())) < _SECRET_CHARS_MIN:
         raise kvstore.StartupError(f"PAGES_SECRET needs at least {_SECRET_CHARS_MIN} random characters on each line")
     return secret
@@ -154,11 +154,11 @@ def create_app(
     limit: Limit | None = None,
     *,
     site: Site,
-    open_extension: OpenExtension | None = None,
+    open_extension: ExtensionFactory | None = None,
     file_cache: Path | None = None,
 ) -> web.Application:
     """Create the application. Only extensions use `store`, so it need not be reachable at startup."""
-    pages = [page for part in _PARTS for page in part.PAGES]
+    pages = [page for module in _PAGE_MODULES for page in module.PAGES]
     extension = open_extension(store, site) if open_extension is not None else None
     if extension is not None:
         site = replace(site, overlay=Overlay(extension.overlay, *site.overlay.folders), test_cards=extension.test_cards)
@@ -166,14 +166,14 @@ def create_app(
     app = create_public_app(None, access_log, HEADER_BYTES_MAX)
     app[GATE] = Gate(SLOTS, app[METRICS].registry)
     if file_cache is not None:
-        app.middlewares.append(copying_to(file_cache))
+        app.middlewares.append(file_cache_middleware(file_cache))
     backends = Backends(site, app[METRICS].registry)
     app[HEALTH].orders = Monitor(backends.orders.check_readiness)
-    app.add_routes([web.get("/static/{name:.+}", partial(read_static, site.overlay))])
+    app.add_routes([web.get("/static/{name:.+}", partial(serve_static, site.overlay))])
     routes = Router(site, backends, limit, extension.admit if extension else None).routes(pages)
     add_admitted_routes(app, routes, lambda request: app[GATE].enter(request, Stage.FILE, time.time()))
 
-    async def running(_: web.Application) -> AsyncIterator[None]:
+    async def lifespan(_: web.Application) -> AsyncIterator[None]:
         # Requests and streams are limited elsewhere. A connection limit here would let streams starve page requests.
         async with aiohttp.ClientSession(
             connector=create_connector(limit=0),
@@ -186,19 +186,19 @@ def create_app(
         if extension is not None:
             await extension.close()
 
-    app.cleanup_ctx.append(running)
-    app.cleanup_ctx.append(background_task(partial(_keep_fresh, backends)))
+    app.cleanup_ctx.append(lifespan)
+    app.cleanup_ctx.append(background_task(partial(_poll_shop_details, backends)))
     return app
 
 
-async def _keep_fresh(backends: Backends) -> None:
+async def _poll_shop_details(backends: Backends) -> None:
     """Poll the shop's name, logo and top-level categories, so that requests never wait for them.
 
     If a poll fails, the previous values remain in use.
     """
-    is_known = False
+    is_loaded = False
     while True:
         is_up = await backends.known_shop.refresh()
         if is_up and (listing := await read_public(backends.orders.url, "/v1/products?limit=1", ProductList)):
-            backends.top_categories, is_known = listing.categories, True
-        await asyncio.sleep(FRESH_S if is_known else _ASK_AGAIN_S)
+            backends.top_categories, is_loaded = listing.categories, True
+        await asyncio.sleep(FRESH_S if is_loaded else _STARTUP_POLL_S)

@@ -59,11 +59,11 @@ def main(
     Start both services with --trusted-proxy and the address of this machine. Otherwise they treat all visitors as one
     client.
     """
-    from services.pages.app import checked_site, create_app
+    from services.pages.app import create_app, load_site
 
     check_service_url("--users-url", users_url, options["insecure"])
     check_service_url("--orders-url", orders_url, options["insecure"])
-    site = checked_site(users_url, orders_url, public_url, overlay, console_url, has_cache=cache)
+    site = load_site(users_url, orders_url, public_url, overlay, console_url, has_cache=cache)
     if extension and (not is_loopback(options["host"]) or options["workers"] > 1):
         raise click.UsageError(
             "--extension is for local testing only. It requires --host 127.0.0.1 and a single worker"

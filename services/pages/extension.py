@@ -29,4 +29,4 @@ class Extension(Struct, frozen=True, kw_only=True):
     close: Callable[[], Awaitable[None]]
 
 
-OpenExtension = Callable[[kvstore.Client, Site], Extension]
+ExtensionFactory = Callable[[kvstore.Client, Site], Extension]

@@ -21,7 +21,7 @@ from aiohttp.test_utils import TestServer
 import kvstore
 from services.admin.rights import RIGHTS
 from services.contracts.events import ACCOUNT_ERASED, INBOX_PATH
-from services.pages.visitor.cookie import Cookies, Memory, SignedIn
+from services.pages.visitor.cookie import Cookies, Memory, UserSession
 from services.shared.auth.public_keys import COPY_KEY, JWKS_PATH, KeySet
 from services.shared.auth.tokens import Audience, Role
 from services.shared.events.signatures import sign
@@ -209,7 +209,7 @@ async def test_a_forged_cookie_gives_no_account(pages: Pages) -> None:
     admin = await pages.paid.shop.register(Role.ADMIN)
     token = SigningKey.new().sign(admin.id, Role.ADMIN, "a-session", Audience.USERS)
     invented = f"{admin.id}.{'a' * 22}.{'a' * 43}"
-    user = SignedIn(
+    user = UserSession(
         user_id=admin.id, role=Role.ADMIN, access_token=token, account_token=token, refresh_token=invented,
         expires_s=time.time() + 600,
     )  # fmt: skip

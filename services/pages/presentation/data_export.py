@@ -17,7 +17,7 @@ from services.pages.visitor.backend import Service
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 
-_ORDERS: Final = "/v1/order-exports"
+_ORDER_EXPORTS_PATH: Final = "/v1/order-exports"
 
 
 async def export_account(visit: Visit, user_id: str | None = None, guest_email: str = "") -> web.Response:
@@ -26,55 +26,55 @@ async def export_account(visit: Visit, user_id: str | None = None, guest_email: 
     Admins can pass `user_id` to export another account, and `guest_email` to include guest orders.
     """
     path = f"/v1/users/{user_id or 'me'}"
-    lists = {
-        "orders": await items(visit.orders, _ORDERS, user_id=user_id),
-        "carts": await items(visit.orders, "/v1/cart-exports", user_id=user_id),
-        "credit_entries": await items(visit.users, f"{path}/credit-entries"),
+    sections = {
+        "orders": await iter_items(visit.orders, _ORDER_EXPORTS_PATH, user_id=user_id),
+        "carts": await iter_items(visit.orders, "/v1/cart-exports", user_id=user_id),
+        "credit_entries": await iter_items(visit.users, f"{path}/credit-entries"),
     }
     if guest_email:
-        lists["orders_as_guest"] = await guest_orders(visit, guest_email)
-    return _file("account.json", (await visit.users.send("GET", f"{path}/export")).body, lists)
+        sections["orders_as_guest"] = await guest_orders(visit, guest_email)
+    return _json_download("account.json", (await visit.users.send("GET", f"{path}/export")).body, sections)
 
 
 async def export_guest(visit: Visit, email: str) -> web.Response:
     """Export the guest orders placed with this email address. Raises `Refusal`."""
-    return _file("guest-orders.json", b"null", {"orders": await guest_orders(visit, email)})
+    return _json_download("guest-orders.json", b"null", {"orders": await guest_orders(visit, email)})
 
 
 async def guest_orders(visit: Visit, email: str) -> AsyncIterator[Raw]:
     """Return an iterator over the guest orders placed with this email address, as raw JSON."""
-    return await items(visit.orders, _ORDERS, guest_email=email)
+    return await iter_items(visit.orders, _ORDER_EXPORTS_PATH, guest_email=email)
 
 
-async def items(service: Service, path: str, **parameters: str | None) -> AsyncIterator[Raw]:
+async def iter_items(service: Service, path: str, **parameters: str | None) -> AsyncIterator[Raw]:
     """Return an iterator over all items of a paginated list.
 
     The first page is fetched eagerly, so that errors are raised before the download starts.
     """
 
-    async def read(after: str | None) -> paging.Page[Raw]:
+    async def fetch_page(after: str | None) -> paging.Page[Raw]:
         return await service.get(path, paging.Page[Raw], limit=100, starting_after=after, **parameters)
 
-    async def beginning_with(page: paging.Page[Raw]) -> AsyncIterator[Raw]:
+    async def iterate_from(page: paging.Page[Raw]) -> AsyncIterator[Raw]:
         while True:
             for item in page.data:
                 yield item
             if page.next_cursor is None:
                 return
-            page = await read(page.next_cursor)
+            page = await fetch_page(page.next_cursor)
 
-    return beginning_with(await read(None))
+    return iterate_from(await fetch_page(None))
 
 
-def _file(file_name: str, account: bytes, lists: dict[str, AsyncIterator[Raw]]) -> web.Response:
+def _json_download(file_name: str, account: bytes, sections: dict[str, AsyncIterator[Raw]]) -> web.Response:
     async def content() -> AsyncIterator[bytes]:
         yield b'{\n"account": ' + indented(account)
-        for name, found in lists.items():
+        for name, items in sections.items():
             yield b',\n"%b": [' % name.encode()
-            comma = b""
-            async for item in found:
-                yield comma + indented(bytes(item))
-                comma = b", "
+            separator = b""
+            async for item in items:
+                yield separator + indented(bytes(item))
+                separator = b", "
             yield b"]"
         yield b"\n}\n"
 

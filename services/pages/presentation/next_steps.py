@@ -13,9 +13,9 @@ from services.pages.presentation.order_view import OrderView
 from services.pages.presentation.wording import N_
 from services.pages.visitor.localization import Reader
 
-_WAITS_FOR_GOODS = (ReturnState.APPROVED, ReturnState.PARTIALLY_RECEIVED)
+_AWAITING_GOODS = (ReturnState.APPROVED, ReturnState.PARTIALLY_RECEIVED)
 # Keyed by (carrier is known, tracking number is known).
-_ON_ITS_WAY = {
+_IN_TRANSIT_MESSAGES = {
     (True, True): N_("A parcel is on its way with %(carrier)s. Its tracking number is %(tracking)s."),
     (True, False): N_("A parcel is on its way with %(carrier)s."),
     (False, True): N_("A parcel is on its way. Its tracking number is %(tracking)s."),
@@ -23,14 +23,14 @@ _ON_ITS_WAY = {
 }
 
 
-class Wait(Struct, frozen=True):
+class PendingStep(Struct, frozen=True):
     """A pending step: the party that must act, and a translated description."""
 
     party: Party
     text: str
 
 
-def _to_ship(order: OrderBody) -> int:
+def _unshipped_units(order: OrderBody) -> int:
     """Return the number of unshipped units, or 0 if the order is not confirmed."""
     units = sum(line.quantity - line.cancelled - line.shipped for line in order.lines)
     return units if order.state is OrderState.CONFIRMED else 0
@@ -41,15 +41,15 @@ def owed(order: OrderBody) -> int:
     return price_without(order.total, [(line, line.cancelled) for line in order.lines])
 
 
-def _waits_for_capture(order: OrderBody) -> bool:
-    return order.state is OrderState.CONFIRMED and order.captured < owed(order) and not _waits_for_cash(order)
+def _is_awaiting_capture(order: OrderBody) -> bool:
+    return order.state is OrderState.CONFIRMED and order.captured < owed(order) and not _is_awaiting_cash(order)
 
 
-def _waits_for_cash(order: OrderBody) -> bool:
+def _is_awaiting_cash(order: OrderBody) -> bool:
     return order.payment_status is PaymentStatus.DUE_ON_DELIVERY
 
 
-def in_short(order: OrderBody) -> str:
+def next_step_label(order: OrderBody) -> str:
     """Return an untranslated label for the order's first pending step, or an empty string."""
     if order.state is OrderState.PENDING_PAYMENT:
         return N_("Payment") if order.expires_at else N_("Shipment")
@@ -57,23 +57,25 @@ def in_short(order: OrderBody) -> str:
         return N_("Payment release")
     if order.return_status is ReturnState.REQUESTED:
         return N_("Return approval")
-    if _waits_for_capture(order):
+    if _is_awaiting_capture(order):
         return N_("Payment capture")
-    if _to_ship(order):
+    if _unshipped_units(order):
         return N_("Shipment or cancellation") if order.refunded >= order.captured > 0 else N_("Shipment")
-    if order.return_status in _WAITS_FOR_GOODS:
+    if order.return_status in _AWAITING_GOODS:
         return N_("Returned goods")
     if any(line.shipped > line.delivered for line in order.lines):
         return N_("Delivery")
-    return N_("Payment") if _waits_for_cash(order) else ""
+    return N_("Payment") if _is_awaiting_cash(order) else ""
 
 
-def in_full(view: OrderView, reader: Reader) -> list[Wait]:
+def pending_steps(view: OrderView, reader: Reader) -> list[PendingStep]:
     """Return all pending steps of the order."""
-    return [Wait(party, reader.text(message, **values)) for party, message, values in _waits(view, reader)]
+    return [
+        PendingStep(party, reader.text(message, **values)) for party, message, values in _step_messages(view, reader)
+    ]
 
 
-def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[str, object]]]:
+def _step_messages(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[str, object]]]:
     for turn in view.turns:
         if view.shipping_hold is ShippingHold.RESTORED and turn.step in (Step.TRANSFER, Step.PAY):
             yield (
@@ -82,21 +84,21 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
                 {},
             )
         elif turn.step.party is Party.CARRIER and view.order.quote.is_pickup:
-            yield Party.CUSTOMER, *_words(view, reader, turn)
+            yield Party.CUSTOMER, *_step_message(view, reader, turn)
         else:
-            yield turn.step.party, *_words(view, reader, turn)
+            yield turn.step.party, *_step_message(view, reader, turn)
     if view.disputes and view.disputes.open:
         disputed: dict[str, object] = {"amount": reader.money(view.disputes.open, view.order.currency)}
         yield Party.PROVIDER, N_("The bank is still reviewing the dispute over %(amount)s."), disputed
-    if paused := sum(one.outstanding for one in view.grants if one.state is GrantState.APPROVED):
+    if paused := sum(grant.outstanding for grant in view.grants if grant.state is GrantState.APPROVED):
         amount: dict[str, object] = {"amount": reader.money(paused, view.order.currency)}
         yield Party.PROVIDER, N_("A refund of %(amount)s is on hold until the dispute is resolved."), amount
 
 
-def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, object]]:
+def _step_message(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, object]]:
     """Return the message for a step and the values of its placeholders."""
     order, state = view.order, view.payment.state if view.payment else None
-    until: dict[str, object] = {"time": reader.deadline(order.expires_at) if order.expires_at else ""}
+    deadline: dict[str, object] = {"time": reader.deadline(order.expires_at) if order.expires_at else ""}
     match turn.step:
         case Step.PROCESS_PAYMENT if state is PaymentState.UNKNOWN:
             return N_("We are still waiting for the payment provider. The order will not be charged twice."), {}
@@ -108,18 +110,18 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
             return N_("Payment received. The order will ship once the items are back in stock."), {}
         case Step.SHIP if order.is_unreserved:
             return N_("The items are not reserved until the shop has accepted the order."), {}
-        case Step.SHIP if order.may_have_left and any(sent.state == "open" for sent in view.withdrawals):
+        case Step.SHIP if order.may_have_left and any(withdrawal.state == "open" for withdrawal in view.withdrawals):
             return N_("We are checking whether the parcel can still be stopped."), {}
         case Step.SEND_GOODS_BACK if order.quote.is_pickup:
             return N_("If you have collected these items, please bring them back. Otherwise, no action is needed."), {}
         case Step.TRANSFER | Step.PAY if order.is_unreserved:
-            return N_("Payment is due by %(time)s. The items are not reserved."), until
+            return N_("Payment is due by %(time)s. The items are not reserved."), deadline
         case Step.TRANSFER:
-            return N_("The bank transfer has not arrived yet. The items are reserved until %(time)s."), until
+            return N_("The bank transfer has not arrived yet. The items are reserved until %(time)s."), deadline
         case Step.PAY if view.waiting_flow is PaymentFlow.TOKEN:
-            return N_("The payment must be confirmed with the bank. The items are reserved until %(time)s."), until
+            return N_("The payment must be confirmed with the bank. The items are reserved until %(time)s."), deadline
         case Step.PAY:
-            return N_("The order is awaiting payment. The items are reserved until %(time)s."), until
+            return N_("The order is awaiting payment. The items are reserved until %(time)s."), deadline
         case Step.CAPTURE if order.captured:
             return N_("The order is only partially paid. This must be resolved before shipping."), {}
         case Step.CAPTURE:
@@ -134,8 +136,8 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
             return N_("Shipping is on hold because the payment was disputed."), {}
         case Step.SHIP if view.shipping_hold is ShippingHold.REFUNDED:
             return N_("Refunded items cannot be shipped and need to be cancelled."), {}
-        case Step.SHIP if any(one.missing or one.state is ShipmentState.LOST for one in view.shipments):
-            count: dict[str, object] = {"count": _to_ship(order)}
+        case Step.SHIP if any(shipment.missing or shipment.state is ShipmentState.LOST for shipment in view.shipments):
+            count: dict[str, object] = {"count": _unshipped_units(order)}
             return N_("Items to ship: %(count)s. Lost items that are out of stock will be cancelled."), count
         case Step.SHIP if order.quote.is_pickup:
             return N_("The order is being prepared for pickup."), {}
@@ -149,16 +151,18 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
             cash: dict[str, object] = {"amount": reader.money(owed(order), order.currency)}
             return N_("The carrier will collect %(amount)s on delivery."), cash
         case Step.DELIVER:
-            parcel = next(one for one in view.shipments if one.number == turn.number)
+            parcel = next(shipment for shipment in view.shipments if shipment.number == turn.number)
             values: dict[str, object] = {"carrier": parcel.carrier, "tracking": parcel.tracking}
-            return _ON_ITS_WAY[bool(parcel.carrier), bool(parcel.tracking)], values
+            return _IN_TRANSIT_MESSAGES[bool(parcel.carrier), bool(parcel.tracking)], values
         case Step.DECIDE_RETURN:
             return N_("Return %(number)s is awaiting approval."), {"number": turn.number}
         case Step.SEND_GOODS_BACK:
             return N_("The items in return %(number)s need to be sent back."), {"number": turn.number}
         case Step.SEND_REFUND:
-            due = next(one.outstanding for one in view.grants if one.number == turn.number)
+            due = next(grant.outstanding for grant in view.grants if grant.number == turn.number)
             return N_("A refund of %(amount)s is pending."), {"amount": reader.money(due, order.currency)}
         case Step.PROCESS_REFUND:
-            amount = reader.money(next(one.amount for one in view.refunds if one.number == turn.number), order.currency)
+            amount = reader.money(
+                next(refund.amount for refund in view.refunds if refund.number == turn.number), order.currency
+            )
             return N_("%(amount)s is being refunded to the original payment method."), {"amount": amount}

@@ -27,13 +27,13 @@ from services.contracts.orders import (
 )
 from services.contracts.shipping import tracking_link
 from services.contracts.states import AT_THE_PROVIDER, OrderState, PaymentState
-from services.pages.presentation.wording import EVENTS_FOR_STAFF, N_
+from services.pages.presentation.wording import N_, STAFF_ONLY_EVENTS
 from services.pages.visitor.visit import Visit
 
-_EVENTS_SHOWN = 50  # a typical order has a dozen; older events are paginated
+_EVENTS_PER_PAGE = 50  # a typical order has a dozen; older events are paginated
 
 # Bank transfers and cash payments involve no provider, so these states are labelled differently.
-_BY_HAND = {"authorising": "created", "authorised": "due_on_delivery", "voided": "cancelled"}
+_MANUAL_PAYMENT_STATES = {"authorising": "created", "authorised": "due_on_delivery", "voided": "cancelled"}
 
 
 class OrderView(OrderPageBody, frozen=True, kw_only=True):
@@ -49,8 +49,10 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
 
         `number` selects a specific payment, shipment, return or refund.
         """
-        wanted = OrderAction(name)
-        return next((one for one in self.actions if one.name is wanted and number in (None, one.number)), None)
+        kind = OrderAction(name)
+        return next(
+            (action for action in self.actions if action.name is kind and number in (None, action.number)), None
+        )
 
     @property
     def holds(self) -> list[str]:
@@ -70,17 +72,19 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
         """
         number = event.data.get("number")
         if event.type.startswith("refund."):
-            return any(one.number == number for one in self.refunds)
+            return any(refund.number == number for refund in self.refunds)
         if event.type.startswith("grant."):
-            return any(one.number == number and one.origin is not GrantOrigin.PROVIDER for one in self.grants)
-        return event.type not in EVENTS_FOR_STAFF
+            return any(grant.number == number and grant.origin is not GrantOrigin.PROVIDER for grant in self.grants)
+        return event.type not in STAFF_ONLY_EVENTS
 
     def shown_state(self, kind: str, number: int, state: str) -> str:
         """Return the `wording.STATES` key for the state of a payment, shipment, return or refund."""
         if kind == "shipment" and self.order.quote.is_pickup and state in ("shipped", "delivered"):
             return f"pickup_{state}"
-        is_by_hand = kind == "payment" and any(one.flow.is_by_hand for one in self.payments if one.attempt == number)
-        return _BY_HAND.get(state, state) if is_by_hand else state
+        is_manual = kind == "payment" and any(
+            payment.flow.is_by_hand for payment in self.payments if payment.attempt == number
+        )
+        return _MANUAL_PAYMENT_STATES.get(state, state) if is_manual else state
 
     @property
     def payment(self) -> PaymentBody | None:
@@ -93,7 +97,7 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
         return self.payment is not None and self.payment.state in AT_THE_PROVIDER
 
     @property
-    def is_of_guest(self) -> bool:
+    def is_guest_order(self) -> bool:
         return is_guest(self.order.user_id)
 
     @property
@@ -110,15 +114,15 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
         return {"shipped": 3, "delivered": 4}.get(self.order.fulfilment_status, 2)
 
 
-def order_path(visit: Visit, rest: str = "") -> str:
+def order_path(visit: Visit, suffix: str = "") -> str:
     """Return the API path of the order in the request URL."""
-    return f"/v1/orders/{visit.part('id')}{rest}"
+    return f"/v1/orders/{visit.path_param('id')}{suffix}"
 
 
 async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
     """Fetch the order in the request URL. `with_details` applies only to staff. Raises `Refusal`."""
     get, path, after = visit.orders.get, order_path(visit), visit.parameter("starting_after")
-    page = await get(f"{path}/page", OrderPageBody, limit=_EVENTS_SHOWN, starting_after=after)
+    page = await get(f"{path}/page", OrderPageBody, limit=_EVENTS_PER_PAGE, starting_after=after)
     visit.shown_event = page.last_event
     fields = msgspec.structs.asdict(page)
     # Fetch the details last, so that the address shown to staff is never older than the version in their forms.
@@ -141,26 +145,26 @@ def order_changes(visit: Visit) -> AsyncGenerator[None, None]:
 
 
 async def cancel_order(visit: Visit) -> None:
-    body = {"reason": visit.text("reason") or None, "written_off": visit.quantities("written_off", may_be_none=True)}
+    body = {"reason": visit.text("reason") or None, "written_off": visit.quantities("written_off", allow_empty=True)}
     order = (await visit.command(order_path(visit, "/cancel"), body)).decoded(OrderBody)
     if order.may_have_left:
-        visit.say(N_("We are checking whether the parcel can still be stopped."))
+        visit.flash(N_("We are checking whether the parcel can still be stopped."))
     else:
-        visit.say(N_("The order is being cancelled."))
+        visit.flash(N_("The order is being cancelled."))
 
 
 async def confirm_order(visit: Visit) -> str:
     await visit.command(order_path(visit, "/confirm-email"), {"code": visit.text("code")})
-    visit.say(N_("Your email address has been confirmed for this order."))
+    visit.flash(N_("Your email address has been confirmed for this order."))
     return visit.request.path
 
 
 async def change_address(visit: Visit) -> None:
     await visit.command(order_path(visit, "/ship-to"), visit.confirmed_address())
-    visit.say(N_("The delivery address has been updated."))
+    visit.flash(N_("The delivery address has been updated."))
 
 
 async def request_return(visit: Visit) -> None:
     reason = visit.text("reason") or visit.reader.text(N_("No reason given"))
     await visit.command(order_path(visit, "/returns"), {"lines": visit.quantities(), "reason": reason})
-    visit.say(N_("Your return has been requested."))
+    visit.flash(N_("Your return has been requested."))

@@ -31,32 +31,32 @@ class Plot(Struct, frozen=True):
 
 
 def curve(
-    points: Sequence[tuple[float, float | None]], begin: float, end: float, marks: Iterable[float] = (), top: float = 0
+    points: Sequence[tuple[float, float | None]], start: float, end: float, marks: Iterable[float] = (), top: float = 0
 ) -> Plot:
     """Return a line chart of the points between `start` and `end`. A value of None leaves a gap."""
 
-    def x_of(moment: float) -> int:
-        return round((moment - begin) / (end - begin) * WIDTH)
+    def to_x(timestamp: float) -> int:
+        return round((timestamp - start) / (end - start) * WIDTH)
 
-    shown = [(moment, value) for moment, value in points if begin <= moment <= end]
-    top = top or round_up(max((value or 0 for _, value in shown), default=0))
+    visible = [(timestamp, value) for timestamp, value in points if start <= timestamp <= end]
+    top = top or round_up(max((value or 0 for _, value in visible), default=0))
     line = area = ""
-    for is_gap, run in groupby(shown, key=lambda point: point[1] is None):
+    for is_gap, run in groupby(visible, key=lambda point: point[1] is None):
         if not is_gap:
-            places = [(x_of(moment), _y_of(value or 0, top)) for moment, value in run]
-            path = "L".join(f"{x} {y:g}" for x, y in places)
+            coordinates = [(to_x(timestamp), _to_y(value or 0, top)) for timestamp, value in run]
+            path = "L".join(f"{x} {y:g}" for x, y in coordinates)
             line += f"M{path}h0"
-            area += f"M{places[0][0]} {HEIGHT}L{path}V{HEIGHT}Z"
-    return Plot(top, line, area, tuple(x_of(moment) for moment in marks if begin <= moment <= end))
+            area += f"M{coordinates[0][0]} {HEIGHT}L{path}V{HEIGHT}Z"
+    return Plot(top, line, area, tuple(to_x(timestamp) for timestamp in marks if start <= timestamp <= end))
 
 
 def bars(values: Sequence[int]) -> Plot:
     """Return a bar chart. `values` must not be empty."""
-    top, place = round_up(max(values)), WIDTH / len(values)
-    width = place * _BAR_SHARE
+    top, slot_width = round_up(max(values)), WIDTH / len(values)
+    width = slot_width * _BAR_SHARE
     area = "".join(
-        f"M{(number + 0.5) * place - width / 2:.0f} {HEIGHT}V{_y_of(value, top):g}h{width:.0f}V{HEIGHT}Z"
-        for number, value in enumerate(values)
+        f"M{(index + 0.5) * slot_width - width / 2:.0f} {HEIGHT}V{_to_y(value, top):g}h{width:.0f}V{HEIGHT}Z"
+        for index, value in enumerate(values)
         if value > 0
     )
     return Plot(top, "", area)
@@ -68,5 +68,5 @@ def round_up(value: float) -> float:
     return float(next(step * power for step in (1, 2, 4, 6, 10) if step * power >= max(value, 2)))
 
 
-def _y_of(value: float, top: float) -> float:
+def _to_y(value: float, top: float) -> float:
     return round(HEIGHT - value / top * HEIGHT, 1)

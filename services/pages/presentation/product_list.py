@@ -13,10 +13,12 @@ from services.contracts.currencies import MINOR_DIGITS
 from services.pages.presentation.wording import N_
 from services.pages.visitor.visit import Visit
 
-PRODUCTS_SHOWN: Final = 24  # full rows with two, three, four or six columns
+PRODUCTS_PER_PAGE: Final = 24  # full rows with two, three, four or six columns
 PARAMETERS: Final = ("q", "category", "currency", "min_price", "max_price", "sort", "starting_after")
-_ROUNDS_MAX: Final = 4  # requests per page; only a stock filter or a very large number of variants needs more than one
-_SORTS: Final = {
+_REQUESTS_MAX: Final = (
+    4  # requests per page; only a stock filter or a very large number of variants needs more than one
+)
+_SORT_LABELS: Final = {
     Sort.RELEVANCE: N_("Best match"),
     Sort.NAME: N_("Name"),
     Sort.PRICE: N_("Price, low to high"),
@@ -41,18 +43,18 @@ class Listing(Struct, frozen=True):
 
 async def read_listing(visit: Visit, **filters: str | None) -> Listing:
     """Search for products using the request's query string and any extra `filters`. Raises `Refusal`."""
-    words, sort, currency = (
+    query, sort, currency = (
         visit.parameter("q")[:SEARCH_CHARS_MAX],
         visit.parameter("sort"),
         visit.parameter("currency"),
     )
     currency = currency if currency in MINOR_DIGITS else ""
-    typed = {name: text for name in ("min_price", "max_price") if currency and (text := visit.parameter(name))}
-    prices = {name: visit.reader.parse_amount(text, currency) for name, text in typed.items()}
+    raw_prices = {name: text for name in ("min_price", "max_price") if currency and (text := visit.parameter(name))}
+    prices = {name: visit.reader.parse_amount(text, currency) for name, text in raw_prices.items()}
     parameters: dict[str, str | int | None] = {
-        "q": words,
+        "q": query,
         "allow_partial": "true",
-        "sort": sort if sort in _SORTS else None,
+        "sort": sort if sort in _SORT_LABELS else None,
         "category": visit.parameter("category"),
         "currency": currency if prices else None,
         **{name: min(price, PRICE_MAX) for name, price in prices.items() if price is not None},
@@ -60,16 +62,20 @@ async def read_listing(visit: Visit, **filters: str | None) -> Listing:
     }
     products: list[ProductSummary] = []
     cursor = visit.parameter("starting_after")
-    for _ in range(_ROUNDS_MAX):
-        room = PRODUCTS_SHOWN - len(products)
-        page = await visit.orders.get("/v1/products", ProductList, limit=room, starting_after=cursor, **parameters)
+    for _ in range(_REQUESTS_MAX):
+        remaining = PRODUCTS_PER_PAGE - len(products)
+        page = await visit.orders.get("/v1/products", ProductList, limit=remaining, starting_after=cursor, **parameters)
         products += page.data
-        if len(products) == PRODUCTS_SHOWN or page.next_cursor is None:
+        if len(products) == PRODUCTS_PER_PAGE or page.next_cursor is None:
             break
         cursor = page.next_cursor
     return Listing(
         replace(page, data=products),
-        [(one.value, visit.reader.text(text)) for one, text in _SORTS.items() if words or one is not Sort.RELEVANCE],
+        [
+            (key.value, visit.reader.text(label))
+            for key, label in _SORT_LABELS.items()
+            if query or key is not Sort.RELEVANCE
+        ],
         products[0].currency if products else currency,
         [name for name, price in prices.items() if price is None],
     )

@@ -91,7 +91,7 @@ ORDER_EVENTS: Final = {
     "order.attended": N_("Reviewed by staff"),
 }
 # Internal events, which are hidden from customers.
-EVENTS_FOR_STAFF: Final = frozenset(
+STAFF_ONLY_EVENTS: Final = frozenset(
     {"order.needs_attention", "order.attended"}
     | {f"payment.{state}" for state in ("created", "authorising", "unknown", "authorised", "capturing", "voiding")}
 )
@@ -216,7 +216,7 @@ JOB_KINDS: Final = {
     **dict.fromkeys(("users.mail", "order-mail", "order-mails"), N_("Send an email")),
 }
 # Job kinds whose subject starts with an order id.
-JOBS_OF_ORDERS: Final = ("payment", "refund", "expire", "failed-documents")
+ORDER_JOB_KINDS: Final = ("payment", "refund", "expire", "failed-documents")
 PAYMENT_FAILURES: Final = {
     **dict.fromkeys(("other", "stolen_card"), N_("The bank declined the card.")),
     "action_refused": N_("The payment was not confirmed with the bank."),
@@ -252,10 +252,10 @@ LINE_PROBLEMS: Final = {
 }
 
 _UNAVAILABLE: Final = N_("The shop is temporarily unavailable. Please try again in a few seconds.")
-_LATER: Final = N_("Too many attempts. Please try again in a few minutes.")
-_OF_FIELDS: Final = ("invalid_body", "unusable_value")  # the details are in the per-field errors
-_MARKED: Final = N_("Please correct the highlighted field.")
-_CHANGED: Final = N_("Your cart or a price has changed. Please review the new total before placing your order.")
+_THROTTLED: Final = N_("Too many attempts. Please try again in a few minutes.")
+_VALIDATION_CODES: Final = ("invalid_body", "unusable_value")  # the details are in the per-field errors
+_INVALID_FIELD: Final = N_("Please correct the highlighted field.")
+_CART_CHANGED: Final = N_("Your cart or a price has changed. Please review the new total before placing your order.")
 _OUTDATED: Final = N_("This page was out of date. Please review it and try again.")
 REFUSALS: Final = {
     # Raised by the storefront
@@ -317,7 +317,7 @@ REFUSALS: Final = {
     "not_found": N_("This page does not exist, or you do not have access to it."),
     "forbidden": N_("You do not have permission to do this."),
     "malformed_request": N_("Invalid request. Please reload the page."),
-    **dict.fromkeys(_OF_FIELDS, _MARKED),
+    **dict.fromkeys(_VALIDATION_CODES, _INVALID_FIELD),
     "invalid_parameter": N_("This search is not valid. Please check your entries."),
     "body_too_large": N_("The upload is too large. The limit is 8 MiB for images and 64 MiB for product files."),
     "invalid_file": N_(
@@ -405,10 +405,10 @@ REFUSALS: Final = {
     "amount_too_large": N_("The amount is too large."),
     "outcome_unknown": N_("The request timed out, but it may still have been processed."),
     "internal": N_("Something went wrong on our side. Please try again later."),
-    **dict.fromkeys(("total_changed", "cart_changed", "product_changed"), _CHANGED),
+    **dict.fromkeys(("total_changed", "cart_changed", "product_changed"), _CART_CHANGED),
     **dict.fromkeys(("store_full", "overloaded", "contended", "keys_unavailable", "search_not_ready"), _UNAVAILABLE),
     **dict.fromkeys(("provider_unavailable", "body_timeout"), _UNAVAILABLE),
-    **dict.fromkeys(("rate_limited", "sign_in_throttled", "registration_throttled", "mail_throttled"), _LATER),
+    **dict.fromkeys(("rate_limited", "sign_in_throttled", "registration_throttled", "mail_throttled"), _THROTTLED),
 }
 _FIELD_ERRORS: Final = {
     "no_house_number": N_("Is the house number missing? Add it, or confirm the address."),
@@ -443,7 +443,7 @@ _FIELD_ERRORS: Final = {
     "other_digits": N_("This currency uses a different number of decimal places. Enter one price for all variants."),
 }
 # Errors that concern a single field but do not name it.
-_FIELD_OF: Final = {"email_taken": "email"}
+_FIELD_BY_CODE: Final = {"email_taken": "email"}
 
 # The title of each legal page, and a hint for its author.
 LEGAL_TEXTS: Final = {
@@ -464,7 +464,7 @@ def refusal_text(refusal: Refusal) -> str:
 
 def page_text(refusal: Refusal, names: Container[str]) -> str:
     """Return the error summary for a page whose form contains the fields `names`."""
-    if refusal.code in _OF_FIELDS and not any(field_of(error) in names for error in refusal.errors):
+    if refusal.code in _VALIDATION_CODES and not any(field_name(error) in names for error in refusal.errors):
         return N_("Some details are not valid. Please check your entries.")
     return refusal_text(refusal)
 
@@ -477,16 +477,16 @@ def failure_text(flow: str, failure: str) -> str:
     return failures.get(failure, N_("The payment failed."))
 
 
-def field_text(refusal: Refusal, name: str, typed: str) -> str:
+def field_text(refusal: Refusal, name: str, value: str) -> str:
     """Return the error message for a field of a rejected form, or an empty string if it is valid."""
-    if _FIELD_OF.get(refusal.code) == name or (name == "coupon" and refusal.code.startswith("coupon_")):
+    if _FIELD_BY_CODE.get(refusal.code) == name or (name == "coupon" and refusal.code.startswith("coupon_")):
         return refusal_text(refusal)
-    error = next((error for error in refusal.errors if field_of(error) == name), None)
+    error = next((error for error in refusal.errors if field_name(error) == name), None)
     if error is None:
         return ""
-    if not typed.strip() and "password" not in name and error.code != "percent_or_amount":
+    if not value.strip() and "password" not in name and error.code != "percent_or_amount":
         return N_("This field is required.")
-    if refusal.code not in _OF_FIELDS:
+    if refusal.code not in _VALIDATION_CODES:
         return refusal_text(refusal)
     if name == "email":
         return N_("Enter a valid email address.")
@@ -495,10 +495,10 @@ def field_text(refusal: Refusal, name: str, typed: str) -> str:
 
 def is_refused(refusal: Refusal | None, name: str) -> bool:
     """Return whether the refusal includes an error for this field."""
-    return refusal is not None and any(field_of(error) == name for error in refusal.errors)
+    return refusal is not None and any(field_name(error) == name for error in refusal.errors)
 
 
-def field_of(error: FieldError) -> str:
+def field_name(error: FieldError) -> str:
     """Return the form field name for an error, based on the last segment of its JSON pointer."""
     name = error.pointer.rpartition("/")[2].replace("~1", "/").replace("~0", "~")
     return (BILLING if error.pointer.startswith("/bill_to/") else "") + name
@@ -512,8 +512,10 @@ def device_name(user_agent: str) -> str:
     browsers = {"Edg": "Edge", "OPR": "Opera", "Firefox": "Firefox", "Chrome": "Chrome", "Safari": "Safari"}
     systems = {"Android": "Android", "iPhone": "iPhone", "iPad": "iPad", "Windows": "Windows", "Mac OS": "macOS"}
     systems["Linux"] = "Linux"
-    found = [next((name for mark, name in names.items() if mark in user_agent), "") for names in (browsers, systems)]
-    return ", ".join(found) if all(found) else user_agent
+    matches = [
+        next((name for token, name in names.items() if token in user_agent), "") for names in (browsers, systems)
+    ]
+    return ", ".join(matches) if all(matches) else user_agent
 
 
 _ADJUSTMENT: Final = N_("This entry reallocates a credit note to the payment method actually used.")

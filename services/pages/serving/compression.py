@@ -33,13 +33,13 @@ def may_compress_secrets(request: web.Request) -> bool:
     return not request.query_string and request.headers.get("Sec-Fetch-Site") in ("same-origin", "none")
 
 
-def segment(data: bytes, *, is_secret: bool = False) -> bytes:
+def deflate_segment(data: bytes, *, is_secret: bool = False) -> bytes:
     """Return self-contained deflate blocks. Secret data is stored uncompressed, so only its length is revealed."""
     compressor = zlib.compressobj(0 if is_secret else _LEVEL, wbits=-zlib.MAX_WBITS)
     return compressor.compress(data) + compressor.flush(zlib.Z_SYNC_FLUSH)
 
 
-def gzipped(plain: bytes, segments: Iterable[bytes] = ()) -> bytes:
+def gzip_encode(plain: bytes, segments: Iterable[bytes] = ()) -> bytes:
     """Return `plain` in gzip format, reusing its precompressed `segments` if given."""
     trailer = struct.pack("<II", zlib.crc32(plain), len(plain))
-    return b"".join([_GZIP_HEADER, *(segments or [segment(plain)]), _LAST_BLOCK, trailer])
+    return b"".join([_GZIP_HEADER, *(segments or [deflate_segment(plain)]), _LAST_BLOCK, trailer])

@@ -23,16 +23,16 @@ from aiohttp import web
 
 from services.pages.serving.rendering import View
 from services.pages.visitor.backend import Refusal
-from services.pages.visitor.visit import SHOWN_EVENT, Visit
+from services.pages.visitor.visit import SHOWN_EVENT_PARAMETER, Visit
 from services.shared.http.client_addresses import client_bucket
 from services.shared.http.connections import connections_max
 from services.shared.http.in_flight import STATE, mark_streaming
 from services.shared.http.responses import add_headers
 from services.shared.http.streams import HEARTBEAT_S, POLL_EVERY_S, is_disconnected, write_event
 
-LIFE_S: Final = 120.0  # bounds how long a user keeps receiving updates after losing a role
+LIFETIME_S: Final = 120.0  # bounds how long a user keeps receiving updates after losing a role
 STREAMS_MAX: Final = 500  # per process; each uses one connection to the browser and one to the order service
-STREAMS_EACH_MAX: Final = 10  # only visible tabs keep a stream open
+STREAMS_PER_VISITOR_MAX: Final = 10  # only visible tabs keep a stream open
 
 log = structlog.get_logger("services.pages")
 
@@ -49,7 +49,7 @@ class Streams:
         visit: Visit,
         show: Callable[[Visit], Awaitable[View | web.Response]],
         changes: AsyncGenerator[None, None],
-        remember: Callable[[web.StreamResponse], None],
+        set_cookies: Callable[[web.StreamResponse], None],
     ) -> web.StreamResponse:
         """Stream the page whenever `changes` yields, and at the start unless the browser already has it.
 
@@ -57,29 +57,29 @@ class Streams:
         """
         request, visit.is_stream = visit.request, True
         visitor = visit.user.user_id if visit.user is not None else client_bucket(request)
-        if self._open.total() >= self._streams_max or self._open[visitor] >= STREAMS_EACH_MAX:
+        if self._open.total() >= self._streams_max or self._open[visitor] >= STREAMS_PER_VISITOR_MAX:
             raise Refusal("too_many_streams", 429)
 
-        async def event() -> bytes:
+        async def render_event() -> bytes:
             visit.unavailable.clear()
             view = await show(visit)
             if not isinstance(view, View):
                 raise Refusal("not_found", 404)
             return b"data: %b\n\n" % b"\ndata: ".join(view.html(visit).splitlines())
 
-        if re.fullmatch(r"[0-9]{1,6}", shown := visit.parameter(SHOWN_EVENT)):
-            visit.shown_event = int(shown)
+        if re.fullmatch(r"[0-9]{1,6}", event_id := visit.parameter(SHOWN_EVENT_PARAMETER)):
+            visit.shown_event = int(event_id)
         self._open[visitor] += 1
         try:
-            first = b":\n\n" if visit.shown_event else await event()
+            first_event = b":\n\n" if visit.shown_event else await render_event()
             response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
             add_headers(response, request)
-            remember(response)
+            set_cookies(response)
             try:
                 await response.prepare(request)
                 mark_streaming(request)
-                await write_event(response, first)
-                await _follow(request, response, event, changes)
+                await write_event(response, first_event)
+                await _stream_changes(request, response, render_event, changes)
             except (ConnectionError, TimeoutError, Refusal) as error:
                 log.info("stream ended", path=request.path, reason=str(error) or type(error).__name__)
                 response.force_close()
@@ -88,25 +88,27 @@ class Streams:
             self._open -= Counter([visitor])
 
 
-async def _follow(
+async def _stream_changes(
     request: web.Request,
     response: web.StreamResponse,
-    event: Callable[[], Awaitable[bytes]],
+    render_event: Callable[[], Awaitable[bytes]],
     changes: AsyncGenerator[None, None],
 ) -> None:
-    began_s = sent_s = time.monotonic()
+    started_s = last_sent_s = time.monotonic()
     async with aclosing(changes):
-        following = asyncio.ensure_future(anext(changes, False))
+        next_change = asyncio.ensure_future(anext(changes, False))
         try:
-            while not (request.app[STATE].stopping or is_disconnected(request) or time.monotonic() - began_s > LIFE_S):
-                done, _ = await asyncio.wait((following,), timeout=POLL_EVERY_S)
-                if done and following.result() is False:
+            while not (
+                request.app[STATE].stopping or is_disconnected(request) or time.monotonic() - started_s > LIFETIME_S
+            ):
+                done, _ = await asyncio.wait((next_change,), timeout=POLL_EVERY_S)
+                if done and next_change.result() is False:
                     return
-                if done or time.monotonic() - sent_s > HEARTBEAT_S:
-                    await write_event(response, await event() if done else b":\n\n")
-                    sent_s = time.monotonic()
+                if done or time.monotonic() - last_sent_s > HEARTBEAT_S:
+                    await write_event(response, await render_event() if done else b":\n\n")
+                    last_sent_s = time.monotonic()
                 if done:
-                    following = asyncio.ensure_future(anext(changes, False))
+                    next_change = asyncio.ensure_future(anext(changes, False))
         finally:
-            following.cancel()
-            await asyncio.wait((following,))  # a running generator cannot be closed
+            next_change.cancel()
+            await asyncio.wait((next_change,))  # a running generator cannot be closed

@@ -24,7 +24,7 @@ from services.shared.http.in_flight import release_slot
 from services.shared.http.responses import NOTES
 
 T = TypeVar("T")
-Show = Callable[[Visit], Awaitable[View | web.Response]]
+PageHandler = Callable[[Visit], Awaitable[View | web.Response]]
 Query = tuple[tuple[str, str], ...]
 
 # Holds about 1,000 listing or product pages, plain and compressed, which is roughly what a process can render per TTL.
@@ -34,7 +34,7 @@ _FILE_REGION_BYTES: Final = 128 * 2**20  # both image sizes for about 1,000 prod
 _FILE_TTL_S: Final = 180
 _STALE_S: Final = 30  # allows several attempts to render an expired page again, even on an overloaded machine
 # Browsers must not reuse the page, because the visitor may have a cart by the next request.
-_FOR_A_CDN: Final = {
+_CDN_HEADERS: Final = {
     "Cache-Control": f"public, max-age=0, s-maxage={SHARED_TTL_S}",
     "Vary": "Cookie, Accept-Language, Accept-Encoding",
 }
@@ -59,78 +59,83 @@ class PageCache:
         self._pages: Cache[SharedHtml] = backends.new_cache("pages", backends.page_ttl_s, _PAGE_REGION_BYTES, _STALE_S)
         self._files: Cache[_File] = backends.new_cache("files", _FILE_TTL_S, _FILE_REGION_BYTES)
 
-    async def anonymous(self, show: Show, names: Sequence[str], request: web.Request) -> web.Response:
+    async def anonymous_response(
+        self, show: PageHandler, parameters: Sequence[str], request: web.Request
+    ) -> web.Response:
         """Return the page for a visitor without a cookie. A CDN may cache it."""
-        response = (await self._html(show, names, request, "")).response(request)
+        response = (await self._get_html(show, parameters, request, "")).response(request)
         if self._site.has_cache:
-            response.headers.update(_FOR_A_CDN)
+            response.headers.update(_CDN_HEADERS)
         return response
 
-    async def personal(self, show: Show, names: Sequence[str], visit: Visit) -> web.Response:
+    async def personal_response(self, show: PageHandler, parameters: Sequence[str], visit: Visit) -> web.Response:
         """Return the page with the visitor's personal fragments."""
-        html = await self._html(show, names, visit.request, visit.memory.language)
+        html = await self._get_html(show, parameters, visit.request, visit.memory.language)
         return html.response(visit.request, visit)
 
-    async def file(self, show: Show, names: Sequence[str], request: web.Request) -> web.Response:
+    async def file_response(self, show: PageHandler, parameters: Sequence[str], request: web.Request) -> web.Response:
         """Return a file, caching it only if its Cache-Control header is public."""
-        query = _query(request, names)
+        query = _declared_query(request, parameters)
 
-        async def make() -> Entry[_File]:
-            made = await show(Visit.for_everybody(request, self._site, self._backends, query, ""))
-            assert isinstance(made, web.Response), "a file handler must return a Response"
+        async def load() -> Entry[_File]:
+            response = await show(Visit.for_shared_page(request, self._site, self._backends, query, ""))
+            assert isinstance(response, web.Response), "a file handler must return a Response"
             file = _File(
-                made.body if isinstance(made.body, bytes) else b"", CIMultiDictProxy(CIMultiDict(made.headers))
+                response.body if isinstance(response.body, bytes) else b"",
+                CIMultiDictProxy(CIMultiDict(response.headers)),
             )
-            caching = made.headers.get("Cache-Control", "")
-            is_cached = "public" in caching and (self._site.has_cache or "immutable" in caching)
-            return Entry(file, len(file.body), Region.CANONICAL if is_cached else None)
+            cache_control = response.headers.get("Cache-Control", "")
+            is_cacheable = "public" in cache_control and (self._site.has_cache or "immutable" in cache_control)
+            return Entry(file, len(file.body), Region.CANONICAL if is_cacheable else None)
 
-        is_real = True
+        is_known_url = True
         try:
-            file = await self._get(self._files, (request.path, query), make, request, Stage.FILE)
-            is_real = "public" in file.headers.get("Cache-Control", "")
+            file = await self._get(self._files, (request.path, query), load, request, Stage.FILE)
+            is_known_url = "public" in file.headers.get("Cache-Control", "")
         except Refusal as refusal:
-            is_real = refusal.status != 404
+            is_known_url = refusal.status != 404
             raise
         finally:
-            if not is_real:  # made-up URLs always miss the cache, so they count against the rate limit
+            if not is_known_url:  # made-up URLs always miss the cache, so they count against the rate limit
                 release_slot(request)
                 await self._room.enter(request, None)
         return web.Response(body=file.body, headers=file.headers)
 
-    async def _html(self, show: Show, names: Sequence[str], request: web.Request, language: str) -> SharedHtml:
-        query = _query(request, names)
+    async def _get_html(
+        self, show: PageHandler, parameters: Sequence[str], request: web.Request, language: str
+    ) -> SharedHtml:
+        query = _declared_query(request, parameters)
 
-        async def make() -> Entry[SharedHtml]:
-            visit = Visit.for_everybody(request, self._site, self._backends, query, language)
+        async def render() -> Entry[SharedHtml]:
+            visit = Visit.for_shared_page(request, self._site, self._backends, query, language)
             view = await show(visit)
             assert isinstance(view, View), "a shared page must return a View; raise `Moved` to redirect"
-            html, address = view.shared_html(visit), str(visit.request.rel_url)
-            region = Region.CANONICAL if address == view.canonical else Region.OTHER
-            size_bytes = html.size_bytes + 4 * len(address)  # the key takes up to four bytes per character
+            html, url = view.shared_html(visit), str(visit.request.rel_url)
+            region = Region.CANONICAL if url == view.canonical else Region.OTHER
+            size_bytes = html.size_bytes + 4 * len(url)  # the key takes up to four bytes per character
             return Entry(html, size_bytes, None if visit.unavailable else region)
 
-        reader = negotiate(request.headers.get("Accept-Language", ""), language, self._site.overlay.languages)
+        locale = negotiate(request.headers.get("Accept-Language", ""), language, self._site.overlay.languages)
         stage = Stage.SEARCH if query else Stage.PAGE
-        return await self._get(self._pages, (request.rel_url.raw_path, query, reader), make, request, stage)
+        return await self._get(self._pages, (request.rel_url.raw_path, query, locale), render, request, stage)
 
     async def _get(
         self,
         cache: Cache[T],
         key: Hashable,
-        make: Callable[[], Awaitable[Entry[T]]],
+        load: Callable[[], Awaitable[Entry[T]]],
         request: web.Request,
         stage: Stage,
     ) -> T:
         try:
-            return await cache.get(key, make, lambda: self._room.enter(request, stage, request[NOTES].caller_id))
+            return await cache.get(key, load, lambda: self._room.enter(request, stage, request[NOTES].caller_id))
         except (MustWait, Refusal):
             if (stale := cache.find(key)) is None:
                 raise
             return stale.value
 
 
-def _query(request: web.Request, names: Sequence[str]) -> Query:
+def _declared_query(request: web.Request, names: Sequence[str]) -> Query:
     """Return the declared query parameters. Others, such as ad tracking parameters, are not part of the cache key."""
     if not (names and request.rel_url.raw_query_string):
         return ()

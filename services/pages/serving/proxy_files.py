@@ -26,21 +26,21 @@ from aiohttp.typedefs import Handler, Middleware
 
 PERIOD_S: Final = 100
 # Keep in sync with the Caddyfile. These paths contain a content hash, so the files are identical for all visitors.
-_PATHS: Final = re.compile(r"/(pictures/[A-Za-z0-9_-]{1,64}/(small|large)|style-[0-9a-f]{12}\.css)")
+_CACHEABLE_PATH: Final = re.compile(r"/(pictures/[A-Za-z0-9_-]{1,64}/(small|large)|style-[0-9a-f]{12}\.css)")
 
 log = structlog.get_logger("services.pages")
 
 
-def copying_to(directory: Path) -> Middleware:
+def file_cache_middleware(directory: Path) -> Middleware:
     """Return the middleware that fills `directory`. Clear it first, in case the shop was restored from a backup."""
-    _delete_periods(directory, kept=())
+    _delete_periods(directory, keep=())
     failed_period = 0  # after an error, such as a full disk, writes are skipped for the rest of the period
 
     @web.middleware
     async def copy(request: web.Request, handler: Handler) -> web.StreamResponse:
         nonlocal failed_period
         response, path = await handler(request), request.rel_url.raw_path
-        if not (_PATHS.fullmatch(path) and "immutable" in response.headers.get("Cache-Control", "")):
+        if not (_CACHEABLE_PATH.fullmatch(path) and "immutable" in response.headers.get("Cache-Control", "")):
             return response
         period = int(time.time()) // PERIOD_S
         if isinstance(response, web.Response) and isinstance(response.body, bytes) and period != failed_period:
@@ -57,18 +57,18 @@ def copying_to(directory: Path) -> Middleware:
 
 def _write(directory: Path, period: int, name: str, content: bytes) -> None:
     """Write a file atomically. The first write in a period deletes expired periods. Raises `OSError`."""
-    folder = directory / str(period)
-    if not folder.exists():
-        _delete_periods(directory, kept=(period, period + 1))  # another process may already be in the next period
-    (folder / name).parent.mkdir(parents=True, exist_ok=True)
+    period_dir = directory / str(period)
+    if not period_dir.exists():
+        _delete_periods(directory, keep=(period, period + 1))  # another process may already be in the next period
+    (period_dir / name).parent.mkdir(parents=True, exist_ok=True)
     compressed = {f"{name}.gz": gzip.compress(content)} if name.endswith(".css") else {}  # precompress for the proxy
-    for file, data in (compressed | {name: content}).items():
-        draft = folder / f"draft-{secrets.token_hex(8)}"
-        draft.write_bytes(data)
-        draft.rename(folder / file)
+    for file_name, data in (compressed | {name: content}).items():
+        temp_path = period_dir / f"draft-{secrets.token_hex(8)}"
+        temp_path.write_bytes(data)
+        temp_path.rename(period_dir / file_name)
 
 
-def _delete_periods(directory: Path, kept: tuple[int, ...]) -> None:
-    for folder in directory.glob("[0-9]" * 8):
-        if int(folder.name) not in kept:
-            shutil.rmtree(folder, ignore_errors=True)  # another process may be deleting it too
+def _delete_periods(directory: Path, keep: tuple[int, ...]) -> None:
+    for period_dir in directory.glob("[0-9]" * 8):
+        if int(period_dir.name) not in keep:
+            shutil.rmtree(period_dir, ignore_errors=True)  # another process may be deleting it too

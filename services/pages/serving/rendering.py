@@ -36,7 +36,7 @@ from services.contracts.invoices import number_text
 from services.contracts.orders import OrderBody
 from services.contracts.shop import KnownShop
 from services.pages.presentation import next_steps, plots, wording
-from services.pages.serving.compression import accepts_gzip, gzipped, may_compress_secrets, segment
+from services.pages.serving.compression import accepts_gzip, deflate_segment, gzip_encode, may_compress_secrets
 from services.pages.visitor.localization import Reader, language_name
 from services.pages.visitor.visit import Site, Visit
 from services.shared.colours import readable_colour, text_colour_for
@@ -53,22 +53,22 @@ _STYLE: Final = re.sub(
 _SOFT_BACKGROUNDS: Final = ("#eeeeea", "#262b29")  # light and dark `--soft`, where links have the least contrast
 
 
-def _script(name: str) -> str:
+def _load_script(name: str) -> str:
     """Read a script and strip its comment lines and indentation, because it is inlined in pages."""
     lines = (line.strip() for line in (_STATIC / name).read_text(encoding="utf-8").splitlines())
     return "\n".join(line for line in lines if line and not line.startswith("//"))
 
 
-_PAGE_SCRIPT: Final = _script("page.js")
-_SCRIPT: Final = _script("live.js")
+_PAGE_SCRIPT: Final = _load_script("page.js")
+_LIVE_SCRIPT: Final = _load_script("live.js")
 # Call submit() through the prototype, because a field named "submit" would shadow it.
 _RETRY_SCRIPT: Final = (
     "const f=document.forms[0];f.firstChild.hidden=false;f.lastElementChild.hidden=true;"
     "setTimeout(()=>HTMLFormElement.prototype.submit.call(f),f.dataset.retry*1e3)"
 )
 _SCRIPT_HASHES: Final = " ".join(
-    f"'sha256-{base64.b64encode(hashlib.sha256(one.encode()).digest()).decode()}'"
-    for one in (_PAGE_SCRIPT, _SCRIPT, _RETRY_SCRIPT)
+    f"'sha256-{base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()}'"
+    for script in (_PAGE_SCRIPT, _LIVE_SCRIPT, _RETRY_SCRIPT)
 )
 _HEADERS: Final = {
     "Content-Type": "text/html; charset=utf-8",
@@ -80,10 +80,10 @@ _HEADERS: Final = {
 }
 _GZIP_HEADERS: Final = _HEADERS | {"Content-Encoding": "gzip"}
 # Image URLs contain a content hash. A CDN still revalidates hourly, so that deleted images disappear.
-IMAGE_CACHING: Final = "public, max-age=31536000, s-maxage=3600, immutable"
+IMAGE_CACHE_CONTROL: Final = "public, max-age=31536000, s-maxage=3600, immutable"
 # Delimits the placeholders for personal fragments in a shared page. It cannot be forged, because it never leaves this
 # process and `<` is escaped in user input.
-_MARK: Final = f"<{secrets.token_hex(16)}>"
+_FRAGMENT_DELIMITER: Final = f"<{secrets.token_hex(16)}>"
 
 
 class SharedHtml:
@@ -93,33 +93,35 @@ class SharedHtml:
     is used to prerender the fragments for visitors without a cookie.
     """
 
-    def __init__(self, texts: list[bytes], calls: list[list[str]], visit: Visit) -> None:
-        self._texts, self._calls = texts, calls
-        self._segments = [segment(text) for text in texts]
-        self._anonymous_parts = self._parts(visit)
-        self._anonymous_gzipped = self._body(self._anonymous_parts, is_gzip=True)
-        self.size_bytes = sum(map(len, (*texts, *self._segments, *self._anonymous_parts, self._anonymous_gzipped)))
+    def __init__(self, chunks: list[bytes], calls: list[list[str]], visit: Visit) -> None:
+        self._chunks, self._calls = chunks, calls
+        self._segments = [deflate_segment(chunk) for chunk in chunks]
+        self._anonymous_fragments = self._render_fragments(visit)
+        self._anonymous_gzipped = self._build_body(self._anonymous_fragments, is_gzip=True)
+        self.size_bytes = sum(map(len, (*chunks, *self._segments, *self._anonymous_fragments, self._anonymous_gzipped)))
 
     def response(self, request: web.Request, visit: Visit | None = None) -> web.Response:
         """Return the page personalised for `visit`, or the anonymous version if it is None."""
         is_gzip = accepts_gzip(request)
         if visit is None and is_gzip:
             return _html_response(self._anonymous_gzipped, is_gzip)
-        parts = self._anonymous_parts if visit is None else self._parts(visit)
-        return _html_response(self._body(parts, is_gzip=is_gzip), is_gzip)
+        fragments = self._anonymous_fragments if visit is None else self._render_fragments(visit)
+        return _html_response(self._build_body(fragments, is_gzip=is_gzip), is_gzip)
 
-    def _parts(self, visit: Visit) -> list[bytes]:
-        return [_render_part(visit, *call).encode() for call in self._calls]
+    def _render_fragments(self, visit: Visit) -> list[bytes]:
+        return [_render_fragment(visit, *call).encode() for call in self._calls]
 
-    def _body(self, parts: list[bytes], *, is_gzip: bool) -> bytes:
-        plain = b"".join(_interleaved(self._texts, parts))
+    def _build_body(self, fragments: list[bytes], *, is_gzip: bool) -> bytes:
+        plain = b"".join(_interleave(self._chunks, fragments))
         if not is_gzip:
             return plain
-        return gzipped(plain, _interleaved(self._segments, [segment(part, is_secret=True) for part in parts]))
+        return gzip_encode(
+            plain, _interleave(self._segments, [deflate_segment(fragment, is_secret=True) for fragment in fragments])
+        )
 
 
-def _interleaved(outer: list[bytes], inner: list[bytes]) -> list[bytes]:
-    return [*(one for pair in zip(outer[:-1], inner, strict=True) for one in pair), outer[-1]]
+def _interleave(outer: list[bytes], inner: list[bytes]) -> list[bytes]:
+    return [*(chunk for pair in zip(outer[:-1], inner, strict=True) for chunk in pair), outer[-1]]
 
 
 class View:
@@ -136,7 +138,7 @@ class View:
         if not visit.is_stream:
             notice, visit.memory.notice = visit.memory.notice, ""
         name, values = self._template, {**self._values, "visit": visit, "reader": visit.reader, "notice": notice}
-        values["style_path"] = _style(visit.site.overlay, visit.shop.colour).path
+        values["style_path"] = _build_stylesheet(visit.site.overlay, visit.shop.colour).path
         templates = _templates(visit.reader.language, visit.site.overlay)
         page = templates.render(name, lambda jinja: jinja.get_template(name).render(values))
         return page.encode(errors="replace")  # the URL may contain invalid UTF-8
@@ -149,13 +151,13 @@ class View:
 
     def shared_html(self, visit: Visit) -> SharedHtml:
         """Render the page for caching. `visit` must come from `Visit.for_shared_page`."""
-        chunks = self.html(visit).split(_MARK.encode())
+        chunks = self.html(visit).split(_FRAGMENT_DELIMITER.encode())
         return SharedHtml(chunks[::2], [call.decode().split(" ", 1) for call in chunks[1::2]], visit)
 
     def response(self, visit: Visit, status: int = 200) -> web.Response:
         body = self.html(visit)
         is_gzip = accepts_gzip(visit.request) and may_compress_secrets(visit.request)
-        return _html_response(gzipped(body) if is_gzip else body, is_gzip, status)
+        return _html_response(gzip_encode(body) if is_gzip else body, is_gzip, status)
 
 
 def _html_response(body: bytes, is_gzip: bool, status: int = 200) -> web.Response:
@@ -163,10 +165,10 @@ def _html_response(body: bytes, is_gzip: bool, status: int = 200) -> web.Respons
 
 
 def waiting_response(
-    visit: Visit, status: int, retry_s: int, form: Mapping[str, str], facts: Mapping[str, Any]
+    visit: Visit, status: int, retry_s: int, form: Mapping[str, str], context: Mapping[str, Any]
 ) -> web.Response:
     """Return the waiting page, which resubmits `form` after `retry_s` seconds, or reloads if `form` is empty."""
-    view = View("waiting.html", status=status, retry_s=retry_s, form=form, **facts)
+    view = View("waiting.html", status=status, retry_s=retry_s, form=form, **context)
     response = view.response(visit, status)
     response.headers.update({"Retry-After": str(retry_s), "Shop-Queue": "waiting"})
     if not form:
@@ -174,15 +176,19 @@ def waiting_response(
     return response
 
 
-def _personal(visit: Visit, *call: str) -> Markup:
+def _personal_fragment(visit: Visit, *call: str) -> Markup:
     """Render a personal fragment, or a placeholder for it if the page is being rendered for the cache.
 
     `call` is the name of a macro in `personal.html`, followed by at most one argument.
     """
-    return Markup(_MARK + " ".join(call) + _MARK) if visit.is_for_everybody else _render_part(visit, *call)  # noqa: S704
+    return (
+        Markup(_FRAGMENT_DELIMITER + " ".join(call) + _FRAGMENT_DELIMITER)
+        if visit.is_shared
+        else _render_fragment(visit, *call)
+    )  # noqa: S704
 
 
-def _render_part(visit: Visit, name: str, *arguments: str) -> Markup:
+def _render_fragment(visit: Visit, name: str, *arguments: str) -> Markup:
     templates = _templates(visit.reader.language, visit.site.overlay)
 
     def render_macro(jinja: Environment) -> Markup:
@@ -199,17 +205,17 @@ def _render_part(visit: Visit, name: str, *arguments: str) -> Markup:
         return Markup()  # the overlay's macro failed (already logged), and there is no built-in fallback
 
 
-class _Style(NamedTuple):
+class _Stylesheet(NamedTuple):
     path: str
     plain: bytes
     gzipped: bytes
 
 
 @lru_cache(16)  # the owner may try any number of colours
-def _style(overlay: Overlay, colour: str) -> _Style:
+def _build_stylesheet(overlay: Overlay, colour: str) -> _Stylesheet:
     """Build the stylesheet, with the shop's colour if set. The overlay's rules come last to take precedence."""
     style = _STYLE + (_colour_rules(colour) if colour else "").encode() + overlay.style.encode()
-    return _Style(f"/style-{hashlib.sha256(style).hexdigest()[:12]}.css", style, gzipped(style))
+    return _Stylesheet(f"/style-{hashlib.sha256(style).hexdigest()[:12]}.css", style, gzip_encode(style))
 
 
 def _colour_rules(colour: str) -> str:
@@ -231,54 +237,54 @@ def _favicon(name: str, colour: str) -> str:
     )
 
 
-async def read_style(overlay: Overlay, known: KnownShop, request: web.Request) -> web.Response:
+async def serve_stylesheet(overlay: Overlay, known_shop: KnownShop, request: web.Request) -> web.Response:
     """Serve the stylesheet.
 
     After an upgrade or a colour change, a page may request a different version. That response must not be cached.
     """
-    style = _style(overlay, known.shop.colour)
-    kept = "public, max-age=31536000, immutable" if request.path == style.path else "no-store"
-    headers = {"Cache-Control": kept, "Vary": "Accept-Encoding", "Content-Type": "text/css; charset=utf-8"}
+    style = _build_stylesheet(overlay, known_shop.shop.colour)
+    cache_control = "public, max-age=31536000, immutable" if request.path == style.path else "no-store"
+    headers = {"Cache-Control": cache_control, "Vary": "Accept-Encoding", "Content-Type": "text/css; charset=utf-8"}
     if accepts_gzip(request):
         return web.Response(body=style.gzipped, headers=headers | {"Content-Encoding": "gzip"})
     return web.Response(body=style.plain, headers=headers)
 
 
-async def read_static(overlay: Overlay, request: web.Request) -> web.StreamResponse:
+async def serve_static(overlay: Overlay, request: web.Request) -> web.StreamResponse:
     """Serve a static file from the overlay. Its URL is not versioned, so it is cached only briefly."""
     name, task = request.match_info["name"], asyncio.current_task()
     assert task is not None
     try:
-        handle = open_inside(overlay.static[name], f"static/{name}")
+        fd = open_inside(overlay.static[name], f"static/{name}")
     except (KeyError, OSError):  # the file may have been replaced by a link since startup
         raise web.HTTPNotFound from None
-    task.add_done_callback(lambda _: os.close(handle))  # the request's task also sends the response
-    kind = mimetypes.guess_type(name)[0] or "application/octet-stream"
-    headers = {"Cache-Control": "public, max-age=300", "Content-Type": kind}
-    return web.FileResponse(f"/dev/fd/{handle}", headers=headers)  # reopening by name would be racy
+    task.add_done_callback(lambda _: os.close(fd))  # the request's task also sends the response
+    content_type = mimetypes.guess_type(name)[0] or "application/octet-stream"
+    headers = {"Cache-Control": "public, max-age=300", "Content-Type": content_type}
+    return web.FileResponse(f"/dev/fd/{fd}", headers=headers)  # reopening by name would be racy
 
 
-def _option_list(options: Iterable[tuple[str, str]], chosen: str) -> Markup:
+def _option_list(options: Iterable[tuple[str, str]], selected: str) -> Markup:
     """Render `<option>` elements from (value, label) pairs."""
-    option = Markup('<option value="{}"').format(chosen)
-    return _options(tuple(options)).replace(option, option + " selected")
+    option = Markup('<option value="{}"').format(selected)
+    return _render_options(tuple(options)).replace(option, option + " selected")
 
 
 @lru_cache(64)  # the order page lists 250 countries
-def _options(options: tuple[tuple[str, str], ...]) -> Markup:
+def _render_options(options: tuple[tuple[str, str], ...]) -> Markup:
     option = Markup('<option value="{}">{}</option>')
     return Markup().join(option.format(value, text or "–") for value, text in options)
 
 
-def _translator(translated: Callable[[str], str]) -> Callable[..., Markup]:
+def _translator(gettext: Callable[[str], str]) -> Callable[..., Markup]:
     """Return the templates' `_` function, which escapes messages and values. Jinja's i18n extension is much slower."""
 
     @lru_cache(4096)  # enough for all messages in the templates
-    def plain(message: str) -> Markup:
-        return escape(translated(message)) % {}
+    def translate_static(message: str) -> Markup:
+        return escape(gettext(message)) % {}
 
     def translate(message: str, /, **values: object) -> Markup:
-        return escape(translated(message)) % values if values else plain(message)
+        return escape(gettext(message)) % values if values else translate_static(message)
 
     return translate
 
@@ -312,14 +318,14 @@ def _templates(language: str, overlay: Overlay) -> OverlaidTemplates:
         favicon=_favicon,
         eu_countries=" ".join(sorted(EU_COUNTRIES)),
         page_script=Markup(_PAGE_SCRIPT),  # noqa: S704  # our own file
-        script=Markup(_SCRIPT),  # noqa: S704  # our own file
+        script=Markup(_LIVE_SCRIPT),  # noqa: S704  # our own file
         retry_script=Markup(_RETRY_SCRIPT),  # noqa: S704  # a constant
         languages={code: language_name(code) for code in sorted(overlay.languages)},
         decimal_text=decimal_text,
         number_text=number_text,
         unit_price_data=unit_price_data,
         option_list=_option_list,
-        personal=_personal,
+        personal=_personal_fragment,
         plots=plots,
         waits=next_steps,
         wording=wording,

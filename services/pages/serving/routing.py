@@ -47,13 +47,13 @@ from msgspec import Struct
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX, SKU_BYTES_MAX
 from services.contracts.orders import LINES_MAX
 from services.pages.serving.live_updates import Streams
-from services.pages.serving.page_cache import PageCache, Show
-from services.pages.serving.rendering import View, read_style
-from services.pages.serving.waiting_room import WAITED, HoldInProxy, MustWait, WaitingRoom
+from services.pages.serving.page_cache import PageCache, PageHandler
+from services.pages.serving.rendering import View, serve_stylesheet
+from services.pages.serving.waiting_room import WAITED_FIELD, HoldInProxy, MustWait, WaitingRoom
 from services.pages.visitor.backend import Refusal
-from services.pages.visitor.cookie import Cookies, is_plain_http, needs_secure, sent_cookies
-from services.pages.visitor.held_forms import held_form, hold
-from services.pages.visitor.sent_forms import SentForms
+from services.pages.visitor.cookie import Cookies, is_plain_http, needs_secure, request_cookies
+from services.pages.visitor.held_forms import seal_form, unseal_form
+from services.pages.visitor.sent_forms import FormDeduplicator
 from services.pages.visitor.visit import Backends, Site, Visit
 from services.shared.api.etags import reject_conditions
 from services.shared.http.admission import Stage
@@ -68,20 +68,20 @@ Action = Callable[[Visit], Awaitable[str | web.Response | None]]
 SECOND_FACTOR_PAGE: Final = "/account/second-factor"
 _FIELDS_MAX: Final = 2 * LINES_MAX + 20  # the form for receiving a return has two fields per line, plus a few more
 # Those field names contain a percent-encoded SKU, at up to three characters per byte. Guest carts are much smaller.
-_USERS_FORM_BYTES_MAX: Final = BODY_BYTES_MAX + 2 * LINES_MAX * 3 * SKU_BYTES_MAX
+_SIGNED_IN_FORM_BYTES_MAX: Final = BODY_BYTES_MAX + 2 * LINES_MAX * 3 * SKU_BYTES_MAX
 _SMALL_FORM_BYTES: Final = 8192  # parsed before admission, because the waiting page has to resubmit it
 _PARTS_MAX: Final = 1000  # per multipart form; the product editor has 15 variants with 23 fields each, and 250 images
-_TEXTS_BYTES_MAX: Final = 2**20  # all text fields of a multipart form; a description can reach 400 KB
+_TEXT_BYTES_MAX: Final = 2**20  # all text fields of a multipart form; a description can reach 400 KB
 _UPLOAD_TIMEOUT_S: Final = 120.0  # enough for the largest image at 70 KB/s
 _UPLOADS_MAX: Final = 8  # concurrent uploads; each buffers up to its page's `upload_bytes_max`
 _SIGN_IN_BYTES: Final = 4096  # space for the sign-in form's fields other than `held`
-_READS: Final = ("GET", "HEAD")
-_TOKEN_REFUSED: Final = frozenset({"invalid_token", "token_expired", "authentication_required", "sign_in_too_old"})
+_READ_METHODS: Final = ("GET", "HEAD")
+_AUTH_ERROR_CODES: Final = frozenset({"invalid_token", "token_expired", "authentication_required", "sign_in_too_old"})
 
 log = structlog.get_logger("services.pages")
 
 
-class Who(Enum):
+class Access(Enum):
     """Who may view a page. The services also authorise every call themselves."""
 
     ANYONE = auto()
@@ -101,8 +101,8 @@ class Page(Struct, frozen=True):
     """
 
     path: str
-    show: Show
-    who: Who = Who.ANYONE
+    show: PageHandler
+    who: Access = Access.ANYONE
     actions: Mapping[str, Action] = {}
     changes: Callable[[Visit], AsyncGenerator[None, None]] | None = None
     shared: tuple[str, ...] | None = None
@@ -111,22 +111,22 @@ class Page(Struct, frozen=True):
     stage: Stage = Stage.PAGE
 
     def __post_init__(self) -> None:
-        is_for_everybody = self.shared is not None or self.is_file
-        if is_for_everybody and (self.who is not Who.ANYONE or self.changes is not None):
+        is_shared = self.shared is not None or self.is_file
+        if is_shared and (self.who is not Access.ANYONE or self.changes is not None):
             raise ValueError(f"{self.path} is the same for all visitors, so it cannot set `access` or `changes`")
 
 
 class Moved(Refusal):
     """Raised by a shared page to redirect. Like any `Refusal` it is not cached, because the URL may be reused."""
 
-    def __init__(self, address: str, status: int = 301) -> None:
+    def __init__(self, url: str, status: int = 301) -> None:
         super().__init__("moved", status)
-        self.address = address
+        self.url = url
 
 
-def redirect(address: str) -> web.Response:
+def redirect(url: str) -> web.Response:
     """Return a 303 See Other response."""
-    return web.Response(status=303, headers={"Location": address})
+    return web.Response(status=303, headers={"Location": url})
 
 
 class Router:
@@ -141,81 +141,85 @@ class Router:
         self._room = WaitingRoom(site, limit)
         self._cookies = Cookies(site.secret)
         self._streams = Streams()
-        self._sent = SentForms()
-        self._shared = PageCache(site, backends, self._room)
+        self._submissions = FormDeduplicator()
+        self._page_cache = PageCache(site, backends, self._room)
         self._uploads = {True: 0, False: 0}  # keyed by `is_staff`, so that former staff cannot block current staff
 
     def routes(self, pages: list[Page]) -> list[web.RouteDef]:
         """Return the routes for `pages`, the stylesheet and a catch-all 404 page."""
-        routes = [web.get("/style-{hash}.css", partial(read_style, self._site.overlay, self._backends.known_shop))]
-        for page in (*pages, Page("/{other:.*}", _no_such_page)):
+        routes = [
+            web.get("/style-{hash}.css", partial(serve_stylesheet, self._site.overlay, self._backends.known_shop))
+        ]
+        for page in (*pages, Page("/{other:.*}", _not_found)):
             routes.append(web.route("*", page.path, partial(self._serve, page)))
         return routes
 
     async def _serve(self, page: Page, request: web.Request) -> web.StreamResponse:
         """Handle a request. Cache hits for files and anonymous visitors avoid creating a `Visit`."""
-        if not (page.is_file or (_is_shared(page, request) and not sent_cookies(request))):
+        if not (page.is_file or (_is_shared(page, request) and not request_cookies(request))):
             return await self._serve_visitor(page, request)
         try:
             await self._receive(page, request, None)
             if page.is_file:
-                return await self._shared.file(page.show, page.shared or (), request)
-            return await self._shared.anonymous(page.show, page.shared or (), request)
+                return await self._page_cache.file_response(page.show, page.shared or (), request)
+            return await self._page_cache.anonymous_response(page.show, page.shared or (), request)
         except MustWait as wait:
-            return self._room.page(Visit(request, self._site, self._backends, None), wait)
+            return self._room.render_page(Visit(request, self._site, self._backends, None), wait)
         except Exception as error:
             visit = Visit(request, self._site, self._backends, None)
-            return _failure(visit, _refusal_of(error, visit))
+            return _error_response(visit, _to_refusal(error, visit))
 
     async def _serve_visitor(self, page: Page, request: web.Request) -> web.StreamResponse:
         is_secure = needs_secure(request, self._site.public_url)
         visit = Visit(request, self._site, self._backends, self._cookies.read(request, is_secure=is_secure))
         visit.is_anonymous = page.shared is not None and not visit.has_cookie
-        before = msgspec.msgpack.encode(visit.memory)
+        initial_state = msgspec.msgpack.encode(visit.memory)
 
-        def remember(response: web.StreamResponse) -> None:
+        def set_cookies(response: web.StreamResponse) -> None:
             # Browsers omit the cookie from a cross-site POST. Setting a new one would sign the user out.
-            may_write = visit.has_cookie or request.method != "POST" or _is_from_us(visit)
+            may_write = visit.has_cookie or request.method != "POST" or _is_same_origin(visit)
             needs_cookie = visit.has_issued_token and not visit.has_cookie
-            if may_write and (needs_cookie or msgspec.msgpack.encode(visit.memory) != before):
-                self._cookies.write(response, visit.memory, is_secure=is_secure, sent=sent_cookies(request))
+            if may_write and (needs_cookie or msgspec.msgpack.encode(visit.memory) != initial_state):
+                self._cookies.write(response, visit.memory, is_secure=is_secure, existing=request_cookies(request))
 
         response: web.StreamResponse
         reservation = ExitStack()
         try:
             await self._receive(page, request, visit)
-            stage = _stage_of(page, visit, self._room)
+            stage = _admission_stage(page, visit, self._room)
             if stage is Stage.NEW_CART:
                 await self._room.enter_new_cart(visit)
             if page.stage is Stage.ORDER and request.method == "POST" and visit.text("then") != "update":
-                reservation.enter_context(self._room.ordering(visit))
+                reservation.enter_context(self._room.reserve_pass(visit))
             if visit.token_expires_soon or not _uses_cache(page, visit):
                 await self._room.enter(request, stage, request[NOTES].caller_id)
-            if "held" in visit.form and (held := held_form(visit)) is not None:
-                visit.form, visit.refusal = held, Refusal("held_form", 200)
-            elif visit.form.pop(WAITED, ""):
+            if "held" in visit.form and (restored_form := unseal_form(visit)) is not None:
+                visit.form, visit.refusal = restored_form, Refusal("held_form", 200)
+            elif visit.form.pop(WAITED_FIELD, ""):
                 visit.refusal = Refusal("waited_form", 200)
             if visit.token_expires_soon and await visit.renew(is_optional=True):
                 # The old refresh token is valid for only ten more seconds, and the page may be slow. Deliver the new
                 # one immediately with a redirect, which makes the browser repeat the request.
                 response = web.Response(status=307, headers={"Location": visit.link()})
             elif page.changes is not None and request.method == "GET" and _wants_stream(request):
-                _check_who(page, visit)
-                return await self._streams.serve(visit, page.show, page.changes(visit), remember)
+                _check_access(page, visit)
+                return await self._streams.serve(visit, page.show, page.changes(visit), set_cookies)
             # Skip deduplication for a form without a valid token, which must not receive the original's cookie, and for
             # updates, which page.js legitimately repeats when a quantity goes from 2 to 3 and back.
             elif request.method == "POST" and visit.refusal is None and visit.text("then") != "update":
-                response = await self._sent.once(visit, partial(self._respond_in_turn, page, visit, stage))
+                response = await self._submissions.submit_once(
+                    visit, partial(self._admit_and_respond, page, visit, stage)
+                )
             else:
                 response = await self._respond(page, visit)
         except MustWait as wait:
-            return self._room.page(visit, wait)
+            return self._room.render_page(visit, wait)
         except Exception as error:
-            response = _failure(visit, _refusal_of(error, visit))
+            response = _error_response(visit, _to_refusal(error, visit))
         finally:
             reservation.close()
         self._room.leave(request, response)
-        remember(response)
+        set_cookies(response)
         return response
 
     async def _receive(self, page: Page, request: web.Request, visit: Visit | None) -> None:
@@ -225,7 +229,7 @@ class Router:
         form. A rejected request goes through admission here, before its error page is rendered.
         """
         try:
-            if request.method not in _READS and (request.method != "POST" or visit is None):
+            if request.method not in _READ_METHODS and (request.method != "POST" or visit is None):
                 raise Refusal("method_not_allowed", 405)
             if self._check is not None:
                 self._check(request)
@@ -240,16 +244,16 @@ class Router:
             if visit is not None and not visit.is_staff:
                 visit.form = {}  # a partially read upload has not passed the CSRF check
             if visit is None or not visit.is_staff:
-                await self._take_turn(request)
+                await self._admit_cpu_work(request)
             raise
 
-    async def _take_turn(self, request: web.Request) -> None:
+    async def _admit_cpu_work(self, request: web.Request) -> None:
         """Admit CPU-bound work at the lowest priority. Raises `MustWait`."""
         await self._room.enter(request, Stage.SEARCH, request[NOTES].caller_id)
         await asyncio.sleep(0)  # yield, or other requests would never see the slot as taken
         release_slot(request)
 
-    async def _respond_in_turn(self, page: Page, visit: Visit, stage: Stage | None) -> web.Response:
+    async def _admit_and_respond(self, page: Page, visit: Visit, stage: Stage | None) -> web.Response:
         if stage is not None:  # a duplicate submission releases its slot while it waits for the original
             await self._room.enter(visit.request, stage, visit.request[NOTES].caller_id)
         return await self._respond(page, visit)
@@ -259,37 +263,37 @@ class Router:
             visit.memory.language = visit.parameter("lang")
             return redirect(visit.link(lang=None))
         if _uses_cache(page, visit):
-            return await self._shared.personal(page.show, page.shared or (), visit)
+            return await self._page_cache.personal_response(page.show, page.shared or (), visit)
         # Accept `token` only on the pages that emails link to, because a provider may add its own to the return URL.
         path = visit.request.path.removesuffix("/documents")
-        is_link = page.who is Who.BUYER and path == f"/orders/{visit.part('id')}"
-        if visit.request.method != "POST" and is_link and visit.parameter("token"):
-            await _take_link(visit)
+        is_email_link = page.who is Access.BUYER and path == f"/orders/{visit.path_param('id')}"
+        if visit.request.method != "POST" and is_email_link and visit.parameter("token"):
+            await _accept_order_link(visit)
             return redirect(visit.link(token=None))
         try:
-            return await _run(page, visit)
+            return await _dispatch(page, visit)
         except Refusal as refusal:
-            if refusal.code not in _TOKEN_REFUSED or visit.user is None:
+            if refusal.code not in _AUTH_ERROR_CODES or visit.user is None:
                 raise
         await visit.renew()  # the token has expired, the session was revoked, or the signing key was dropped
-        return await _run(page, visit)
+        return await _dispatch(page, visit)
 
     async def _read_form(self, page: Page, visit: Visit) -> None:
         request = visit.request
         if request.headers.get("Sec-Fetch-Site", "same-origin") not in ("same-origin", "none"):
             raise Refusal("foreign_form", 403)
         try:
-            if page.who is Who.STAFF and request.headers.get("Content-Type", "").startswith("multipart/form-data"):
+            if page.who is Access.STAFF and request.headers.get("Content-Type", "").startswith("multipart/form-data"):
                 if not visit.memory.was_staff:
-                    _check_who(page, visit)
+                    _check_access(page, visit)
                 # If the session has expired, discard the files but keep the other fields.
                 await self._read_upload(visit, page.upload_bytes_max if visit.is_staff else 0)
             else:
                 if visit.user is not None:
-                    request = request.clone(client_max_size=_USERS_FORM_BYTES_MAX)
+                    request = request.clone(client_max_size=_SIGNED_IN_FORM_BYTES_MAX)
                 body = await read_body(request)
                 for _ in range(0 if visit.is_staff else len(body) // _SMALL_FORM_BYTES):
-                    await self._take_turn(request)
+                    await self._admit_cpu_work(request)
                 if re.search(rb"%(?![0-9A-Fa-f]{2})", body):  # invalid escapes are slow to parse; browsers send none
                     raise Refusal("malformed_request", 400)
                 text = body.decode(errors="replace")
@@ -297,14 +301,16 @@ class Router:
         except (ValueError, HttpProcessingError, ConnectionError, TimeoutError):
             raise Refusal("malformed_request", 400) from None
         has_token = hmac.compare_digest(visit.text("form_token").encode(), visit.memory.form_token.encode())
-        needs_no_token = page.shared is not None and "form_token" not in visit.form and not visit.is_plain_http
-        if not (has_token or (needs_no_token and _is_from_us(visit)) or self._sent.has_replaced_token(visit)):
+        is_token_optional = page.shared is not None and "form_token" not in visit.form and not visit.is_plain_http
+        if not (
+            has_token or (is_token_optional and _is_same_origin(visit)) or self._submissions.has_replaced_token(visit)
+        ):
             browser = visit.text("author").partition(":")[0]
-            if not (_is_from_us(visit) or hmac.compare_digest(browser.encode(), visit.memory.browser.encode())):
+            if not (_is_same_origin(visit) or hmac.compare_digest(browser.encode(), visit.memory.browser.encode())):
                 visit.form = {}
                 raise Refusal("foreign_form", 403)
-            why_no_cookie = "needs_https" if visit.is_plain_http else "no_cookie"
-            visit.refusal = Refusal("stale_form" if sent_cookies(request) else why_no_cookie, 403)
+            no_cookie_code = "needs_https" if visit.is_plain_http else "no_cookie"
+            visit.refusal = Refusal("stale_form" if request_cookies(request) else no_cookie_code, 403)
 
     async def _read_upload(self, visit: Visit, bytes_max: int) -> None:
         """Parse a multipart form.
@@ -316,7 +322,7 @@ class Router:
         if self._uploads[is_staff] >= _UPLOADS_MAX:
             raise Refusal("overloaded", 503)
         self._uploads[is_staff] += 1
-        texts_left = _TEXTS_BYTES_MAX
+        text_bytes_left = _TEXT_BYTES_MAX
         try:
             async with asyncio.timeout(_UPLOAD_TIMEOUT_S):
                 parts = await visit.request.multipart()
@@ -324,15 +330,15 @@ class Router:
                     part = await parts.next()
                     if not isinstance(part, BodyPartReader):
                         return
-                    content = await _read_part(part, texts_left if part.filename is None else bytes_max)
+                    content = await _read_part(part, text_bytes_left if part.filename is None else bytes_max)
                     if part.filename is None:
-                        texts_left -= len(content)
+                        text_bytes_left -= len(content)
                         visit.form[part.name or ""] = content.decode(errors="replace")
                     elif (bytes_max := bytes_max - len(content)) < 0:
                         visit.uploads, visit.has_too_large_files = [], True
                     elif content:  # an unused file input is sent as an empty file
                         visit.uploads.append(content)
-                    if texts_left < 0:
+                    if text_bytes_left < 0:
                         break
                 raise Refusal("body_too_large", 413)
         finally:
@@ -351,7 +357,7 @@ def _is_shared(page: Page, request: web.Request) -> bool:
 
     It cannot with `lang`, which sets the cookie, or over plain HTTP, where the page shows a warning.
     """
-    is_read = page.shared is not None and request.method in _READS
+    is_read = page.shared is not None and request.method in _READ_METHODS
     return is_read and "lang" not in request.query and not is_plain_http(request)
 
 
@@ -363,7 +369,7 @@ def _uses_cache(page: Page, visit: Visit) -> bool:
     return _is_shared(page, visit.request) and not (visit.is_staff or visit.memory.notice or visit.memory.last_order)
 
 
-def _stage_of(page: Page, visit: Visit, room: WaitingRoom) -> Stage | None:
+def _admission_stage(page: Page, visit: Visit, room: WaitingRoom) -> Stage | None:
     """Return the visitor's admission stage, or None for staff, who never queue.
 
     Only the encrypted cookie can prove a pass or an order, so requesting a later page does not jump the queue.
@@ -372,20 +378,20 @@ def _stage_of(page: Page, visit: Visit, room: WaitingRoom) -> Stage | None:
         return None
     is_form = visit.request.method == "POST"
     if page.stage is Stage.CONFIRMATION:
-        if visit.user is None and not visit.order_token(visit.part("id")):
+        if visit.user is None and not visit.order_token(visit.path_param("id")):
             return Stage.PAGE
         return Stage.ORDER if is_form else page.stage
-    if page.stage is Stage.PAGE and page.who is Who.SIGNED_IN:
+    if page.stage is Stage.PAGE and page.who is Access.SIGNED_IN:
         return Stage.ACCOUNT
     if page.stage not in (Stage.ORDER, Stage.CART) or _is_shared(page, visit.request):
         return Stage.PAGE if page.shared is not None else page.stage
-    is_addition = page.shared is not None  # the product page's form
-    if is_addition or not room.has_pass(visit, is_order=is_form and page.stage is Stage.ORDER):
+    is_add_to_cart = page.shared is not None  # the product page's form
+    if is_add_to_cart or not room.has_pass(visit, is_order=is_form and page.stage is Stage.ORDER):
         return Stage.NEW_CART
     return page.stage if is_form else Stage.CART
 
 
-def _is_from_us(visit: Visit) -> bool:
+def _is_same_origin(visit: Visit) -> bool:
     headers = visit.request.headers
     return headers.get("Sec-Fetch-Site") == "same-origin" or headers.get("Origin") == visit.origin
 
@@ -394,20 +400,20 @@ def _wants_stream(request: web.Request) -> bool:
     return request.headers.get("Accept") == "text/event-stream"
 
 
-def _check_who(page: Page, visit: Visit) -> None:
-    is_guests_order = page.who is Who.BUYER and visit.order_token(visit.part("id"))
-    if page.who is not Who.ANYONE and visit.user is None and not is_guests_order:
+def _check_access(page: Page, visit: Visit) -> None:
+    has_order_token = page.who is Access.BUYER and visit.order_token(visit.path_param("id"))
+    if page.who is not Access.ANYONE and visit.user is None and not has_order_token:
         raise Refusal("authentication_required", 401)
-    if page.who is Who.STAFF and not visit.is_staff:
+    if page.who is Access.STAFF and not visit.is_staff:
         raise Refusal("needs_second_factor" if visit.user and visit.user.needs_second_factor else "forbidden", 403)
 
 
-async def _take_link(visit: Visit) -> None:
+async def _accept_order_link(visit: Visit) -> None:
     """Store the token from a guest's order link in the cookie. Raises `Refusal`.
 
     The token is verified first, because otherwise an attacker's link could overwrite a valid one.
     """
-    order_id, token = visit.part("id"), visit.parameter("token")
+    order_id, token = visit.path_param("id"), visit.parameter("token")
     if not re.fullmatch(r"[!-~]{1,200}", token):
         raise Refusal("invalid_link", 404)
     try:
@@ -416,14 +422,14 @@ async def _take_link(visit: Visit) -> None:
         if refusal.status in (401, 404):
             raise Refusal("invalid_link", 404) from None
         raise
-    visit.keep_order_token(order_id, token)
+    visit.store_order_token(order_id, token)
 
 
-async def _run(page: Page, visit: Visit) -> web.Response:
+async def _dispatch(page: Page, visit: Visit) -> web.Response:
     """Run the form's action, if any, and return the response. Raises `Refusal`."""
-    if visit.is_others_form:
+    if visit.is_form_from_other_user:
         raise Refusal("authentication_required", 401)
-    _check_who(page, visit)
+    _check_access(page, visit)
     if visit.request.method == "POST" and visit.refusal is None:
         action = page.actions.get(visit.text("do"))
         if action is None:
@@ -431,24 +437,24 @@ async def _run(page: Page, visit: Visit) -> web.Response:
         try:
             if visit.has_too_large_files:
                 raise Refusal("body_too_large", 413)
-            done = await action(visit)
+            result = await action(visit)
         except Refusal as refusal:
-            if refusal.code in _TOKEN_REFUSED or (refusal.is_transient and _can_repeat(visit, refusal)):
+            if refusal.code in _AUTH_ERROR_CODES or (refusal.is_transient and _can_resubmit(visit, refusal)):
                 raise
             visit.refusal = Refusal("outdated_form", 409) if refusal.code == "not_found" else refusal
         else:
-            return done if isinstance(done, web.Response) else redirect(done or visit.link())
-    shown = await page.show(visit)
-    if isinstance(shown, web.Response):
+            return result if isinstance(result, web.Response) else redirect(result or visit.link())
+    view = await page.show(visit)
+    if isinstance(view, web.Response):
         if visit.refusal is not None and visit.form:  # a redirect would lose the error and the user's input
             raise visit.refusal
-        return shown
+        return view
     # Avoid 401, which would trigger the browser's own password prompt.
     status = 200 if visit.refusal is None else 403 if visit.refusal.status == 401 else visit.refusal.status
-    return shown.response(visit, status)
+    return view.response(visit, status)
 
 
-def _can_repeat(visit: Visit, refusal: Refusal) -> bool:
+def _can_resubmit(visit: Visit, refusal: Refusal) -> bool:
     """Return whether to offer resubmitting the form with the same idempotency key.
 
     Forms with a password or a file are excluded, because those are never written into a page.
@@ -456,7 +462,7 @@ def _can_repeat(visit: Visit, refusal: Refusal) -> bool:
     return (refusal.is_transient or refusal.status == 429) and bool(visit.form) and not visit.has_secret
 
 
-def _refusal_of(error: Exception, visit: Visit) -> Refusal:
+def _to_refusal(error: Exception, visit: Visit) -> Refusal:
     if isinstance(error, Refusal):
         return error
     if isinstance(error, Problem):
@@ -467,28 +473,28 @@ def _refusal_of(error: Exception, visit: Visit) -> Refusal:
     return Refusal("internal", 500)
 
 
-def _failure(visit: Visit, refusal: Refusal) -> web.Response:
+def _error_response(visit: Visit, refusal: Refusal) -> web.Response:
     if isinstance(refusal, Moved):
-        return web.Response(status=refusal.status, headers={"Location": refusal.address})
+        return web.Response(status=refusal.status, headers={"Location": refusal.url})
     visit.refusal, visit.is_form_shown = None, False
-    sign_in = f"/sign-in?next={quote(visit.link(), safe='/')}"
-    if visit.is_others_form or (refusal.code in _TOKEN_REFUSED and visit.typed):
-        held, visit.form = hold(visit), {}
-        fits = len(held) < BODY_BYTES_MAX - _SIGN_IN_BYTES
-        view = View("shop/sign_in.html" if fits else "shop/sign_in_beside.html", held=held, sign_in=sign_in)
+    sign_in_url = f"/sign-in?next={quote(visit.link(), safe='/')}"
+    if visit.is_form_from_other_user or (refusal.code in _AUTH_ERROR_CODES and visit.typed):
+        sealed_form, visit.form = seal_form(visit), {}
+        fits = len(sealed_form) < BODY_BYTES_MAX - _SIGN_IN_BYTES
+        view = View("shop/sign_in.html" if fits else "shop/sign_in_beside.html", held=sealed_form, sign_in=sign_in_url)
         return view.response(visit, 403)
-    if refusal.code in _TOKEN_REFUSED:
-        return redirect(sign_in)
+    if refusal.code in _AUTH_ERROR_CODES:
+        return redirect(sign_in_url)
     if refusal.code == "needs_second_factor" and visit.typed:
-        held, visit.form = hold(visit), {}
-        return View("shop/sign_in_beside.html", held=held, factor_page=SECOND_FACTOR_PAGE).response(visit, 403)
+        sealed_form, visit.form = seal_form(visit), {}
+        return View("shop/sign_in_beside.html", held=sealed_form, factor_page=SECOND_FACTOR_PAGE).response(visit, 403)
     if refusal.code == "needs_second_factor":
         return redirect(SECOND_FACTOR_PAGE)
     visit.unavailable.clear()
     request_id = visit.request[NOTES].request_id
-    view = View("failure.html", refusal=refusal, can_repeat=_can_repeat(visit, refusal), request_id=request_id)
+    view = View("failure.html", refusal=refusal, can_repeat=_can_resubmit(visit, refusal), request_id=request_id)
     return view.response(visit, refusal.status)
 
 
-async def _no_such_page(visit: Visit) -> View:
+async def _not_found(visit: Visit) -> View:
     raise Refusal("not_found", 404)

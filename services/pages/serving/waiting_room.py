@@ -24,7 +24,7 @@ from cachetools import TTLCache
 from services.contracts.carts import QuoteBody
 from services.pages.serving.rendering import View, waiting_response
 from services.pages.visitor.backend import Refusal
-from services.pages.visitor.checkout_pass import VALID_S, CheckoutPass
+from services.pages.visitor.checkout_pass import PASS_TTL_S, CheckoutPass
 from services.pages.visitor.cookie import needs_secure
 from services.pages.visitor.visit import Site, Visit
 from services.shared.http.admission import FAIR_REQUESTS, GATE, RETRY_GRACE_S, WAIT_S, Overloaded, Stage
@@ -37,14 +37,14 @@ from services.shared.private_files import current_value
 from services.shared.problems import Problem
 
 SLOTS: Final = 32  # keeps a process busy while requests wait for the store; 16 was no fairer under load
-WAITED: Final = "waited"  # marks a form whose password was dropped while it was queued
-_TICKET: Final = re.compile(r"(?:^|; ?)queue=([-.0-9]{1,99})_([0-9a-f]{24})")
+WAITED_FIELD: Final = "waited"  # marks a form whose password was dropped while it was queued
+_TICKET_COOKIE: Final = re.compile(r"(?:^|; ?)queue=([-.0-9]{1,99})_([0-9a-f]{24})")
 _USED_MAX: Final = 100_000  # more tickets or passes than a process can redeem during their lifetime
-_STOCK_FRESH_S: Final = 1.0  # short, because expired reservations put units back in stock
-_CLOCKS_DIFFER_S: Final = 0.25  # between the machines that issue and check a ticket
+_STOCK_TTL_S: Final = 1.0  # short, because expired reservations put units back in stock
+_CLOCK_SKEW_S: Final = 0.25  # between the machines that issue and check a ticket
 _REDIRECT_S: Final = 0.1  # a typical round trip to a browser
 _PROMPT_RELOADS: Final = 5, 1.0  # (count, seconds): early reloads served without delay, about 1% of a process's time
-_HOLDS_S: Final = (2, 4, 8, 16, 30)  # the delays that our proxy configurations support
+_PROXY_DELAYS_S: Final = (2, 4, 8, 16, 30)  # the delays that our proxy configurations support
 _DELAYED_BEHIND_PROXY_MAX: Final = 32  # the proxy has a limited number of upstream connections
 _DELAYED_MAX: Final = 4096  # a delayed request holds only its connection and its form
 
@@ -78,28 +78,32 @@ class WaitingRoom:
         self._site = site
         self._limit = limit
         self._delayed, self._delayed_max = 0, min(_DELAYED_MAX, connections_max() // 4)
-        self._reading_stock = asyncio.Lock()
-        self._used_tickets: TTLCache[float, bool] = TTLCache(_USED_MAX, VALID_S)
+        self._stock_lock = asyncio.Lock()
+        self._used_tickets: TTLCache[float, bool] = TTLCache(_USED_MAX, PASS_TTL_S)
         # For each pass, the hashed idempotency keys of the placed and in-flight orders that use it.
-        self._order_keys: TTLCache[float, list[int]] = TTLCache(_USED_MAX, VALID_S)
-        self._unadmitted = Limit("unadmitted", *FAIR_REQUESTS)
+        self._order_keys: TTLCache[float, list[int]] = TTLCache(_USED_MAX, PASS_TTL_S)
+        self._flood_limit = Limit("unadmitted", *FAIR_REQUESTS)
         self._prompt_reloads = Limit("prompt reloads", *_PROMPT_RELOADS)
 
     def has_pass(self, visit: Visit, *, is_order: bool) -> bool:
         """Return whether the visitor holds a usable checkout pass. A retried order may reuse its pass."""
-        held, key = visit.memory.checkout_pass, hash(visit.text("key"))
-        if held is None or not held.is_valid or set(self._order_keys.get(held.arrived_s, ())) - {key}:
+        checkout_pass, key = visit.memory.checkout_pass, hash(visit.text("key"))
+        if (
+            checkout_pass is None
+            or not checkout_pass.is_valid
+            or set(self._order_keys.get(checkout_pass.arrived_s, ())) - {key}
+        ):
             return False
-        return not is_order or held.covers(visit.form)
+        return not is_order or checkout_pass.covers(visit.form)
 
     @contextmanager
-    def ordering(self, visit: Visit) -> Iterator[None]:
+    def reserve_pass(self, visit: Visit) -> Iterator[None]:
         """Reserve the visitor's pass for this order, so that a copy of the cookie cannot use it for another."""
-        held = visit.memory.checkout_pass
-        if held is None:
+        checkout_pass = visit.memory.checkout_pass
+        if checkout_pass is None:
             yield
             return
-        keys = self._order_keys.setdefault(held.arrived_s, [])
+        keys = self._order_keys.setdefault(checkout_pass.arrived_s, [])
         keys.append(key := hash(visit.text("key")))
         try:
             yield
@@ -110,7 +114,11 @@ class WaitingRoom:
     async def enter_new_cart(self, visit: Visit) -> None:
         """Admit a new cart and issue a pass. Sold-out items are reported immediately instead of being queued for."""
         request = visit.request
-        units = await self._units(visit) if time.time() - request.app[GATE].last_rejection_s < RETRY_GRACE_S else None
+        units = (
+            await self._available_units(visit)
+            if time.time() - request.app[GATE].last_rejection_s < RETRY_GRACE_S
+            else None
+        )
         if units == 0:
             if self._is_flooding(request):
                 await self._delay(request, WAIT_S)
@@ -119,21 +127,21 @@ class WaitingRoom:
         if visit.form or visit.memory.cart_units or visit.user is not None:  # an empty cart needs no cookie
             visit.memory.checkout_pass = CheckoutPass(arrived_s, time.time())
 
-    async def _units(self, visit: Visit) -> int | None:
+    async def _available_units(self, visit: Visit) -> int | None:
         """Return the available units of the form's SKU, or None if unknown.
 
         Only SKUs from recent carts are tracked, and only one request at a time refreshes a value.
         """
         sku, now_s = visit.text("sku"), time.monotonic()
-        units, read_s = visit.stock.get(sku, (None, now_s))
-        if now_s - read_s > _STOCK_FRESH_S and not self._reading_stock.locked():
-            async with self._reading_stock:
+        units, fetched_s = visit.stock.get(sku, (None, now_s))
+        if now_s - fetched_s > _STOCK_TTL_S and not self._stock_lock.locked():
+            async with self._stock_lock:
                 units = 1 if units == 0 else units
                 with suppress(Refusal):  # on failure, the visitor queues and retries soon
                     quote = await visit.orders.send("POST", "/v1/quote", {"lines": [{"sku": sku, "quantity": 1}]})
                     units = quote.decoded(QuoteBody).lines[0].available
                 visit.stock[sku] = units, now_s
-        elif units == 0 and now_s - read_s > _STOCK_FRESH_S + WAIT_S:
+        elif units == 0 and now_s - fetched_s > _STOCK_TTL_S + WAIT_S:
             return 1  # too stale to report as sold out; low stock makes the visitor retry soon
         return units
 
@@ -144,13 +152,15 @@ class WaitingRoom:
 
         If `stage` is None, only the rate limit applies. Raises `MustWait`.
         """
-        sent, now_s = self._ticket(request), time.time()
-        ticket = sent if sent is not None and sent.stage == stage else _Ticket(now_s, stage or 0)
+        client_ticket, now_s = self._read_ticket(request), time.time()
+        ticket = (
+            client_ticket if client_ticket is not None and client_ticket.stage == stage else _Ticket(now_s, stage or 0)
+        )
         if request[NOTES].release_slot is not None:
             return ticket.arrived_s
-        if now_s < ticket.due_s - _CLOCKS_DIFFER_S:
+        if now_s < ticket.due_s - _CLOCK_SKEW_S:
             if self._prompt_reloads.wait_s("all") or self._is_flooding(request):
-                await self._delay(request, min(ticket.due_s - now_s, _HOLDS_S[-1]))
+                await self._delay(request, min(ticket.due_s - now_s, _PROXY_DELAYS_S[-1]))
             else:  # respond promptly to a manual reload, so that the shop does not appear to be down
                 self._prompt_reloads.add("all", 1)
             raise MustWait(503, Overloaded(ticket.due_s - time.time()).retry_s, ticket)
@@ -161,20 +171,22 @@ class WaitingRoom:
                 limit.take(client)
             if stage is not None:
                 await request.app[GATE].enter(request, stage, ticket.arrived_s, units)
-        except Overloaded as refusal:
+        except Overloaded as overload:
             if limit is not None:
                 limit.refund(client)
-            if refusal.is_greedy:  # the ticket is not renewed, or a flood could keep it alive
+            if overload.is_greedy:  # the ticket is not renewed, or a flood could keep it alive
                 await self._delay(request, WAIT_S)
-                raise MustWait(503, min(refusal.retry_s, RETRY_GRACE_S // 4), None, is_flood=True) from None
+                raise MustWait(503, min(overload.retry_s, RETRY_GRACE_S // 4), None, is_flood=True) from None
             now_s = time.time()
-            renewed = ticket._replace(due_s=now_s + refusal.retry_s, turn_s=now_s + refusal.wait_s, ahead=refusal.ahead)
-            is_other_tab = sent is not None and sent.stage == Stage.NEW_CART != stage
-            raise MustWait(503, refusal.retry_s, None if stage is Stage.FILE or is_other_tab else renewed) from None
+            renewed = ticket._replace(
+                due_s=now_s + overload.retry_s, turn_s=now_s + overload.wait_s, ahead=overload.ahead
+            )
+            is_other_tab = client_ticket is not None and client_ticket.stage == Stage.NEW_CART != stage
+            raise MustWait(503, overload.retry_s, None if stage is Stage.FILE or is_other_tab else renewed) from None
         except Problem as problem:
             await self._delay(request, WAIT_S)  # otherwise a flooding client would retry immediately
             raise MustWait(429, int((problem.headers or {})["Retry-After"]), None, is_flood=True) from None
-        if ticket is sent:
+        if ticket is client_ticket:
             if ticket.arrived_s in self._used_tickets:  # a concurrent request redeemed the same ticket
                 raise MustWait(503, 0, None)
             self._used_tickets[ticket.arrived_s] = True
@@ -186,14 +198,14 @@ class WaitingRoom:
         Adding to a cart is almost instant, so a single slot would otherwise admit the whole queue before any follow-up
         request arrives.
         """
-        if "queue=" in request.headers.get("Cookie", "") and self._ticket(request) is None:
+        if "queue=" in request.headers.get("Cookie", "") and self._read_ticket(request) is None:
             response.del_cookie("queue")
         notes = request[NOTES]
         if response.status == 303 and notes.release_slot is not None and request.app[GATE].backlog_s:
             asyncio.get_running_loop().call_later(_REDIRECT_S, notes.release_slot)
             notes.release_slot = None
 
-    def page(self, visit: Visit, wait: MustWait) -> web.Response:
+    def render_page(self, visit: Visit, wait: MustWait) -> web.Response:
         """Return the waiting page. Any form that it resubmits has already passed the CSRF check.
 
         Passwords are removed, and such a form is marked so that it is redisplayed instead of processed.
@@ -205,25 +217,27 @@ class WaitingRoom:
         if wait.status == 409:
             return View("waiting.html", status=wait.status).response(visit, wait.status)
         form = {name: value for name, value in visit.form.items() if not visit.is_secret(name)}
-        form = {WAITED: "1", **form} if visit.has_secret else form
+        form = {WAITED_FIELD: "1", **form} if visit.has_secret else form
         wait_s, ahead = (wait.ticket.turn_s - time.time(), wait.ticket.ahead) if wait.ticket else (0, 0)
         units, _ = visit.stock.get(visit.text("sku"), (None, 0))
-        facts = {"wait_s": wait_s, "is_scarce": units is not None and ahead > units, "is_flood": wait.is_flood}
-        response = waiting_response(visit, wait.status, wait.retry_s, form, facts)
+        context = {"wait_s": wait_s, "is_scarce": units is not None and ahead > units, "is_flood": wait.is_flood}
+        response = waiting_response(visit, wait.status, wait.retry_s, form, context)
         if wait.ticket is not None:
-            self._set(visit.request, response, wait.ticket)
+            self._set_ticket(visit.request, response, wait.ticket)
         return response
 
     def _is_flooding(self, request: web.Request) -> bool:
         """Count a request that is handled without admission, and return whether its client is over the limit."""
-        is_flooding = bool(self._unadmitted.wait_s(client := client_bucket(request)))
-        self._unadmitted.add(client, not is_flooding)
+        is_flooding = bool(self._flood_limit.wait_s(client := client_bucket(request)))
+        self._flood_limit.add(client, not is_flooding)
         return is_flooding
 
     async def _delay(self, request: web.Request, delay_s: float) -> None:
         """Slow down a client that retries immediately. Raises `HoldInProxy` if the proxy should take over."""
         if self._delayed >= _DELAYED_BEHIND_PROXY_MAX and request.headers.get("Shop-Proxy") == "holds":
-            raise HoldInProxy(503, max((hold_s for hold_s in _HOLDS_S if hold_s <= delay_s), default=_HOLDS_S[0]), None)
+            raise HoldInProxy(
+                503, max((hold_s for hold_s in _PROXY_DELAYS_S if hold_s <= delay_s), default=_PROXY_DELAYS_S[0]), None
+            )
         if self._delayed < self._delayed_max:
             self._delayed += 1
             try:
@@ -232,9 +246,9 @@ class WaitingRoom:
             finally:
                 self._delayed -= 1
 
-    def _ticket(self, request: web.Request) -> _Ticket | None:
+    def _read_ticket(self, request: web.Request) -> _Ticket | None:
         """Return the request's ticket, or None if it is missing, forged, expired or used."""
-        match = _TICKET.search(request.headers.get("Cookie", ""))
+        match = _TICKET_COOKIE.search(request.headers.get("Cookie", ""))
         if match is None or not hmac.compare_digest(match[2], self._signature(request, match[1])):
             return None
         ticket = _Ticket(*map(float, match[1].split("-")))
@@ -244,7 +258,7 @@ class WaitingRoom:
             else None
         )
 
-    def _set(self, request: web.Request, response: web.StreamResponse, ticket: _Ticket) -> None:
+    def _set_ticket(self, request: web.Request, response: web.StreamResponse, ticket: _Ticket) -> None:
         text = "-".join(str(float(field)) for field in ticket)
         value, secure = f"{text}_{self._signature(request, text)}", needs_secure(request, self._site.public_url)
         max_age = round(ticket.due_s - time.time()) + RETRY_GRACE_S

@@ -14,17 +14,17 @@ from services.contracts.users import AccountBody, AddressBody, ErasureBody, Sess
 from services.pages.presentation.data_export import export_account
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Page, Who
+from services.pages.serving.routing import Access, Page
 from services.pages.shop.checkout import saved_addresses
-from services.pages.shop.orders import ID
+from services.pages.shop.orders import ID_PATTERN
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 
-ORDERS_SHOWN: Final = 20
-_ME: Final = "/v1/users/me"
+ORDERS_PER_PAGE: Final = 20
+_ACCOUNT_PATH: Final = "/v1/users/me"
 
 
-async def _orders(visit: Visit, limit: int, after: str | None) -> paging.Page[OrderBody]:
+async def _fetch_orders(visit: Visit, limit: int, after: str | None) -> paging.Page[OrderBody]:
     assert visit.user is not None
     user_id = visit.user.user_id  # without this filter, staff would see everyone's orders
     return await visit.orders.get(
@@ -34,15 +34,15 @@ async def _orders(visit: Visit, limit: int, after: str | None) -> paging.Page[Or
 
 async def show_orders(visit: Visit) -> View:
     """Show the user's orders. The account navigation is rendered even if the order service is unavailable."""
-    page = await visit.optional(visit.orders, _orders(visit, ORDERS_SHOWN, visit.parameter("starting_after")))
+    page = await visit.optional(visit.orders, _fetch_orders(visit, ORDERS_PER_PAGE, visit.parameter("starting_after")))
     return View("shop/account_orders.html", page=page)
 
 
 async def show_credit(visit: Visit) -> View:
     after = visit.parameter("starting_after")
     credit, page = await asyncio.gather(
-        visit.users.get(f"{_ME}/credit", CreditBody),
-        visit.users.get(f"{_ME}/credit-entries", paging.Page[CreditEntryBody], starting_after=after),
+        visit.users.get(f"{_ACCOUNT_PATH}/credit", CreditBody),
+        visit.users.get(f"{_ACCOUNT_PATH}/credit-entries", paging.Page[CreditEntryBody], starting_after=after),
     )
     return View("shop/account_credit.html", balances=credit.balances, page=page)
 
@@ -57,18 +57,18 @@ async def show_addresses(visit: Visit) -> View:
 async def add_address(visit: Visit) -> str | web.Response:
     if visit.text("then") == "update":  # redisplay the form for the selected country
         return (await show_addresses(visit)).response(visit)
-    await visit.users.send("POST", f"{_ME}/addresses", visit.confirmed_address())
-    visit.say(N_("Address saved."))
+    await visit.users.send("POST", f"{_ACCOUNT_PATH}/addresses", visit.confirmed_address())
+    visit.flash(N_("Address saved."))
     return "/account/addresses"
 
 
 async def delete_address(visit: Visit) -> None:
-    await visit.users.send("DELETE", f"{_ME}/addresses/{visit.name('address')}")
-    visit.say(N_("Address deleted."))
+    await visit.users.send("DELETE", f"{_ACCOUNT_PATH}/addresses/{visit.name('address')}")
+    visit.flash(N_("Address deleted."))
 
 
 async def show_address(visit: Visit) -> View:
-    reply = await visit.users.send("GET", f"{_ME}/addresses/{visit.part('id')}")
+    reply = await visit.users.send("GET", f"{_ACCOUNT_PATH}/addresses/{visit.path_param('id')}")
     return View("shop/account_address.html", address=reply.decoded(AddressBody), etag=reply.headers["ETag"])
 
 
@@ -76,8 +76,10 @@ async def change_address(visit: Visit) -> str | web.Response:
     if visit.text("then") == "update":
         return (await show_address(visit)).response(visit)
     headers = {"If-Match": visit.header_value("etag")}
-    await visit.users.send("PUT", f"{_ME}/addresses/{visit.part('id')}", visit.confirmed_address(), headers=headers)
-    visit.say(N_("Address saved."))
+    await visit.users.send(
+        "PUT", f"{_ACCOUNT_PATH}/addresses/{visit.path_param('id')}", visit.confirmed_address(), headers=headers
+    )
+    visit.flash(N_("Address saved."))
     return "/account/addresses"
 
 
@@ -85,31 +87,35 @@ async def change_address(visit: Visit) -> str | web.Response:
 
 
 async def show_settings(visit: Visit) -> View:
-    me, sessions = await asyncio.gather(visit.users.send("GET", _ME), visit.users.get("/v1/sessions", SessionList))
-    account, etag = me.decoded(AccountBody), me.headers["ETag"]
+    reply, sessions = await asyncio.gather(
+        visit.users.send("GET", _ACCOUNT_PATH), visit.users.get("/v1/sessions", SessionList)
+    )
+    account, etag = reply.decoded(AccountBody), reply.headers["ETag"]
     return View("shop/account_settings.html", account=account, etag=etag, sessions=sessions.data)
 
 
 async def change_profile(visit: Visit) -> None:
     body = {"language": visit.reader.language, "name": visit.text("name")}
-    await visit.users.send("PATCH", _ME, body, headers={"If-Match": visit.header_value("etag")})
-    visit.say(N_("Your changes have been saved."))
+    await visit.users.send("PATCH", _ACCOUNT_PATH, body, headers={"If-Match": visit.header_value("etag")})
+    visit.flash(N_("Your changes have been saved."))
 
 
 async def change_password(visit: Visit) -> None:
     body = {name: visit.password(name) for name in ("old_password", "new_password")}
-    visit.take_session((await visit.users.send("POST", f"{_ME}/password", body)).decoded(SessionBody))
-    visit.say(N_("Your password has been changed, and your other devices have been signed out."))
+    visit.start_session((await visit.users.send("POST", f"{_ACCOUNT_PATH}/password", body)).decoded(SessionBody))
+    visit.flash(N_("Your password has been changed, and your other devices have been signed out."))
 
 
 async def change_email(visit: Visit) -> None:
-    await visit.users.send("POST", f"{_ME}/email", {"email": visit.text("email"), "password": visit.password()})
-    visit.say(N_("We have sent a confirmation link to your new email address."))
+    await visit.users.send(
+        "POST", f"{_ACCOUNT_PATH}/email", {"email": visit.text("email"), "password": visit.password()}
+    )
+    visit.flash(N_("We have sent a confirmation link to your new email address."))
 
 
 async def verify_email(visit: Visit) -> None:
     await visit.users.send("POST", "/v1/email-verifications")
-    visit.say(N_("We have emailed you a confirmation link."))
+    visit.flash(N_("We have emailed you a confirmation link."))
 
 
 async def show_confirmation(visit: Visit) -> View:
@@ -120,55 +126,57 @@ async def show_confirmation(visit: Visit) -> View:
 async def confirm_email(visit: Visit) -> str:
     await visit.users.send("POST", "/v1/email-confirmations", {"token": visit.text("token")})
     await visit.renew(is_optional=True)  # the new token tells the order service that the email is verified
-    visit.say(N_("Your email address has been verified."))
+    visit.flash(N_("Your email address has been verified."))
     return "/account/settings"
 
 
-async def end_session(visit: Visit) -> None:
+async def revoke_session(visit: Visit) -> None:
     await visit.users.send("DELETE", f"/v1/sessions/{visit.name('session')}")
-    visit.say(N_("The device has been signed out."))
+    visit.flash(N_("The device has been signed out."))
 
 
-async def end_other_sessions(visit: Visit) -> None:
+async def revoke_other_sessions(visit: Visit) -> None:
     await visit.users.send("DELETE", "/v1/sessions")
-    visit.say(N_("Your other devices have been signed out."))
+    visit.flash(N_("Your other devices have been signed out."))
 
 
 # --- export and erasure -----------------------------------------------------------------------------------------------
 
 
 async def show_data(visit: Visit) -> View:
-    credit = await visit.users.get(f"{_ME}/credit", CreditBody)
+    credit = await visit.users.get(f"{_ACCOUNT_PATH}/credit", CreditBody)
     invoicing = await visit.optional(visit.orders, visit.orders.find("/v1/invoicing", Invoicing))
-    balances = [one for one in credit.balances if one.available or one.held]
+    balances = [balance for balance in credit.balances if balance.available or balance.held]
     return View("shop/account_data.html", balances=balances, invoicing=invoicing)
 
 
-async def erase(visit: Visit) -> str:
-    erased = (await visit.users.send("POST", f"{_ME}/erasure", {"password": visit.password()})).decoded(ErasureBody)
-    visit.forget_user()
+async def erase_account(visit: Visit) -> str:
+    erasure = (await visit.users.send("POST", f"{_ACCOUNT_PATH}/erasure", {"password": visit.password()})).decoded(
+        ErasureBody
+    )
+    visit.clear_session()
     message = N_(
         "Your account has been deleted and will be removed from our backups by %(time)s. Details retained as "
         "evidence of paid orders will be deleted by %(later)s, unless a dispute is still open."
     )
-    visit.say(message, time=visit.reader.moment(erased.free_by), later=visit.reader.moment(erased.orders_free_by))
+    visit.flash(message, time=visit.reader.moment(erasure.free_by), later=visit.reader.moment(erasure.orders_free_by))
     return "/"
 
 
-_SETTINGS: Final = {
+_SETTINGS_ACTIONS: Final = {
     "profile": change_profile,
     "password": change_password,
     "email": change_email,
     "verify": verify_email,
-    "end": end_session,
-    "end-others": end_other_sessions,
+    "end": revoke_session,
+    "end-others": revoke_other_sessions,
 }
 PAGES: Final = [
-    Page("/account", show_orders, Who.SIGNED_IN),
-    Page("/account/credit", show_credit, Who.SIGNED_IN),
-    Page("/account/addresses", show_addresses, Who.SIGNED_IN, {"add": add_address, "delete": delete_address}),
-    Page(f"/account/addresses/{ID}", show_address, Who.SIGNED_IN, {"save": change_address}),
-    Page("/account/settings", show_settings, Who.SIGNED_IN, _SETTINGS),
-    Page("/account/email", show_confirmation, Who.SIGNED_IN, {"confirm": confirm_email}),
-    Page("/account/data", show_data, Who.SIGNED_IN, {"export": export_account, "erase": erase}),
+    Page("/account", show_orders, Access.SIGNED_IN),
+    Page("/account/credit", show_credit, Access.SIGNED_IN),
+    Page("/account/addresses", show_addresses, Access.SIGNED_IN, {"add": add_address, "delete": delete_address}),
+    Page(f"/account/addresses/{ID_PATTERN}", show_address, Access.SIGNED_IN, {"save": change_address}),
+    Page("/account/settings", show_settings, Access.SIGNED_IN, _SETTINGS_ACTIONS),
+    Page("/account/email", show_confirmation, Access.SIGNED_IN, {"confirm": confirm_email}),
+    Page("/account/data", show_data, Access.SIGNED_IN, {"export": export_account, "erase": erase_account}),
 ]

@@ -17,14 +17,14 @@ from services.pages.presentation.wording import N_, REFUSALS
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Page
 from services.pages.shop.paying import unpaid_order
-from services.pages.visitor.backend import Refusal, wrong_field
+from services.pages.visitor.backend import Refusal, invalid_field
 from services.pages.visitor.checkout_pass import fingerprint
 from services.pages.visitor.cookie import cart_fits
 from services.pages.visitor.visit import Visit
 from services.shared.http.admission import Stage
 
-_CODE: Final = re.compile(ONE_CODE)
-_NOT_ALL_STAYED: Final = N_("Some items are no longer available. Please review your cart.")
+_COUPON_CODE: Final = re.compile(ONE_CODE)
+_ITEMS_UNAVAILABLE: Final = N_("Some items are no longer available. Please review your cart.")
 
 
 def sku_path(sku: str) -> str:
@@ -48,7 +48,7 @@ async def read_cart(visit: Visit) -> CartBody | QuoteBody | None:
         # Drop an invalid coupon, because the service counts every lookup of an unknown code as a guess.
         visit.memory.coupon = ""
         if visit.refusal is None:
-            visit.say(REFUSALS[cart.problem])
+            visit.flash(REFUSALS[cart.problem])
         cart = await _priced_cart(visit)
     return cart
 
@@ -57,46 +57,46 @@ async def _priced_cart(visit: Visit) -> CartBody | QuoteBody | None:
     terms = {"country": visit.memory.country, "coupon": visit.memory.coupon}
     if re.fullmatch(METHOD_ID, visit.text("shipping_method")):  # only the checkout form has this field
         terms["shipping_method"] = visit.text("shipping_method")
-    cart = await (users_cart if visit.user is not None else _guests_cart)(visit, **terms)
+    cart = await (read_user_cart if visit.user is not None else _quote_guest_cart)(visit, **terms)
     if cart is not None and cart.problem is QuoteProblem.SHIPPING_METHOD_UNAVAILABLE:
         del visit.form["shipping_method"]
-        is_told = visit.refusal is not None and visit.refusal.code == cart.problem
-        if not is_told and visit.memory.country in ("", visit.text("quoted_country")):  # the country is unchanged
-            visit.say(REFUSALS[cart.problem])
+        is_reported = visit.refusal is not None and visit.refusal.code == cart.problem
+        if not is_reported and visit.memory.country in ("", visit.text("quoted_country")):  # the country is unchanged
+            visit.flash(REFUSALS[cart.problem])
         return await _priced_cart(visit)
     if cart is None or not cart.lines:
         return None
     visit.stock.update((line.sku, (line.available, time.monotonic())) for line in cart.lines if line.product_id)
     if visit.memory.checkout_pass is not None:
-        visit.memory.checkout_pass.note_priced(cart)
+        visit.memory.checkout_pass.record_priced_cart(cart)
     return cart
 
 
 async def read_countries(visit: Visit) -> CountriesBody:
-    return await visit.setting("/v1/countries", CountriesBody, is_always_cached=not visit.is_staff)
+    return await visit.get_shared("/v1/countries", CountriesBody, is_always_cached=not visit.is_staff)
 
 
-def served_with(cart: CartBody | QuoteBody | None, countries: CountriesBody) -> tuple[str, ...]:
+def served_countries(cart: CartBody | QuoteBody | None, countries: CountriesBody) -> tuple[str, ...]:
     """Return the countries in which the cart's items are sold. An empty tuple means all countries."""
     needs_shipping = cart is None or any(line.needs_shipping for line in cart.lines)
     return countries.served if needs_shipping else countries.served_without_shipping
 
 
-async def take_coupon(visit: Visit) -> None:
+async def apply_coupon(visit: Visit) -> None:
     """Apply the form's coupon, or clear it if the field is empty. Raises `Refusal` if it is not valid."""
     code = visit.text("coupon").upper()
     if code == visit.memory.coupon:
         return
-    if code and not _CODE.fullmatch(code):
+    if code and not _COUPON_CODE.fullmatch(code):
         raise Refusal("coupon_unknown")
-    before, visit.memory.coupon = visit.memory.coupon, code
+    previous, visit.memory.coupon = visit.memory.coupon, code
     cart = await _priced_cart(visit)
     if cart is not None and cart.problem is not None and cart.problem.startswith("coupon_"):
-        visit.memory.coupon = before
+        visit.memory.coupon = previous
         raise Refusal(cart.problem.value)
 
 
-async def users_cart(visit: Visit, **terms: str) -> CartBody | None:
+async def read_user_cart(visit: Visit, **terms: str) -> CartBody | None:
     """Return the user's cart, or None for a guest. `terms` are the quote parameters. Raises `Refusal`.
 
     Any guest cart is merged in first. It stays in the cookies until the merge completes, so an outage loses nothing. If
@@ -105,17 +105,17 @@ async def users_cart(visit: Visit, **terms: str) -> CartBody | None:
     if visit.user is None:
         return None
     cart = await _newest_cart(visit, terms)
-    _count(visit, cart)
+    _update_cart_count(visit, cart)
     if visit.memory.guest_cart:
-        held = _held(cart)
-        wanted = {sku: max(held.get(sku, 0), quantity) for sku, quantity in visit.memory.guest_cart.items()}
+        current = _quantities_by_sku(cart)
+        merged = {sku: max(current.get(sku, 0), quantity) for sku, quantity in visit.memory.guest_cart.items()}
         try:
-            cart = await _set_lines(visit, cart, wanted, skip_refused=True)
+            cart = await _set_lines(visit, cart, merged, skip_refused=True)
         except Refusal as refusal:
             if refusal.status not in (404, 409, 422):  # a retry may succeed
                 raise
-        if not wanted.items() <= _held(cart).items():
-            visit.say(_NOT_ALL_STAYED)
+        if not merged.items() <= _quantities_by_sku(cart).items():
+            visit.flash(_ITEMS_UNAVAILABLE)
         visit.memory.guest_cart = {}
         if any(terms.values()):
             cart = await _newest_cart(visit, terms)
@@ -126,54 +126,58 @@ async def show_cart(visit: Visit) -> View:
     if visit.parameter("first") and not visit.has_cookie:  # the browser rejected the cookie set by `add`
         visit.refusal = Refusal("no_cookie", 403)
     cart, countries, unpaid = await asyncio.gather(read_cart(visit), read_countries(visit), unpaid_order(visit))
-    return View("shop/cart.html", cart=cart, countries=countries, served=served_with(cart, countries), unpaid=unpaid)
+    return View(
+        "shop/cart.html", cart=cart, countries=countries, served=served_countries(cart, countries), unpaid=unpaid
+    )
 
 
 async def add(visit: Visit) -> str:
     """Add the form's variant to the cart. A guest cart is only validated when it is displayed."""
-    sku, more = visit.text("sku"), visit.number("quantity")
+    sku, quantity = visit.text("sku"), visit.number("quantity")
     sku_path(sku)  # validates the SKU
-    if more < 1:
-        raise wrong_field("quantity", "invalid_value")
-    cart = await users_cart(visit)
-    held = _held(cart) if visit.user is not None else visit.memory.guest_cart
-    await _set_lines(visit, cart, {sku: held.get(sku, 0) + more})
+    if quantity < 1:
+        raise invalid_field("quantity", "invalid_value")
+    cart = await read_user_cart(visit)
+    current = _quantities_by_sku(cart) if visit.user is not None else visit.memory.guest_cart
+    await _set_lines(visit, cart, {sku: current.get(sku, 0) + quantity})
     if visit.memory.checkout_pass is not None:
-        visit.memory.checkout_pass.goods = fingerprint({*held, sku})
-    visit.say(N_("Added to your cart."))
+        visit.memory.checkout_pass.goods = fingerprint({*current, sku})
+    visit.flash(N_("Added to your cart."))
     return "/cart" if visit.has_cookie else "/cart?first=1"
 
 
-async def refill(visit: Visit) -> str:
+async def reorder(visit: Visit) -> str:
     """Copy an order's items into the cart. For a product that is already there, the larger quantity wins."""
-    order, cart = await visit.orders.get(order_path(visit), OrderBody), await users_cart(visit)
-    held = _held(cart) if visit.user is not None else visit.memory.guest_cart
-    wanted = {line.sku: max(held.get(line.sku, 0), line.quantity) for line in order.lines}
-    cart = await _set_lines(visit, cart, wanted, skip_refused=True)
-    if cart is not None and not wanted.items() <= _held(cart).items():
-        visit.say(_NOT_ALL_STAYED)
+    order, cart = await visit.orders.get(order_path(visit), OrderBody), await read_user_cart(visit)
+    current = _quantities_by_sku(cart) if visit.user is not None else visit.memory.guest_cart
+    merged = {line.sku: max(current.get(line.sku, 0), line.quantity) for line in order.lines}
+    cart = await _set_lines(visit, cart, merged, skip_refused=True)
+    if cart is not None and not merged.items() <= _quantities_by_sku(cart).items():
+        visit.flash(_ITEMS_UNAVAILABLE)
     return "/cart"
 
 
 async def update(visit: Visit) -> str | None:
     """Save the whole cart form regardless of which button was pressed, so that no input is lost."""
-    cart, goes_on = await users_cart(visit), visit.text("then") == "checkout"
-    held = _held(cart) if cart is not None else dict(visit.memory.guest_cart)
+    cart, is_checkout = await read_user_cart(visit), visit.text("then") == "checkout"
+    current = _quantities_by_sku(cart) if cart is not None else dict(visit.memory.guest_cart)
     changed = {line.sku for line in cart.lines if line.problem is LineProblem.PRODUCT_CHANGED} if cart else set()
-    wanted = {sku: 0 if sku == visit.text("remove") else visit.number(f"pieces:{sku}", held[sku]) for sku in held}
+    requested = {
+        sku: 0 if sku == visit.text("remove") else visit.number(f"pieces:{sku}", current[sku]) for sku in current
+    }
     accepted = set() if visit.text("then") or visit.text("remove") else changed
-    removed = {sku: 0 for sku, quantity in wanted.items() if not quantity}
-    others = {sku: count for sku, count in wanted.items() if count and (count != held[sku] or sku in accepted)}
+    removed = {sku: 0 for sku, quantity in requested.items() if not quantity}
+    updated = {sku: count for sku, count in requested.items() if count and (count != current[sku] or sku in accepted)}
     if visit.memory.checkout_pass is not None:
-        visit.memory.checkout_pass.note_removal(held, held.keys() - removed)
-    for quantities in filter(None, (removed, others)):  # removals must apply even if another change is rejected
+        visit.memory.checkout_pass.record_removal(current, current.keys() - removed)
+    for quantities in filter(None, (removed, updated)):  # removals must apply even if another change is rejected
         cart = await _set_lines(visit, cart, quantities)
     if visit.text("country") in COUNTRIES and visit.text("country") != visit.text("quoted_country"):
         visit.memory.country = visit.text("country")
-    await take_coupon(visit)
-    if goes_on:
+    await apply_coupon(visit)
+    if is_checkout:
         return "/checkout"
-    visit.say(N_("Your cart has been updated."))
+    visit.flash(N_("Your cart has been updated."))
     return None
 
 
@@ -186,7 +190,7 @@ async def _set_lines(
     if max(quantities.values()) > QUANTITY_MAX:
         raise Refusal("too_many_pieces")
     if visit.user is None:
-        lines = {name: count for name, count in (visit.memory.guest_cart | quantities).items() if count}
+        lines = {sku: count for sku, count in (visit.memory.guest_cart | quantities).items() if count}
         if len(lines) > LINES_MAX or not cart_fits(lines):
             raise Refusal("too_many_lines", 409)
         visit.memory.guest_cart, visit.memory.cart_units = lines, sum(lines.values())
@@ -196,7 +200,7 @@ async def _set_lines(
         cart = (await visit.orders.send("POST", "/v1/carts", headers={"Idempotency-Key": key})).decoded(CartBody)
     body = {"lines": _as_lines(quantities), "skip_refused": skip_refused}
     cart = (await visit.orders.send("PATCH", f"/v1/carts/{cart.id}", body)).decoded(CartBody)
-    _count(visit, cart)
+    _update_cart_count(visit, cart)
     return cart
 
 
@@ -210,11 +214,11 @@ async def _newest_cart(visit: Visit, terms: dict[str, str]) -> CartBody | None:
     return cart if cart is not None and cart.state is CartState.ACTIVE else None
 
 
-async def _guests_cart(visit: Visit, **terms: str) -> QuoteBody | None:
+async def _quote_guest_cart(visit: Visit, **terms: str) -> QuoteBody | None:
     """Request a quote for the guest cart, or return None if it is empty."""
     lines, units = _as_lines(visit.memory.guest_cart), sum(visit.memory.guest_cart.values())
     if visit.user is None and units < visit.memory.cart_units:  # the browser dropped some of the cart cookies
-        visit.say(_NOT_ALL_STAYED)
+        visit.flash(_ITEMS_UNAVAILABLE)
         visit.memory.cart_units = units
     body = {"lines": lines, **{name: value for name, value in terms.items() if value}}
     return (await visit.orders.send("POST", "/v1/quote", body)).decoded(QuoteBody) if lines else None
@@ -224,11 +228,11 @@ def _as_lines(quantities: dict[str, int]) -> list[LineItem]:
     return [LineItem(sku, quantity) for sku, quantity in quantities.items()]
 
 
-def _held(cart: CartBody | QuoteBody | None) -> dict[str, int]:
+def _quantities_by_sku(cart: CartBody | QuoteBody | None) -> dict[str, int]:
     return {line.sku: line.quantity for line in cart.lines} if cart is not None else {}
 
 
-def _count(visit: Visit, cart: CartBody | None) -> None:
+def _update_cart_count(visit: Visit, cart: CartBody | None) -> None:
     visit.memory.cart_units = sum(line.quantity for line in cart.lines) if cart is not None else 0
 
 

@@ -23,8 +23,14 @@ from services.contracts.users import AccountBody, AddressBody
 from services.pages.presentation.wording import BILLING, N_
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Page, redirect
-from services.pages.shop.cart import read_cart, read_countries, served_with, show_cart, take_coupon
-from services.pages.shop.paying import after_paying, chosen_payment, order_and_wait, unpaid_order, ways_to_pay
+from services.pages.shop.cart import apply_coupon, read_cart, read_countries, served_countries, show_cart
+from services.pages.shop.paying import (
+    order_and_wait,
+    payment_options,
+    selected_payment,
+    unpaid_order,
+    url_after_payment,
+)
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import ADDRESS_FIELDS, Visit
 from services.shared.api import paging
@@ -36,7 +42,7 @@ async def saved_addresses(visit: Visit) -> list[AddressBody]:
     return (await visit.users.get("/v1/users/me/addresses", paging.Page[AddressBody], limit=100)).data
 
 
-async def _known_of_user(visit: Visit) -> tuple[list[AddressBody] | None, AccountBody | None]:
+async def _read_user_details(visit: Visit) -> tuple[list[AddressBody] | None, AccountBody | None]:
     """Return the saved addresses and the account. Both are None for guests, or if the user service is unavailable."""
     if visit.user is None:
         return None, None
@@ -48,13 +54,15 @@ async def _known_of_user(visit: Visit) -> tuple[list[AddressBody] | None, Accoun
 
 async def show_checkout(visit: Visit) -> View | web.Response:
     """Show the checkout form. If the user service is unavailable, the address must be entered manually."""
-    countries, (saved, account) = await asyncio.gather(read_countries(visit), _known_of_user(visit))
+    countries, (saved, account) = await asyncio.gather(read_countries(visit), _read_user_details(visit))
     if not visit.memory.country:
-        known = (one.country for one in saved or () if not countries.served or one.country in countries.served)
-        visit.memory.country = next(known, "")
+        candidates = (
+            address.country for address in saved or () if not countries.served or address.country in countries.served
+        )
+        visit.memory.country = next(candidates, "")
     cart = await read_cart(visit)
-    served = served_with(cart, countries)
-    addresses = [one for one in saved or () if not served or one.country in served]
+    served = served_countries(cart, countries)
+    addresses = [address for address in saved or () if not served or address.country in served]
     # The customer pressed Back on the bank's site.
     if cart is None and (unpaid := await unpaid_order(visit)) is not None:
         return redirect(f"/orders/{unpaid.id}")
@@ -68,23 +76,23 @@ async def show_checkout(visit: Visit) -> View | web.Response:
         country=country,
         served=served,
         addresses=addresses,
-        proposed=next((one for one in addresses if one.country == country), None),
-        as_choice=_as_choice,
+        proposed=next((address for address in addresses if address.country == country), None),
+        as_choice=_encode_address,
         account=account,
-        goods=_goods(cart),
+        goods=_cart_fields(cart),
         note_chars_max=NOTE_CHARS_MAX,
-        ways=await ways_to_pay(visit, cart.total or 0, cart.currency or "", as_guest=visit.user is None),
+        ways=await payment_options(visit, cart.total or 0, cart.currency or "", as_guest=visit.user is None),
     )
 
 
-def _goods(cart: CartBody | QuoteBody) -> dict[str, object]:
+def _cart_fields(cart: CartBody | QuoteBody) -> dict[str, object]:
     """Return the hidden fields that identify the displayed cart. A guest cart has no version, so its lines are used."""
     if isinstance(cart, CartBody):
         return {"cart_id": cart.id, "cart_version": cart.version}
     return {f"pieces:{line.sku}": line.quantity for line in cart.lines}
 
 
-def _as_choice(address: PostalAddress) -> str:
+def _encode_address(address: PostalAddress) -> str:
     """Encode a saved address as a radio button value, so that ordering does not depend on the user service."""
     return msgspec.json.encode({name: getattr(address, name) for name in ADDRESS_FIELDS}).decode()
 
@@ -93,7 +101,7 @@ def _is_new_address(visit: Visit) -> bool:
     return visit.text("address") in ("", "new")
 
 
-def _ship_to(visit: Visit) -> dict[str, str]:
+def _shipping_address(visit: Visit) -> dict[str, str]:
     if _is_new_address(visit):
         return visit.address()
     try:
@@ -104,18 +112,18 @@ def _ship_to(visit: Visit) -> dict[str, str]:
 
 async def submit(visit: Visit) -> str | web.Response:
     """Place the order, or redisplay the form if the country, coupon or shipping method has changed."""
-    ship_to = _ship_to(visit)
+    ship_to = _shipping_address(visit)
     if (country := ship_to.get("country", "")) in COUNTRIES:
         visit.memory.country = country
     is_update = visit.text("then") == "update"
-    is_other_coupon = visit.text("coupon").upper() != visit.text("quoted_coupon")
-    if is_update or is_other_coupon:
-        await take_coupon(visit)
+    coupon_changed = visit.text("coupon").upper() != visit.text("quoted_coupon")
+    if is_update or coupon_changed:
+        await apply_coupon(visit)
     if is_update:
-        shown = await show_checkout(visit)
-        return shown.response(visit) if isinstance(shown, View) else shown
-    is_other_country = country in COUNTRIES and visit.text("quoted_country") not in ("", country)
-    if is_other_country or is_other_coupon or not visit.text("total"):
+        result = await show_checkout(visit)
+        return result.response(visit) if isinstance(result, View) else result
+    country_changed = country in COUNTRIES and visit.text("quoted_country") not in ("", country)
+    if country_changed or coupon_changed or not visit.text("total"):
         raise Refusal("not_quoted", 409)
     if visit.text("shipping_method") != visit.text("quoted_shipping"):
         raise Refusal("shipping_not_quoted", 409)
@@ -147,7 +155,7 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
     if visit.text("shipping_method"):
         body["shipping_method"] = visit.text("shipping_method")
     if visit.text("way"):
-        body["payment"] = chosen_payment(visit, "{order_id}")
+        body["payment"] = selected_payment(visit, "{order_id}")
     if visit.text("cart_id"):
         cart = {name: visit.number(name) for name in ("cart_id", "cart_version")}
         reply = await order_and_wait(visit, "/v1/orders", body | cart)
@@ -156,24 +164,24 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
             await visit.command("/v1/carts")
     else:
         reply = await order_and_wait(visit, "/v1/guest-orders", body | {"lines": visit.quantities()})
-        placed = reply.decoded(GuestOrderBody)
-        order = placed.order
-        visit.keep_order_token(order.id, placed.token)
+        guest_order = reply.decoded(GuestOrderBody)
+        order = guest_order.order
+        visit.store_order_token(order.id, guest_order.token)
     memory = visit.memory  # another tab may have added items to the guest cart
     memory.guest_cart = dict(Counter(memory.guest_cart) - Counter({line.sku: line.quantity for line in order.lines}))
     memory.cart_units, memory.coupon, memory.last_order = sum(memory.guest_cart.values()), "", order.id
     memory.checkout_pass = None
-    visit.say(N_("Thank you! Your order has been placed."))
+    visit.flash(N_("Thank you! Your order has been placed."))
     if _is_new_address(visit) and visit.text("save") and "Idempotent-Replayed" not in reply.headers:
         saved = None
         with suppress(Refusal):
             saved = await visit.optional(visit.users, visit.users.send("POST", "/v1/users/me/addresses", ship_to))
         if saved is None:
-            visit.say(N_("Your order has been placed, but we could not save the address to your account."))
+            visit.flash(N_("Your order has been placed, but we could not save the address to your account."))
     if order.total and order.state is not OrderState.CONFIRMED:
         if "payment" in body:
-            return await after_paying(visit, order.id, 1, wait_s=0)
-        visit.say(N_("Your order has been placed and is awaiting payment."))
+            return await url_after_payment(visit, order.id, 1, wait_s=0)
+        visit.flash(N_("Your order has been placed and is awaiting payment."))
     return f"/orders/{order.id}"
 
 

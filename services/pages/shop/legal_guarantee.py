@@ -12,25 +12,25 @@ from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.shared.language import shop_language
 
-NOTICES: Final = "/v1/shop/guarantee-notices"
+NOTICES_PATH: Final = "/v1/shop/guarantee-notices"
 
 
 async def show_guarantee(visit: Visit) -> View:
     """Show the notice in the visitor's language, falling back to the shop's language, English, and then any other."""
     if not visit.shop.is_in_eu:
         raise Refusal("not_found", 404)
-    languages = await visit.orders.get(NOTICES, list[str])
+    languages = await visit.orders.get(NOTICES_PATH, list[str])
     preferred = (visit.reader.language, shop_language(), "en", *languages)
     language = next((code for code in preferred if code in languages), "")
     return View("shop/legal_guarantee.html", canonical="/legal-guarantee", language=language)
 
 
-async def read_notice(visit: Visit) -> web.Response:
-    reply = await visit.orders.send("GET", f"{NOTICES}/{visit.part('language')}")
+async def serve_notice(visit: Visit) -> web.Response:
+    reply = await visit.orders.send("GET", f"{NOTICES_PATH}/{visit.path_param('language')}")
     return web.Response(body=reply.body, content_type="image/webp", headers={"Cache-Control": "public, max-age=300"})
 
 
 PAGES: Final = [
     Page("/legal-guarantee", show_guarantee, shared=()),
-    Page("/legal-guarantee/{language:[a-z][a-z]}", read_notice, shared=(), is_file=True),
+    Page("/legal-guarantee/{language:[a-z][a-z]}", serve_notice, shared=(), is_file=True),
 ]

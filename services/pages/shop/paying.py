@@ -26,11 +26,11 @@ from services.pages.visitor.backend import Refusal, Reply
 from services.pages.visitor.visit import Visit
 from services.shared.http.in_flight import release_slot
 
-_RESULT_WITHIN_S: Final = 4  # a provider usually responds within two seconds
-_PLACED_WITHIN_S: Final = 0.25  # a call that takes longer is assumed to be waiting for the provider
+_RESULT_TIMEOUT_S: Final = 4  # a provider usually responds within two seconds
+_RELEASE_SLOT_AFTER_S: Final = 0.25  # a call that takes longer is assumed to be waiting for the provider
 
 
-class Way(NamedTuple):
+class PaymentOption(NamedTuple):
     """A translated payment choice. `value` is `PROVIDER` or `PROVIDER:TOKEN`."""
 
     value: str
@@ -40,42 +40,51 @@ class Way(NamedTuple):
     is_test: bool = False
 
 
-async def ways_to_pay(visit: Visit, amount: int, currency: str, *, as_guest: bool) -> list[Way]:
+async def payment_options(visit: Visit, amount: int, currency: str, *, as_guest: bool) -> list[PaymentOption]:
     """Return the visitor's payment options for an amount in minor units. Raises `Refusal`.
 
     Insufficient store credit is listed last as a disabled option, with an explanation.
     """
     if not amount:
         return []
-    text, ways, too_small = visit.reader.text, list[Way](), list[Way]()
+    translate, options, disabled = visit.reader.text, list[PaymentOption](), list[PaymentOption]()
     path = f"/v1/payment-methods?amount={amount}&currency={currency}"
-    for one in await visit.setting(path, list[PaymentMethodBody], is_always_cached=True):
-        title, cards = visit.reader.translated(one.title), visit.site.test_cards.get(one.provider)
+    for method in await visit.get_shared(path, list[PaymentMethodBody], is_always_cached=True):
+        title, cards = visit.reader.translated(method.title), visit.site.test_cards.get(method.provider)
         # Token providers without test cards are skipped, because they need their own form to tokenise a card.
         if cards:
-            ways += [
-                Way(f"{one.provider}:{card.token}", f"{title} •••• {card.last_digits}", text(card.effect), is_test=True)
+            options += [
+                PaymentOption(
+                    f"{method.provider}:{card.token}",
+                    f"{title} •••• {card.last_digits}",
+                    translate(card.effect),
+                    is_test=True,
+                )
                 for card in cards
             ]
-        elif one.provider == credit.PROVIDER and (available := await _credit(visit, currency)) < amount:
+        elif method.provider == credit.PROVIDER and (available := await _available_credit(visit, currency)) < amount:
             if available > 0:
-                has = visit.reader.money(available, currency)
-                effect = text(N_("Your balance is %(amount)s. Store credit must cover the whole order."), amount=has)
-                too_small.append(Way(one.provider, title, effect, is_usable=False))
-        elif one.flow is not PaymentFlow.TOKEN and not (as_guest and one.flow.needs_account):
-            ways.append(Way(one.provider, title, text(PAYMENT_FLOWS[one.flow]), is_test=cards is not None))
-    return ways + too_small if ways else []
+                balance = visit.reader.money(available, currency)
+                description = translate(
+                    N_("Your balance is %(amount)s. Store credit must cover the whole order."), amount=balance
+                )
+                disabled.append(PaymentOption(method.provider, title, description, is_usable=False))
+        elif method.flow is not PaymentFlow.TOKEN and not (as_guest and method.flow.needs_account):
+            options.append(
+                PaymentOption(method.provider, title, translate(PAYMENT_FLOWS[method.flow]), is_test=cards is not None)
+            )
+    return options + disabled if options else []
 
 
-async def _credit(visit: Visit, currency: str) -> int:
+async def _available_credit(visit: Visit, currency: str) -> int:
     """Return the visitor's store credit in minor units, or 0 if the user service is unavailable."""
     if visit.user is None:
         return 0
-    found = await visit.optional(visit.users, visit.users.get("/v1/users/me/credit", credit.CreditBody))
-    return sum(one.available for one in found.balances if one.currency == currency) if found else 0
+    body = await visit.optional(visit.users, visit.users.get("/v1/users/me/credit", credit.CreditBody))
+    return sum(balance.available for balance in body.balances if balance.currency == currency) if body else 0
 
 
-def chosen_payment(visit: Visit, order_id: str) -> dict[str, str]:
+def selected_payment(visit: Visit, order_id: str) -> dict[str, str]:
     """Return the request body for the payment option selected in the form."""
     provider, _, token = visit.text("way").partition(":")
     return {"provider": provider, "token": token, "return_url": f"{visit.origin}/orders/{order_id}/from-bank"}
@@ -100,80 +109,80 @@ async def unpaid_order(visit: Visit) -> OrderBody | None:
 
 
 async def pay(visit: Visit) -> str:
-    reply = await visit.command(order_path(visit, "/payments"), chosen_payment(visit, visit.part("id")))
+    reply = await visit.command(order_path(visit, "/payments"), selected_payment(visit, visit.path_param("id")))
     payment = reply.decoded(PaymentBody)
-    return await after_paying(visit, payment.order_id, payment.attempt, wait_s=_RESULT_WITHIN_S)
+    return await url_after_payment(visit, payment.order_id, payment.attempt, wait_s=_RESULT_TIMEOUT_S)
 
 
 async def order_and_wait(visit: Visit, path: str, body: dict[str, object]) -> Reply:
     """Place an order, and wait a few seconds for the result of its payment in the same call. Raises `Refusal`."""
-    release = asyncio.get_running_loop().call_later(_PLACED_WITHIN_S, release_slot, visit.request)
+    timer = asyncio.get_running_loop().call_later(_RELEASE_SLOT_AFTER_S, release_slot, visit.request)
     try:
-        return await visit.command(f"{path}?wait={_RESULT_WITHIN_S}", body)
+        return await visit.command(f"{path}?wait={_RESULT_TIMEOUT_S}", body)
     finally:
-        release.cancel()
+        timer.cancel()
 
 
-async def after_paying(visit: Visit, order_id: int, attempt: int, *, wait_s: int) -> str:
+async def url_after_payment(visit: Visit, order_id: int, attempt: int, *, wait_s: int) -> str:
     """Wait up to `wait_s` for a payment's result, and return the URL to send the customer to."""
-    payment = await _result(visit, order_id, attempt, wait_s)
+    payment = await _wait_for_result(visit, order_id, attempt, wait_s)
     if payment is not None and payment.state is PaymentState.FAILED:
         visit.memory.notice = ""  # the order page reports the failure
-    return f"/orders/{order_id}{'/to-bank' if _bank_address(payment) else ''}"
+    return f"/orders/{order_id}{'/to-bank' if _bank_url(payment) else ''}"
 
 
-def _bank_address(payment: PaymentBody | None) -> str:
+def _bank_url(payment: PaymentBody | None) -> str:
     """Return the external URL at which the customer must complete the payment, or an empty string."""
     if payment is None or payment.state is not PaymentState.REQUIRES_ACTION or payment.flow is PaymentFlow.QR:
         return ""
-    address = payment.action_url or ""
-    return address if re.fullmatch(r"https?://[!-~]+", address) else ""
+    url = payment.action_url or ""
+    return url if re.fullmatch(r"https?://[!-~]+", url) else ""
 
 
-async def _result(
-    visit: Visit, order_id: int, attempt: int, wait_s: int, *, was_at_bank: bool = False
+async def _wait_for_result(
+    visit: Visit, order_id: int, attempt: int, wait_s: int, *, is_returning: bool = False
 ) -> PaymentBody | None:
     """Return a payment once it has a result or `wait_s` has elapsed, or None if the request fails.
 
     With `is_returning`, the customer is back from the bank, so also wait for `requires_action` to change.
     """
-    path, wait = f"/v1/orders/{order_id}/payments/{attempt}", {"wait": wait_s}
+    path, query = f"/v1/orders/{order_id}/payments/{attempt}", {"wait": wait_s}
     release_slot(visit.request)  # a slow provider must not keep other customers waiting
     with suppress(Refusal):  # the payment continues regardless, and the order page shows its state
-        reply = await visit.orders.send("GET", path, parameters=wait)
-        if was_at_bank and reply.decoded(PaymentBody).state is PaymentState.REQUIRES_ACTION:
+        reply = await visit.orders.send("GET", path, parameters=query)
+        if is_returning and reply.decoded(PaymentBody).state is PaymentState.REQUIRES_ACTION:
             changed = await visit.orders.send(
-                "GET", path, parameters=wait, headers={"If-None-Match": reply.headers["ETag"]}
+                "GET", path, parameters=query, headers={"If-None-Match": reply.headers["ETag"]}
             )
             reply = changed if changed.body else reply
         return reply.decoded(PaymentBody)
     return None
 
 
-async def _newest_payment(visit: Visit) -> PaymentBody | None:
+async def _latest_payment(visit: Visit) -> PaymentBody | None:
     payments = await visit.orders.get(order_path(visit, "/payments"), list[PaymentBody])
     return payments[-1] if payments else None
 
 
 async def go_to_bank(visit: Visit) -> web.Response:
     """Send the customer to the bank. This uses `Refresh` because the CSP blocks off-site redirects after a form."""
-    address = _bank_address(await _newest_payment(visit))
-    if not address:
-        return redirect(f"/orders/{visit.part('id')}")
+    url = _bank_url(await _latest_payment(visit))
+    if not url:
+        return redirect(f"/orders/{visit.path_param('id')}")
     visit.memory.notice = ""
-    response = View("shop/to_bank.html", address=address).response(visit)
-    response.headers["Refresh"] = f"0; url={address}"
+    response = View("shop/to_bank.html", address=url).response(visit)
+    response.headers["Refresh"] = f"0; url={url}"
     return response
 
 
-async def come_from_bank(visit: Visit) -> web.Response:
+async def return_from_bank(visit: Visit) -> web.Response:
     """Trigger an immediate status check with the provider. This is safe on GET because it has no other effect."""
-    payment = await _newest_payment(visit)
+    payment = await _latest_payment(visit)
     if payment is not None:
         path = order_path(visit, f"/payments/{payment.attempt}/complete")
         if payment.state is PaymentState.REQUIRES_ACTION:
             await visit.orders.send("POST", path, headers={"Idempotency-Key": visit.new_key()})
-        result = await _result(visit, payment.order_id, payment.attempt, _RESULT_WITHIN_S, was_at_bank=True)
+        result = await _wait_for_result(visit, payment.order_id, payment.attempt, _RESULT_TIMEOUT_S, is_returning=True)
         if result is not None and result.state is PaymentState.CAPTURED:
-            visit.say(N_("Thank you! We have received your payment."))
-    return redirect(f"/orders/{visit.part('id')}")
+            visit.flash(N_("Thank you! We have received your payment."))
+    return redirect(f"/orders/{visit.path_param('id')}")

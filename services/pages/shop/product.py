@@ -19,7 +19,7 @@ from markupsafe import Markup
 from services.contracts.catalogue.descriptions import plain_text
 from services.contracts.catalogue.product_lists import ProductList, ProductSummary
 from services.contracts.catalogue.products import TEXT_CHARS_MAX, CategoryBody, ProductBody, VariantBody, escaped
-from services.pages.serving.rendering import IMAGE_CACHING, View
+from services.pages.serving.rendering import IMAGE_CACHE_CONTROL, View
 from services.pages.serving.routing import Moved, Page, redirect
 from services.pages.shop import cart
 from services.pages.shop.paying import unpaid_order
@@ -30,7 +30,7 @@ from services.shared.http.admission import Stage
 
 _SUMMARY_CHARS_MAX: Final = 300  # more than search engines display
 _SUMMARY_HTML_CHARS: Final = 2000  # HTML parsed for the summary; parsing all of it can cost more than the page
-_RELATED_SHOWN: Final = 4  # one row
+_RELATED_MAX: Final = 4  # one row
 
 
 class Choice(NamedTuple):
@@ -44,15 +44,15 @@ class Choice(NamedTuple):
     is_exact: bool
 
 
-def choices(variants: list[VariantBody], chosen: VariantBody, option: int) -> list[Choice]:
+def option_choices(variants: list[VariantBody], selected: VariantBody, option: int) -> list[Choice]:
     """Return the choices for the option at index `option`.
 
     Each links to the variant closest to the selected one. Ties favour variants that are in stock.
     """
 
     def distance(variant: VariantBody) -> tuple[int, bool]:
-        pairs = enumerate(zip(variant.options, chosen.options, strict=True))
-        return sum(one != other for place, (one, other) in pairs if place != option), variant.available == 0
+        pairs = enumerate(zip(variant.options, selected.options, strict=True))
+        return sum(value != other for index, (value, other) in pairs if index != option), variant.available == 0
 
     by_value: dict[str, list[VariantBody]] = {}
     for variant in variants:
@@ -63,57 +63,61 @@ def choices(variants: list[VariantBody], chosen: VariantBody, option: int) -> li
 
 async def read_categories(visit: Visit) -> list[CategoryBody]:
     """Return all categories, parents before their children. Raises `Refusal`."""
-    return (await visit.setting("/v1/categories", paging.Page[CategoryBody])).data
+    return (await visit.get_shared("/v1/categories", paging.Page[CategoryBody])).data
 
 
 async def show_product(visit: Visit) -> View:
     """Show a product by its handle, falling back to a SKU lookup because people copy SKUs from labels."""
-    handle = visit.part("handle").encode(errors="replace").decode()  # the URL may contain invalid UTF-8
+    handle = visit.path_param("handle").encode(errors="replace").decode()  # the URL may contain invalid UTF-8
     product, countries = await asyncio.gather(
         visit.orders.find(f"/v1/catalogue/handles/{escaped(handle)}", ProductBody), cart.read_countries(visit)
     )
     has_moved = product is not None and product.handle != handle
-    wanted = visit.text("sku") or visit.parameter("sku")
+    requested_sku = visit.text("sku") or visit.parameter("sku")
     if product is None:
-        sold = await cart.read_sku(visit, handle)
-        product = await visit.orders.get(f"/v1/catalogue/products/{sold.product_id}", ProductBody)
-        wanted = wanted or sold.sku
+        item = await cart.read_sku(visit, handle)
+        product = await visit.orders.get(f"/v1/catalogue/products/{item.product_id}", ProductBody)
+        requested_sku = requested_sku or item.sku
     variants = [variant for variant in product.variants if variant.is_active]  # staff also receive inactive variants
     if not (product.is_active and variants):
         raise Refusal("not_found", 404)
     canonical = f"/products/{escaped(product.handle)}"
     if has_moved and not visit.form:  # redirecting a rejected form would lose its error
-        raise Moved(f"{canonical}?{urlencode({'sku': wanted}, errors='replace')}" if wanted else canonical)
-    chosen = min(variants, key=lambda variant: (variant.sku != wanted, variant.available == 0))
-    unpaid = await unpaid_order(visit) if chosen.available == 0 else None
-    has_last_unit = unpaid and not unpaid.is_unreserved and any(line.sku == chosen.sku for line in unpaid.lines)
-    shown = visit.parameter("image") or chosen.picture
+        raise Moved(
+            f"{canonical}?{urlencode({'sku': requested_sku}, errors='replace')}" if requested_sku else canonical
+        )
+    selected = min(variants, key=lambda variant: (variant.sku != requested_sku, variant.available == 0))
+    unpaid = await unpaid_order(visit) if selected.available == 0 else None
+    reserves_last_unit = unpaid and not unpaid.is_unreserved and any(line.sku == selected.sku for line in unpaid.lines)
+    image_hash = visit.parameter("image") or selected.picture
     deepest = max(product.categories, key=lambda category: len(category.path), default=None)
-    category_path, related = await asyncio.gather(_category_path(visit, deepest), _related(visit, product, deepest))
+    category_path, related = await asyncio.gather(
+        _category_path(visit, deepest), _related_products(visit, product, deepest)
+    )
     return View(
         "shop/product.html",
         canonical=canonical,
         product=product,
-        variant=chosen,
-        is_gone=wanted not in ("", chosen.sku),
-        options=[(place, choices(variants, chosen, place)) for place in range(len(product.options))],
-        image=min(product.pictures, key=lambda image: image.hash != shown, default=None),
+        variant=selected,
+        is_gone=requested_sku not in ("", selected.sku),
+        options=[(index, option_choices(variants, selected, index)) for index in range(len(product.options))],
+        image=min(product.pictures, key=lambda image: image.hash != image_hash, default=None),
         category_path=category_path,
         related=related,
-        description=_cleaned(product.description),
-        summary=_summary(product.description),
-        unpaid=unpaid if has_last_unit else None,
+        description=_sanitise(product.description),
+        summary=_summarise(product.description),
+        unpaid=unpaid if reserves_last_unit else None,
         countries=countries,
     )
 
 
-def _summary(description: str) -> str:
+def _summarise(description: str) -> str:
     next_tag = description.find("<", _SUMMARY_HTML_CHARS)
     return plain_text(description if next_tag < 0 else description[:next_tag])[:_SUMMARY_CHARS_MAX]
 
 
 @lru_cache(64)  # the parser is slow for thousands of open tags
-def _cleaned(description: str) -> Markup:
+def _sanitise(description: str) -> Markup:
     """Sanitise a description again, so that a compromised order service cannot inject a form.
 
     All headings become `h2`, because screen readers expect no heading level to be skipped.
@@ -121,39 +125,39 @@ def _cleaned(description: str) -> Markup:
     return Markup(re.sub(r"<(/?)h[1-6]\b", r"<\1h2", nh3.clean(description)))  # noqa: S704
 
 
-async def _related(visit: Visit, product: ProductBody, category: CategoryBody | None) -> list[ProductSummary]:
+async def _related_products(visit: Visit, product: ProductBody, category: CategoryBody | None) -> list[ProductSummary]:
     """Return the newest other products in a category, in-stock ones first.
 
     The list is empty if search is unavailable or slow, because the page works without it.
     """
     if category is None:
         return []
-    query = f"category={category.id}&sort=newest&limit={2 * _RELATED_SHOWN}&is_active=true&allow_partial=true"
-    reading = visit.setting(f"/v1/products?{query}", ProductList, is_always_cached=True)
-    found = await visit.optional(None, reading)
-    others = [one for one in found.data if one.id != product.id] if found else []
-    return sorted(others, key=lambda one: one.available == 0)[:_RELATED_SHOWN]
+    query = f"category={category.id}&sort=newest&limit={2 * _RELATED_MAX}&is_active=true&allow_partial=true"
+    search = visit.get_shared(f"/v1/products?{query}", ProductList, is_always_cached=True)
+    results = await visit.optional(None, search)
+    others = [other for other in results.data if other.id != product.id] if results else []
+    return sorted(others, key=lambda other: other.available == 0)[:_RELATED_MAX]
 
 
 async def _category_path(visit: Visit, deepest: CategoryBody | None) -> list[CategoryBody]:
     """Return a category and its ancestors, root first."""
     if deepest is None or not deepest.parent_id:
         return [deepest] if deepest else []
-    above = {deepest.path[:depth] for depth in range(len(deepest.path))}
-    return [*(category for category in await read_categories(visit) if category.path in above), deepest]
+    ancestor_paths = {deepest.path[:depth] for depth in range(len(deepest.path))}
+    return [*(category for category in await read_categories(visit) if category.path in ancestor_paths), deepest]
 
 
 async def show_variant(visit: Visit) -> web.Response:
     """Redirect a SKU to its product page. Cart lines link here because they do not include the handle."""
-    sold = await cart.read_sku(visit, visit.parameter("sku"))
-    return redirect(f"/products/{escaped(sold.handle)}?{urlencode({'sku': sold.sku})}")
+    item = await cart.read_sku(visit, visit.parameter("sku"))
+    return redirect(f"/products/{escaped(item.handle)}?{urlencode({'sku': item.sku})}")
 
 
-async def read_image(visit: Visit) -> web.Response:
+async def serve_image(visit: Visit) -> web.Response:
     """Proxy an image from the order service."""
-    reply = await visit.orders.send("GET", f"/v1/pictures/{visit.part('hash')}/{visit.part('size')}")
+    reply = await visit.orders.send("GET", f"/v1/pictures/{visit.path_param('hash')}/{visit.path_param('size')}")
     # Never forward the content type: a compromised order service could return HTML with a script.
-    return web.Response(body=reply.body, content_type="image/webp", headers={"Cache-Control": IMAGE_CACHING})
+    return web.Response(body=reply.body, content_type="image/webp", headers={"Cache-Control": IMAGE_CACHE_CONTROL})
 
 
 PAGES: Final = [
@@ -165,5 +169,5 @@ PAGES: Final = [
         stage=Stage.CART,
     ),
     Page("/variant", show_variant),
-    Page("/pictures/{hash:[A-Za-z0-9_-]{1,64}}/{size:small|large}", read_image, is_file=True),
+    Page("/pictures/{hash:[A-Za-z0-9_-]{1,64}}/{size:small|large}", serve_image, is_file=True),
 ]

@@ -16,7 +16,7 @@ from services.contracts.currencies import decimal_text
 from services.contracts.home import HomeBody
 from services.contracts.shop import logo_hash
 from services.pages.presentation.product_list import PARAMETERS, read_listing
-from services.pages.serving.rendering import IMAGE_CACHING, View
+from services.pages.serving.rendering import IMAGE_CACHE_CONTROL, View
 from services.pages.serving.routing import Page
 from services.pages.shop import cart
 from services.pages.visitor.backend import Refusal
@@ -29,7 +29,7 @@ async def show_home(visit: Visit) -> View:
         return await show_products(visit)
     is_active = "true" if visit.is_staff else None
     listing = await read_listing(visit, is_active=is_active, sort=Sort.NEWEST, sold_out_last="true")
-    home, countries = await asyncio.gather(visit.setting("/v1/shop/home", HomeBody), cart.read_countries(visit))
+    home, countries = await asyncio.gather(visit.get_shared("/v1/shop/home", HomeBody), cart.read_countries(visit))
     return View("shop/products.html", canonical="/", home=home, listing=listing, category=None, countries=countries)
 
 
@@ -38,7 +38,7 @@ async def show_products(visit: Visit) -> View:
     sold_out_last = None if visit.parameter("sort") else "true"
     listing = await read_listing(visit, is_active=is_active, include_similar="true", sold_out_last=sold_out_last)
     countries = await cart.read_countries(visit)
-    category = next((one for one in listing.page.categories if str(one.id) == visit.parameter("category")), None)
+    category = next((entry for entry in listing.page.categories if str(entry.id) == visit.parameter("category")), None)
     if category is None and visit.parameter("category"):  # a link to a category that was deleted
         raise Refusal("not_found", 404)
     return View(
@@ -55,32 +55,32 @@ async def show_products(visit: Visit) -> View:
 def _item_list(origin: str, products: list[ProductSummary]) -> Markup:
     """Return a listing's schema.org JSON-LD. Building it in a template is several times slower."""
     items = []
-    for position, one in enumerate(products, 1):
+    for position, product in enumerate(products, 1):
         offers: dict[str, object] = {
             "@type": "AggregateOffer",
-            "lowPrice": decimal_text(one.price, one.currency),
-            "highPrice": decimal_text(one.highest_price, one.currency),
-            "priceCurrency": one.currency,
-            "availability": f"https://schema.org/{'OutOfStock' if one.available == 0 else 'InStock'}",
+            "lowPrice": decimal_text(product.price, product.currency),
+            "highPrice": decimal_text(product.highest_price, product.currency),
+            "priceCurrency": product.currency,
+            "availability": f"https://schema.org/{'OutOfStock' if product.available == 0 else 'InStock'}",
         }
-        if one.net_quantity and one.variants == 1:
-            offers["priceSpecification"] = unit_price_data(one.price, one.currency, one.net_quantity)
-        url = f"{origin}/products/{escaped(one.handle)}"
-        item = {"@type": "Product", "name": one.name, "url": url, "offers": offers}
+        if product.net_quantity and product.variants == 1:
+            offers["priceSpecification"] = unit_price_data(product.price, product.currency, product.net_quantity)
+        url = f"{origin}/products/{escaped(product.handle)}"
+        item = {"@type": "Product", "name": product.name, "url": url, "offers": offers}
         items.append({"@type": "ListItem", "position": position, "item": item})
     data = msgspec.json.encode({"@context": "https://schema.org", "@type": "ItemList", "itemListElement": items})
     return Markup(data.decode().replace("<", r"\u003c"))  # noqa: S704  # escaping "<" prevents "</script>"
 
 
-async def read_banner(visit: Visit) -> web.Response:
+async def serve_banner(visit: Visit) -> web.Response:
     """Proxy the home page banner. Cached pages may request an outdated hash, and receive the current image."""
     reply = await visit.orders.send("GET", "/v1/shop/banner")
-    headers = {"Cache-Control": IMAGE_CACHING if visit.parameter("v") == logo_hash(reply.body) else "no-cache"}
+    headers = {"Cache-Control": IMAGE_CACHE_CONTROL if visit.parameter("v") == logo_hash(reply.body) else "no-cache"}
     return web.Response(body=reply.body, content_type="image/webp", headers=headers)
 
 
 PAGES: Final = [
     Page("/", show_home, shared=PARAMETERS),
     Page("/products", show_products, shared=PARAMETERS),
-    Page("/banner", read_banner, shared=("v",), is_file=True),
+    Page("/banner", serve_banner, shared=("v",), is_file=True),
 ]

@@ -16,54 +16,54 @@ from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 
 
-async def to_product(visit: Visit) -> NoReturn:
+async def redirect_to_product(visit: Visit) -> NoReturn:
     slug = _slug(visit)
     product = await visit.orders.find(f"/v1/catalogue/handles/{escaped(slug)}", ProductBody)
-    if product is None and visit.part("base") == "shop":  # WooCommerce may also put categories under /shop
-        await to_category(visit)
-    raise Moved(f"/products/{escaped(product.handle)}") if product else _search(slug)
+    if product is None and visit.path_param("base") == "shop":  # WooCommerce may also put categories under /shop
+        await redirect_to_category(visit)
+    raise Moved(f"/products/{escaped(product.handle)}") if product else _search_redirect(slug)
 
 
-async def to_category(visit: Visit) -> NoReturn:
+async def redirect_to_category(visit: Visit) -> NoReturn:
     """Redirect to the category that matches the most path segments.
 
     If two categories share a name, WooCommerce appends the parent to the second slug:
     `/product-category/women/shirts-women/`. Hyphens are ignored, because "A&B" becomes `ab` in WooCommerce and `a-b` in
     Shopify.
     """
-    slug, parts = _slug(visit).lower(), set(visit.request.path.lower().split("/"))
+    slug, segments = _slug(visit).lower(), set(visit.request.path.lower().split("/"))
 
-    def has_slug(path: tuple[str, ...]) -> bool:
+    def matches_slug(path: tuple[str, ...]) -> bool:
         parents = slugs_of(path[-2]) if path[1:] else ()
-        wanted = {slug.removesuffix(f"-{one}").replace("-", "") for one in ("", *parents)}
-        return any(one.replace("-", "") in wanted for one in slugs_of(path[-1]))
+        candidates = {slug.removesuffix(f"-{parent}").replace("-", "") for parent in ("", *parents)}
+        return any(leaf_slug.replace("-", "") in candidates for leaf_slug in slugs_of(path[-1]))
 
-    found = [one for one in await read_categories(visit) if has_slug(one.path)]
-    if not found:
-        raise _search(slug)
-    best = max(found, key=lambda one: sum(1 if parts & slugs_of(name) else -1 for name in one.path))
+    matches = [category for category in await read_categories(visit) if matches_slug(category.path)]
+    if not matches:
+        raise _search_redirect(slug)
+    best = max(matches, key=lambda category: sum(1 if segments & slugs_of(name) else -1 for name in category.path))
     raise Moved(f"/?category={best.id}")
 
 
-async def to_page(visit: Visit) -> NoReturn:
+async def redirect_to_page(visit: Visit) -> NoReturn:
     """Redirect to the custom page with this slug, or to our equivalent of a Shopify policy page."""
     slug = _slug(visit).lower()
-    if any(one.name == slug for one in visit.shop.pages):
+    if any(page.name == slug for page in visit.shop.pages):
         raise Moved(f"/pages/{slug}")
     if slug not in _POLICIES:
         raise Refusal("not_found", 404)
     raise Moved(_POLICIES[slug])
 
 
-async def to_all_products(visit: Visit) -> NoReturn:
+async def redirect_to_listing(visit: Visit) -> NoReturn:
     raise Moved("/products")
 
 
 def _slug(visit: Visit) -> str:
-    return visit.part("slug").encode(errors="replace").decode()  # the URL may contain invalid UTF-8
+    return visit.path_param("slug").encode(errors="replace").decode()  # the URL may contain invalid UTF-8
 
 
-def _search(slug: str) -> Moved:
+def _search_redirect(slug: str) -> Moved:
     return Moved(f"/?{urlencode({'q': slug.replace('-', ' ')})}", 302)
 
 
@@ -80,14 +80,14 @@ _SLUG: Final = f"{{slug:[^/]{{1,{TEXT_CHARS_MAX}}}}}"
 # An optional WordPress index.php/, followed by an optional language such as de/, en-gb/, es-419/ or zh-hans/.
 _PREFIX: Final = "{prefix:(?:index[.]php/)?(?:[a-z]{2}(?:-[A-Za-z0-9]{2,4})?/)?}"
 _PARENTS: Final = "{parents:(?:[^/]+/)*?}"
-_END: Final = "{end:(?:/page/[0-9]+)?/?}"
+_SUFFIX: Final = "{end:(?:/page/[0-9]+)?/?}"
 # The first match wins. WooCommerce translates its paths; the English and German ones are supported.
-_PATHS: Final = {
-    "{base:shop|products|collections|collections/(?:all|frontpage)(?:/[^/]+)?}": to_all_products,
-    f"{{base:(?:collections/[^/]+/)?products}}/{_SLUG}": to_product,
-    f"collections/{_SLUG}{{tag:(?:/[^/]+)?}}": to_category,
-    f"{{base:product|produkt|shop}}/{_PARENTS}{_SLUG}": to_product,
-    f"{{base:product-category|produkt-kategorie}}/{_PARENTS}{_SLUG}": to_category,
-    f"{{base:pages|policies}}/{_SLUG}": to_page,
+_HANDLERS: Final = {
+    "{base:shop|products|collections|collections/(?:all|frontpage)(?:/[^/]+)?}": redirect_to_listing,
+    f"{{base:(?:collections/[^/]+/)?products}}/{_SLUG}": redirect_to_product,
+    f"collections/{_SLUG}{{tag:(?:/[^/]+)?}}": redirect_to_category,
+    f"{{base:product|produkt|shop}}/{_PARENTS}{_SLUG}": redirect_to_product,
+    f"{{base:product-category|produkt-kategorie}}/{_PARENTS}{_SLUG}": redirect_to_category,
+    f"{{base:pages|policies}}/{_SLUG}": redirect_to_page,
 }
-PAGES: Final = [Page(f"/{_PREFIX}{path}{_END}", show, shared=()) for path, show in _PATHS.items()]
+PAGES: Final = [Page(f"/{_PREFIX}{path}{_SUFFIX}", handler, shared=()) for path, handler in _HANDLERS.items()]

@@ -15,18 +15,18 @@ from aiohttp import web
 from services.contracts.users import AccountBody, EnrolmentBody, SecondFactorBody, SessionBody
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import SECOND_FACTOR_PAGE, Page, Who
+from services.pages.serving.routing import SECOND_FACTOR_PAGE, Access, Page
 from services.pages.visitor.visit import Visit
 
-_FACTOR: Final = "/v1/users/me/second-factor"
-_SECRET: Final = re.compile(r"[A-Z2-7]{32}")
+_SECOND_FACTOR_PATH: Final = "/v1/users/me/second-factor"
+_SECRET_PATTERN: Final = re.compile(r"[A-Z2-7]{32}")
 _LABEL_CHARS_MAX: Final = 64  # longer labels make the QR code hard to scan
 
 
-async def show(visit: Visit) -> View:
-    factor = await visit.users.get(_FACTOR, SecondFactorBody)
+async def show_second_factor(visit: Visit) -> View:
+    factor = await visit.users.get(_SECOND_FACTOR_PATH, SecondFactorBody)
     secret = visit.text("secret")
-    if not _SECRET.fullmatch(secret) or (visit.refusal is not None and visit.refusal.code == "no_enrolment"):
+    if not _SECRET_PATTERN.fullmatch(secret) or (visit.refusal is not None and visit.refusal.code == "no_enrolment"):
         return View("shop/second_factor.html", factor=factor)
     email = (await visit.users.get("/v1/users/me", AccountBody)).email
     issuer = visit.shop.shown_name[:_LABEL_CHARS_MAX]
@@ -35,18 +35,25 @@ async def show(visit: Visit) -> View:
     return View("shop/second_factor_app.html", secret=secret, image=image, codes=visit.text("codes").split())
 
 
-async def begin(visit: Visit) -> web.Response:
+async def start_enrolment(visit: Visit) -> web.Response:
     body = {"password": visit.password(), "code": visit.text("code") or None}
-    begun = (await visit.users.send("POST", _FACTOR, body)).decoded(EnrolmentBody)
-    visit.form = {"secret": begun.secret, "codes": " ".join(begun.recovery_codes)}
-    return (await show(visit)).response(visit, 200)
+    enrolment = (await visit.users.send("POST", _SECOND_FACTOR_PATH, body)).decoded(EnrolmentBody)
+    visit.form = {"secret": enrolment.secret, "codes": " ".join(enrolment.recovery_codes)}
+    return (await show_second_factor(visit)).response(visit, 200)
 
 
-async def confirm(visit: Visit) -> str:
-    reply = await visit.users.send("POST", f"{_FACTOR}/confirmation", {"code": visit.text("code")})
-    visit.take_session(reply.decoded(SessionBody))
-    visit.say(N_("Two-factor authentication is on. Your other devices have been signed out."))
+async def confirm_enrolment(visit: Visit) -> str:
+    reply = await visit.users.send("POST", f"{_SECOND_FACTOR_PATH}/confirmation", {"code": visit.text("code")})
+    visit.start_session(reply.decoded(SessionBody))
+    visit.flash(N_("Two-factor authentication is on. Your other devices have been signed out."))
     return "/staff"
 
 
-PAGES: Final = [Page(SECOND_FACTOR_PAGE, show, Who.SIGNED_IN, {"begin": begin, "confirm": confirm})]
+PAGES: Final = [
+    Page(
+        SECOND_FACTOR_PAGE,
+        show_second_factor,
+        Access.SIGNED_IN,
+        {"begin": start_enrolment, "confirm": confirm_enrolment},
+    )
+]

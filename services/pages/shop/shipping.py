@@ -15,20 +15,20 @@ PATH: Final = "/shipping-and-payment"
 
 async def show_shipping_and_payment(visit: Visit) -> View:
     body = await visit.orders.get("/v1/shipping-and-payment", ShippingAndPaymentBody)
-    return View("shop/shipping_and_payment.html", canonical=PATH, body=body, zones=_zones(body))
+    return View("shop/shipping_and_payment.html", canonical=PATH, body=body, zones=_shipping_zones(body))
 
 
-def _zones(body: ShippingAndPaymentBody) -> list[tuple[list[str], tuple[ShippingRate, ...]]]:
+def _shipping_zones(body: ShippingAndPaymentBody) -> list[tuple[list[str], tuple[ShippingRate, ...]]]:
     """Group countries with identical rates into (countries, rates) pairs, with the main country first."""
     rows = sorted(body.shipping_rates, key=lambda row: (row.is_pickup, row.name, row.goods_min, row.price))
-    places: dict[str, list[int]] = {}
-    for place, row in enumerate(rows):
+    row_indexes: dict[str, list[int]] = {}
+    for index, row in enumerate(rows):
         for country in row.countries:
-            places.setdefault(country, []).append(place)
+            row_indexes.setdefault(country, []).append(index)
     zones: dict[tuple[int, ...], list[str]] = {}
-    for country in sorted(places, key=lambda country: (country != body.countries.main_country, country)):
-        zones.setdefault(tuple(places[country]), []).append(country)
-    return [(countries, tuple(rows[place] for place in zone)) for zone, countries in zones.items()]
+    for country in sorted(row_indexes, key=lambda country: (country != body.countries.main_country, country)):
+        zones.setdefault(tuple(row_indexes[country]), []).append(country)
+    return [(countries, tuple(rows[index] for index in zone)) for zone, countries in zones.items()]
 
 
 PAGES: Final = [Page(PATH, show_shipping_and_payment, shared=())]

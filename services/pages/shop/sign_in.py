@@ -11,9 +11,9 @@ from services.contracts.users import SessionBody
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import SECOND_FACTOR_PAGE, Page, redirect
-from services.pages.shop.cart import users_cart
+from services.pages.shop.cart import read_user_cart
 from services.pages.visitor.backend import Refusal
-from services.pages.visitor.visit import Visit, own_address
+from services.pages.visitor.visit import Visit, safe_local_url
 from services.shared.http.admission import Stage
 
 
@@ -31,20 +31,20 @@ async def show_recovery(visit: Visit) -> View:
 
 async def sign_in(visit: Visit) -> str | web.Response:
     credentials = {"email": visit.text("email"), "password": visit.password(), "code": visit.text("code") or None}
-    granted = (await visit.users.send("POST", "/v1/sessions", credentials)).decoded(SessionBody)
+    session = (await visit.users.send("POST", "/v1/sessions", credentials)).decoded(SessionBody)
     guest = visit.memory
-    visit.forget_user()  # rotates the CSRF token, in case someone else knows the guest's
+    visit.clear_session()  # rotates the CSRF token, in case someone else knows the guest's
     visit.memory.checkout_pass = guest.checkout_pass
-    visit.take_tokens(granted)
+    visit.store_tokens(session)
     visit.memory.guest_cart, visit.memory.cart_units = guest.guest_cart, sum(guest.guest_cart.values())
     visit.memory.country, visit.memory.coupon = guest.country, guest.coupon
     visit.memory.order_tokens, visit.memory.last_order = guest.order_tokens, guest.last_order
     with suppress(Refusal):  # a failed cart merge must not fail the sign-in; the cart page retries it
-        await visit.optional(visit.orders, users_cart(visit))
-    following = own_address(visit.parameter("next"), "/staff" if visit.is_staff else "/")
+        await visit.optional(visit.orders, read_user_cart(visit))
+    next_url = safe_local_url(visit.parameter("next"), "/staff" if visit.is_staff else "/")
     if visit.text("held"):  # 307 reposts this form to the original page, which reads only `held`
-        return web.Response(status=307, headers={"Location": following})
-    return SECOND_FACTOR_PAGE if granted.needs_second_factor else following
+        return web.Response(status=307, headers={"Location": next_url})
+    return SECOND_FACTOR_PAGE if session.needs_second_factor else next_url
 
 
 async def register(visit: Visit) -> str | web.Response:
@@ -55,12 +55,12 @@ async def register(visit: Visit) -> str | web.Response:
         "language": visit.reader.language,
     }
     await visit.users.send("POST", "/v1/users", body)
-    following = await sign_in(visit)
+    next_url = await sign_in(visit)
     with suppress(Refusal):  # best effort; the email can be resent from the account settings
         await visit.users.send("POST", "/v1/email-verifications")
     if not visit.memory.notice:
-        visit.say(N_("Welcome. Your account is ready."))
-    return following
+        visit.flash(N_("Welcome. Your account is ready."))
+    return next_url
 
 
 async def sign_out(visit: Visit) -> str:
@@ -76,30 +76,30 @@ async def sign_out(visit: Visit) -> str:
                 "You have been signed out of this browser, but the session is still active. You can end it in your "
                 "account settings."
             )
-    visit.forget_user()
-    visit.say(notice)
+    visit.clear_session()
+    visit.flash(notice)
     return "/"
 
 
-async def ask_for_link(visit: Visit) -> None:
+async def request_password_reset(visit: Visit) -> None:
     await visit.users.send("POST", "/v1/password-resets", {"email": visit.text("email")})
-    visit.say(N_("If an account exists for this email address, we have sent you a reset link."))
+    visit.flash(N_("If an account exists for this email address, we have sent you a reset link."))
 
 
 async def set_password(visit: Visit) -> str:
     body = {"token": visit.text("token"), "password": visit.password()}
     await visit.users.send("POST", "/v1/password-resets/completion", body)
-    visit.say(N_("Your password has been reset. You can now sign in."))
+    visit.flash(N_("Your password has been reset. You can now sign in."))
     return "/sign-in"
 
 
-async def _to_shop(visit: Visit) -> web.Response:
+async def _redirect_home(visit: Visit) -> web.Response:
     return redirect("/")
 
 
 PAGES: Final = [
     Page("/sign-in", show_sign_in, actions={"sign-in": sign_in}, stage=Stage.ACCOUNT),
-    Page("/sign-out", _to_shop, actions={"sign-out": sign_out}, stage=Stage.ACCOUNT),
+    Page("/sign-out", _redirect_home, actions={"sign-out": sign_out}, stage=Stage.ACCOUNT),
     Page("/register", show_registration, actions={"register": register}, stage=Stage.ACCOUNT),
-    Page("/recovery", show_recovery, actions={"ask": ask_for_link, "set": set_password}, stage=Stage.ACCOUNT),
+    Page("/recovery", show_recovery, actions={"ask": request_password_reset, "set": set_password}, stage=Stage.ACCOUNT),
 ]

@@ -20,52 +20,52 @@ from services.pages.shop import shipping
 from services.pages.shop.product import read_categories
 from services.pages.visitor.visit import Visit
 
-_CACHING: Final = {"Cache-Control": "public, max-age=3600"}  # crawlers visit about once a day
+_CACHE_HEADERS: Final = {"Cache-Control": "public, max-age=3600"}  # crawlers visit about once a day
 # Private pages, and the unbounded variations of listings. Each rule matches a prefix.
-_NOT_CRAWLED: Final = (
+_DISALLOWED_PATHS: Final = (
     "/account", "/api/", "/cart", "/checkout", "/orders/", "/recovery", "/register", "/sign-in", "/staff",
     "/*?*q=", "/*?*sort=", "/*?*_price=", "/*?*lang=",
 )  # fmt: skip
 
 
-async def read_robots(visit: Visit) -> web.Response:
-    rules = "".join(f"Disallow: {path}\n" for path in _NOT_CRAWLED)
+async def serve_robots(visit: Visit) -> web.Response:
+    rules = "".join(f"Disallow: {path}\n" for path in _DISALLOWED_PATHS)
     return web.Response(
-        text=f"User-agent: *\n{rules}\nSitemap: {visit.site.public_url}/sitemap.xml\n", headers=_CACHING
+        text=f"User-agent: *\n{rules}\nSitemap: {visit.site.public_url}/sitemap.xml\n", headers=_CACHE_HEADERS
     )
 
 
-async def read_index(visit: Visit) -> web.Response:
-    first = await visit.orders.get("/v1/catalogue/sitemap/1", SitemapPart)
-    names = ("pages", "categories", *range(1, first.parts + 1))
-    return _xml(visit, "sitemapindex", "sitemap", (f"/sitemaps/{name}.xml" for name in names))
+async def serve_index(visit: Visit) -> web.Response:
+    first_part = await visit.orders.get("/v1/catalogue/sitemap/1", SitemapPart)
+    names = ("pages", "categories", *range(1, first_part.parts + 1))
+    return _xml_response(visit, "sitemapindex", "sitemap", (f"/sitemaps/{name}.xml" for name in names))
 
 
 async def list_pages(visit: Visit) -> web.Response:
-    own = (f"/pages/{one.name}" for one in visit.shop.pages_in(visit.reader.language))
-    return _xml(visit, "urlset", "url", [*own, *(f"/{name}" for name in TextName)])
+    custom_pages = (f"/pages/{page.name}" for page in visit.shop.pages_in(visit.reader.language))
+    return _xml_response(visit, "urlset", "url", [*custom_pages, *(f"/{name}" for name in TextName)])
 
 
 async def list_categories(visit: Visit) -> web.Response:
-    categories = (f"/?category={one.id}" for one in await read_categories(visit))
-    return _xml(visit, "urlset", "url", ["/", "/products", shipping.PATH, *categories])
+    categories = (f"/?category={category.id}" for category in await read_categories(visit))
+    return _xml_response(visit, "urlset", "url", ["/", "/products", shipping.PATH, *categories])
 
 
 async def list_products(visit: Visit) -> web.Response:
-    part = await visit.orders.get(f"/v1/catalogue/sitemap/{visit.part('part')}", SitemapPart)
+    part = await visit.orders.get(f"/v1/catalogue/sitemap/{visit.path_param('part')}", SitemapPart)
     paths = [f"/products/{escaped(handle)}" for handle in part.handles]
-    return _xml(visit, "urlset", "url", paths or ["/"])  # a sitemap must not be empty
+    return _xml_response(visit, "urlset", "url", paths or ["/"])  # a sitemap must not be empty
 
 
-def _xml(visit: Visit, root: str, tag: str, paths: Iterable[str]) -> web.Response:
+def _xml_response(visit: Visit, root: str, tag: str, paths: Iterable[str]) -> web.Response:
     head = f'<?xml version="1.0" encoding="UTF-8"?>\n<{root} xmlns="http://www.sitemaps.org/schemas/sitemap/0.9">\n'
     entries = "".join(f"<{tag}><loc>{escape(visit.site.public_url + path)}</loc></{tag}>\n" for path in paths)
-    return web.Response(text=f"{head}{entries}</{root}>\n", content_type="application/xml", headers=_CACHING)
+    return web.Response(text=f"{head}{entries}</{root}>\n", content_type="application/xml", headers=_CACHE_HEADERS)
 
 
 PAGES: Final = [
-    Page("/robots.txt", read_robots, is_file=True),
-    Page("/sitemap.xml", read_index, is_file=True),
+    Page("/robots.txt", serve_robots, is_file=True),
+    Page("/sitemap.xml", serve_index, is_file=True),
     Page("/sitemaps/pages.xml", list_pages, is_file=True),
     Page("/sitemaps/categories.xml", list_categories, is_file=True),
     Page("/sitemaps/{part:[1-9][0-9]{0,4}}.xml", list_products, is_file=True),

@@ -11,47 +11,47 @@ from markupsafe import Markup
 from services.contracts.catalogue.descriptions import clean_html, with_line_breaks
 from services.contracts.shop import PAGE_NAME, PAGES_MAX, TextBody, TextName
 from services.pages.presentation.wording import LEGAL_TEXTS
-from services.pages.serving.rendering import IMAGE_CACHING, View
+from services.pages.serving.rendering import IMAGE_CACHE_CONTROL, View
 from services.pages.serving.routing import Moved, Page
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 
 
-async def _show(name: str, visit: Visit) -> View:
-    found = await visit.orders.find(f"/v1/shop/texts/{name}/{visit.reader.language}", TextBody)
+async def _show_text(name: str, visit: Visit) -> View:
+    body = await visit.orders.find(f"/v1/shop/texts/{name}/{visit.reader.language}", TextBody)
     if name in LEGAL_TEXTS:
         path, heading = f"/{name}", visit.reader.text(LEGAL_TEXTS[name][0])
-    elif found is not None:
-        path, heading = f"/pages/{name}", found.title
+    elif body is not None:
+        path, heading = f"/pages/{name}", body.title
     else:
         raise Refusal("not_found", 404)
-    html = _cleaned(found.text) if found and found.is_html else None
-    return View("shop/terms.html", canonical=path, heading=heading, found=found, html=html)
+    html = _sanitise(body.text) if body and body.is_html else None
+    return View("shop/terms.html", canonical=path, heading=heading, found=body, html=html)
 
 
 @lru_cache(PAGES_MAX)  # the parser is slow for thousands of open tags
-def _cleaned(text: str) -> Markup:
+def _sanitise(text: str) -> Markup:
     """Sanitise HTML again, so that a compromised order service cannot inject a form."""
     return Markup(with_line_breaks(clean_html(text)))  # noqa: S704
 
 
 async def show_page(visit: Visit) -> View:
-    if (name := visit.part("name")) in LEGAL_TEXTS:
+    if (name := visit.path_param("name")) in LEGAL_TEXTS:
         raise Moved(f"/{name}")
-    return await _show(name, visit)
+    return await _show_text(name, visit)
 
 
-async def read_logo(background: str, visit: Visit) -> web.Response:
+async def serve_logo(background: str, visit: Visit) -> web.Response:
     """Proxy the logo from the order service. Old emails request an outdated hash, and receive the current logo."""
     reply = await visit.orders.send("GET", "/v1/shop/logo", parameters={"background": background})
-    is_named = reply.headers.get("ETag") == f'"{visit.parameter("v")}"'
-    headers = {"Cache-Control": IMAGE_CACHING if is_named else "no-cache"}
+    is_current_version = reply.headers.get("ETag") == f'"{visit.parameter("v")}"'
+    headers = {"Cache-Control": IMAGE_CACHE_CONTROL if is_current_version else "no-cache"}
     return web.Response(body=reply.body, content_type="image/png", headers=headers)
 
 
 PAGES: Final = [
-    *(Page(f"/{name}", partial(_show, name), shared=()) for name in TextName),
+    *(Page(f"/{name}", partial(_show_text, name), shared=()) for name in TextName),
     Page(f"/pages/{{name:{PAGE_NAME}}}", show_page, shared=()),
-    Page("/logo", partial(read_logo, "light"), shared=("v",), is_file=True),
-    Page("/logo/dark", partial(read_logo, "dark"), shared=("v",), is_file=True),
+    Page("/logo", partial(serve_logo, "light"), shared=("v",), is_file=True),
+    Page("/logo/dark", partial(serve_logo, "dark"), shared=("v",), is_file=True),
 ]

@@ -9,7 +9,7 @@ from aiohttp import web
 from services.contracts.api_keys import ApiKeyBody
 from services.pages.presentation.wording import N_, SCOPES
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Page, Who
+from services.pages.serving.routing import Access, Page
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 
@@ -28,7 +28,7 @@ async def create(visit: Visit) -> web.Response:
 
 async def revoke(visit: Visit) -> None:
     await visit.command(f"/v1/api-keys/{visit.number('api_key')}/revoke")
-    visit.say(N_("API key revoked."))
+    visit.flash(N_("API key revoked."))
 
 
-PAGES: Final = [Page("/staff/api-keys", show_keys, Who.STAFF, {"create": create, "revoke": revoke})]
+PAGES: Final = [Page("/staff/api-keys", show_keys, Access.STAFF, {"create": create, "revoke": revoke})]

@@ -11,14 +11,14 @@ from typing import Final, NamedTuple
 
 from services.pages.presentation.wording import SERVICES
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Page, Who
-from services.pages.staff.overview import day_of
+from services.pages.serving.routing import Access, Page
+from services.pages.staff.overview import date_parameter
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 from services.shared.api.audit_api import AuditEntryBody
 
-_ENTRIES_SHOWN: Final = 25
+_ENTRIES_PER_PAGE: Final = 25
 
 
 class Row(NamedTuple):
@@ -26,40 +26,42 @@ class Row(NamedTuple):
     entry: AuditEntryBody
 
 
-def merged(pages: Mapping[str, paging.Page[AuditEntryBody]], limit: int) -> paging.Page[Row]:
+def merge_pages(pages: Mapping[str, paging.Page[AuditEntryBody]], limit: int) -> paging.Page[Row]:
     """Merge the services' pages into one with at most `limit` entries, newest first.
 
     If a service has more entries, the result stops at the end of its page. Otherwise the next page would skip some.
     """
     rows = [Row(service, entry) for service, page in pages.items() for entry in page.data]
     rows.sort(key=lambda row: paging.key_after_cursor(row.entry.cursor))
-    ends = [page.next_cursor for page in pages.values() if page.next_cursor is not None]
+    end_cursors = [page.next_cursor for page in pages.values() if page.next_cursor is not None]
     if len(rows) > limit:
-        ends.append(rows[limit - 1].entry.cursor)
-    if not ends:
+        end_cursors.append(rows[limit - 1].entry.cursor)
+    if not end_cursors:
         return paging.Page(rows, False, None)
-    end = min(ends, key=paging.key_after_cursor)
-    shown = [row for row in rows if paging.key_after_cursor(row.entry.cursor) <= paging.key_after_cursor(end)]
-    return paging.Page(shown, True, end)
+    end = min(end_cursors, key=paging.key_after_cursor)
+    page_rows = [row for row in rows if paging.key_after_cursor(row.entry.cursor) <= paging.key_after_cursor(end)]
+    return paging.Page(page_rows, True, end)
 
 
 async def show_audit(visit: Visit) -> View:
-    last_day = day_of(visit, "to")
+    last_day = date_parameter(visit, "to")
     filters = {
         **{name: visit.parameter(name) for name in ("about", "user", "action", "starting_after")},
         "until": visit.reader.midnight(last_day, 1) if last_day else None,
     }
-    asked = [service for service in visit.services if visit.parameter("of") in ("", service.name)]
-    calls = [service.page("/v1/audit", paging.Page[AuditEntryBody], _ENTRIES_SHOWN, **filters) for service in asked]
+    selected = [service for service in visit.services if visit.parameter("of") in ("", service.name)]
+    calls = [
+        service.page("/v1/audit", paging.Page[AuditEntryBody], _ENTRIES_PER_PAGE, **filters) for service in selected
+    ]
     try:
-        found = await asyncio.gather(*map(visit.optional, asked, calls))
+        results = await asyncio.gather(*map(visit.optional, selected, calls))
     except Refusal as refusal:
         if refusal.code != "invalid_parameter":
             raise
-        visit.refusal, found = refusal, []
-    pages = {str(service.name): page for service, page in zip(asked, found, strict=False) if page is not None}
+        visit.refusal, results = refusal, []
+    pages = {str(service.name): page for service, page in zip(selected, results, strict=False) if page is not None}
     services = [(name, visit.reader.text(label)) for name, label in SERVICES.items()]
-    return View("staff/audit.html", page=merged(pages, _ENTRIES_SHOWN), services=services)
+    return View("staff/audit.html", page=merge_pages(pages, _ENTRIES_PER_PAGE), services=services)
 
 
-PAGES: Final = [Page("/staff/audit", show_audit, Who.STAFF)]
+PAGES: Final = [Page("/staff/audit", show_audit, Access.STAFF)]

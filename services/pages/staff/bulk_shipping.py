@@ -25,7 +25,7 @@ from services.pages.visitor.visit import Visit
 from services.shared.store.ids import order_number, parse_order_number
 
 FILE_BYTES_MAX: Final = 2**20  # 1 KB for each row of the largest export
-_IMPORT_S: Final = 40  # proxies usually wait for 60 s
+_IMPORT_TIMEOUT_S: Final = 40  # proxies usually wait for 60 s
 _ORDER_NUMBER: Final = r"(?i)(?<![0-9a-z])[0-9a-z]{4}-[0-9a-z]{4}-[0-9a-z]{4}(?![0-9a-z])"
 _TRACKING_COLUMN: Final = (
     r"(package|master)?tracking(number|no|nr|code|id)?|(parcel|waybill)(number|no)"
@@ -60,41 +60,43 @@ def read_parcels(content: bytes, default_carrier: str) -> list[Parcel]:
         rows = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, strict=True)
         names = next(islice(rows, text.startswith("sep="), None), [])  # Excel's hint may precede the header
         header = [re.sub(r"[\W_]", "", name).casefold() for name in names]
-        numbered = list(islice(((rows.line_num, row) for row in rows if any(row)), EXPORT_ORDERS_MAX + 1))
+        numbered_rows = list(islice(((rows.line_num, row) for row in rows if any(row)), EXPORT_ORDERS_MAX + 1))
     except csv.Error:
         raise Refusal("invalid_tracking_file") from None
-    tracking, carrier = (
+    tracking_column, carrier_column = (
         next((name for name in header if re.fullmatch(pattern, name)), None)
         for pattern in (_TRACKING_COLUMN, _CARRIER_COLUMN)
     )
-    if tracking is None or not 0 < len(numbered) <= EXPORT_ORDERS_MAX:
+    if tracking_column is None or not 0 < len(numbered_rows) <= EXPORT_ORDERS_MAX:
         raise Refusal("invalid_tracking_file")
     parcels = []
-    for line_number, row in numbered:
+    for line_number, row in numbered_rows:
         cells: dict[str | None, str] = dict(zip(header, (cell.strip(" \t\r\n='\"") for cell in row), strict=False))
         ids = {parse_order_number(number) for number in re.findall(_ORDER_NUMBER, " ".join(row))} - {None}
         order_id = ids.pop() if len(ids) == 1 else None
         parcels.append(
-            Parcel(str(line_number), order_id, cells.get(carrier) or default_carrier, cells.get(tracking, ""))
+            Parcel(
+                str(line_number), order_id, cells.get(carrier_column) or default_carrier, cells.get(tracking_column, "")
+            )
         )
     return parcels
 
 
 async def ship_parcels(visit: Visit, parcels: list[Parcel]) -> web.Response:
     """Ship all open units of each order, and return the report. Raises `Refusal` if the session has expired."""
-    skipped, deadline = [], time.monotonic() + _IMPORT_S
+    skipped, deadline = [], time.monotonic() + _IMPORT_TIMEOUT_S
     for parcel in parcels:
         try:
-            outcome = await _ship(visit, parcel) if time.monotonic() < deadline else _INTERRUPTED
+            skip_reason = await _ship(visit, parcel) if time.monotonic() < deadline else _INTERRUPTED
         except Refusal as refusal:
             if refusal.status == 401:
                 raise
             code = "order_changed" if refusal.status == 412 else refusal.code
-            outcome = _INVALID_ROW if code == "invalid_body" else REFUSALS.get(code, code)
+            skip_reason = _INVALID_ROW if code == "invalid_body" else REFUSALS.get(code, code)
             if refusal.is_transient or refusal.status == 429:
-                outcome, deadline = _INTERRUPTED, 0
-        if outcome:
-            skipped.append((parcel, outcome))
+                skip_reason, deadline = _INTERRUPTED, 0
+        if skip_reason:
+            skipped.append((parcel, skip_reason))
     return View("staff/shipped.html", total=len(parcels), skipped=skipped, number_of=order_number).response(visit)
 
 

@@ -15,14 +15,14 @@ from services.contracts.users import GUEST_ORDERS_MAX, AccountForStaffBody, Eras
 from services.pages.presentation.data_export import export_account, export_guest, guest_orders
 from services.pages.presentation.wording import N_, ROLES
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Action, Page, Who
-from services.pages.shop.orders import ID
-from services.pages.visitor.backend import Refusal, Reply, wrong_field
+from services.pages.serving.routing import Access, Action, Page
+from services.pages.shop.orders import ID_PATTERN
+from services.pages.visitor.backend import Refusal, Reply, invalid_field
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 
-_ACCOUNTS_SHOWN: Final = 25
-_ORDERS_SHOWN: Final = 10  # the page links to the full list
+_ACCOUNTS_PER_PAGE: Final = 25
+_RECENT_ORDERS_MAX: Final = 10  # the page links to the full list
 
 
 async def show_customers(visit: Visit) -> View:
@@ -31,7 +31,7 @@ async def show_customers(visit: Visit) -> View:
     after = visit.parameter("starting_after")
     try:
         page = await visit.users.page(
-            "/v1/users", paging.Page[AccountForStaffBody], _ACCOUNTS_SHOWN, starting_after=after, **filters
+            "/v1/users", paging.Page[AccountForStaffBody], _ACCOUNTS_PER_PAGE, starting_after=after, **filters
         )
     except Refusal as refusal:
         if refusal.code != "invalid_parameter":
@@ -40,93 +40,97 @@ async def show_customers(visit: Visit) -> View:
     erasures: paging.Page[ErasureBody] = paging.Page([], False, None)
     if visit.is_admin:
         erasures = await visit.users.get("/v1/waiting-erasures", paging.Page[ErasureBody])
-    return View("staff/customers.html", page=page, erasures=erasures, roles=_roles(visit))
+    return View("staff/customers.html", page=page, erasures=erasures, roles=_role_choices(visit))
 
 
 async def show_customer(visit: Visit) -> View:
     account, credit, orders = await asyncio.gather(
-        visit.users.get(_path(visit), AccountForStaffBody),
-        visit.users.get(_path(visit, "/credit"), CreditBody),
+        visit.users.get(_user_path(visit), AccountForStaffBody),
+        visit.users.get(_user_path(visit, "/credit"), CreditBody),
         visit.optional(
             visit.orders,
-            visit.orders.get("/v1/orders", paging.Page[OrderBody], user_id=visit.part("id"), limit=_ORDERS_SHOWN),
+            visit.orders.get(
+                "/v1/orders", paging.Page[OrderBody], user_id=visit.path_param("id"), limit=_RECENT_ORDERS_MAX
+            ),
         ),
     )
-    return View("staff/customer.html", account=account, balances=credit.balances, orders=orders, roles=_roles(visit))
+    return View(
+        "staff/customer.html", account=account, balances=credit.balances, orders=orders, roles=_role_choices(visit)
+    )
 
 
-def _roles(visit: Visit) -> list[tuple[str, str]]:
+def _role_choices(visit: Visit) -> list[tuple[str, str]]:
     return [(role, visit.reader.text(name)) for role, name in ROLES.items()]
 
 
-def _path(visit: Visit, rest: str = "") -> str:
-    return f"/v1/users/{visit.part('id')}{rest}"
+def _user_path(visit: Visit, suffix: str = "") -> str:
+    return f"/v1/users/{visit.path_param('id')}{suffix}"
 
 
-class _Acknowledged(Struct):
+class _RevocationStatus(Struct):
     orders_acknowledged: bool
 
 
-def _say(visit: Visit, reply: Reply, done: str) -> None:
+def _flash_revocation(visit: Visit, reply: Reply, result: str) -> None:
     """Flash `result`, adding whether the order service has acknowledged the session revocation."""
-    if reply.decoded(_Acknowledged).orders_acknowledged:
+    if reply.decoded(_RevocationStatus).orders_acknowledged:
         message = N_("%(done)s The change is now in effect.")
     else:
         message = N_(
             "%(done)s The order service has not confirmed the change, so this user may keep their access for up to "
             "ten minutes. Repeat this step to check again."
         )
-    visit.say(message, done=visit.reader.text(done))
+    visit.flash(message, done=visit.reader.text(result))
 
 
 async def change_role(visit: Visit) -> None:
     reply = await visit.users.send(
-        "PUT", _path(visit, "/role"), {"role": visit.text("role"), "password": visit.password()}
+        "PUT", _user_path(visit, "/role"), {"role": visit.text("role"), "password": visit.password()}
     )
-    _say(visit, reply, N_("Role updated."))
+    _flash_revocation(visit, reply, N_("Role updated."))
 
 
 async def reset_second_factor(visit: Visit) -> None:
-    reply = await visit.users.send("POST", _path(visit, "/second-factor-reset"), {"password": visit.password()})
-    _say(visit, reply, N_("Two-factor authentication reset, and all devices signed out."))
+    reply = await visit.users.send("POST", _user_path(visit, "/second-factor-reset"), {"password": visit.password()})
+    _flash_revocation(visit, reply, N_("Two-factor authentication reset, and all devices signed out."))
 
 
 async def block(visit: Visit) -> None:
-    reply = await visit.users.send("PUT", _path(visit, "/block"), {"reason": visit.text("reason")})
-    _say(visit, reply, N_("Account blocked."))
+    reply = await visit.users.send("PUT", _user_path(visit, "/block"), {"reason": visit.text("reason")})
+    _flash_revocation(visit, reply, N_("Account blocked."))
 
 
 async def unblock(visit: Visit) -> None:
-    await visit.users.send("DELETE", _path(visit, "/block"))
-    visit.say(N_("Account unblocked."))
+    await visit.users.send("DELETE", _user_path(visit, "/block"))
+    visit.flash(N_("Account unblocked."))
 
 
-async def end_sessions(visit: Visit) -> None:
-    reply = await visit.users.send("DELETE", _path(visit, "/sessions"))
-    _say(visit, reply, N_("All devices have been signed out."))
+async def revoke_sessions(visit: Visit) -> None:
+    reply = await visit.users.send("DELETE", _user_path(visit, "/sessions"))
+    _flash_revocation(visit, reply, N_("All devices have been signed out."))
 
 
 async def _verified_email(visit: Visit) -> str:
     """Return the account's email address if it is verified, or else an empty string."""
-    account = await visit.users.get(_path(visit), AccountForStaffBody)
+    account = await visit.users.get(_user_path(visit), AccountForStaffBody)
     return account.email if account.is_email_verified else ""
 
 
 async def export(visit: Visit) -> web.Response:
-    return await export_account(visit, visit.part("id"), await _verified_email(visit))
+    return await export_account(visit, visit.path_param("id"), await _verified_email(visit))
 
 
 async def erase(visit: Visit) -> str:
     email = await _verified_email(visit)
-    reply = await visit.users.send("POST", _path(visit, "/erasure"), {"password": visit.password()})
-    moment = visit.reader.moment(reply.decoded(ErasureBody).free_by)
-    visit.say(N_("Account erased. It will be removed from backups by %(time)s."), time=moment)
+    reply = await visit.users.send("POST", _user_path(visit, "/erasure"), {"password": visit.password()})
+    purge_time = visit.reader.moment(reply.decoded(ErasureBody).free_by)
+    visit.flash(N_("Account erased. It will be removed from backups by %(time)s."), time=purge_time)
     try:
         if email:
             await _erase_orders(visit, email)
     except Refusal:  # the account no longer exists, so the form cannot be retried
         message = N_("%(done)s Some guest orders may remain. Erase them later using this address: %(email)s")
-        visit.say(message, done=visit.memory.notice, email=email)
+        visit.flash(message, done=visit.memory.notice, email=email)
     return "/staff/customers"
 
 
@@ -134,15 +138,15 @@ class _GuestOrder(Struct):
     order: OrderBody
 
 
-def _guests_email(visit: Visit) -> str:
+def _guest_email(visit: Visit) -> str:
     """Return the form's email address. It is required, or the order service would export the admin's own orders."""
     if "@" not in visit.text("email"):
-        raise wrong_field("email", "invalid_value")
+        raise invalid_field("email", "invalid_value")
     return visit.text("email")
 
 
-async def export_of_guest(visit: Visit) -> web.Response:
-    return await export_guest(visit, _guests_email(visit))
+async def export_guest_orders(visit: Visit) -> web.Response:
+    return await export_guest(visit, _guest_email(visit))
 
 
 async def _erase_orders(visit: Visit, email: str) -> tuple[int, int]:
@@ -150,12 +154,12 @@ async def _erase_orders(visit: Visit, email: str) -> tuple[int, int]:
 
     Return the number of orders erased now, and the number that are still open and will be erased when they close.
     """
-    ids = [msgspec.json.decode(one, type=_GuestOrder).order.id async for one in await guest_orders(visit, email)]
+    ids = [msgspec.json.decode(raw, type=_GuestOrder).order.id async for raw in await guest_orders(visit, email)]
     # Call the user service first, because erased orders can no longer be found by email.
     for start in range(0, len(ids), GUEST_ORDERS_MAX):
         body = {"password": visit.password(), "order_ids": ids[start : start + GUEST_ORDERS_MAX]}
         await visit.users.send("POST", "/v1/guest-erasures", body)
-    erased = left = 0
+    erased = pending = 0
     for order_id in ids:
         try:
             await visit.command(f"/v1/orders/{order_id}/erase-contact")
@@ -163,13 +167,13 @@ async def _erase_orders(visit: Visit, email: str) -> tuple[int, int]:
         except Refusal as refusal:
             if refusal.code != "order_state":
                 raise
-            left += 1
-    return erased, left
+            pending += 1
+    return erased, pending
 
 
 async def erase_guest(visit: Visit) -> None:
-    erased, left = await _erase_orders(visit, _guests_email(visit))
-    if left:
+    erased, pending = await _erase_orders(visit, _guest_email(visit))
+    if pending:
         message = N_(
             "Orders with personal data erased: %(erased)s. Still open or awaiting a refund: %(left)s. Their "
             "personal data will be erased once they are settled."
@@ -178,7 +182,7 @@ async def erase_guest(visit: Visit) -> None:
         message = N_("Orders with personal data erased: %(erased)s. The orders are kept for accounting.")
     else:
         message = N_("No guest orders match this email address.")
-    visit.say(message, erased=erased, left=left)
+    visit.flash(message, erased=erased, left=pending)
 
 
 _ACTIONS: Final[dict[str, Action]] = {
@@ -188,9 +192,14 @@ _ACTIONS: Final[dict[str, Action]] = {
     "reset-factor": reset_second_factor,
     "block": block,
     "unblock": unblock,
-    "sign-out": end_sessions,
+    "sign-out": revoke_sessions,
 }
 PAGES: Final = [
-    Page("/staff/customers", show_customers, Who.STAFF, {"export-guest": export_of_guest, "erase-guest": erase_guest}),
-    Page(f"/staff/customers/{ID}", show_customer, Who.STAFF, _ACTIONS),
+    Page(
+        "/staff/customers",
+        show_customers,
+        Access.STAFF,
+        {"export-guest": export_guest_orders, "erase-guest": erase_guest},
+    ),
+    Page(f"/staff/customers/{ID_PATTERN}", show_customer, Access.STAFF, _ACTIONS),
 ]

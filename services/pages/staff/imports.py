@@ -12,14 +12,14 @@ from services.contracts.catalogue.product_lists import ProductList
 from services.contracts.currencies import MINOR_DIGITS
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Page, Who
-from services.pages.staff.product import usual_currency
+from services.pages.serving.routing import Access, Page
+from services.pages.staff.product import default_currency
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 
 _REFRESH_S: Final = 2
-_PLAIN_PRODUCTS_MAX: Final = 10_000  # at up to 6 KB per product, an uncompressed export fits the upload limit
-_FIELDS: Final = {
+_CSV_PRODUCTS_MAX: Final = 10_000  # at up to 6 KB per product, an uncompressed export fits the upload limit
+_FIELD_LABELS: Final = {
     "name": N_("Name"), "description": N_("Description"), "brand": N_("Brand"), "tags": N_("Tags"),
     "currency": N_("Currency"), "options": N_("Options"), "is_active": N_("For sale"), "variants": N_("Variants"),
     "pictures": N_("Images"), "picture_texts": N_("Alt texts"), "categories": N_("Categories"),
@@ -33,7 +33,7 @@ _FIELDS: Final = {
 async def show_import(visit: Visit) -> View | web.Response:
     latest = await visit.orders.find("/v1/imports/latest", ImportBody)
     groups: dict[RemarkCode, list[Remark]] = {}
-    for remark in sorted(latest.remarks if latest else (), key=lambda one: not one.is_refusal):
+    for remark in sorted(latest.remarks if latest else (), key=lambda remark: not remark.is_refusal):
         groups.setdefault(remark.code, []).append(remark)
     is_running = latest is not None and latest.state is ImportState.RUNNING
     view = View(
@@ -42,8 +42,8 @@ async def show_import(visit: Visit) -> View | web.Response:
         is_running=is_running,
         groups=groups,
         reasons=REASONS,
-        fields=_FIELDS,
-        currency=latest.currency if latest else await usual_currency(visit),
+        fields=_FIELD_LABELS,
+        currency=latest.currency if latest else await default_currency(visit),
         currencies=[(code, code) for code in sorted(MINOR_DIGITS)],
         bytes_max=FILE_BYTES_MAX,
     )
@@ -71,29 +71,31 @@ async def stop(visit: Visit) -> None:
     await visit.orders.send("POST", f"/v1/imports/{visit.number('number')}/stop")
 
 
-async def read_remarks(visit: Visit) -> web.Response:
-    reply = await visit.orders.send("GET", f"/v1/imports/{visit.part('id')}/remarks", is_large=True)
-    return _download(reply.body, "import-report.csv")
+async def download_report(visit: Visit) -> web.Response:
+    reply = await visit.orders.send("GET", f"/v1/imports/{visit.path_param('id')}/remarks", is_large=True)
+    return _attachment(reply.body, "import-report.csv")
 
 
-async def read_export(visit: Visit) -> web.Response:
+async def download_catalogue(visit: Visit) -> web.Response:
     """Download the catalogue. A large one is streamed as a ZIP archive, so that it fits the upload limit."""
-    if ((await visit.orders.get("/v1/products", ProductList, limit=1)).count or 0) > _PLAIN_PRODUCTS_MAX:
-        parts = await visit.orders.download("/v1/catalogue/export.zip", shop_url=visit.origin)
-        return _download(parts, "products.zip", "application/zip")
+    if ((await visit.orders.get("/v1/products", ProductList, limit=1)).count or 0) > _CSV_PRODUCTS_MAX:
+        chunks = await visit.orders.download("/v1/catalogue/export.zip", shop_url=visit.origin)
+        return _attachment(chunks, "products.zip", "application/zip")
     parameters = {"shop_url": visit.origin}
     reply = await visit.orders.send("GET", "/v1/catalogue/export", parameters=parameters, is_large=True)
-    return _download(reply.body, "products.csv")
+    return _attachment(reply.body, "products.csv")
 
 
-def _download(body: bytes | AsyncIterator[bytes], name: str, kind: str = "text/csv; charset=utf-8") -> web.Response:
-    headers = {"Content-Disposition": f'attachment; filename="{name}"', "Content-Type": kind}
+def _attachment(
+    body: bytes | AsyncIterator[bytes], name: str, content_type: str = "text/csv; charset=utf-8"
+) -> web.Response:
+    headers = {"Content-Disposition": f'attachment; filename="{name}"', "Content-Type": content_type}
     return web.Response(body=body, headers=headers)
 
 
 _ACTIONS: Final = {"import": upload, "start": start, "stop": stop}
 PAGES: Final = [
-    Page("/staff/import", show_import, Who.STAFF, _ACTIONS, upload_bytes_max=FILE_BYTES_MAX),
-    Page("/staff/import/{id:[0-9]{1,16}}/report.csv", read_remarks, Who.STAFF),
-    Page("/staff/export", read_export, Who.STAFF),
+    Page("/staff/import", show_import, Access.STAFF, _ACTIONS, upload_bytes_max=FILE_BYTES_MAX),
+    Page("/staff/import/{id:[0-9]{1,16}}/report.csv", download_report, Access.STAFF),
+    Page("/staff/export", download_catalogue, Access.STAFF),
 ]

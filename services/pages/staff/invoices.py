@@ -12,32 +12,32 @@ from aiohttp import web
 from services.contracts.invoices import Invoicing, Summary
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Page, Who
+from services.pages.serving.routing import Access, Page
 from services.pages.shop.cart import read_countries
 from services.pages.shop.invoices import attachment
-from services.pages.visitor.backend import Refusal, wrong_field
+from services.pages.visitor.backend import Refusal, invalid_field
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 from services.shared.time_zone import shop_zone
 
-_SETTINGS: Final = "/v1/invoicing"
-_SHOWN: Final = 50
+_SETTINGS_PATH: Final = "/v1/invoicing"
+_DOCUMENTS_PER_PAGE: Final = 50
 
 
 async def show_documents(visit: Visit) -> View:
     after = visit.parameter("starting_after")
     page, (settings, etag), countries = await asyncio.gather(
-        visit.orders.get("/v1/documents", paging.Page[Summary], limit=_SHOWN, starting_after=after),
-        _settings(visit),
+        visit.orders.get("/v1/documents", paging.Page[Summary], limit=_DOCUMENTS_PER_PAGE, starting_after=after),
+        _read_settings(visit),
         read_countries(visit),
     )
     return View("staff/invoices.html", page=page, settings=settings, etag=etag, home=countries.home)
 
 
-async def _settings(visit: Visit) -> tuple[Invoicing | None, str]:
+async def _read_settings(visit: Visit) -> tuple[Invoicing | None, str]:
     """Return the invoicing settings, or None if they are not configured, and their ETag."""
     try:
-        reply = await visit.orders.send("GET", _SETTINGS)
+        reply = await visit.orders.send("GET", _SETTINGS_PATH)
     except Refusal as refusal:
         if refusal.code != "not_found":
             raise
@@ -58,29 +58,29 @@ async def save_settings(visit: Visit) -> None:
         "keep_years": visit.number("keep_years"),
     }
     await visit.orders.send(
-        "PUT", _SETTINGS, body, headers={"If-None-Match": "*"} if etag == '"0"' else {"If-Match": etag}
+        "PUT", _SETTINGS_PATH, body, headers={"If-None-Match": "*"} if etag == '"0"' else {"If-Match": etag}
     )
-    visit.say(N_("Your changes have been saved."))
+    visit.flash(N_("Your changes have been saved."))
 
 
 async def export(visit: Visit) -> web.Response:
     """Export the documents in a date range as CSV. Dates are in the invoicing time zone."""
-    first, last = _day(visit, "issued_from"), _day(visit, "issued_to")
-    settings, _ = await _settings(visit)
+    first, last = _parse_date(visit, "issued_from"), _parse_date(visit, "issued_to")
+    settings, _ = await _read_settings(visit)
     zone = shop_zone(settings.time_zone if settings else "UTC")
-    begin, end = (datetime.combine(day, time.min, zone).astimezone(UTC) for day in (first, last + timedelta(days=1)))
-    period = {"issued_from": begin.isoformat(), "issued_to": end.isoformat()}
+    start, end = (datetime.combine(day, time.min, zone).astimezone(UTC) for day in (first, last + timedelta(days=1)))
+    period = {"issued_from": start.isoformat(), "issued_to": end.isoformat()}
     reply = await visit.orders.send("GET", "/v1/document-export", parameters=period)
     return attachment(reply, "text/csv", f"documents-{first}-{last}.csv")
 
 
-def _day(visit: Visit, name: str) -> date:
+def _parse_date(visit: Visit, name: str) -> date:
     with suppress(ValueError):
         if 1970 <= (day := date.fromisoformat(visit.text(name))).year < date.max.year:
             return day
-    raise wrong_field(name, "invalid_value")
+    raise invalid_field(name, "invalid_value")
 
 
 PAGES: Final = [
-    Page("/staff/invoices", show_documents, Who.STAFF, {"save": save_settings, "export": export}),
+    Page("/staff/invoices", show_documents, Access.STAFF, {"save": save_settings, "export": export}),
 ]

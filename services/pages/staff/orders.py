@@ -29,47 +29,47 @@ from services.pages.presentation.order_view import (
     read_order,
     request_return,
 )
-from services.pages.presentation.wording import BILLING, JOBS_OF_ORDERS, N_, STATES, WORK_LISTS
+from services.pages.presentation.wording import BILLING, N_, ORDER_JOB_KINDS, STATES, WORK_LISTS
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Action, Page, Who
+from services.pages.serving.routing import Access, Action, Page
 from services.pages.shop import withdrawals
-from services.pages.shop.orders import ID
-from services.pages.staff.overview import JOB_ACTIONS, day_of
-from services.pages.staff.packing import tracking_of
-from services.pages.visitor.backend import Refusal, pointer_to
+from services.pages.shop.orders import ID_PATTERN
+from services.pages.staff.overview import JOB_ACTIONS, date_parameter
+from services.pages.staff.packing import parse_tracking
+from services.pages.visitor.backend import Refusal, field_pointer
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 from services.shared.work.api import ParkedJobBody, WaitingJobBody
 
-_ORDERS_SHOWN: Final = 25
-_UNPAID_SHOWN: Final = 100  # also the maximum for one bulk cancellation
-_SELECTED: Final = re.compile(r"order-([0-9]{1,16})")
+_ORDERS_PER_PAGE: Final = 25
+_UNPAID_PER_PAGE: Final = 100  # also the maximum for one bulk cancellation
+_ORDER_CHECKBOX: Final = re.compile(r"order-([0-9]{1,16})")
 _EMAIL: Final = re.compile(r"[^\s@]+@[^\s@]+")
-_TO_CREDIT: Final = N_("The refund will be issued as store credit.")
-_JOBS_READ: Final = 100  # an order page may miss failed jobs beyond this limit; the jobs page lists them all
+_REFUNDED_AS_CREDIT: Final = N_("The refund will be issued as store credit.")
+_JOBS_MAX: Final = 100  # an order page may miss failed jobs beyond this limit; the jobs page lists them all
 
 
-async def _account_of(visit: Visit, words: str) -> int | None:
+async def _find_account_id(visit: Visit, query: str) -> int | None:
     """Return the id of the account whose email is `query`, or None. Raises `Refusal`.
 
     This lets a search find the account's orders even if they have a different email or none.
     """
-    if not _EMAIL.fullmatch(words):
+    if not _EMAIL.fullmatch(query):
         return None
     try:
-        found = await visit.optional(
-            visit.users, visit.users.get("/v1/users", paging.Page[AccountForStaffBody], email=words)
+        accounts = await visit.optional(
+            visit.users, visit.users.get("/v1/users", paging.Page[AccountForStaffBody], email=query)
         )
     except Refusal as refusal:
         if refusal.code != "invalid_parameter":
             raise
         return None  # not a valid email address
-    return found.data[0].id if found and found.data else None
+    return accounts.data[0].id if accounts and accounts.data else None
 
 
 async def show_orders(visit: Visit) -> View:
-    words, waits_for = visit.parameter("q"), visit.parameter("waits_for")
-    first_day, last_day = day_of(visit, "from"), day_of(visit, "to")
+    query, waits_for = visit.parameter("q"), visit.parameter("waits_for")
+    first_day, last_day = date_parameter(visit, "from"), date_parameter(visit, "to")
     filters = {
         "state": visit.parameter("state"),
         "user_id": visit.parameter("user_id"),
@@ -79,23 +79,23 @@ async def show_orders(visit: Visit) -> View:
         **({"needs_attention": "true"} if waits_for == "attention" else {"waits_for": waits_for}),
     }
     try:
-        account = await _account_of(visit, words)
-        limit = _UNPAID_SHOWN if filters["state"] == OrderState.PENDING_PAYMENT else _ORDERS_SHOWN
+        account_id = await _find_account_id(visit, query)
+        limit = _UNPAID_PER_PAGE if filters["state"] == OrderState.PENDING_PAYMENT else _ORDERS_PER_PAGE
         page = await visit.orders.get(
-            "/v1/staff-orders", OrderListBody, q=words, or_user_id=account, limit=limit, **filters
+            "/v1/staff-orders", OrderListBody, q=query, or_user_id=account_id, limit=limit, **filters
         )
     except Refusal as refusal:
         if refusal.code != "invalid_parameter":
             raise
         visit.refusal, page = refusal, OrderListBody([], False, None, {}, True, False)
-    text = visit.reader.text
+    translate = visit.reader.text
     return View(
         "staff/orders.html",
         page=page,
-        unpaid=[one.order for one in page.data if _is_unpaid(one.order)],
-        state_options=[(state, text(STATES[state][0])) for state in OrderState],
+        unpaid=[entry.order for entry in page.data if _is_unpaid(entry.order)],
+        state_options=[(state, translate(STATES[state][0])) for state in OrderState],
         work_options=[
-            (name, text(words)) for name, words in {"attention": N_("Needs attention"), **WORK_LISTS}.items()
+            (name, translate(label)) for name, label in {"attention": N_("Needs attention"), **WORK_LISTS}.items()
         ],
     )
 
@@ -106,7 +106,10 @@ def _is_unpaid(order: OrderBody) -> bool:
 
 async def cancel_unpaid(visit: Visit) -> None:
     """Cancel the selected orders, skipping any that were paid, shipped or closed since the list was rendered."""
-    ids, cancelled = [found[1] for name in visit.form if (found := _SELECTED.fullmatch(name))][:_UNPAID_SHOWN], 0
+    ids, cancelled = (
+        [match[1] for name in visit.form if (match := _ORDER_CHECKBOX.fullmatch(name))][:_UNPAID_PER_PAGE],
+        0,
+    )
     for order_id in ids:
         try:
             await visit.command(f"/v1/orders/{order_id}/cancel", {"if_unpaid": True})
@@ -114,7 +117,7 @@ async def cancel_unpaid(visit: Visit) -> None:
         except Refusal as refusal:
             if refusal.code != "order_state":
                 raise
-    visit.say(N_("Cancelled orders: %(count)s of %(selected)s."), count=cancelled, selected=len(ids))
+    visit.flash(N_("Cancelled orders: %(count)s of %(selected)s."), count=cancelled, selected=len(ids))
 
 
 async def show_proof(visit: Visit) -> View:
@@ -125,19 +128,21 @@ async def show_order(visit: Visit) -> View:
     view = await read_order(visit, with_details=True)
     order = view.order
 
-    async def account() -> AccountForStaffBody | None:
-        return None if view.is_of_guest else await visit.users.find(f"/v1/users/{order.user_id}", AccountForStaffBody)
+    async def find_account() -> AccountForStaffBody | None:
+        return (
+            None if view.is_guest_order else await visit.users.find(f"/v1/users/{order.user_id}", AccountForStaffBody)
+        )
 
     notes, customer, parked, waiting, methods = await asyncio.gather(
         visit.orders.get(order_path(visit, "/notes"), list[NoteBody]),
-        visit.optional(visit.users, account()),
-        visit.orders.get("/v1/parked-jobs", paging.Page[ParkedJobBody], limit=_JOBS_READ),
-        visit.orders.get("/v1/waiting-jobs", paging.Page[WaitingJobBody], limit=_JOBS_READ),
+        visit.optional(visit.users, find_account()),
+        visit.orders.get("/v1/parked-jobs", paging.Page[ParkedJobBody], limit=_JOBS_MAX),
+        visit.orders.get("/v1/waiting-jobs", paging.Page[WaitingJobBody], limit=_JOBS_MAX),
         visit.orders.get("/v1/payment-methods", list[PaymentMethodBody], amount=1, currency=order.currency),
     )
 
-    def is_ours(job: ParkedJobBody | WaitingJobBody) -> bool:
-        return job.kind in JOBS_OF_ORDERS and job.subject.split("-")[0] == str(order.id)
+    def belongs_to_order(job: ParkedJobBody | WaitingJobBody) -> bool:
+        return job.kind in ORDER_JOB_KINDS and job.subject.split("-")[0] == str(order.id)
 
     return View(
         "staff/order.html",
@@ -145,51 +150,51 @@ async def show_order(visit: Visit) -> View:
         seen=view.version,
         notes=notes,
         customer=customer,
-        titles={one.provider: one.title for one in methods},
+        titles={method.provider: method.title for method in methods},
         has_link=is_guest(order.user_id),
-        has_credit=not is_guest(order.user_id) and any(one.provider == credit.PROVIDER for one in methods),
-        parked=list(filter(is_ours, parked.data)),
-        waiting=list(filter(is_ours, waiting.data)),
+        has_credit=not is_guest(order.user_id) and any(method.provider == credit.PROVIDER for method in methods),
+        parked=list(filter(belongs_to_order, parked.data)),
+        waiting=list(filter(belongs_to_order, waiting.data)),
     )
 
 
-def _money(visit: Visit, name: str = "amount") -> int:
+def _parse_money(visit: Visit, name: str = "amount") -> int:
     return visit.amount(name, visit.text("currency"))
 
 
 def _refund_amount(visit: Visit) -> dict[str, Any]:
-    return {"refund_amount": _money(visit, "refund_amount")} if visit.text("refund_amount") else {}
+    return {"refund_amount": _parse_money(visit, "refund_amount")} if visit.text("refund_amount") else {}
 
 
-def _part(visit: Visit, kind: str, verb: str) -> str:
-    return order_path(visit, f"/{kind}/{visit.name('number')}/{verb}")
+def _action_path(visit: Visit, collection: str, verb: str) -> str:
+    return order_path(visit, f"/{collection}/{visit.name('number')}/{verb}")
 
 
 async def capture(visit: Visit) -> None:
-    await visit.command(_part(visit, "payments", "capture"), {})
-    visit.say(N_("Payment capture requested."))
+    await visit.command(_action_path(visit, "payments", "capture"), {})
+    visit.flash(N_("Payment capture requested."))
 
 
 async def mark_paid(visit: Visit) -> None:
-    body = {"amount": _money(visit), "reference": visit.text("reference")}
+    body = {"amount": _parse_money(visit), "reference": visit.text("reference")}
     body["if_sold_out"] = visit.text("if_sold_out") or "reject"
-    payment = (await visit.command(_part(visit, "payments", "mark-paid"), body)).decoded(PaymentBody)
+    payment = (await visit.command(_action_path(visit, "payments", "mark-paid"), body)).decoded(PaymentBody)
     if payment.captured:
-        visit.say(N_("Marked as paid."))
+        visit.flash(N_("Marked as paid."))
 
 
-async def accept_late(visit: Visit) -> None:
-    body = {"amount": _money(visit), "reference": visit.text("reference")}
-    await visit.command(_part(visit, "payments", "accept-late"), body)
-    visit.say(N_("Order reopened and marked as paid."))
+async def accept_late_payment(visit: Visit) -> None:
+    body = {"amount": _parse_money(visit), "reference": visit.text("reference")}
+    await visit.command(_action_path(visit, "payments", "accept-late"), body)
+    visit.flash(N_("Order reopened and marked as paid."))
 
 
 async def refund(visit: Visit) -> None:
-    lines = visit.quantities(may_be_none=True)
+    lines = visit.quantities(allow_empty=True)
     for name in visit.form:
         if name.startswith("reduction:") and visit.text(name):
-            lines.append({"sku": name.partition(":")[2], "amount": _money(visit, name)})
-    body: dict[str, Any] = {name: _money(visit, name) for name in ("shipping", "amount") if visit.text(name)}
+            lines.append({"sku": name.partition(":")[2], "amount": _parse_money(visit, name)})
+    body: dict[str, Any] = {name: _parse_money(visit, name) for name in ("shipping", "amount") if visit.text(name)}
     if lines:
         body["lines"] = lines
     if ("lines" in body or "shipping" in body) + ("amount" in body) + ("everything" in visit.form) != 1:
@@ -199,100 +204,104 @@ async def refund(visit: Visit) -> None:
     try:
         await visit.command(order_path(visit, "/refunds"), body)
     except Refusal as refusal:  # remap errors, or a line's `amount` would highlight the goodwill field
-        fields = {f"/lines/{place}/amount": pointer_to(f"reduction:{line['sku']}") for place, line in enumerate(lines)}
-        refusal.errors = tuple(replace(one, pointer=fields.get(one.pointer, one.pointer)) for one in refusal.errors)
+        pointers = {
+            f"/lines/{index}/amount": field_pointer(f"reduction:{line['sku']}") for index, line in enumerate(lines)
+        }
+        refusal.errors = tuple(
+            replace(error, pointer=pointers.get(error.pointer, error.pointer)) for error in refusal.errors
+        )
         raise
-    visit.say(_TO_CREDIT if body["to_credit"] else N_("Refund recorded."))
+    visit.flash(_REFUNDED_AS_CREDIT if body["to_credit"] else N_("Refund recorded."))
 
 
 async def ship(visit: Visit) -> None:
-    await visit.command(order_path(visit, "/shipments"), {"lines": visit.quantities(), **tracking_of(visit)})
-    visit.say(N_("Marked as shipped."))
+    await visit.command(order_path(visit, "/shipments"), {"lines": visit.quantities(), **parse_tracking(visit)})
+    visit.flash(N_("Marked as shipped."))
 
 
 async def send_replacement(visit: Visit) -> None:
-    await visit.command(order_path(visit, "/replacements"), {"lines": visit.quantities(), **tracking_of(visit)})
-    visit.say(N_("Marked as shipped."))
+    await visit.command(order_path(visit, "/replacements"), {"lines": visit.quantities(), **parse_tracking(visit)})
+    visit.flash(N_("Marked as shipped."))
 
 
 async def correct_email(visit: Visit) -> None:
     await visit.command(order_path(visit, "/email"), {"email": visit.text("email")})
-    visit.say(N_("Order link revoked. The customer will receive a new one by email."))
+    visit.flash(N_("Order link revoked. The customer will receive a new one by email."))
 
 
 async def hold(visit: Visit) -> None:
     await visit.command(order_path(visit, "/hold"))
-    visit.say(N_("Order put on hold. Add a note with the reason."))
+    visit.flash(N_("Order put on hold. Add a note with the reason."))
 
 
 async def release(visit: Visit) -> None:
     await visit.command(order_path(visit, "/release"))
-    visit.say(N_("Hold released."))
+    visit.flash(N_("Hold released."))
 
 
 async def block_email(visit: Visit) -> None:
-    await visit.command(order_path(visit, "/block-email"), for_any_version=True)
-    visit.say(N_("Orders from this email are put on hold."))
+    await visit.command(order_path(visit, "/block-email"), ignore_version=True)
+    visit.flash(N_("Orders from this email are put on hold."))
 
 
 async def unblock_email(visit: Visit) -> None:
-    await visit.command(order_path(visit, "/unblock-email"), for_any_version=True)
-    visit.say(N_("Email unblocked. Existing holds remain in place."))
+    await visit.command(order_path(visit, "/unblock-email"), ignore_version=True)
+    visit.flash(N_("Email unblocked. Existing holds remain in place."))
 
 
 async def change_tracking(visit: Visit) -> None:
-    await visit.command(_part(visit, "shipments", "tracking"), tracking_of(visit))
-    visit.say(N_("Tracking information saved."))
+    await visit.command(_action_path(visit, "shipments", "tracking"), parse_tracking(visit))
+    visit.flash(N_("Tracking information saved."))
 
 
-async def deliver(visit: Visit) -> None:
-    await visit.command(_part(visit, "shipments", "deliver"))
-    visit.say(N_("Marked as delivered."))
+async def mark_delivered(visit: Visit) -> None:
+    await visit.command(_action_path(visit, "shipments", "deliver"))
+    visit.flash(N_("Marked as delivered."))
 
 
-async def lose(visit: Visit) -> None:
+async def mark_lost(visit: Visit) -> None:
     lines = None if "whole" in visit.form else visit.quantities()
-    await visit.command(_part(visit, "shipments", "lose"), {"lines": lines, "reason": visit.text("reason")})
-    visit.say(N_("Items marked as lost. Reship or cancel them."))
+    await visit.command(_action_path(visit, "shipments", "lose"), {"lines": lines, "reason": visit.text("reason")})
+    visit.flash(N_("Items marked as lost. Reship or cancel them."))
 
 
-async def take_back(visit: Visit) -> None:
-    body = {"restocked": visit.quantities("restocked", may_be_none=True), "reason": visit.text("reason")}
-    await visit.command(_part(visit, "shipments", "take-back"), body)
-    visit.say(N_("Shipment marked as returned to sender."))
+async def mark_returned_to_sender(visit: Visit) -> None:
+    body = {"restocked": visit.quantities("restocked", allow_empty=True), "reason": visit.text("reason")}
+    await visit.command(_action_path(visit, "shipments", "take-back"), body)
+    visit.flash(N_("Shipment marked as returned to sender."))
 
 
 async def cancel_lines(visit: Visit) -> None:
-    restocked = visit.quantities("restocked", may_be_none=True)
+    restocked = visit.quantities("restocked", allow_empty=True)
     body = {"lines": visit.quantities(), "restocked": restocked, "reason": visit.text("reason")}
     await visit.command(order_path(visit, "/cancel-lines"), body | _refund_amount(visit))
-    visit.say(N_("Items cancelled."))
+    visit.flash(N_("Items cancelled."))
 
 
 async def write_off(visit: Visit) -> None:
     await visit.command(order_path(visit, "/write-off"), {"reason": visit.text("reason")})
-    visit.say(N_("Payment written off."))
+    visit.flash(N_("Payment written off."))
 
 
 async def reissue_invoice(visit: Visit) -> None:
     try:
         await visit.command(order_path(visit, "/reissue-invoice"), visit.address(BILLING))
     except Refusal as refusal:  # remap errors, or they would highlight the delivery address fields
-        refusal.errors = tuple(replace(one, pointer=f"/{BILLING}{one.pointer[1:]}") for one in refusal.errors)
+        refusal.errors = tuple(replace(error, pointer=f"/{BILLING}{error.pointer[1:]}") for error in refusal.errors)
         raise
-    visit.say(N_("Invoice cancelled and reissued."))
+    visit.flash(N_("Invoice cancelled and reissued."))
 
 
-async def withdraw_link(visit: Visit) -> None:
+async def revoke_link(visit: Visit) -> None:
     await visit.command(order_path(visit, "/withdraw-link"))
-    visit.say(N_("Order link revoked. The customer will receive a new one by email."))
+    visit.flash(N_("Order link revoked. The customer will receive a new one by email."))
 
 
-async def receive(visit: Visit) -> None:
+async def receive_return(visit: Visit) -> None:
     # Both quantities default to the full return. Cap the restocked one in case staff lowered only the received one.
     restocked = [
         {**line, "quantity": count}
-        for line in visit.quantities("restocked", may_be_none=True)
+        for line in visit.quantities("restocked", allow_empty=True)
         if (count := min(line["quantity"], visit.number(f"pieces:{line['sku']}", 0)))
     ]
     body: dict[str, Any] = {
@@ -302,41 +311,41 @@ async def receive(visit: Visit) -> None:
         "to_credit": "to_credit" in visit.form,
         **_refund_amount(visit),
     }
-    await visit.command(_part(visit, "returns", "receive"), body)
-    visit.say(N_("Return received."))
+    await visit.command(_action_path(visit, "returns", "receive"), body)
+    visit.flash(N_("Return received."))
 
 
-def _with_note(kind: str, verb: str, notice: str, **fixed: str) -> Action:
+def _note_action(collection: str, verb: str, notice: str, **extra_fields: str) -> Action:
     """Build an action for a form whose only input is an optional note. `extra_fields` are added to the request."""
 
-    async def act(visit: Visit) -> None:
+    async def action(visit: Visit) -> None:
         note = {"note": visit.text("note")} if "note" in visit.form else {}
-        await visit.command(_part(visit, kind, verb), fixed | note)
-        visit.say(notice)
+        await visit.command(_action_path(visit, collection, verb), extra_fields | note)
+        visit.flash(notice)
 
-    return act
+    return action
 
 
-async def attend(visit: Visit) -> None:
+async def mark_handled(visit: Visit) -> None:
     await visit.command(order_path(visit, f"/attended/{visit.name('code')}"))
-    visit.say(N_("Marked as done."))
+    visit.flash(N_("Marked as done."))
 
 
 async def add_note(visit: Visit) -> None:
-    await visit.command(order_path(visit, "/notes"), {"text": visit.text("text")}, for_any_version=True)
-    visit.say(N_("Note saved."))
+    await visit.command(order_path(visit, "/notes"), {"text": visit.text("text")}, ignore_version=True)
+    visit.flash(N_("Note saved."))
 
 
 _ACTIONS: Final[dict[str, Action]] = {
     "capture": capture,
     "mark-paid": mark_paid,
-    "accept-late": accept_late,
+    "accept-late": accept_late_payment,
     "refund": refund,
-    "retry-refund": _with_note("grants", "pay", N_("Retrying the refund."), via=Payout.PROVIDER),
-    "pay-as-credit": _with_note("grants", "pay", _TO_CREDIT, via=Payout.STORE_CREDIT),
-    "settle": _with_note("grants", "pay", N_("Refund marked as paid."), via=Payout.OUTSIDE),
-    "withdraw": _with_note("grants", "withdraw", N_("Refund withdrawn.")),
-    "mark-failed": _with_note("refunds", "mark-failed", N_("Refund marked as failed.")),
+    "retry-refund": _note_action("grants", "pay", N_("Retrying the refund."), via=Payout.PROVIDER),
+    "pay-as-credit": _note_action("grants", "pay", _REFUNDED_AS_CREDIT, via=Payout.STORE_CREDIT),
+    "settle": _note_action("grants", "pay", N_("Refund marked as paid."), via=Payout.OUTSIDE),
+    "withdraw": _note_action("grants", "withdraw", N_("Refund withdrawn.")),
+    "mark-failed": _note_action("refunds", "mark-failed", N_("Refund marked as failed.")),
     "hold": hold,
     "release": release,
     "block-email": block_email,
@@ -345,27 +354,27 @@ _ACTIONS: Final[dict[str, Action]] = {
     "replace": send_replacement,
     "email": correct_email,
     "tracking": change_tracking,
-    "deliver": deliver,
-    "lose": lose,
-    "take-back": take_back,
+    "deliver": mark_delivered,
+    "lose": mark_lost,
+    "take-back": mark_returned_to_sender,
     "cancel": cancel_order,
     "cancel-lines": cancel_lines,
     "write-off": write_off,
     "reissue": reissue_invoice,
-    "withdraw-link": withdraw_link,
+    "withdraw-link": revoke_link,
     "address": change_address,
     "return": request_return,
-    "approve": _with_note("returns", "approve", N_("Return approved.")),
-    "reject": _with_note("returns", "reject", N_("Return rejected.")),
-    "close": _with_note("returns", "close", N_("Return closed.")),
-    "receive": receive,
-    "attend": attend,
+    "approve": _note_action("returns", "approve", N_("Return approved.")),
+    "reject": _note_action("returns", "reject", N_("Return rejected.")),
+    "close": _note_action("returns", "close", N_("Return closed.")),
+    "receive": receive_return,
+    "attend": mark_handled,
     "note": add_note,
     **JOB_ACTIONS,
     **withdrawals.ORDER_ACTIONS,
 }
 PAGES: Final = [
-    Page("/staff/orders", show_orders, Who.STAFF, {"cancel-unpaid": cancel_unpaid}),
-    Page(f"/staff/orders/{ID}", show_order, Who.STAFF, _ACTIONS, order_changes),
-    Page(f"/staff/orders/{ID}/proof", show_proof, Who.STAFF),
+    Page("/staff/orders", show_orders, Access.STAFF, {"cancel-unpaid": cancel_unpaid}),
+    Page(f"/staff/orders/{ID_PATTERN}", show_order, Access.STAFF, _ACTIONS, order_changes),
+    Page(f"/staff/orders/{ID_PATTERN}/proof", show_proof, Access.STAFF),
 ]

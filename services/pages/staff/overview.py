@@ -13,7 +13,7 @@ from services.contracts.orders import OrderListBody, StatisticsBody, WaitsFor
 from services.contracts.shop import AlarmBody, BackupBody, RestoreBody
 from services.pages.presentation.wording import N_, WORK_LISTS
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Page, Who
+from services.pages.serving.routing import Access, Page
 from services.pages.staff.setup import read_steps
 from services.pages.visitor.backend import Refusal, Service
 from services.pages.visitor.visit import Visit
@@ -21,25 +21,25 @@ from services.shared.api import paging
 from services.shared.http.admission import GATE
 from services.shared.work.api import DueJobsBody, ParkedJobBody, WaitingJobBody
 
-_OF_EACH_LIST: Final = 5  # each list links to the rest
-_JOBS_SHOWN: Final = 25
-_LATE: Final = timedelta(seconds=15)  # a running job still counts as due, and a provider may take ten seconds
-_QUEUE_SHOWN_S: Final = 24 * 3600  # long enough for an owner who checks once a day
-_YEARS: Final = range(2000, 3000)  # avoids overflow in date arithmetic
+_ORDERS_PER_LIST: Final = 5  # each list links to the rest
+_JOBS_PER_PAGE: Final = 25
+_OVERDUE_AFTER: Final = timedelta(seconds=15)  # a running job still counts as due, and a provider may take ten seconds
+_OVERLOAD_NOTICE_S: Final = 24 * 3600  # long enough for an owner who checks once a day
+_VALID_YEARS: Final = range(2000, 3000)  # avoids overflow in date arithmetic
 
 
-def day_of(visit: Visit, name: str) -> date | None:
+def date_parameter(visit: Visit, name: str) -> date | None:
     """Parse a query parameter as a date, or return None if it is empty. Raises `Refusal`."""
     try:
         day = date.fromisoformat(visit.parameter(name)) if visit.parameter(name) else None
     except ValueError:
         raise Refusal("invalid_parameter", 400) from None
-    if day is not None and day.year not in _YEARS:
+    if day is not None and day.year not in _VALID_YEARS:
         raise Refusal("invalid_parameter", 400)
     return day
 
 
-class Queue(NamedTuple):
+class QueueStatus(NamedTuple):
     """A service's failed jobs. `late` is set if due jobs have been waiting too long for a worker."""
 
     service: str
@@ -48,40 +48,44 @@ class Queue(NamedTuple):
     late: DueJobsBody | None
 
 
-async def _queues(visit: Visit) -> list[Queue]:
+async def _read_queues(visit: Visit) -> list[QueueStatus]:
     """Return the job queue of each available service. Raises `Refusal`."""
 
-    async def read(service: Service) -> Queue:
+    async def read(service: Service) -> QueueStatus:
         after = {state: visit.parameter(f"{service.name}_{state}_after") for state in ("parked", "waiting")}
         parked, waiting, due = await asyncio.gather(
-            service.page("/v1/parked-jobs", paging.Page[ParkedJobBody], _JOBS_SHOWN, starting_after=after["parked"]),
-            service.page("/v1/waiting-jobs", paging.Page[WaitingJobBody], _JOBS_SHOWN, starting_after=after["waiting"]),
+            service.page("/v1/parked-jobs", paging.Page[ParkedJobBody], _JOBS_PER_PAGE, starting_after=after["parked"]),
+            service.page(
+                "/v1/waiting-jobs", paging.Page[WaitingJobBody], _JOBS_PER_PAGE, starting_after=after["waiting"]
+            ),
             service.get("/v1/due-jobs", DueJobsBody),
         )
-        is_late = due.due_since is not None and visit.reader.now() - datetime.fromisoformat(due.due_since) > _LATE
-        return Queue(service.name, parked, waiting, due if is_late else None)
+        is_late = (
+            due.due_since is not None and visit.reader.now() - datetime.fromisoformat(due.due_since) > _OVERDUE_AFTER
+        )
+        return QueueStatus(service.name, parked, waiting, due if is_late else None)
 
     queues = await asyncio.gather(*(visit.optional(service, read(service)) for service in visit.services))
     return [queue for queue in queues if queue is not None]
 
 
 async def show_overview(visit: Visit) -> View:
-    async def orders(**filters: str) -> OrderListBody:
-        return await visit.orders.get("/v1/staff-orders", OrderListBody, limit=_OF_EACH_LIST, **filters)
+    async def read_orders(**filters: str) -> OrderListBody:
+        return await visit.orders.get("/v1/staff-orders", OrderListBody, limit=_ORDERS_PER_LIST, **filters)
 
-    async def work() -> tuple[OrderListBody, dict[str, OrderListBody]]:
-        urgent = await orders(needs_attention="true")
+    async def read_work_lists() -> tuple[OrderListBody, dict[str, OrderListBody]]:
+        urgent = await read_orders(needs_attention="true")
         names = [name for name in WORK_LISTS if urgent.counts[WaitsFor(name)]]
-        lists = await asyncio.gather(*(orders(waits_for=name, oldest_first="true") for name in names))
+        lists = await asyncio.gather(*(read_orders(waits_for=name, oldest_first="true") for name in names))
         return urgent, dict(zip(names, lists, strict=True))
 
     reader = visit.reader
-    day = day_of(visit, "day") or reader.now().date()
+    day = date_parameter(visit, "day") or reader.now().date()
     period = {"placed_from": reader.midnight(day), "placed_to": reader.midnight(day, 1)}
     (urgent, lists), statistics, queues, (_, steps), alerts, restore = await asyncio.gather(
-        work(),
+        read_work_lists(),
         visit.orders.get("/v1/order-statistics", StatisticsBody, interval_minutes=60, **period),
-        _queues(visit),
+        _read_queues(visit),
         read_steps(visit),
         visit.orders.get("/v1/shop/alarms", list[AlarmBody]),
         visit.orders.get("/v1/restore", RestoreBody),
@@ -89,11 +93,13 @@ async def show_overview(visit: Visit) -> View:
     revenue: Counter[str] = Counter()
     for interval in statistics.intervals:
         revenue.update(interval.revenue)
-    queued_s = visit.request.app[GATE].last_rejection_s
+    last_overload_s = visit.request.app[GATE].last_rejection_s
     return View(
         "staff/overview.html",
         alerts=alerts,
-        queued_at=datetime.fromtimestamp(queued_s, UTC).isoformat() if time.time() - queued_s < _QUEUE_SHOWN_S else "",
+        queued_at=datetime.fromtimestamp(last_overload_s, UTC).isoformat()
+        if time.time() - last_overload_s < _OVERLOAD_NOTICE_S
+        else "",
         restore=restore,
         backup=await visit.orders.get("/v1/shop/backup", BackupBody),
         urgent=urgent,
@@ -110,25 +116,25 @@ async def show_overview(visit: Visit) -> View:
 
 
 async def show_jobs(visit: Visit) -> View:
-    return View("staff/jobs.html", queues=await _queues(visit))
+    return View("staff/jobs.html", queues=await _read_queues(visit))
 
 
-async def _try_job(visit: Visit, state: str, verb: str) -> None:
+async def _trigger_job(visit: Visit, state: str, verb: str) -> None:
     """Ask the owning service to run the form's job now."""
     subject = quote(visit.text("subject").replace(".", ""), safe="")  # the subject of an email job contains slashes
     service = visit.users if visit.text("service") == "users" else visit.orders
     headers = {"Idempotency-Key": visit.header_value("key")}
     await service.send("POST", f"/v1/{state}-jobs/{visit.name('kind')}/{subject}/{verb}", headers=headers)
-    visit.say(N_("The job is being retried."))
+    visit.flash(N_("The job is being retried."))
 
 
 async def retry_job(visit: Visit) -> None:
-    await _try_job(visit, "parked", "retry")
+    await _trigger_job(visit, "parked", "retry")
 
 
 async def run_job(visit: Visit) -> None:
-    await _try_job(visit, "waiting", "run")
+    await _trigger_job(visit, "waiting", "run")
 
 
 JOB_ACTIONS: Final = {"retry": retry_job, "run": run_job}
-PAGES: Final = [Page("/staff", show_overview, Who.STAFF), Page("/staff/jobs", show_jobs, Who.STAFF, JOB_ACTIONS)]
+PAGES: Final = [Page("/staff", show_overview, Access.STAFF), Page("/staff/jobs", show_jobs, Access.STAFF, JOB_ACTIONS)]

@@ -12,20 +12,20 @@ from services.contracts.shipping import EXPORT_ORDERS_MAX, NEXT_CURSOR
 from services.contracts.shop import RestoreBody
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Page, Who
+from services.pages.serving.routing import Access, Page
 from services.pages.staff.bulk_shipping import FILE_BYTES_MAX, Parcel, read_parcels, ship_parcels
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.localization import Reader
 from services.pages.visitor.visit import Visit
 from services.shared.store.ids import parse_order_number
 
-_ORDERS_SHOWN: Final = 25
+_ORDERS_PER_PAGE: Final = 25
 
 
 async def show_packing(visit: Visit) -> View:
     after = visit.parameter("starting_after")
     page = await visit.orders.get(
-        "/v1/staff-orders", OrderListBody, waits_for="shipment", oldest_first="true", limit=_ORDERS_SHOWN,
+        "/v1/staff-orders", OrderListBody, waits_for="shipment", oldest_first="true", limit=_ORDERS_PER_PAGE,
         starting_after=after,
     )  # fmt: skip
     restore = await visit.orders.get("/v1/restore", RestoreBody)
@@ -40,21 +40,21 @@ async def export(visit: Visit) -> web.Response:
     return web.Response(body=reply.body, content_type="text/csv", charset="utf-8", headers=headers)
 
 
-def tracking_of(visit: Visit) -> dict[str, str | None]:
+def parse_tracking(visit: Visit) -> dict[str, str | None]:
     """Return the form's carrier and tracking number."""
     return {name: visit.text(name) or None for name in ("carrier", "tracking")}
 
 
-async def ship_all(visit: Visit) -> None:
-    await visit.command(f"/v1/orders/{visit.number('order')}/shipments", tracking_of(visit))
-    visit.say(N_("Marked as shipped."))
+async def ship_order(visit: Visit) -> None:
+    await visit.command(f"/v1/orders/{visit.number('order')}/shipments", parse_tracking(visit))
+    visit.flash(N_("Marked as shipped."))
 
 
 async def import_tracking(visit: Visit) -> web.Response:
     return await ship_parcels(visit, read_parcels(b"".join(visit.uploads[:1]), visit.text("carrier")))
 
 
-async def with_selected(visit: Visit) -> web.Response | str:
+async def process_selection(visit: Visit) -> web.Response | str:
     """Ship the selected orders, or show their packing slips. Each checkbox's value is its order's version."""
     ids = {name: parse_order_number(name.removeprefix("order:")) for name in visit.form if name.startswith("order:")}
     parcels = [Parcel("", order_id, version=visit.header_value(name)) for name, order_id in ids.items() if order_id]
@@ -73,11 +73,11 @@ async def show_slips(visit: Visit) -> View:
         if refusal.code != "invalid_parameter":
             raise
         slips = []  # the page explains how many orders can be selected
-    sheets = {slip.order.id: _sheet(visit, slip) for slip in slips if slip.lines}
+    sheets = {slip.order.id: _render_slip(visit, slip) for slip in slips if slip.lines}
     return View("staff/slips.html", slips=slips, sheets=sheets, most=SLIPS_MAX)
 
 
-def _sheet(visit: Visit, slip: PackingSlipBody) -> Markup:
+def _render_slip(visit: Visit, slip: PackingSlipBody) -> Markup:
     """Render a packing slip in the customer's language, falling back to the shop's."""
     language = (slip.language or "").replace("_", "-")
     packed = {line.sku: line.quantity for line in slip.lines}
@@ -91,9 +91,9 @@ PAGES: Final = [
     Page(
         "/staff/packing",
         show_packing,
-        Who.STAFF,
-        {"ship": ship_all, "export": export, "import": import_tracking, "selected": with_selected},
+        Access.STAFF,
+        {"ship": ship_order, "export": export, "import": import_tracking, "selected": process_selection},
         upload_bytes_max=FILE_BYTES_MAX,
     ),
-    Page("/staff/packing/slips", show_slips, Who.STAFF),
+    Page("/staff/packing/slips", show_slips, Access.STAFF),
 ]

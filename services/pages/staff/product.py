@@ -16,17 +16,25 @@ from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import STANDARD_CLASS
 from services.pages.presentation.wording import N_, refusal_text
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Page, Who, redirect
+from services.pages.serving.routing import Access, Page, redirect
 from services.pages.shop.cart import read_sku, sku_path
 from services.pages.shop.product import read_categories
-from services.pages.staff.product_form import EMPTY_OPTIONS, NEW, ProductForm, Row, checksums, key_of, refresh_untouched
-from services.pages.visitor.backend import Refusal, wrong_field
+from services.pages.staff.product_form import (
+    EMPTY_OPTIONS,
+    NEW_VARIANT_KEY,
+    ProductForm,
+    Row,
+    checksums,
+    refresh_unedited_fields,
+    variant_key,
+)
+from services.pages.visitor.backend import Refusal, invalid_field
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 
-_ADJUSTMENTS_SHOWN: Final = 10
-_VARIANTS_SHOWN: Final = 15  # keeps the page under 100 KB
-_SKUS_ASKED: Final = 5  # an encoded SKU can reach 1,200 bytes, and the request line is limited to 8 KB
+_ADJUSTMENTS_PER_PAGE: Final = 10
+_VARIANTS_PER_PAGE: Final = 15  # keeps the page under 100 KB
+_SKUS_PER_REQUEST: Final = 5  # an encoded SKU can reach 1,200 bytes, and the request line is limited to 8 KB
 _UPLOAD_BYTES_MAX: Final = 4 * IMAGE_BYTES_MAX  # about ten phone photos
 _CURRENCIES: Final = [(code, code) for code in sorted(MINOR_DIGITS)]
 
@@ -38,7 +46,7 @@ class _Stock(Struct, frozen=True):
     allocated: int
 
 
-class _Priced(Struct, frozen=True):
+class _ProductCurrency(Struct, frozen=True):
     currency: str
 
 
@@ -53,48 +61,48 @@ def _empty_product(currency: str) -> ProductBody:
     )  # fmt: skip
 
 
-def _path(product_id: int | str) -> str:
+def _product_path(product_id: int | str) -> str:
     return f"/v1/catalogue/products/{product_id}"
 
 
-async def usual_currency(visit: Visit) -> str:
+async def default_currency(visit: Visit) -> str:
     """Return the currency of the existing products. New ones default to it, because a cart cannot mix currencies."""
-    others = (await visit.orders.get("/v1/products", paging.Page[_Priced], limit=1)).data
-    return others[0].currency if others else "EUR"
+    products = (await visit.orders.get("/v1/products", paging.Page[_ProductCurrency], limit=1)).data
+    return products[0].currency if products else "EUR"
 
 
 async def show_new_product(visit: Visit) -> View:
-    return await _editor(visit, _empty_product(await usual_currency(visit)), "")
+    return await _show_editor(visit, _empty_product(await default_currency(visit)), "")
 
 
 async def show_product(visit: Visit) -> View:
-    reply = await visit.orders.send("GET", _path(visit.part("id")))
-    return await _editor(visit, reply.decoded(ProductBody), reply.headers["ETag"])
+    reply = await visit.orders.send("GET", _product_path(visit.path_param("id")))
+    return await _show_editor(visit, reply.decoded(ProductBody), reply.headers["ETag"])
 
 
-async def _editor(visit: Visit, product: ProductBody, etag: str) -> View:
+async def _show_editor(visit: Visit, product: ProductBody, etag: str) -> View:
     """Show the page of variants that contains the selected SKU, and that SKU's stock history."""
     variants = product.variants
-    place = next((place for place, one in enumerate(variants) if one.sku == visit.parameter("sku")), 0)
-    groups = [variants[start : start + _VARIANTS_SHOWN] for start in range(0, len(variants), _VARIANTS_SHOWN)]
-    shown = groups[place // _VARIANTS_SHOWN]
+    index = next((index for index, variant in enumerate(variants) if variant.sku == visit.parameter("sku")), 0)
+    groups = [variants[start : start + _VARIANTS_PER_PAGE] for start in range(0, len(variants), _VARIANTS_PER_PAGE)]
+    visible = groups[index // _VARIANTS_PER_PAGE]
     categories, (stock, adjustments) = await asyncio.gather(
-        read_categories(visit), _read_stock(visit, shown if product.id else (), variants[place].sku)
+        read_categories(visit), _read_stock(visit, visible if product.id else (), variants[index].sku)
     )
     if product.id and visit.form:
-        refresh_untouched(visit, product)
+        refresh_unedited_fields(visit, product)
     return View(
         "staff/product.html",
-        checksums=checksums(product, shown, visit.reader),
+        checksums=checksums(product, visible, visit.reader),
         product=product,
         etag=etag,
         groups=groups,
-        shown=shown,
-        chosen=variants[place],
-        key_of=partial(key_of, product),
-        new_key=NEW,
+        shown=visible,
+        chosen=variants[index],
+        key_of=partial(variant_key, product),
+        new_key=NEW_VARIANT_KEY,
         empty_options=EMPTY_OPTIONS,
-        image_choices=[("", "–"), *((one.hash, str(number)) for number, one in enumerate(product.pictures, 1))],
+        image_choices=[("", "–"), *((image.hash, str(number)) for number, image in enumerate(product.pictures, 1))],
         stock=stock,
         adjustments=adjustments,
         categories=categories,
@@ -103,28 +111,28 @@ async def _editor(visit: Visit, product: ProductBody, etag: str) -> View:
 
 
 async def _read_stock(
-    visit: Visit, variants: tuple[VariantBody, ...], chosen: str
+    visit: Visit, variants: tuple[VariantBody, ...], selected_sku: str
 ) -> tuple[dict[str, _Stock], paging.Page[AdjustmentBody] | None]:
     if not variants:
         return {}, None
-    skus = [one.sku.replace("%", "%25").replace(",", "%2C") for one in variants]
-    lists = (",".join(skus[start : start + _SKUS_ASKED]) for start in range(0, len(skus), _SKUS_ASKED))
+    skus = [variant.sku.replace("%", "%25").replace(",", "%2C") for variant in variants]
+    batches = (",".join(skus[start : start + _SKUS_PER_REQUEST]) for start in range(0, len(skus), _SKUS_PER_REQUEST))
     levels, adjustments = await asyncio.gather(
-        asyncio.gather(*(visit.orders.get("/v1/stock", list[_Stock], skus=some) for some in lists)),
+        asyncio.gather(*(visit.orders.get("/v1/stock", list[_Stock], skus=batch) for batch in batches)),
         visit.orders.get(
-            f"{sku_path(chosen)}/stock/adjustments",
+            f"{sku_path(selected_sku)}/stock/adjustments",
             paging.Page[AdjustmentBody],
-            limit=_ADJUSTMENTS_SHOWN,
+            limit=_ADJUSTMENTS_PER_PAGE,
             starting_after=visit.parameter("starting_after"),
         ),
     )
-    return {level.sku: level for some in levels for level in some}, adjustments
+    return {level.sku: level for batch in levels for level in batch}, adjustments
 
 
 async def show_variant(visit: Visit) -> web.Response:
     """Redirect a SKU to its product's editor. Order lines link here."""
-    sold = await read_sku(visit, visit.parameter("sku"))
-    return redirect(f"/staff/products/{sold.product_id}?{urlencode({'sku': sold.sku})}")
+    item = await read_sku(visit, visit.parameter("sku"))
+    return redirect(f"/staff/products/{item.product_id}?{urlencode({'sku': item.sku})}")
 
 
 async def save(visit: Visit) -> str:
@@ -135,20 +143,25 @@ async def save(visit: Visit) -> str:
     response cannot add units twice, whatever other errors the form has.
     """
     is_new = "id" not in visit.request.match_info
-    stored = _empty_product("") if is_new else await visit.orders.get(_path(visit.part("id")), ProductBody)
-    form, known = ProductForm(visit, stored), {(key_of(stored, one), one.sku) for one in stored.variants}
-    changed = [row for row in form.rows if row.delta or row.on_shelf is not None]
-    of_new = [row for row in changed if (row.key, row.variant.sku) not in known]
-    for row in of_new:
+    stored = (
+        _empty_product("") if is_new else await visit.orders.get(_product_path(visit.path_param("id")), ProductBody)
+    )
+    form, existing = (
+        ProductForm(visit, stored),
+        {(variant_key(stored, variant), variant.sku) for variant in stored.variants},
+    )
+    adjusted_rows = [row for row in form.rows if row.delta or row.on_shelf is not None]
+    new_rows = [row for row in adjusted_rows if (row.key, row.variant.sku) not in existing]
+    for row in new_rows:
         if row.delta < 0:
-            raise wrong_field(f"delta{row.key}", "invalid_value")
+            raise invalid_field(f"delta{row.key}", "invalid_value")
     stock_key = visit.header_value("stock_key")
     next_key = hashlib.sha256(stock_key.encode()).hexdigest()[:32]  # deterministic, so duplicate submissions agree
     try:
-        for row in changed:
-            if row not in of_new:
+        for row in adjusted_rows:
+            if row not in new_rows:
                 await _adjust_stock(visit, row, stock_key)
-                visit.say(N_("Inventory adjustment saved. Do not enter it again."))
+                visit.flash(N_("Inventory adjustment saved. Do not enter it again."))
     except Refusal as refusal:
         if refusal.code in ("insufficient_stock", "stock_too_large", "idempotency_key_reused"):
             visit.form["stock_key"] = next_key
@@ -159,28 +172,28 @@ async def save(visit: Visit) -> str:
             reply = await visit.command("/v1/catalogue/products", form.body())
         else:
             headers = {"If-Match": visit.header_value("etag")}
-            reply = await visit.orders.send("PUT", _path(stored.id), form.body(), headers=headers)
+            reply = await visit.orders.send("PUT", _product_path(stored.id), form.body(), headers=headers)
     except Refusal as refusal:
-        raise form.marked(refusal) from None
+        raise form.map_errors(refusal) from None
     product_id = reply.decoded(ProductBody).id
-    visit.say(N_("Product created.") if is_new else N_("Your changes have been saved."))
-    if any(not row.variant.is_counted for row in changed):
-        visit.say(N_("Saved. The quantity does not limit sales until you turn on “Track quantity”."))
+    visit.flash(N_("Product created.") if is_new else N_("Your changes have been saved."))
+    if any(not row.variant.is_counted for row in adjusted_rows):
+        visit.flash(N_("Saved. The quantity does not limit sales until you turn on “Track quantity”."))
     try:
-        for row in of_new:
+        for row in new_rows:
             await _adjust_stock(visit, row, stock_key)
         await _add_images(visit, product_id)
     except Refusal as refusal:
         if is_new:  # must still redirect to the new product's URL
             reason = visit.reader.text(refusal_text(refusal))
-            visit.say(N_("Product created, but an image or the stock could not be saved. %(reason)s"), reason=reason)
+            visit.flash(N_("Product created, but an image or the stock could not be saved. %(reason)s"), reason=reason)
         else:
             visit.form = {}  # the other fields are already saved
             raise
-    button, _, subject = visit.text("then").partition(":")
-    sku = subject if button in ("variants", "stock") else visit.parameter("sku")
-    part = "" if not button else f"#{button}" if button in ("variants", "stock") else "#images"
-    return f"/staff/products/{product_id}{'?' + urlencode({'sku': sku}) if sku else ''}{part}"
+    button, _, target = visit.text("then").partition(":")
+    sku = target if button in ("variants", "stock") else visit.parameter("sku")
+    anchor = "" if not button else f"#{button}" if button in ("variants", "stock") else "#images"
+    return f"/staff/products/{product_id}{'?' + urlencode({'sku': sku}) if sku else ''}{anchor}"
 
 
 async def _adjust_stock(visit: Visit, row: Row, stock_key: str) -> None:
@@ -196,7 +209,7 @@ async def _adjust_stock(visit: Visit, row: Row, stock_key: str) -> None:
         await visit.orders.send("POST", path, body | {"reason": reason}, headers=headers)
     except Refusal as refusal:
         if any(error.pointer in ("/delta", "/counts/0/on_shelf") for error in refusal.errors):
-            refusal.errors = wrong_field(field + row.key, "invalid_value").errors
+            refusal.errors = invalid_field(field + row.key, "invalid_value").errors
         if refusal.code == "idempotency_key_reused":  # an earlier submission already adjusted this stock
             del visit.form[field + row.key]
         raise
@@ -211,7 +224,7 @@ async def _add_images(visit: Visit, product_id: int) -> None:
             if len(file) > IMAGE_BYTES_MAX:
                 raise Refusal("body_too_large", 413)
             headers = {"Content-Type": "application/octet-stream"}
-            await visit.orders.send("POST", f"{_path(product_id)}/pictures", file, headers=headers)
+            await visit.orders.send("POST", f"{_product_path(product_id)}/pictures", file, headers=headers)
         except Refusal as refusal:
             if refusal.code not in ("body_too_large", "invalid_picture"):
                 raise
@@ -221,7 +234,7 @@ async def _add_images(visit: Visit, product_id: int) -> None:
 
 
 PAGES: Final = [
-    Page("/staff/new-product", show_new_product, Who.STAFF, {"save": save}, upload_bytes_max=_UPLOAD_BYTES_MAX),
-    Page("/staff/products/{id:[0-9]+}", show_product, Who.STAFF, {"save": save}, upload_bytes_max=_UPLOAD_BYTES_MAX),
-    Page("/staff/variant", show_variant, Who.STAFF),
+    Page("/staff/new-product", show_new_product, Access.STAFF, {"save": save}, upload_bytes_max=_UPLOAD_BYTES_MAX),
+    Page("/staff/products/{id:[0-9]+}", show_product, Access.STAFF, {"save": save}, upload_bytes_max=_UPLOAD_BYTES_MAX),
+    Page("/staff/variant", show_variant, Access.STAFF),
 ]

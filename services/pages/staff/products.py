@@ -7,7 +7,7 @@ from typing import Final
 
 from services.pages.presentation.product_list import read_listing
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Page, Who
+from services.pages.serving.routing import Access, Page
 from services.pages.shop.product import read_categories
 from services.pages.visitor.visit import Visit
 
@@ -25,4 +25,4 @@ async def show_products(visit: Visit) -> View:
     return View("staff/products.html", listing=listing, categories=choices)
 
 
-PAGES: Final = [Page("/staff/products", show_products, Who.STAFF)]
+PAGES: Final = [Page("/staff/products", show_products, Access.STAFF)]

@@ -8,38 +8,38 @@ from services.contracts.orders import OrderListBody
 from services.contracts.shop import RestoreBody, UnknownPaymentBody
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Page, Who
-from services.pages.staff.packing import tracking_of
+from services.pages.serving.routing import Access, Page
+from services.pages.staff.packing import parse_tracking
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 
-_SHOWN: Final = 50
+_PAGE_SIZE: Final = 50
 
 
 async def show_restore(visit: Visit) -> View:
     get, orders = visit.orders.get, None
     restore = await get("/v1/restore", RestoreBody)
     payments = await get(
-        "/v1/unknown-payments", paging.Page[UnknownPaymentBody], limit=_SHOWN,
+        "/v1/unknown-payments", paging.Page[UnknownPaymentBody], limit=_PAGE_SIZE,
         starting_after=visit.parameter("payments_after"),
     )  # fmt: skip
     if restore.orders is not None:
         orders = await get(
-            "/v1/staff-orders", OrderListBody, state="confirmed", placed_to=restore.orders.until, limit=_SHOWN,
+            "/v1/staff-orders", OrderListBody, state="confirmed", placed_to=restore.orders.until, limit=_PAGE_SIZE,
             starting_after=visit.parameter("starting_after"),
         )  # fmt: skip
     return View("staff/restore.html", restore=restore, payments=payments, orders=orders)
 
 
 async def record_parcel(visit: Visit) -> None:
-    await visit.command(f"/v1/orders/{visit.number('order')}/shipments", {"has_left": True, **tracking_of(visit)})
-    visit.say(N_("Marked as shipped."))
+    await visit.command(f"/v1/orders/{visit.number('order')}/shipments", {"has_left": True, **parse_tracking(visit)})
+    visit.flash(N_("Marked as shipped."))
 
 
 async def confirm(visit: Visit) -> str:
     await visit.command("/v1/restore/confirm", {"noticed_at": visit.text("noticed_at")})
-    visit.say(N_("Shipping has resumed."))
+    visit.flash(N_("Shipping has resumed."))
     return "/staff/packing"
 
 
-PAGES: Final = [Page("/staff/restore", show_restore, Who.STAFF, {"has-left": record_parcel, "confirm": confirm})]
+PAGES: Final = [Page("/staff/restore", show_restore, Access.STAFF, {"has-left": record_parcel, "confirm": confirm})]

@@ -26,13 +26,13 @@ from services.contracts.shop import (
 )
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Page, Who
+from services.pages.serving.routing import Access, Page
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.shared.emails.writing import SHOP_COLOUR
 
-_SHOP: Final = "/v1/shop"
-_NO_TEXT: Final = '"0"'  # the ETag of a page that does not exist yet
+_SHOP_PATH: Final = "/v1/shop"
+_MISSING_ETAG: Final = '"0"'  # the ETag of a page that does not exist yet
 
 
 class Step(NamedTuple):
@@ -47,18 +47,20 @@ class Step(NamedTuple):
 
 async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
     """Return the setup status and the checklist steps by name. Raises `Refusal`."""
-    setup = await visit.orders.get(f"{_SHOP}/setup", SetupBody)
+    setup = await visit.orders.get(f"{_SHOP_PATH}/setup", SetupBody)
     has_email = setup.mail is MailDelivery.SMTP and setup.test_mail is not None and not setup.test_mail.failure
-    takes_money = bool(set(setup.providers) - {credit.PROVIDER}) and not setup.test_providers
-    times = Step("delivery-times", N_("Delivery times"), "/staff/prices#shipping-rates", setup.has_delivery_times)
+    accepts_payments = bool(set(setup.providers) - {credit.PROVIDER}) and not setup.test_providers
+    delivery_step = Step(
+        "delivery-times", N_("Delivery times"), "/staff/prices#shipping-rates", setup.has_delivery_times
+    )
     steps = (
         Step("name", N_("Name and logo"), "/staff/setup#step-name", setup.has_name),
         Step("products", N_("Products"), "/staff/setup#step-products", bool(setup.survey.buyable)),
         Step("shipping", N_("Shipping costs"), "/staff/prices", setup.has_shipping),
-        *([times] if visit.shop.is_in_eu else []),
+        *([delivery_step] if visit.shop.is_in_eu else []),
         Step("tax", N_("Tax rates"), "/staff/prices", setup.has_tax),
         Step("invoices", N_("Seller details"), "/staff/invoices", setup.writes_invoices),
-        Step("payment", N_("Payment"), "/staff/setup#step-payment", takes_money),
+        Step("payment", N_("Payment"), "/staff/setup#step-payment", accepts_payments),
         Step("email", N_("Email"), "/staff/setup#step-email", has_email),
         Step("owner", N_("Owner notifications"), "/staff/setup#step-owner", setup.has_owner_email),
         Step("texts", N_("Legal pages"), "/staff/setup#step-texts", len(setup.texts) == len(TextName)),
@@ -67,65 +69,67 @@ async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
 
 
 def _eu_steps(eu: EuDuties) -> list[Step]:
-    duties = (
+    requirements = (
         ("manufacturers", N_("Manufacturers"), eu.without_manufacturer == 0),
         ("prior-prices", N_("Crossed-out prices"), eu.with_unconfirmed_price == 0),
         ("guarantee", N_("Legal guarantee notice"), eu.has_guarantee_notice),
     )
-    steps = [Step(name, title, f"/staff/eu-law#{name}", is_done, is_eu_duty=True) for name, title, is_done in duties]
+    steps = [
+        Step(name, title, f"/staff/eu-law#{name}", is_done, is_eu_duty=True) for name, title, is_done in requirements
+    ]
     if eu.has_net_prices:
         steps.append(Step("gross", N_("Show prices including VAT"), "/staff/prices", is_done=False, is_eu_duty=True))
     return steps
 
 
 async def show_setup(visit: Visit) -> View:
-    visit.known_shop.take(await visit.orders.get(_SHOP, ShopBody))  # the steps depend on the shop's country
+    visit.known_shop.take(await visit.orders.get(_SHOP_PATH, ShopBody))  # the steps depend on the shop's country
     setup, steps = await read_steps(visit)
-    owner = await visit.orders.get(f"{_SHOP}/owner-mails", OwnerMailsBody) if visit.is_admin else None
-    budget = await visit.orders.get(f"{_SHOP}/unpaid-budget", Budget)
+    owner = await visit.orders.get(f"{_SHOP_PATH}/owner-mails", OwnerMailsBody) if visit.is_admin else None
+    budget = await visit.orders.get(f"{_SHOP_PATH}/unpaid-budget", Budget)
     return View("staff/setup.html", owner=owner, budget=budget, setup=setup, steps=steps, name_chars_max=NAME_CHARS_MAX)
 
 
-async def save_name(visit: Visit) -> None:
+async def save_branding(visit: Visit) -> None:
     """Save the shop's name and colour, and the logo if one was uploaded."""
     colour = "" if visit.text("colour") == SHOP_COLOUR else visit.text("colour")  # a colour picker is never empty
     body = {"name": visit.text("name"), "colour": colour, "shows_name": "shows_name" in visit.form}
-    await visit.orders.send("PUT", _SHOP, body)
+    await visit.orders.send("PUT", _SHOP_PATH, body)
     if visit.uploads:
-        await visit.orders.send("PUT", f"{_SHOP}/logo", visit.uploads[0])
-    visit.say(N_("Your changes have been saved."))
+        await visit.orders.send("PUT", f"{_SHOP_PATH}/logo", visit.uploads[0])
+    visit.flash(N_("Your changes have been saved."))
 
 
 async def remove_logo(visit: Visit) -> None:
-    await visit.orders.send("DELETE", f"{_SHOP}/logo")
-    visit.say(N_("Your changes have been saved."))
+    await visit.orders.send("DELETE", f"{_SHOP_PATH}/logo")
+    visit.flash(N_("Your changes have been saved."))
 
 
 async def save_budget(visit: Visit) -> None:
     body = {name: visit.number(name) for name in ("stock_percent", "emails_per_hour")}
-    await visit.orders.send("PUT", f"{_SHOP}/unpaid-budget", body)
-    visit.say(N_("Your changes have been saved."))
+    await visit.orders.send("PUT", f"{_SHOP_PATH}/unpaid-budget", body)
+    visit.flash(N_("Your changes have been saved."))
 
 
 async def send_test_email(visit: Visit) -> str:
     body = {"email": visit.text("email"), "language": visit.reader.language}
-    if (await visit.orders.send("POST", f"{_SHOP}/test-mail", body)).decoded(TestMailBody).failure:
+    if (await visit.orders.send("POST", f"{_SHOP_PATH}/test-mail", body)).decoded(TestMailBody).failure:
         return "/staff/setup#step-email"
-    visit.say(N_("Test email sent. Please check your inbox."))
+    visit.flash(N_("Test email sent. Please check your inbox."))
     return "/staff/setup"
 
 
 async def save_owner_emails(visit: Visit) -> None:
     kinds = [kind for kind in OwnerMailKind if kind in visit.form]
     body = {"email": visit.text("email") or None, "language": visit.reader.language, "kinds": kinds}
-    await visit.orders.send("PUT", f"{_SHOP}/owner-mails", body)
-    visit.say(N_("Your changes have been saved."))
+    await visit.orders.send("PUT", f"{_SHOP_PATH}/owner-mails", body)
+    visit.flash(N_("Your changes have been saved."))
 
 
 def _text_path(visit: Visit, language: str = "") -> str:
-    if (language := language or visit.part("language")) not in visit.site.overlay.languages:
+    if (language := language or visit.path_param("language")) not in visit.site.overlay.languages:
         raise Refusal("not_found", 404)
-    return f"{_SHOP}/texts/{visit.part('name')}/{language}"
+    return f"{_SHOP_PATH}/texts/{visit.path_param('name')}/{language}"
 
 
 async def add_page(visit: Visit) -> str:
@@ -138,39 +142,39 @@ async def add_page(visit: Visit) -> str:
 
 
 async def show_text(visit: Visit) -> View:
-    found, etag = TextBody("", "", visit.parameter("title")), _NO_TEXT
+    body, etag = TextBody("", "", visit.parameter("title")), _MISSING_ETAG
     try:
         reply = await visit.orders.send("GET", _text_path(visit))
     except Refusal as refusal:
         if refusal.code != "not_found":
             raise
     else:
-        etag, shown = reply.headers["ETag"], reply.decoded(TextBody)
-        found = TextBody(shown.language, "", found.title) if etag == _NO_TEXT else shown
-    return View("staff/text.html", found=found, etag=etag, chars_max=TEXT_CHARS_MAX, title_max=NAME_CHARS_MAX)
+        etag, stored = reply.headers["ETag"], reply.decoded(TextBody)
+        body = TextBody(stored.language, "", body.title) if etag == _MISSING_ETAG else stored
+    return View("staff/text.html", found=body, etag=etag, chars_max=TEXT_CHARS_MAX, title_max=NAME_CHARS_MAX)
 
 
 async def save_text(visit: Visit) -> str:
     etag, text = visit.header_value("etag"), visit.text("text")
-    headers = {"If-None-Match": "*"} if etag == _NO_TEXT else {"If-Match": etag}
+    headers = {"If-None-Match": "*"} if etag == _MISSING_ETAG else {"If-Match": etag}
     method, body = ("PUT", {"text": text, "title": visit.text("title") or None}) if text else ("DELETE", None)
     await visit.orders.send(method, _text_path(visit), body, headers=headers)
-    visit.say(N_("Your changes have been saved."))
+    visit.flash(N_("Your changes have been saved."))
     return "/staff/setup"
 
 
 async def move_text(visit: Visit) -> None:
     """Move a page saved under the wrong language to the one being edited. Copy it first, so that it cannot be lost."""
     reply = await visit.orders.send("GET", source := _text_path(visit, visit.text("source")))
-    body = {"text": (found := reply.decoded(TextBody)).text, "title": found.title or None}
+    body = {"text": (stored := reply.decoded(TextBody)).text, "title": stored.title or None}
     await visit.orders.send("PUT", _text_path(visit), body, headers={"If-None-Match": "*"})
     await visit.orders.send("DELETE", source, headers={"If-Match": reply.headers["ETag"]})
-    visit.say(N_("Your changes have been saved."))
+    visit.flash(N_("Your changes have been saved."))
 
 
-_TEXT_PAGE: Final = f"/staff/setup/{{name:{PAGE_NAME}}}/{{language:[a-z][a-z]}}"
+_TEXT_EDITOR_PATH: Final = f"/staff/setup/{{name:{PAGE_NAME}}}/{{language:[a-z][a-z]}}"
 _ACTIONS: Final = {
-    "name": save_name,
+    "name": save_branding,
     "no-logo": remove_logo,
     "mail": send_test_email,
     "owner": save_owner_emails,
@@ -178,6 +182,6 @@ _ACTIONS: Final = {
     "new-page": add_page,
 }
 PAGES: Final = [
-    Page("/staff/setup", show_setup, Who.STAFF, _ACTIONS),
-    Page(_TEXT_PAGE, show_text, Who.STAFF, {"save": save_text, "move": move_text}),
+    Page("/staff/setup", show_setup, Access.STAFF, _ACTIONS),
+    Page(_TEXT_EDITOR_PATH, show_text, Access.STAFF, {"save": save_text, "move": move_text}),
 ]

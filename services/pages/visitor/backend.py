@@ -32,7 +32,7 @@ _TIMEOUT: Final = aiohttp.ClientTimeout(total=15.0)  # a service waits 5 s for t
 _LARGE_TIMEOUT: Final = aiohttp.ClientTimeout(total=55.0)  # proxies usually wait for 60 s
 _STREAM_TIMEOUT: Final = aiohttp.ClientTimeout(connect=5.0, sock_read=45.0)  # a stream has a heartbeat every 15 s
 # A search may return a short page even though more results exist. This limits the requests made to fill one page.
-_ROUNDS_MAX: Final = 4
+_REQUESTS_MAX: Final = 4
 _VISITS_MAX: Final = IN_FLIGHT_MAX * 2 // 5  # leaves a fifth of the capacity free even if both services hang
 # These codes mean that the service is temporarily unavailable and the request had no effect.
 _UNAVAILABLE_CODES: Final = frozenset({"store_unavailable", "overloaded", "shutting_down"})
@@ -66,14 +66,14 @@ class Refusal(Exception):
         self.is_transient = is_transient
 
 
-def pointer_to(name: str) -> str:
+def field_pointer(name: str) -> str:
     """Return the JSON pointer for a form field. The name is escaped because it may include a SKU with a slash."""
     return "/" + name.replace("~", "~0").replace("/", "~1")
 
 
-def wrong_field(name: str, code: str) -> Refusal:
+def invalid_field(name: str, code: str) -> Refusal:
     """Return a validation error for a single form field."""
-    return Refusal("invalid_body", errors=(FieldError(pointer_to(name), code, ""),))
+    return Refusal("invalid_body", errors=(FieldError(field_pointer(name), code, ""),))
 
 
 class Reply(Struct, frozen=True):
@@ -83,8 +83,8 @@ class Reply(Struct, frozen=True):
     headers: Mapping[str, str]
     body: bytes
 
-    def decoded(self, kind: type[T]) -> T:
-        return msgspec.json.decode(self.body, type=kind)
+    def decoded(self, body_type: type[T]) -> T:
+        return msgspec.json.decode(self.body, type=body_type)
 
 
 class Backend:
@@ -97,7 +97,7 @@ class Backend:
         self.url = url
         self._calls: dict[object, int] = {}  # number of calls in flight per visit
 
-    def unavailable(self) -> Refusal:
+    def unavailable_error(self) -> Refusal:
         return Refusal(f"{self.name}_unavailable", 503, is_transient=True)
 
     async def check_readiness(self) -> Problem | None:
@@ -110,16 +110,16 @@ class Backend:
             return Problem("store_unavailable", f"{self.name} is not ready: {str(error) or 'it does not respond'}")
 
     @contextmanager
-    def calling(self, visit: object) -> Iterator[None]:
+    def track_call(self, visit: object) -> Iterator[None]:
         """Track an in-flight call. Raises `Refusal` if too many other visits are waiting for the service."""
         if visit not in self._calls and len(self._calls) >= _VISITS_MAX:
-            raise self.unavailable()
+            raise self.unavailable_error()
         self._calls[visit] = self._calls.get(visit, 0) + 1
         try:
             yield
         finally:
-            if others := self._calls.pop(visit) - 1:
-                self._calls[visit] = others
+            if remaining := self._calls.pop(visit) - 1:
+                self._calls[visit] = remaining
 
 
 class Service:
@@ -130,24 +130,24 @@ class Service:
         self._backend = backend
         self._headers = headers
 
-    async def get(self, path: str, kind: type[T], **parameters: str | int | None) -> T:
+    async def get(self, path: str, body_type: type[T], **parameters: str | int | None) -> T:
         """Return the decoded response body. Parameters that are empty or None are omitted."""
-        return (await self.send("GET", path, parameters=parameters)).decoded(kind)
+        return (await self.send("GET", path, parameters=parameters)).decoded(body_type)
 
-    async def find(self, path: str, kind: type[T], **parameters: str) -> T | None:
+    async def find(self, path: str, body_type: type[T], **parameters: str) -> T | None:
         """Like `get`, but return None if the resource does not exist."""
         try:
-            return await self.get(path, kind, **parameters)
+            return await self.get(path, body_type, **parameters)
         except Refusal as refusal:
             if refusal.code != "not_found":
                 raise
             return None
 
-    async def page(self, path: str, kind: type[Page[T]], limit: int, **parameters: str | int | None) -> Page[T]:
+    async def page(self, path: str, page_type: type[Page[T]], limit: int, **parameters: str | int | None) -> Page[T]:
         """Return one page of a list, making up to `_REQUESTS_MAX` requests to fill it."""
         items: list[T] = []
-        for _ in range(_ROUNDS_MAX):
-            page = await self.get(path, kind, limit=limit - len(items), **parameters)
+        for _ in range(_REQUESTS_MAX):
+            page = await self.get(path, page_type, limit=limit - len(items), **parameters)
             items += page.data
             if len(items) >= limit or not page.has_more:
                 break
@@ -171,13 +171,13 @@ class Service:
         all_headers = {**self._headers(path), **(headers or {})}
         if body is not None and not isinstance(body, bytes):
             body, all_headers["Content-Type"] = msgspec.json.encode(body), "application/json"
-        given = {name: value for name, value in (parameters or {}).items() if value is not None and value != ""}
+        query = {name: value for name, value in (parameters or {}).items() if value is not None and value != ""}
         try:
-            with self._backend.calling(self):
+            with self._backend.track_call(self):
                 async with self._backend.session.request(
                     method,
                     self._backend.url + path,
-                    params=given,
+                    params=query,
                     data=body,
                     headers=all_headers,
                     timeout=_LARGE_TIMEOUT if is_large else _TIMEOUT,
@@ -186,21 +186,21 @@ class Service:
                     await self._check(response)
                     return Reply(response.status, response.headers, await response.read())
         except (aiohttp.ClientError, TimeoutError) as error:
-            raise self._unavailable(error) from None
+            raise self._report_unavailable(error) from None
 
     async def download(self, path: str, **parameters: str) -> AsyncIterator[bytes]:
         """Return an iterator over a file's chunks. Error responses are raised here, before the download starts."""
-        parts = self._stream(path, parameters, {})
-        await anext(parts)
-        return parts
+        chunks = self._stream(path, parameters, {})
+        await anext(chunks)
+        return chunks
 
-    async def changes(self, path: str, known_id: Callable[[], int]) -> AsyncGenerator[None, None]:
+    async def changes(self, path: str, last_seen_id: Callable[[], int]) -> AsyncGenerator[None, None]:
         """Yield once per batch of server-sent events newer than `last_seen_id()`, which may advance between batches."""
-        async with aclosing(self._stream(path, {}, {"Last-Event-ID": str(known_id())})) as parts:
-            async for arrived in parts:
-                if (ids := re.findall(rb"(?m)^id: ([0-9]+)\n", arrived)) and int(ids[-1]) <= known_id():
+        async with aclosing(self._stream(path, {}, {"Last-Event-ID": str(last_seen_id())})) as chunks:
+            async for chunk in chunks:
+                if (ids := re.findall(rb"(?m)^id: ([0-9]+)\n", chunk)) and int(ids[-1]) <= last_seen_id():
                     continue
-                if arrived.strip(b":\n") and not (arrived.startswith(b"retry:") and b"data:" not in arrived):
+                if chunk.strip(b":\n") and not (chunk.startswith(b"retry:") and b"data:" not in chunk):
                     yield
 
     async def _stream(self, path: str, query: dict[str, str], headers: dict[str, str]) -> AsyncGenerator[bytes, None]:
@@ -212,14 +212,14 @@ class Service:
             ) as response:
                 await self._check(response)
                 yield b""
-                async for arrived in response.content.iter_any():
-                    yield arrived
+                async for chunk in response.content.iter_any():
+                    yield chunk
         except (aiohttp.ClientError, TimeoutError) as error:
-            raise self._unavailable(error) from None
+            raise self._report_unavailable(error) from None
 
-    def _unavailable(self, error: Exception) -> Refusal:
+    def _report_unavailable(self, error: Exception) -> Refusal:
         log.warning("a service is unavailable", url=self._backend.url, error=str(error) or type(error).__name__)
-        return self._backend.unavailable()
+        return self._backend.unavailable_error()
 
     async def _check(self, response: aiohttp.ClientResponse) -> None:
         if response.status < 400:
@@ -229,6 +229,6 @@ class Service:
         except msgspec.DecodeError:  # the response came from a proxy in front of the service
             raise aiohttp.ClientError(f"status {response.status} without a problem details body") from None
         if problem.code in _UNAVAILABLE_CODES:
-            raise self._backend.unavailable()
+            raise self._backend.unavailable_error()
         is_transient = problem.retryable and problem.status == 503
         raise Refusal(problem.code, problem.status, problem.detail, problem.errors, is_transient=is_transient)

@@ -53,10 +53,10 @@ class Cache(Generic[T]):
     def __init__(self, name: str, ttl_s: float, region_bytes: int, stale_s: float, lookups: Counter) -> None:
         self._ttl_s = ttl_s
         self._regions: dict[Region, TTLCache[Hashable, Entry[T]]] = {
-            region: TTLCache(region_bytes, ttl_s + stale_s, time.monotonic, _size_of) for region in Region
+            region: TTLCache(region_bytes, ttl_s + stale_s, time.monotonic, _entry_size) for region in Region
         }
         # Loads in flight. A result of None means that each waiter must load the value itself.
-        self._making: dict[Hashable, asyncio.Future[Entry[T] | Refusal | None]] = {}
+        self._loading: dict[Hashable, asyncio.Future[Entry[T] | Refusal | None]] = {}
         self._hits, self._misses = lookups.labels(name, "hit"), lookups.labels(name, "miss")
 
     def find(self, key: Hashable) -> Entry[T] | None:
@@ -68,46 +68,46 @@ class Cache(Generic[T]):
                 continue
         return None
 
-    async def get(self, key: Hashable, make: Callable[[], Awaitable[Entry[T]]], admit: Admit | None = None) -> T:
+    async def get(self, key: Hashable, load: Callable[[], Awaitable[Entry[T]]], admit: Admit | None = None) -> T:
         """Return the cached value, calling `load` on a miss.
 
         `admit` is awaited before starting or joining a load. Raises `Refusal`, and propagates errors from both
         callbacks.
         """
         entry = self.find(key)
-        if entry is not None and (time.monotonic() < entry.expires_s or key in self._making):
+        if entry is not None and (time.monotonic() < entry.expires_s or key in self._loading):
             self._hits.inc()
             return entry.value
         if admit is not None:  # others must not depend on a request that is still queueing
             await admit()
-            return await self.get(key, make)
-        if key in self._making:
-            made = await asyncio.shield(self._making[key])
-            if isinstance(made, Refusal):
-                raise Refusal(made.code, made.status, is_transient=True)
-            if made is not None:
+            return await self.get(key, load)
+        if key in self._loading:
+            result = await asyncio.shield(self._loading[key])
+            if isinstance(result, Refusal):
+                raise Refusal(result.code, result.status, is_transient=True)
+            if result is not None:
                 self._hits.inc()
-                return made.value
+                return result.value
         self._misses.inc()
-        if key in self._making or not self._ttl_s:
-            return (await make()).value
-        return await self._fill(key, make)
+        if key in self._loading or not self._ttl_s:
+            return (await load()).value
+        return await self._fill(key, load)
 
-    async def _fill(self, key: Hashable, make: Callable[[], Awaitable[Entry[T]]]) -> T:
-        future = self._making[key] = asyncio.get_running_loop().create_future()
-        made: Entry[T] | Refusal | None = None
+    async def _fill(self, key: Hashable, load: Callable[[], Awaitable[Entry[T]]]) -> T:
+        future = self._loading[key] = asyncio.get_running_loop().create_future()
+        result: Entry[T] | Refusal | None = None
         try:
-            made = entry = await make()
+            result = entry = await load()
         except Refusal as refusal:
             if refusal.is_transient:  # other errors, such as rate limits, may be specific to this visitor
-                made = refusal
+                result = refusal
             else:
                 self._discard(key)  # the product may have been deleted
             raise
         finally:
-            del self._making[key]
-            future.set_result(made)
-        if entry.region is not None and _size_of(entry) * _ENTRIES_MIN <= self._regions[entry.region].maxsize:
+            del self._loading[key]
+            future.set_result(result)
+        if entry.region is not None and _entry_size(entry) * _ENTRIES_MIN <= self._regions[entry.region].maxsize:
             self._discard(key)  # its region may have changed
             self._regions[entry.region][key] = entry._replace(expires_s=time.monotonic() + self._ttl_s)
         return entry.value
@@ -118,5 +118,5 @@ class Cache(Generic[T]):
                 del entries[key]
 
 
-def _size_of(entry: Entry[T]) -> int:
+def _entry_size(entry: Entry[T]) -> int:
     return entry.size_bytes + _OVERHEAD_BYTES

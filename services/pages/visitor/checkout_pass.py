@@ -15,8 +15,8 @@ from msgspec import Struct
 
 from services.contracts.carts import CartBody, QuoteBody
 
-_UNPRICED_S: Final = 20  # enough to follow the redirect to the cart
-VALID_S: Final = 900  # enough to sign in and type an address
+_UNPRICED_TTL_S: Final = 20  # enough to follow the redirect to the cart
+PASS_TTL_S: Final = 900  # enough to sign in and type an address
 
 
 class CheckoutPass(Struct, array_like=True):
@@ -34,9 +34,9 @@ class CheckoutPass(Struct, array_like=True):
 
     @property
     def is_valid(self) -> bool:
-        return time.time() - self.admitted_s < (VALID_S if self.is_priced else _UNPRICED_S)
+        return time.time() - self.admitted_s < (PASS_TTL_S if self.is_priced else _UNPRICED_TTL_S)
 
-    def note_priced(self, cart: CartBody | QuoteBody) -> None:
+    def record_priced_cart(self, cart: CartBody | QuoteBody) -> None:
         goods = fingerprint(line.sku for line in cart.lines)
         if not self.is_priced and self.is_valid and self.goods in (None, goods):
             self.goods = fingerprint(line.sku for line in cart.lines if line.product_id and line.available != 0)
@@ -44,7 +44,7 @@ class CheckoutPass(Struct, array_like=True):
         if self.goods == goods and isinstance(cart, CartBody):
             self.cart = f"{cart.id}:{cart.version}"
 
-    def note_removal(self, before: Iterable[str], after: Iterable[str]) -> None:
+    def record_removal(self, before: Iterable[str], after: Iterable[str]) -> None:
         if self.goods == fingerprint(before):
             self.goods = fingerprint(after)
 

@@ -35,18 +35,18 @@ from services.shared.auth.tokens import Role
 from services.shared.private_files import Reloadable, current_value
 from services.shared.serving.serve import is_loopback
 
-KEPT_S: Final = 30 * 24 * 3600  # matches the lifetime of a refresh token
-_CART_BYTES_EACH: Final = 3900  # browsers allow 4,096 bytes per cookie, including its name and attributes
+COOKIE_TTL_S: Final = 30 * 24 * 3600  # matches the lifetime of a refresh token
+_CART_COOKIE_BYTES: Final = 3900  # browsers allow 4,096 bytes per cookie, including its name and attributes
 _CART_COOKIES: Final = 5  # enough for a full cart with alphanumeric SKUs of up to 64 characters
 _CART_LINE: Final = re.compile(r"([A-Za-z0-9._~%-]+):([1-9][0-9]{0,6})")
 HEADER_BYTES_MAX: Final = 4096 * (1 + _CART_COOKIES)  # a browser sends all cookies in one header
-_OURS: Final = re.compile(r'(?:^|;) ?((?:__Host-)?shop[-a-z0-9]*)="?([^";]*)')
+_SHOP_COOKIE: Final = re.compile(r'(?:^|;) ?((?:__Host-)?shop[-a-z0-9]*)="?([^";]*)')
 
 _HOST: Final = re.compile(r"(?:\[([^]]+)\]|([^:]+))(?::[0-9]+)?")
 _PROXY_HEADERS: Final = ("X-Forwarded-For", "X-Forwarded-Proto", "X-Forwarded-Host", "X-Real-IP", "Forwarded", "Via")
 
 
-class SignedIn(Struct, frozen=True):
+class UserSession(Struct, frozen=True):
     """A user service session. `expires_s` is the Unix time at which the access and account tokens expire."""
 
     user_id: int
@@ -80,7 +80,7 @@ class Memory(Struct):
 
     form_token: str = field(default_factory=_new_form_token)
     browser: str = field(default_factory=_new_form_token)
-    user: SignedIn | None = None
+    user: UserSession | None = None
     was_staff: bool = False
     guest_cart: dict[str, int] = {}
     cart_units: int = field(default=0, name="cart_pieces")  # the name used in existing cookies
@@ -101,34 +101,36 @@ class Cookies:
 
     def read(self, request: web.Request, *, is_secure: bool) -> Memory | None:
         """Decode the request's cookies. Return None if the main cookie is missing, expired or invalid."""
-        sent = sent_cookies(request)
-        sealed = sent.get(_name(is_secure), "").encode(errors="replace")
+        cookies = request_cookies(request)
+        encrypted = cookies.get(_main_cookie_name(is_secure), "").encode(errors="replace")
         try:
-            memory = msgspec.msgpack.decode(cipher(self._secret).decrypt(sealed, KEPT_S), type=Memory)
+            memory = msgspec.msgpack.decode(cipher(self._secret).decrypt(encrypted, COOKIE_TTL_S), type=Memory)
         except (InvalidToken, msgspec.DecodeError):
             return None
-        texts = (sent.get(_cart_name(number, is_secure), "")[:_CART_BYTES_EACH] for number in range(_CART_COOKIES))
-        lines = "|".join(filter(None, texts)).split("|", LINES_MAX)[:LINES_MAX]
-        for line in filter(None, map(_CART_LINE.fullmatch, lines)):
-            if re.fullmatch(SKU_PATTERN, sku := unquote(line[1])) and len(sku) <= SKU_CHARS_MAX:
-                memory.guest_cart[sku] = min(int(line[2]), QUANTITY_MAX)
+        values = (
+            cookies.get(_cart_cookie_name(index, is_secure), "")[:_CART_COOKIE_BYTES] for index in range(_CART_COOKIES)
+        )
+        lines = "|".join(filter(None, values)).split("|", LINES_MAX)[:LINES_MAX]
+        for match in filter(None, map(_CART_LINE.fullmatch, lines)):
+            if re.fullmatch(SKU_PATTERN, sku := unquote(match[1])) and len(sku) <= SKU_CHARS_MAX:
+                memory.guest_cart[sku] = min(int(match[2]), QUANTITY_MAX)
         return memory
 
     def write(
-        self, response: web.StreamResponse, memory: Memory, *, is_secure: bool, sent: Container[str] = ()
+        self, response: web.StreamResponse, memory: Memory, *, is_secure: bool, existing: Container[str] = ()
     ) -> None:
         """Set the cookies on a response, and delete any `existing` cart cookies that are no longer needed.
 
         They use `SameSite=Lax`, so that they are sent when a customer returns from the bank's site.
         """
-        put = partial(response.set_cookie, httponly=True, samesite="Lax", secure=is_secure)
-        main = msgspec.msgpack.encode(msgspec.structs.replace(memory, guest_cart={}))
-        put(_name(is_secure), cipher(self._secret).encrypt(main).decode(), max_age=KEPT_S)
-        texts = _cart_texts(memory.guest_cart)
-        for number in range(_CART_COOKIES):
-            name, text = _cart_name(number, is_secure), texts[number] if number < len(texts) else ""
-            if text or name in sent:
-                put(name, text, max_age=KEPT_S if text else 0)
+        set_cookie = partial(response.set_cookie, httponly=True, samesite="Lax", secure=is_secure)
+        payload = msgspec.msgpack.encode(msgspec.structs.replace(memory, guest_cart={}))
+        set_cookie(_main_cookie_name(is_secure), cipher(self._secret).encrypt(payload).decode(), max_age=COOKIE_TTL_S)
+        values = _encode_cart(memory.guest_cart)
+        for index in range(_CART_COOKIES):
+            name, value = _cart_cookie_name(index, is_secure), values[index] if index < len(values) else ""
+            if value or name in existing:
+                set_cookie(name, value, max_age=COOKIE_TTL_S if value else 0)
 
 
 def needs_secure(request: web.Request, public_url: str) -> bool:
@@ -136,8 +138,8 @@ def needs_secure(request: web.Request, public_url: str) -> bool:
 
     Headers alone cannot disable it, because anyone can send `Host: 127.0.0.1` and a proxy may forward it.
     """
-    is_here = is_own_host(request) and is_loopback(request.remote or "")
-    return request.secure or public_url.startswith("https:") or _has_proxy(request) or not is_here
+    is_local = has_loopback_host(request) and is_loopback(request.remote or "")
+    return request.secure or public_url.startswith("https:") or _has_proxy(request) or not is_local
 
 
 def is_plain_http(request: web.Request) -> bool:
@@ -147,16 +149,16 @@ def is_plain_http(request: web.Request) -> bool:
     form's `Origin` header is the only evidence.
     """
     headers = request.headers
-    if request.secure or "Sec-Fetch-Site" in headers or is_own_host(request):
+    if request.secure or "Sec-Fetch-Site" in headers or has_loopback_host(request):
         return False
     scheme = headers.get("Origin", "").partition(":")[0] or headers.get("X-Forwarded-Proto")
     return scheme == "http" if scheme else not _has_proxy(request)
 
 
-def is_own_host(request: web.Request) -> bool:
+def has_loopback_host(request: web.Request) -> bool:
     """Return whether the Host header refers to the loopback interface."""
-    named = _HOST.fullmatch(request.headers.get("Host", "").lower())
-    return named is not None and is_loopback(named[1] or named[2])
+    match = _HOST.fullmatch(request.headers.get("Host", "").lower())
+    return match is not None and is_loopback(match[1] or match[2])
 
 
 def _has_proxy(request: web.Request) -> bool:
@@ -165,27 +167,27 @@ def _has_proxy(request: web.Request) -> bool:
 
 def cart_fits(cart: dict[str, int]) -> bool:
     """Return whether a guest cart fits in the cart cookies."""
-    return len(_cart_texts(cart)) <= _CART_COOKIES
+    return len(_encode_cart(cart)) <= _CART_COOKIES
 
 
-def _cart_texts(cart: dict[str, int]) -> list[str]:
-    texts: list[str] = []
+def _encode_cart(cart: dict[str, int]) -> list[str]:
+    values: list[str] = []
     for sku, quantity in cart.items():
         line = f"{escaped(sku)}:{quantity}"
-        if texts and len(texts[-1]) + len(line) < _CART_BYTES_EACH:
-            texts[-1] += f"|{line}"
+        if values and len(values[-1]) + len(line) < _CART_COOKIE_BYTES:
+            values[-1] += f"|{line}"
         else:
-            texts.append(line)
-    return texts
+            values.append(line)
+    return values
 
 
-def sent_cookies(request: web.Request) -> dict[str, str]:
+def request_cookies(request: web.Request) -> dict[str, str]:
     """Return the shop's cookies in a request, by name.
 
     This avoids `request.cookies`, which creates an object per cookie: a malicious header with thousands of cookies
     would block the process for almost 100 ms.
     """
-    return dict(_OURS.findall(request.headers.get("Cookie", "")))
+    return dict(_SHOP_COOKIE.findall(request.headers.get("Cookie", "")))
 
 
 def cipher(secret: Reloadable[str]) -> MultiFernet:
@@ -196,12 +198,12 @@ def cipher(secret: Reloadable[str]) -> MultiFernet:
 @lru_cache(maxsize=1)
 def _fernet(secret: str) -> MultiFernet:
     hashes = [hashlib.sha256(line.encode()).digest() for line in secret.splitlines()]
-    return MultiFernet([Fernet(base64.urlsafe_b64encode(each)) for each in hashes])
+    return MultiFernet([Fernet(base64.urlsafe_b64encode(digest)) for digest in hashes])
 
 
-def _name(is_secure: bool) -> str:
+def _main_cookie_name(is_secure: bool) -> str:
     return "__Host-shop" if is_secure else "shop"  # the prefix stops sibling domains from setting the cookie
 
 
-def _cart_name(number: int, is_secure: bool) -> str:
-    return f"{_name(is_secure)}-cart-{number}"
+def _cart_cookie_name(index: int, is_secure: bool) -> str:
+    return f"{_main_cookie_name(is_secure)}-cart-{index}"

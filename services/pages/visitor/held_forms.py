@@ -19,24 +19,24 @@ from cryptography.fernet import InvalidToken
 from services.pages.visitor.cookie import cipher
 from services.pages.visitor.visit import Visit
 
-_KEPT_S: Final = 7 * 24 * 3600  # the page may be left open over a long weekend
+_TTL_S: Final = 7 * 24 * 3600  # the page may be left open over a long weekend
 _PURPOSE: Final = b"held form"  # domain separation from cookies, which use the same key
 
 
-def hold(visit: Visit) -> str:
+def seal_form(visit: Visit) -> str:
     """Encrypt the submitted form for the `held` field."""
     fields = {name: value for name, value in visit.form.items() if not visit.is_secret(name) and name != "form_token"}
     packed = zlib.compress(msgspec.json.encode((visit.request.path, fields)), 1)
     return cipher(visit.site.secret).encrypt(_PURPOSE + packed).decode()
 
 
-def held_form(visit: Visit) -> dict[str, str] | None:
+def unseal_form(visit: Visit) -> dict[str, str] | None:
     """Decrypt the `held` field. Return None if it is invalid, expired or meant for another page."""
     try:
-        plain = cipher(visit.site.secret).decrypt(visit.text("held").encode(errors="replace"), _KEPT_S)
+        plaintext = cipher(visit.site.secret).decrypt(visit.text("held").encode(errors="replace"), _TTL_S)
     except InvalidToken:
         return None
-    if not plain.startswith(_PURPOSE):
+    if not plaintext.startswith(_PURPOSE):
         return None
-    path, fields = msgspec.json.decode(zlib.decompress(plain[len(_PURPOSE) :]), type=tuple[str, dict[str, str]])
+    path, fields = msgspec.json.decode(zlib.decompress(plaintext[len(_PURPOSE) :]), type=tuple[str, dict[str, str]])
     return fields if path == visit.request.path else None

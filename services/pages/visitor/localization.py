@@ -25,7 +25,9 @@ from services.contracts.prices import rate_text
 from services.shared.language import shop_language, shop_language_tag
 from services.shared.overlay import NO_OVERLAY, Overlay
 
-_TAG: Final = re.compile(r"\s*([A-Za-z]{2,3}(?:-[A-Za-z0-9]{2,4}){0,2})\s*(?:;\s*q=([01](?:\.[0-9]{0,3})?))?\s*")
+_LANGUAGE_TAG: Final = re.compile(
+    r"\s*([A-Za-z]{2,3}(?:-[A-Za-z0-9]{2,4}){0,2})\s*(?:;\s*q=([01](?:\.[0-9]{0,3})?))?\s*"
+)
 _HEADER_CHARS_MAX: Final = 200  # enough for a dozen languages
 # Babel never unloads a locale, and all of them need 180 MB. Formats are limited to these languages and the shop's own.
 _FORMAT_LANGUAGES: Final = (
@@ -33,9 +35,9 @@ _FORMAT_LANGUAGES: Final = (
     "sv th tr uk vi zh"
 )
 _STAFF_PATHS: Final = ("/staff", "/account/second-factor")
-_NAME_LAST: Final = frozenset({"zh", "ja", "ko"})
+_NAME_LAST_LANGUAGES: Final = frozenset({"zh", "ja", "ko"})
 _ACCENTS: Final = dict.fromkeys(range(0x300, 0x370))  # combining marks, ignored when sorting names
-_TYPED_MOMENT: Final = "%Y-%m-%dT%H:%M"
+_DATETIME_INPUT_FORMAT: Final = "%Y-%m-%dT%H:%M"
 _AMOUNT_CHARS_MAX: Final = 24  # the largest amount has 13 digits
 
 
@@ -60,15 +62,15 @@ class Reader:
     """Translates, formats and parses values in one person's locale. `zone` is the shop's time zone."""
 
     def __init__(
-        self, accept_language: str, chosen: str, zone: tzinfo, overlay: Overlay = NO_OVERLAY, path: str = "/"
+        self, accept_language: str, selected: str, zone: tzinfo, overlay: Overlay = NO_OVERLAY, path: str = "/"
     ) -> None:
         """Negotiate the locale from the Accept-Language header and the `selected` language, which may be empty.
 
         Back office paths only offer languages with a staff catalogue, so that no page mixes two languages.
         """
         self.languages = overlay.staff_languages if path.startswith(_STAFF_PATHS) else overlay.languages
-        self.language, self._locale = negotiate(accept_language, chosen, self.languages)
-        self._dates = _date_locale(self._locale, self.language)
+        self.language, self._locale = negotiate(accept_language, selected, self.languages)
+        self._date_locale = _date_locale(self._locale, self.language)
         self._zone = zone
         self._overlay = overlay
 
@@ -95,11 +97,11 @@ class Reader:
 
     def money(self, amount: int, currency: str) -> str:
         """Format an amount in minor units, with its currency."""
-        return _money(amount, currency, self._locale)
+        return _format_money(amount, currency, self._locale)
 
     def amount(self, amount: int, currency: str) -> str:
         """Format an amount in minor units for an input field."""
-        return str(_major(amount, currency)).replace(".", numbers.get_decimal_symbol(self._locale))
+        return str(_to_major_units(amount, currency)).replace(".", numbers.get_decimal_symbol(self._locale))
 
     def parse_amount(self, text: str, currency: str) -> int | None:
         """Parse user input into minor units, or return None if it is not a valid amount.
@@ -108,45 +110,49 @@ class Reader:
         euros cannot be misread. Three decimal places are ambiguous, and require the locale's own separator.
         """
         digits = MINOR_DIGITS.get(currency, 0)
-        found = re.fullmatch(r"([0-9]+)(?:([.,])([0-9]+))?", unicodedata.normalize("NFKC", text[:_AMOUNT_CHARS_MAX]))
-        if found is None or len(text) > _AMOUNT_CHARS_MAX:
+        match = re.fullmatch(r"([0-9]+)(?:([.,])([0-9]+))?", unicodedata.normalize("NFKC", text[:_AMOUNT_CHARS_MAX]))
+        if match is None or len(text) > _AMOUNT_CHARS_MAX:
             return None
-        whole, mark, part = found[1], found[2], found[3] or ""
-        if len(part) > digits or (len(part) == 3 and mark != numbers.get_decimal_symbol(self._locale)):
+        whole, separator, fraction = match[1], match[2], match[3] or ""
+        if len(fraction) > digits or (len(fraction) == 3 and separator != numbers.get_decimal_symbol(self._locale)):
             return None
-        return int(whole + part.ljust(digits, "0"))
+        return int(whole + fraction.ljust(digits, "0"))
 
     def net_quantity(self, net_quantity: str) -> str:
         """Format a `NetQuantity` for an input field."""
         amount, _, unit = net_quantity.partition(" ")
-        return f"{amount.replace('.', numbers.get_decimal_symbol(self._locale))} {_symbol(unit)}".strip()
+        return f"{amount.replace('.', numbers.get_decimal_symbol(self._locale))} {_unit_symbol(unit)}".strip()
 
     def parse_net_quantity(self, text: str) -> str | None:
         """Parse user input into a `NetQuantity`, or return None. Separators are handled as in `parse_amount`."""
-        found = re.fullmatch(r"([0-9]{1,7})(?:([.,])([0-9]{1,4}))? *(\w+)", unicodedata.normalize("NFKC", text).lower())
-        if found is None or found[4] not in UNITS:
+        match = re.fullmatch(r"([0-9]{1,7})(?:([.,])([0-9]{1,4}))? *(\w+)", unicodedata.normalize("NFKC", text).lower())
+        if match is None or match[4] not in UNITS:
             return None
-        if len(found[3] or "") == 3 and found[2] != numbers.get_decimal_symbol(self._locale):
+        if len(match[3] or "") == 3 and match[2] != numbers.get_decimal_symbol(self._locale):
             return None
-        return net_quantity_of(Decimal(f"{found[1]}.{found[3] or 0}"), found[4])
+        return net_quantity_of(Decimal(f"{match[1]}.{match[3] or 0}"), match[4])
 
     def unit_price(self, price: int, currency: str, net_quantity: str) -> str:
         """Return the price per kilogram, litre or metre, such as "€8.00/l"."""
         amount, unit = price_per_base_unit(price, net_quantity)
-        return f"{self.money(amount, currency)}/{_symbol(unit)}"
+        return f"{self.money(amount, currency)}/{_unit_symbol(unit)}"
 
     def rate(self, rate: int) -> str:
         """Format a tax rate as a percentage, without the percent sign."""
         return rate_text(rate).replace(".", numbers.get_decimal_symbol(self._locale))
 
-    def typed_moment(self, timestamp: str | None) -> str:
+    def datetime_input(self, timestamp: str | None) -> str:
         """Format an ISO timestamp for a `datetime-local` input, in the shop's time zone."""
-        return datetime.fromisoformat(timestamp).astimezone(self._zone).strftime(_TYPED_MOMENT) if timestamp else ""
+        return (
+            datetime.fromisoformat(timestamp).astimezone(self._zone).strftime(_DATETIME_INPUT_FORMAT)
+            if timestamp
+            else ""
+        )
 
-    def parse_moment(self, text: str) -> str | None:
+    def parse_datetime(self, text: str) -> str | None:
         """Convert a `datetime-local` value to an ISO timestamp in UTC, or return None if it is invalid."""
         try:
-            local = datetime.strptime(text, _TYPED_MOMENT).replace(tzinfo=self._zone)
+            local = datetime.strptime(text, _DATETIME_INPUT_FORMAT).replace(tzinfo=self._zone)
             return local.astimezone(UTC).isoformat()
         except (ValueError, OverflowError):
             return None
@@ -154,7 +160,7 @@ class Reader:
     def moment(self, timestamp: str) -> str:
         """Format an ISO timestamp as a date and time."""
         local = datetime.fromisoformat(timestamp).astimezone(self._zone)
-        return _minute(local.replace(second=0, microsecond=0, tzinfo=None), self._dates)
+        return _format_datetime(local.replace(second=0, microsecond=0, tzinfo=None), self._date_locale)
 
     def deadline(self, timestamp: str) -> str:
         """Format a date and time with the time zone, so that readers in other zones do not miss the deadline."""
@@ -167,10 +173,10 @@ class Reader:
     def clock(self, timestamp: str | float, length: str = "short") -> str:
         """Format an ISO or Unix timestamp as a time of day."""
         moment = datetime.fromisoformat(timestamp) if isinstance(timestamp, str) else datetime.fromtimestamp(timestamp)
-        return dates.format_time(moment.astimezone(self._zone), length, locale=self._dates)
+        return dates.format_time(moment.astimezone(self._zone), length, locale=self._date_locale)
 
     def day(self, day: date) -> str:
-        return dates.format_date(day, "medium", locale=self._dates)
+        return dates.format_date(day, "medium", locale=self._date_locale)
 
     def now(self) -> datetime:
         """Return the current time in the shop's time zone."""
@@ -178,8 +184,8 @@ class Reader:
 
     def midnight(self, day: date, days_later: int = 0) -> str:
         """Return the start of a day in the shop's time zone, as an ISO timestamp."""
-        begins = datetime.combine(day + timedelta(days_later), datetime.min.time(), self._zone)
-        return begins.astimezone(self._zone).isoformat()
+        start = datetime.combine(day + timedelta(days_later), datetime.min.time(), self._zone)
+        return start.astimezone(self._zone).isoformat()
 
     @property
     def default_language(self) -> str:
@@ -194,12 +200,12 @@ class Reader:
     @property
     def writes_name_last(self) -> bool:
         """Whether addresses in the reader's locale start with the province and end with the name."""
-        return self._locale.language in _NAME_LAST
+        return self._locale.language in _NAME_LAST_LANGUAGES
 
     def countries(self, only: Collection[str] = ()) -> tuple[tuple[str, str], ...]:
         """Return (code, name) choices sorted by name: those in `only` if given, or a blank choice and all countries."""
-        countries = _countries(self.language)
-        return tuple(one for one in countries if one[0] in only) if only else countries
+        countries = _country_choices(self.language)
+        return tuple(choice for choice in countries if choice[0] in only) if only else countries
 
     def country_name(self, code: str) -> str:
         return str(Locale(self.language).territories.get(code, code))
@@ -219,42 +225,50 @@ def language_name(language: str) -> str:
     return Locale(language).get_display_name() or language
 
 
-def negotiate(accept_language: str, chosen: str, languages: frozenset[str]) -> tuple[str, Locale]:
+def negotiate(accept_language: str, selected: str, languages: frozenset[str]) -> tuple[str, Locale]:
     """Return the language for messages and the locale for formatting."""
-    return _negotiate(accept_language[:_HEADER_CHARS_MAX], chosen, languages, shop_language_tag())
+    return _negotiate(accept_language[:_HEADER_CHARS_MAX], selected, languages, shop_language_tag())
 
 
 @lru_cache(256)  # most browsers send one of a few headers
-def _negotiate(accept_language: str, chosen: str, languages: frozenset[str], default: str) -> tuple[str, Locale]:
-    tags = [found for part in accept_language.split(",") if (found := _TAG.fullmatch(part)) and float(found[2] or 1)]
+def _negotiate(accept_language: str, selected: str, languages: frozenset[str], default: str) -> tuple[str, Locale]:
+    tags = [
+        match
+        for part in accept_language.split(",")
+        if (match := _LANGUAGE_TAG.fullmatch(part)) and float(match[2] or 1)
+    ]
     tags.sort(key=lambda tag: -float(tag[2] or 1))
-    wanted = [locale for name in (*(tag[1].lower() for tag in tags), default) if (locale := _locale(name, languages))]
-    spoken = next((locale.language for locale in wanted if locale.language in languages), "en")
-    if chosen in languages and chosen != spoken:
-        return chosen, next((locale for locale in wanted if locale.language == chosen), Locale(chosen))
-    return spoken, wanted[0] if wanted else Locale(spoken)
+    preferred = [
+        locale for name in (*(tag[1].lower() for tag in tags), default) if (locale := _find_locale(name, languages))
+    ]
+    language = next((locale.language for locale in preferred if locale.language in languages), "en")
+    if selected in languages and selected != language:
+        return selected, next((locale for locale in preferred if locale.language == selected), Locale(selected))
+    return language, preferred[0] if preferred else Locale(language)
 
 
 @cache
 def _date_locale(locale: Locale, language: str) -> Locale:
     """Return `locale`, unless its dates would put words of another language on a page in `language`."""
-    is_usable = locale.language == language or not any(map(str.isalpha, _minute(datetime(2000, 1, 1), locale)))
+    is_usable = locale.language == language or not any(map(str.isalpha, _format_datetime(datetime(2000, 1, 1), locale)))
     return locale if is_usable else Locale(language)
 
 
-def _locale(tag: str, languages: frozenset[str]) -> Locale | None:
+def _find_locale(tag: str, languages: frozenset[str]) -> Locale | None:
     """Return the locale for a tag such as `en-de`, falling back to its language if the country is unknown."""
-    return _locales(languages).get(tag) or (_locale(tag.rpartition("-")[0], languages) if "-" in tag else None)
+    return _locales_by_tag(languages).get(tag) or (
+        _find_locale(tag.rpartition("-")[0], languages) if "-" in tag else None
+    )
 
 
 @cache
-def _locales(languages: frozenset[str]) -> dict[str, Locale]:
+def _locales_by_tag(languages: frozenset[str]) -> dict[str, Locale]:
     """Return the supported locales by tag.
 
     Client-supplied tags are never passed to Babel, which is slow to reject unknown ones and caches them.
     """
-    offered, locales = languages.union(_FORMAT_LANGUAGES.split()), {}
-    for name in (name for name in localedata.locale_identifiers() if name.partition("_")[0] in offered):
+    supported, locales = languages.union(_FORMAT_LANGUAGES.split()), {}
+    for name in (name for name in localedata.locale_identifiers() if name.partition("_")[0] in supported):
         with suppress(UnknownLocaleError):
             for spelling in (name, re.sub("_[A-Z][a-z]{3}", "", name)):  # browsers omit the script of zh_Hans_CN
                 locales[spelling.lower().replace("_", "-")] = Locale.parse(spelling)
@@ -262,35 +276,37 @@ def _locales(languages: frozenset[str]) -> dict[str, Locale]:
 
 
 @lru_cache(4096)  # Babel takes 0.1 ms per call, and listings repeat the same prices
-def _money(amount: int, currency: str, locale: Locale) -> str:
-    return numbers.format_currency(_major(amount, currency), currency, locale=locale, decimal_quantization=False)
+def _format_money(amount: int, currency: str, locale: Locale) -> str:
+    return numbers.format_currency(
+        _to_major_units(amount, currency), currency, locale=locale, decimal_quantization=False
+    )
 
 
 @lru_cache(4096)  # most events of an order happen in the same minute
-def _minute(moment: datetime, locale: Locale) -> str:
+def _format_datetime(moment: datetime, locale: Locale) -> str:
     day, time = dates.format_date(moment, locale=locale), dates.format_time(moment.time(), "short", locale=locale)
     return f"{day} {time}"
 
 
-def _major(amount: int, currency: str) -> Decimal:
+def _to_major_units(amount: int, currency: str) -> Decimal:
     return Decimal(amount).scaleb(-MINOR_DIGITS.get(currency, 0))
 
 
 @cache
-def _countries(language: str) -> tuple[tuple[str, str], ...]:
+def _country_choices(language: str) -> tuple[tuple[str, str], ...]:
     names = {**Locale("en").territories, **Locale(language).territories}  # fall back to English for missing names
 
-    def place(code: str) -> bytes:
+    def sort_key(code: str) -> bytes:
         if language == "zh":  # GB 18030 orders common characters by pinyin
             return str(names[code]).encode("gb18030")
         return unicodedata.normalize("NFKD", names[code]).casefold().translate(_ACCENTS).encode()
 
-    return (("", ""), *((code, names[code]) for code in sorted(COUNTRIES, key=place)))
+    return (("", ""), *((code, names[code]) for code in sorted(COUNTRIES, key=sort_key)))
 
 
 @cache
 def _address_form(country: str, *, is_latin: bool) -> AddressForm:
-    def is_familiar(name: str) -> bool:
+    def is_preferred_script(name: str) -> bool:
         return name.isascii() if is_latin else unicodedata.east_asian_width(name[0]) == "W"
 
     try:
@@ -302,7 +318,7 @@ def _address_form(country: str, *, is_latin: bool) -> AddressForm:
     needs_region = "country_area" in rules.required_fields
     names: dict[str, str] = {}  # a region has a name in each language and script of its country
     for key, name in rules.country_area_choices if needs_region else ():
-        if key not in names or (is_familiar(name) and not is_familiar(names[key])):
+        if key not in names or (is_preferred_script(name) and not is_preferred_script(names[key])):
             names[key] = name
     # The library lists Chinese and Japanese regions in their conventional order, which sorting would destroy.
     regions = sorted(names.items(), key=lambda region: region[1]) if is_latin else names.items()
@@ -318,5 +334,5 @@ def _address_form(country: str, *, is_latin: bool) -> AddressForm:
     )
 
 
-def _symbol(unit: str) -> str:
+def _unit_symbol(unit: str) -> str:
     return unit.replace("2", "²").replace("3", "³")

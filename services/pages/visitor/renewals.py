@@ -23,7 +23,7 @@ _RENEWALS_MAX: Final = 4096  # about 10 MB; an entry is retained only if its pag
 
 
 class _Renewal(NamedTuple):
-    began_s: float  # monotonic time
+    started_s: float  # monotonic time
     task: asyncio.Task[SessionBody | Refusal]
 
 
@@ -33,7 +33,7 @@ class Renewals:
     def __init__(self) -> None:
         self._renewals: TTLCache[str, _Renewal] = TTLCache(_RENEWALS_MAX, TOKEN_TTL_S)  # by refresh token
 
-    async def renew(self, users: Service, refresh_token: str, within_s: float | None) -> SessionBody | None:
+    async def renew(self, users: Service, refresh_token: str, timeout_s: float | None) -> SessionBody | None:
         """Return new tokens, or None if they do not arrive within `timeout_s` of the start of the refresh.
 
         If `timeout_s` is None, wait until the refresh completes. Raises `Refusal`.
@@ -42,16 +42,16 @@ class Renewals:
         if renewal is None or (renewal.task.done() and isinstance(renewal.task.result(), Refusal)):
             task = asyncio.create_task(_refresh(users, refresh_token))
             renewal = self._renewals[refresh_token] = _Renewal(time.monotonic(), task)
-        left_s = None if within_s is None else max(renewal.began_s + within_s - time.monotonic(), 0)
-        await asyncio.wait([renewal.task], timeout=left_s)
+        remaining_s = None if timeout_s is None else max(renewal.started_s + timeout_s - time.monotonic(), 0)
+        await asyncio.wait([renewal.task], timeout=remaining_s)
         if not renewal.task.done():
             return None
         self._renewals.pop(refresh_token, None)  # a replayed cookie must reach the user service's reuse detection
         result = renewal.task.result()
         if isinstance(result, Refusal):
             raise result
-        late_s = int(time.monotonic() - renewal.began_s)
-        return msgspec.structs.replace(result, expires_in=result.expires_in - late_s)
+        elapsed_s = int(time.monotonic() - renewal.started_s)
+        return msgspec.structs.replace(result, expires_in=result.expires_in - elapsed_s)
 
     async def close(self) -> None:
         """Cancel all refreshes in flight."""

@@ -22,9 +22,9 @@ from services.contracts.addresses import lacks_house_number
 from services.contracts.catalogue.product_lists import CategoryCount
 from services.contracts.shop import KnownShop, ShopBody, ask_for_shop
 from services.contracts.users import SessionBody
-from services.pages.visitor.backend import Backend, Refusal, Reply, Service, ServiceName, wrong_field
+from services.pages.visitor.backend import Backend, Refusal, Reply, Service, ServiceName, invalid_field
 from services.pages.visitor.cache import Cache, Entry, Region
-from services.pages.visitor.cookie import Memory, SignedIn, is_plain_http
+from services.pages.visitor.cookie import Memory, UserSession, is_plain_http
 from services.pages.visitor.localization import Reader
 from services.pages.visitor.renewals import Renewals
 from services.shared.auth.tokens import Role
@@ -38,26 +38,26 @@ from services.shared.private_files import Reloadable
 T = TypeVar("T")
 
 # The timeout for non-essential calls. A leader election in the store takes about half as long.
-OPTIONAL_WITHIN_S: Final = 2.0
+OPTIONAL_TIMEOUT_S: Final = 2.0
 # How long listings and product pages are cached. Their prices and stock may be this stale; a cart's never are.
 SHARED_TTL_S: Final = 5
 _STOCK_SKUS_MAX: Final = 10_000  # about 3 MB; a flash sale involves only a few SKUs
-_SETTINGS_BYTES: Final = 64 * 2**20  # must be able to hold the largest category tree
+_SETTINGS_CACHE_BYTES: Final = 64 * 2**20  # must be able to hold the largest category tree
 # Refresh an access token this long before it expires, so that it stays valid for all of a page's calls.
 _RENEW_BEFORE_S: Final = 60.0
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # SKUs, ids and codes, but never `..`
-_WHOLE_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,16}")  # ids have 16 digits
+_PATH_SEGMENT: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # SKUs, ids and codes, but never `..`
+_INTEGER: Final = re.compile(r"[+-]?[0-9]{1,16}")  # ids have 16 digits
 _ORDER_PATH: Final = re.compile(r"/v1/orders/([0-9]+)")
 _ORDER_TOKENS_MAX: Final = 5  # each takes 120 of the cookie's 4,096 bytes
-_CHOICES: Final = (
+_CHOICE_FIELDS: Final = (
     "address",
     "way",
     "then",
     "shipping_method",
     "quoted_shipping",
 )  # fields whose values are not human-readable
-_NOT_CARRIED_OUT: Final = ("stale_form", "no_cookie", "needs_https", "held_form", "waited_form")
-SHOWN_EVENT: Final = "shown_event"  # a stream's query parameter, which links must not inherit
+_UNPROCESSED_FORM_CODES: Final = ("stale_form", "no_cookie", "needs_https", "held_form", "waited_form")
+SHOWN_EVENT_PARAMETER: Final = "shown_event"  # a stream's query parameter, which links must not inherit
 ADDRESS_FIELDS: Final = ("name", "line1", "line2", "postal_code", "district", "city", "region", "country", "phone")
 
 
@@ -107,7 +107,7 @@ class Backends:
         self.top_categories: list[CategoryCount] = []
         self.page_ttl_s = SHARED_TTL_S if site.has_cache else 0
         self._lookups = Counter("pages_cache_lookups", "Hits and misses.", ("cache", "result"), registry=registry)
-        self.settings: Cache[Any] = self.new_cache("settings", self.page_ttl_s, _SETTINGS_BYTES)
+        self.settings: Cache[Any] = self.new_cache("settings", self.page_ttl_s, _SETTINGS_CACHE_BYTES)
 
     def new_cache(self, name: str, ttl_s: float, region_bytes: int, stale_s: float = 0) -> Cache[Any]:
         """Create a cache for order service data. `name` is its metrics label."""
@@ -125,10 +125,10 @@ class Visit:
         self.memory = memory = memory or Memory()
         self.is_anonymous = False
         """Whether a visitor without a cookie is viewing a shared page, in which case forms have no CSRF token."""
-        self.is_for_everybody = False
+        self.is_shared = False
         self.has_issued_token = False
-        accepted = request.headers.get("Accept-Language", "")
-        self.reader = Reader(accepted, memory.language, site.zone, site.overlay, request.path)
+        accept_language = request.headers.get("Accept-Language", "")
+        self.reader = Reader(accept_language, memory.language, site.zone, site.overlay, request.path)
         self.form: dict[str, str] = {}
         self.uploads: list[bytes] = []
         self.has_too_large_files = False
@@ -150,14 +150,14 @@ class Visit:
         headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[NOTES].request_id}
         if address := client_address(request):
             headers[FORWARDED_FOR] = storefront_forwarded_for(address, request.app[GATE].backlog_s)
-        self._to_users, self._to_orders = headers, dict(headers)
-        self.users = Service(backends.users, lambda _: self._to_users)
+        self._users_headers, self._orders_headers = headers, dict(headers)
+        self.users = Service(backends.users, lambda _: self._users_headers)
         self.orders = Service(backends.orders, self._headers_for_orders)
         self.services = (self.orders, self.users)
         self.set_user(memory.user)
 
     @classmethod
-    def for_everybody(
+    def for_shared_page(
         cls, request: web.Request, site: Site, backends: Backends, query: Sequence[tuple[str, str]], language: str
     ) -> Visit:
         """Return a visit for rendering a shared page, which exposes only the path, `query` and the locale.
@@ -168,12 +168,12 @@ class Visit:
         caller_id, visit = notes.caller_id, cls(request, site, backends, Memory("", "", language=language))
         notes.caller_id = caller_id
         # Use only what is in the cache key. An attacker could also put a fragment in the request line.
-        address = URL.build(path=request.rel_url.raw_path, encoded=True).with_query(query)
-        visit.request = request.clone(method="GET", rel_url=address, headers={}, scheme="https", host="", remote="")
-        visit.has_cookie, visit.is_anonymous, visit.is_for_everybody = False, True, True
+        url = URL.build(path=request.rel_url.raw_path, encoded=True).with_query(query)
+        visit.request = request.clone(method="GET", rel_url=url, headers={}, scheme="https", host="", remote="")
+        visit.has_cookie, visit.is_anonymous, visit.is_shared = False, True, True
         return visit
 
-    async def setting(self, path: str, kind: type[T], *, is_always_cached: bool = False) -> T:
+    async def get_shared(self, path: str, body_type: type[T], *, is_always_cached: bool = False) -> T:
         """Fetch an order service resource that is identical for all visitors. Raises `Refusal`.
 
         Only shared pages use the cache, unless `is_always_cached` is true.
@@ -181,9 +181,9 @@ class Visit:
 
         async def read() -> Entry[T]:
             reply = await self.orders.send("GET", path)
-            return Entry(reply.decoded(kind), len(reply.body), Region.CANONICAL)
+            return Entry(reply.decoded(body_type), len(reply.body), Region.CANONICAL)
 
-        uses_cache = self.is_for_everybody or is_always_cached
+        uses_cache = self.is_shared or is_always_cached
         return (await self._settings.get(path, read)) if uses_cache else (await read()).value
 
     @property
@@ -194,7 +194,7 @@ class Visit:
     # --- authentication -----------------------------------------------------------------------------------------------
 
     @property
-    def user(self) -> SignedIn | None:
+    def user(self) -> UserSession | None:
         return self.memory.user
 
     @property
@@ -205,7 +205,7 @@ class Visit:
     def is_admin(self) -> bool:
         return self.user is not None and self.user.role is Role.ADMIN
 
-    def set_user(self, user: SignedIn | None) -> None:
+    def set_user(self, user: UserSession | None) -> None:
         """Authenticate subsequent calls as `user`, or make them anonymous if it is None.
 
         An expired token is not sent, so that products remain visible while it cannot be refreshed.
@@ -213,40 +213,40 @@ class Visit:
         self.memory.user = user
         self.memory.was_staff |= self.is_staff
         self.request[NOTES].caller_id = user.user_id if user is not None else None
-        self._to_users.pop("Authorization", None)
-        self._to_orders.pop("Authorization", None)
+        self._users_headers.pop("Authorization", None)
+        self._orders_headers.pop("Authorization", None)
         if user is not None and self.has_token:
-            self._to_users["Authorization"] = f"Bearer {user.account_token}"
-            self._to_orders["Authorization"] = f"Bearer {user.access_token}"
+            self._users_headers["Authorization"] = f"Bearer {user.account_token}"
+            self._orders_headers["Authorization"] = f"Bearer {user.access_token}"
 
     def order_token(self, order_id: int | str) -> str:
         """Return the visitor's token for a guest order, or an empty string. Staff never use one."""
         return "" if self.is_staff else self.memory.order_tokens.get(str(order_id), "")
 
-    def keep_order_token(self, order_id: int | str, token: str) -> None:
+    def store_order_token(self, order_id: int | str, token: str) -> None:
         """Store a guest order's token. The oldest may be evicted, but its link still works."""
         others = [pair for pair in self.memory.order_tokens.items() if pair[0] != str(order_id)]
         self.memory.order_tokens = dict([*others, (str(order_id), token)][-_ORDER_TOKENS_MAX:])
 
     def _headers_for_orders(self, path: str) -> dict[str, str]:
-        order = _ORDER_PATH.match(path)
-        token = self.order_token(order[1]) if order is not None else ""
-        return {**self._to_orders, "Authorization": f"Bearer {token}"} if token else self._to_orders
+        match = _ORDER_PATH.match(path)
+        token = self.order_token(match[1]) if match is not None else ""
+        return {**self._orders_headers, "Authorization": f"Bearer {token}"} if token else self._orders_headers
 
-    def take_tokens(self, granted: SessionBody) -> None:
+    def store_tokens(self, session: SessionBody) -> None:
         """Store the tokens issued by the user service."""
-        expires_s = time.time() + granted.expires_in
-        tokens = granted.access_token, granted.account_token, granted.refresh_token
-        self.set_user(SignedIn(granted.user_id, granted.role, *tokens, expires_s, granted.needs_second_factor))
+        expires_s = time.time() + session.expires_in
+        tokens = session.access_token, session.account_token, session.refresh_token
+        self.set_user(UserSession(session.user_id, session.role, *tokens, expires_s, session.needs_second_factor))
 
-    def take_session(self, granted: SessionBody) -> None:
+    def start_session(self, session: SessionBody) -> None:
         """Switch to a new session, and rotate the CSRF token in case someone else knows the old one."""
         old = self.memory
-        self.forget_user()
+        self.clear_session()
         self.memory.guest_cart, self.memory.cart_units = old.guest_cart, old.cart_units
-        self.take_tokens(granted)
+        self.store_tokens(session)
 
-    def forget_user(self) -> None:
+    def clear_session(self) -> None:
         """Clear all visitor state except the browser id, the language and `was_staff`."""
         self.memory = Memory(
             browser=self.memory.browser, language=self.memory.language, was_staff=self.memory.was_staff
@@ -271,18 +271,18 @@ class Visit:
         user = self.user
         if user is None:
             return False
-        within_s = OPTIONAL_WITHIN_S if is_optional else None
+        timeout_s = OPTIONAL_TIMEOUT_S if is_optional else None
         try:
-            granted = await self._renewals.renew(self.users, user.refresh_token, within_s)
+            session = await self._renewals.renew(self.users, user.refresh_token, timeout_s)
         except Refusal as refusal:
             if refusal.status == 401:
-                self.forget_user()
+                self.clear_session()
             elif not (is_optional and (self.has_token or refusal.status >= 500)):
                 raise
             return False
-        if granted is not None:
-            self.take_tokens(granted)
-        return granted is not None
+        if session is not None:
+            self.store_tokens(session)
+        return session is not None
 
     async def optional(self, service: Service | None, calls: Awaitable[T]) -> T | None:
         """Await non-essential service calls, returning None on a timeout or a server error.
@@ -290,7 +290,7 @@ class Visit:
         In that case `service`, if given, is added to `unavailable`. Any other `Refusal` is raised.
         """
         try:
-            async with asyncio.timeout(OPTIONAL_WITHIN_S):
+            async with asyncio.timeout(OPTIONAL_TIMEOUT_S):
                 return await calls
         except TimeoutError:
             pass
@@ -301,7 +301,7 @@ class Visit:
             self.unavailable.add(service.name)
         return None
 
-    def say(self, message: str, **values: object) -> None:
+    def flash(self, message: str, **values: object) -> None:
         """Show a message at the top of the next page."""
         self.memory.notice = self.reader.text(message, **values)
 
@@ -317,7 +317,7 @@ class Visit:
         """Whether the browser is using plain HTTP and will therefore drop the cookies."""
         return is_plain_http(self.request)
 
-    def part(self, name: str) -> str:
+    def path_param(self, name: str) -> str:
         return self.request.match_info[name]
 
     def parameter(self, name: str) -> str:
@@ -326,8 +326,12 @@ class Visit:
 
     def link(self, **changes: str | None) -> str:
         """Return the current URL with updated query parameters. Those that are empty or None are removed."""
-        query = {name: value for name, value in {**self.request.query, SHOWN_EVENT: None, **changes}.items() if value}
-        return own_address(str(self.request.rel_url.with_query(query)))
+        query = {
+            name: value
+            for name, value in {**self.request.query, SHOWN_EVENT_PARAMETER: None, **changes}.items()
+            if value
+        }
+        return safe_local_url(str(self.request.rel_url.with_query(query)))
 
     # --- forms --------------------------------------------------------------------------------------------------------
 
@@ -342,7 +346,7 @@ class Visit:
         return f"{self.memory.browser}:{self.user.user_id if self.user is not None else 0}"
 
     @property
-    def is_others_form(self) -> bool:
+    def is_form_from_other_user(self) -> bool:
         """Whether the form contains input from a user who is no longer signed in."""
         author = self.text("author").partition(":")[2]
         return author not in ("0", self.author.partition(":")[2]) and bool(self.typed) and "held" not in self.form
@@ -351,9 +355,9 @@ class Visit:
     def typed(self) -> list[str]:
         """The values that the visitor entered, excluding secrets and choice fields."""
         names = list(self.form)
-        shown = names[names.index("author") + 1 :] if "author" in names else []
-        texts = (self.text(name) for name in shown if not self.is_secret(name) and name not in _CHOICES)
-        return [text for text in texts if text not in ("", "on")]
+        visible = names[names.index("author") + 1 :] if "author" in names else []
+        values = (self.text(name) for name in visible if not self.is_secret(name) and name not in _CHOICE_FIELDS)
+        return [value for value in values if value not in ("", "on")]
 
     def is_secret(self, name: str) -> bool:
         """Return whether a field must never be rendered: a password, or a one-time code submitted with it."""
@@ -365,53 +369,58 @@ class Visit:
         """Whether the form contains a password or a file, and so cannot be embedded in a page for resubmission."""
         return bool(self.uploads) or any(map(self.is_secret, self.form))
 
-    def shows(self, form_id: str) -> bool:
+    def register_form(self, form_id: str) -> bool:
         """Record that the page renders this form, and return whether it is the submitted one."""
-        is_sent = self.form.get("form") == form_id
-        self.is_form_shown |= is_sent
-        return is_sent
+        is_submitted = self.form.get("form") == form_id
+        self.is_form_shown |= is_submitted
+        return is_submitted
 
-    def marks(self, field_id: str, label: str, message: str) -> str:
+    def register_error(self, field_id: str, label: str, message: str) -> str:
         """Add a field error to the page's error summary, and return the message."""
         self.wrong_fields[field_id] = label, message
         return message
 
-    def chosen(self, name: str) -> list[str]:
+    def selected_values(self, name: str) -> list[str]:
         """Return the values of a `forms.several` field: those still checked, followed by the newly added ones."""
-        kept = [field.partition(":")[2] for field in self.form if field.startswith(f"{name}:")]
-        return list(dict.fromkeys([*kept, *self.text(name).replace(",", " ").split()]))
+        checked = [field.partition(":")[2] for field in self.form if field.startswith(f"{name}:")]
+        return list(dict.fromkeys([*checked, *self.text(name).replace(",", " ").split()]))
 
-    def etag(self, form_id: str, present: str) -> str:
+    def etag(self, form_id: str, current: str) -> str:
         """Return the ETag to embed in a form.
 
         A redisplayed form keeps its original ETag until the user has been warned of a conflict. Otherwise it would
         silently overwrite the other change.
         """
-        is_told = self.refusal is not None and self.refusal.code in ("precondition_failed", "outdated_form")
-        is_kept = self.refusal is not None and not is_told and self.form.get("form") == form_id
-        return self.form.get("etag", present) if is_kept else present
+        is_conflict_reported = self.refusal is not None and self.refusal.code in (
+            "precondition_failed",
+            "outdated_form",
+        )
+        keep_original = self.refusal is not None and not is_conflict_reported and self.form.get("form") == form_id
+        return self.form.get("etag", current) if keep_original else current
 
-    def kept(self, form_id: str, name: str, fresh: str) -> str:
+    def hidden_value(self, form_id: str, name: str, new_value: str) -> str:
         """Return the value for a form's hidden `key` or `seen` field.
 
         A form that is redisplayed without a definite response from the service keeps its old values. An earlier
         submission may have taken effect, and a new idempotency key could, for example, pay a refund twice.
         """
-        is_open = self.refusal is not None and (self.refusal.is_transient or self.refusal.code in _NOT_CARRIED_OUT)
-        return self.form.get(name, fresh) if is_open and self.form.get("form") == form_id else fresh
+        is_unresolved = self.refusal is not None and (
+            self.refusal.is_transient or self.refusal.code in _UNPROCESSED_FORM_CODES
+        )
+        return self.form.get(name, new_value) if is_unresolved and self.form.get("form") == form_id else new_value
 
     @staticmethod
     def new_key() -> str:
         """Return a new idempotency key."""
         return secrets.token_urlsafe(16)
 
-    async def command(self, path: str, body: Any = None, *, for_any_version: bool = False) -> Reply:
+    async def command(self, path: str, body: Any = None, *, ignore_version: bool = False) -> Reply:
         """POST a command to the order service with the form's idempotency key. Raises `Refusal`.
 
         If the form includes an order version, the command is conditional on it unless `ignore_version` is true.
         """
         headers = {"Idempotency-Key": self.header_value("key")}
-        if "seen" in self.form and not for_any_version:
+        if "seen" in self.form and not ignore_version:
             headers["If-Match"] = self.header_value("seen")
         try:
             return await self.orders.send("POST", path, body, headers=headers)
@@ -420,7 +429,7 @@ class Visit:
 
     def text(self, name: str) -> str:
         """Return a form field's normalised value, or an empty string."""
-        return as_typed(self.form.get(name, ""))
+        return normalise_input(self.form.get(name, ""))
 
     def password(self, name: str = "password") -> str:
         """Return a form field's raw value."""
@@ -428,8 +437,8 @@ class Visit:
 
     def name(self, name: str) -> str:
         """Return a form field, validated for use in a URL path. Raises `Refusal`."""
-        if not _NAME.fullmatch(self.text(name)):
-            raise wrong_field(name, "invalid_name")
+        if not _PATH_SEGMENT.fullmatch(self.text(name)):
+            raise invalid_field(name, "invalid_name")
         return self.text(name)
 
     def header_value(self, name: str) -> str:
@@ -443,22 +452,22 @@ class Visit:
         text = unicodedata.normalize("NFKC", self.text(name))
         if not text and default is not None:
             return default
-        if not _WHOLE_NUMBER.fullmatch(text):
-            raise wrong_field(name, "invalid_number")
+        if not _INTEGER.fullmatch(text):
+            raise invalid_field(name, "invalid_number")
         return int(text)
 
     def amount(self, name: str, currency: str) -> int:
         """Parse a money field into minor units. Raises `Refusal`."""
         amount = self.reader.parse_amount(self.text(name), currency)
         if amount is None:
-            raise wrong_field(name, "invalid_amount")
+            raise invalid_field(name, "invalid_amount")
         return amount
 
-    def quantities(self, group: str = "pieces", *, may_be_none: bool = False) -> list[dict[str, Any]]:
+    def quantities(self, group: str = "pieces", *, allow_empty: bool = False) -> list[dict[str, Any]]:
         """Return the non-zero `group:SKU` fields as order lines. Raises `Refusal`."""
         counts = {name: self.number(name, 0) for name in self.form if name.startswith(f"{group}:")}
         lines = [{"sku": name.partition(":")[2], "quantity": count} for name, count in counts.items() if count]
-        if not lines and not may_be_none:
+        if not lines and not allow_empty:
             raise Refusal("no_quantity")
         return lines
 
@@ -470,15 +479,15 @@ class Visit:
         """Like `address`, but raise `Refusal` if the house number is missing and the visitor has not confirmed that."""
         address, is_confirmed = self.address(prefix), self.text(f"{prefix}no_house_number")
         if not is_confirmed and lacks_house_number(address["country"], address["line1"], address["line2"]):
-            raise wrong_field(f"{prefix}line1", "no_house_number")
+            raise invalid_field(f"{prefix}line1", "no_house_number")
         return address
 
 
-def as_typed(value: str) -> str:
+def normalise_input(value: str) -> str:
     """Convert CRLF to LF and tabs to spaces, and strip surrounding whitespace."""
     return value.replace("\r\n", "\n").replace("\t", " ").strip()
 
 
-def own_address(address: str, default: str = "/") -> str:
+def safe_local_url(url: str, default: str = "/") -> str:
     """Return `url` if it is a path on this site, or else `default`. This prevents open redirects."""
-    return address if re.fullmatch(r"/(?![/\\])[!-~]*", address) else default
+    return url if re.fullmatch(r"/(?![/\\])[!-~]*", url) else default

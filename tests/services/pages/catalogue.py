@@ -43,7 +43,7 @@ _STAFF_TABLES = "ROLES SERVICES WORK_LISTS ATTENTION OWNER_EMAILS ALERTS JOB_KIN
 _STAFF_WORDING = {
     *(text for table in _STAFF_TABLES.split() for text in getattr(wording, table).values()),
     *((wording.REFUSALS | wording._FIELD_ERRORS)[code] for code in _STAFF_CODES.split()),
-    *(text for event, text in wording.ORDER_EVENTS.items() if event in wording.EVENTS_FOR_STAFF),
+    *(text for event, text in wording.ORDER_EVENTS.items() if event in wording.STAFF_ONLY_EVENTS),
     *(advice for _, advice in wording.LEGAL_TEXTS.values()),
 }
 # Owners may have copied the email templates of an earlier release, which must keep their translations.

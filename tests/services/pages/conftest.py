@@ -80,7 +80,7 @@ class Pages:
 
 @pytest.fixture
 async def pages(store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pages]:
-    monkeypatch.setattr(visit, "OPTIONAL_WITHIN_S", PATIENCE_S)  # a busy machine must not look like an outage
+    monkeypatch.setattr(visit, "OPTIONAL_TIMEOUT_S", PATIENCE_S)  # a busy machine must not look like an outage
     # A page of an overlay extends ours, so all of ours must also work in the sandbox.
     render = OverlaidTemplates.render
     monkeypatch.setattr(

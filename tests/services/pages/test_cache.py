@@ -71,7 +71,7 @@ async def fetched(visitor: Visitor, address: str, **headers: str) -> tuple[int, 
 
 def cached_addresses(values: dict[str, str]) -> Iterator[tuple[str, bool]]:
     """Yield the address of each cached page, also with each of its parameters, and whether it is a file."""
-    parts = [part for part in app._PARTS if part is not redirects]  # a redirect is never cached
+    parts = [part for part in app._PAGE_MODULES if part is not redirects]  # a redirect is never cached
     for page in (page for part in parts for page in part.PAGES if page.shared is not None or page.is_file):
         path = re.sub(r"\{(\w+)[^{}]*(\{[^}]*\})?\}", lambda found: values[found[1]], page.path)
         queries = [f"?{urlencode({name: values[name]})}" for name in page.shared or ()]
@@ -152,14 +152,14 @@ async def test_each_language_and_each_locale_has_its_own_page(pages: Pages, cach
 
 
 async def test_no_text_can_forge_a_personal_part(pages: Pages, cached: Cached) -> None:
-    forged = f"{rendering._MARK}tokens add{rendering._MARK}"  # even with the secret
+    forged = f"{rendering._FRAGMENT_DELIMITER}tokens add{rendering._FRAGMENT_DELIMITER}"  # even with the secret
     product = {"name": forged, "description": forged, "price": 1, "currency": "EUR"}
     await pages.paid.shop.orders.put("/v1/products/cup", json=product, headers=pages.paid.staff.headers)
     guest = await (await pages.guest()).put_into_cart("pot")
     for address, forms in (("/products/cup", 1), (f"/?{urlencode({'q': forged})}", 0)):
         await guest.open(address)
         assert (forged in guest.text("h1"), guest.html.count("form_token")) == (True, forms)
-        assert rendering._MARK not in guest.html
+        assert rendering._FRAGMENT_DELIMITER not in guest.html
 
 
 @pytest.mark.parametrize("target", ["/#evil", "/?utm_source=1#evil", "http://evil.example/#evil"])

@@ -36,7 +36,7 @@ class Cable:
 
     def set(self, state: str) -> None:
         self._state = state
-        self._monkeypatch.setattr(visit, "OPTIONAL_WITHIN_S", 0.05 if state == "hangs" else PATIENCE_S)
+        self._monkeypatch.setattr(visit, "OPTIONAL_TIMEOUT_S", 0.05 if state == "hangs" else PATIENCE_S)
         (self._moves.clear if state == "hangs" else self._moves.set)()
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

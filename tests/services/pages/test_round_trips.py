@@ -58,7 +58,7 @@ async def test_a_purchase_stays_within_its_round_trips(pages: Pages, buyer: str)
 
 async def test_a_guests_purchase_needs_four_calls(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("services.pages.visitor.visit.SHARED_TTL_S", 600)
-    monkeypatch.setattr("services.pages.shop.paying._RESULT_WITHIN_S", 14)
+    monkeypatch.setattr("services.pages.shop.paying._RESULT_TIMEOUT_S", 14)
     await pages.serve(has_cache=True)
     for _ in range(2):  # the first purchase fills the caches
         guest = await (await pages.guest()).open("/variant?sku=cup")

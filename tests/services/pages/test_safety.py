@@ -13,7 +13,7 @@ from aiohttp.test_utils import TestServer, make_mocked_request
 from yarl import URL
 
 from demo.page.page import open_demo
-from services.pages.app import checked_site
+from services.pages.app import load_site
 from services.pages.visitor import visit
 from services.pages.visitor.cookie import needs_secure
 from services.shared.auth.tokens import Role
@@ -168,7 +168,7 @@ def test_a_stranger_who_names_this_machine_gets_secure_cookies_and_a_public_url_
     assert not needs_secure(request.clone(remote="127.0.0.1"), "")
     assert needs_secure(request.clone(remote="192.168.1.7"), "")
     with pytest.raises(CannotServe, match="must begin with https"):
-        checked_site("http://127.0.0.1:1", "http://127.0.0.1:2", "http://192.168.1.5:8000", "", "")
+        load_site("http://127.0.0.1:1", "http://127.0.0.1:2", "http://192.168.1.5:8000", "", "")
 
 
 async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(pages: Pages) -> None:

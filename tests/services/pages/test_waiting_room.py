@@ -187,7 +187,7 @@ async def test_a_cart_that_was_changed_elsewhere_loses_its_priority(
 async def test_the_queue_warns_of_scarce_goods_and_reports_sold_out_ones_until_they_return(
     pages: Pages, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waiting_room, "_STOCK_FRESH_S", 0)
+    monkeypatch.setattr(waiting_room, "_STOCK_TTL_S", 0)
     monkeypatch.setattr(admission, "_RATE_MIN", 0.01)
     shop = pages.paid.shop
     await shop.stock(pages.paid.staff, "vase", 1)

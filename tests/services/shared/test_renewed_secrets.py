@@ -12,7 +12,7 @@ from aiohttp.test_utils import TestServer, make_mocked_request
 
 from demo.sandbox.adapter import open_sandbox
 from services.orders.providers.provider import Authorise, InvalidWebhook, Operation, ProviderUnknown, request_key
-from services.pages.app import checked_site
+from services.pages.app import load_site
 from services.pages.visitor.cookie import Cookies, Memory
 from services.shared.events.signatures import encode_secret, sign
 from services.shared.private_files import secret_file
@@ -63,7 +63,7 @@ async def test_the_provider_gets_the_new_key_and_the_old_webhook_secret_ends() -
 
 
 def test_the_secret_of_the_pages_is_replaced_without_signing_out() -> None:
-    cookies = Cookies(checked_site("http://u", "http://o", "", "", "").secret)
+    cookies = Cookies(load_site("http://u", "http://o", "", "", "").secret)
     response = web.Response()
     cookies.write(response, Memory(), is_secure=False)
     request = make_mocked_request("GET", "/", {"Cookie": f"shop={response.cookies['shop'].value}"})

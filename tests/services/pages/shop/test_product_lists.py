@@ -30,7 +30,7 @@ async def test_search_count_order_and_prices(
     assert (await guest.open("/products")).text(".products .name").endswith("Hoodie Handspade Spade")
     assert "Handspade" not in (await guest.open("/")).text("#newest")
 
-    monkeypatch.setattr(product_list, "PRODUCTS_SHOWN", 1)
+    monkeypatch.setattr(product_list, "PRODUCTS_PER_PAGE", 1)
     await follow(await guest.open("/?sort=-price"), ".menu a", "Home")
     assert guest.text("h1, #count, .products") == "Home 2 products Spade $15.00 Sold out"
     assert guest.text(".menu .depth-1") == "Garden Kitchen"

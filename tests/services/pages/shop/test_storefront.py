@@ -12,7 +12,7 @@ from PIL import Image, ImageDraw
 from services.contracts.shop import ShopBody
 from services.orders.catalogue.logos import adapt_logo, resize_logo
 from services.orders.catalogue.search.index import SearchIndex
-from services.pages.serving.compression import gzipped, segment
+from services.pages.serving.compression import deflate_segment, gzip_encode
 from services.shared.auth.tokens import Role
 from services.shared.colours import contrast, readable_colour, text_colour_for
 from services.shared.emails.writing import Templates
@@ -124,7 +124,12 @@ async def test_pages_are_compressed_unless_that_could_expose_a_secret(pages: Pag
     token = (await guest.open("/products/cup")).fields("add")["form_token"]
     async with guest.session.get(guest.url, auto_decompress=False) as response:
         assert token.encode() in await response.read()  # it has not been compressed with anything else
-    assert gzip.decompress(gzipped(b"abc", [segment(b"a"), segment(b"", is_secret=True), segment(b"bc")])) == b"abc"
+    assert (
+        gzip.decompress(
+            gzip_encode(b"abc", [deflate_segment(b"a"), deflate_segment(b"", is_secret=True), deflate_segment(b"bc")])
+        )
+        == b"abc"
+    )
 
 
 async def test_a_quantity_can_be_changed_back_before_the_page_has_a_new_key(pages: Pages) -> None:

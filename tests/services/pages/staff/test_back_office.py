@@ -121,7 +121,7 @@ async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(
     await paid.stop_workers()
     await paid.paid(stuck)
     assert "payment is being processed" in (await staff.open(f"/staff/orders/{stuck['id']}")).text("#waits")
-    monkeypatch.setattr(overview, "_LATE", timedelta(0))
+    monkeypatch.setattr(overview, "_OVERDUE_AFTER", timedelta(0))
     assert "Check that a worker is running" in (await staff.open("/staff")).text("#attention")
 
 
@@ -164,7 +164,7 @@ async def test_the_audit_logs_of_both_services_are_one_list(pages: Pages, monkey
 
     whole = await actions("")
     assert whole[:4] == ["address_added", "adjust_stock"] * 2
-    monkeypatch.setattr(audit, "_ENTRIES_SHOWN", 3)
+    monkeypatch.setattr(audit, "_ENTRIES_PER_PAGE", 3)
     assert await actions("") == whole
     # Now the user service has empty pages, and more to come. They must not hide entries of the order service.
     monkeypatch.setattr(audit_api, "SCANNED_MAX", 1)

@@ -68,7 +68,7 @@ async def test_bad_rows_are_reported_and_nothing_ships_twice(pages: Pages, monke
     }
     rows = [*reasons, f"{late['number']},D"]
     with monkeypatch.context() as patch:
-        patch.setattr(bulk_shipping, "_IMPORT_S", 0)
+        patch.setattr(bulk_shipping, "_IMPORT_TIMEOUT_S", 0)
         assert "Interrupted" in (await upload(staff, rows))[-1]
     for more in ([], ["already recorded"]):
         for entry, reason in zip(await upload(staff, rows), [*reasons.values(), *more], strict=True):

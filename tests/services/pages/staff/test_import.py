@@ -59,7 +59,7 @@ async def test_a_file_is_checked_imported_and_exported(pages: Pages) -> None:
 
 
 async def test_a_large_export_is_compressed_and_can_be_imported(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(imports, "_PLAIN_PRODUCTS_MAX", 1)
+    monkeypatch.setattr(imports, "_CSV_PRODUCTS_MAX", 1)
     await imported(pages.store, WOOCOMMERCE)
     staff = await (await pages.staff()).open("/staff/import")
     async with staff.session.get(staff.url.with_path("/staff/export")) as response:
@@ -78,7 +78,7 @@ async def test_an_export_streams_and_cannot_end_short(pages: Pages, monkeypatch:
         raise kvstore.Unavailable("the store is lost")
 
     monkeypatch.setattr(import_export, "export", export)
-    monkeypatch.setattr(imports, "_PLAIN_PRODUCTS_MAX", 1)
+    monkeypatch.setattr(imports, "_CSV_PRODUCTS_MAX", 1)
     staff = await pages.staff()
     async with staff.session.get(staff.url.with_path("/staff/export")) as response:
         received = await response.content.readexactly(4)
@@ -87,5 +87,5 @@ async def test_an_export_streams_and_cannot_end_short(pages: Pages, monkeypatch:
             async for part in response.content.iter_any():
                 received += part
     assert (received[:2], is_zipfile(io.BytesIO(received))) == (b"PK", False)
-    monkeypatch.setattr(imports, "_PLAIN_PRODUCTS_MAX", 2)
+    monkeypatch.setattr(imports, "_CSV_PRODUCTS_MAX", 2)
     assert (await staff.open("/staff/export")).status == 503

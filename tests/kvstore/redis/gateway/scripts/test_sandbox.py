@@ -51,7 +51,7 @@ async def time_of_the_store(question: Query) -> bytes:
 
 
 async def test_a_sandbox_keeps_some_texts_and_is_killed_if_it_takes_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.scripts.sandbox._TEXTS_BYTES_MAX", 300)
+    monkeypatch.setattr("kvstore.redis.gateway.scripts.sandbox._TEXT_BYTES_MAX", 300)
     sandboxes = Sandboxes()
     async with sandboxes.acquire("shop", asyncio.get_running_loop().time() + PATIENCE_S) as sandbox:
         for numbers in ([1, 2, 1], [2, 3], [3, 1], [1]):  # after the third text, the sandbox forgets all
