@@ -155,7 +155,7 @@ async def test_a_restore_brings_back_no_contact_that_a_guest_has_erased(
 async def test_an_account_s_orders_are_hidden_at_once_and_added_to_the_list(
     store: kvstore.Client, tmp_path: Path, cheap_hashes: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(erasure_reports, "EVERY_S", 0.02)
+    monkeypatch.setattr(erasure_reports, "REPORT_INTERVAL_S", 0.02)
     listed = tmp_path / "erased"
     await compare_erased(store, listed)
     async with PaidShop(store, tmp_path, with_users=True, erased_list=listed) as paid:

@@ -8,7 +8,7 @@
 
 1. Every update is a compare-and-set on the record's revision, and increments `version`.
 2. An ordered cart is read-only, but becomes active again if its order expires or is cancelled. The stored state remains
-   `mark_ordered` until the next update, so `read_cart` also reads the order.
+   `ordered` until the next update, so `read_cart` also reads the order.
 3. A cart expires `CART_TTL_S` after its last update, even if it was ordered. Every update rewrites the record and its
    index entries with the same TTL.
 4. A cart records each product's name and currency when the product is added. If either changes, the customer must add
@@ -115,7 +115,7 @@ def cart_operations(cart: Cart) -> list[kvstore.Put | kvstore.Delete]:
 
 
 def mark_ordered(stored: StoredCart, order_id: int) -> Cart:
-    """Return a copy of the cart in the `mark_ordered` state.
+    """Return a copy of the cart in the `ordered` state.
 
     Reordering does not increment `version`, so the version that the customer saw before the first order stays valid.
     """

@@ -84,7 +84,7 @@ from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules.bodies import placed_body
 from services.orders.rules.draft import new_order_writes
 from services.orders.rules.payment_rules import new_payment
-from services.orders.rules.staff_rights import OWN_ORDER
+from services.orders.rules.staff_permissions import OWN_ORDER
 from services.shared.auth.tokens import Caller
 from services.shared.http.bodies import ANY_LINES, Name, RequestBody
 from services.shared.language import shop_language_tag

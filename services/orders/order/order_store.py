@@ -39,7 +39,7 @@ from services.orders.records.prices import USES, coupon_key, customer_uses_key, 
 from services.orders.records.products import decode_item, item_key, on_hand_key
 from services.orders.records.stock import alert_if_reserved
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
-from services.orders.rules import staff_rights
+from services.orders.rules import staff_permissions
 from services.orders.rules.bodies import encode_order_body, part_body, redact_part
 from services.orders.rules.draft import Draft, FullOrder, base_reads, extra_part_prefixes, full_order, parts_of
 from services.shared.api.etags import etag
@@ -175,7 +175,7 @@ class OrderStore:
             result = rule(draft, *arguments, **options)
             is_flagged = False
             if caller.is_staff:
-                is_flagged = staff_rights.check(
+                is_flagged = staff_permissions.check(
                     snapshot, draft, caller.role, is_own=await self.is_own(caller, snapshot)
                 )
             if isinstance(result, Shipment) and caller.api_key and Scope.READ_ORDERS not in caller.scopes:
@@ -261,7 +261,7 @@ def _audit_change(snapshot: FullOrder, draft: Draft, *, is_flagged: bool) -> Cha
                 name = f"{kind.machine.noun} {number}"
                 before[name], after[name] = diff_fields(old_parts.get(number), part, _AUDITED_PART_FIELDS)
     if is_flagged:
-        after[staff_rights.OWN_ORDER] = True
+        after[staff_permissions.OWN_ORDER] = True
     return Change((snapshot.order.user_id,), before=before, after=after)
 
 

@@ -29,7 +29,7 @@ from services.contracts.orders import (
 from services.contracts.states import OrderState
 from services.orders.providers.provider import Ability, Method
 from services.orders.records.restores import Restore
-from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, refund_rules, staff_rights
+from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, refund_rules, staff_permissions
 from services.orders.rules.bodies import build_order_body, payment_body, redact_part, withdrawal_body
 from services.orders.rules.draft import Draft, FullOrder
 from services.orders.rules.next_steps import pending_steps
@@ -139,7 +139,9 @@ class _DryRun:
             result = rule(draft, *arguments, **options)
         except Problem:
             return []
-        return [] if self.needs_colleague and staff_rights.is_financial_decision(self.snapshot, draft) else [result]
+        return (
+            [] if self.needs_colleague and staff_permissions.is_financial_decision(self.snapshot, draft) else [result]
+        )
 
     def allows(
         self, rule: Callable[Concatenate[Draft, Arguments], T], *arguments: Arguments.args, **options: Arguments.kwargs

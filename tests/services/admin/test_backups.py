@@ -492,7 +492,7 @@ async def test_each_problem_becomes_an_alert(store: kvstore.Client, monkeypatch:
         await store.put(BACKUP_KEY, encode(StoredBackup(**state)))
         return (await read_backup(store))[1]
 
-    monkeypatch.setattr(backups, "_LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(backups, "_CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(backups, "is_nearly_full", lambda free, total: False)
     assert (await read_backup(store))[1] == set()
     assert await problems() == {Alarm.BACKUP_FAILED}  # the follower has never reported

@@ -46,8 +46,8 @@ async def shop_from(backup: Path, outbox: Outbox | None = None) -> AsyncIterator
 
 @pytest.fixture
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sending, "PAUSE_MS", 300)
-    monkeypatch.setattr(erasure_reports, "EVERY_S", 0.05)
+    monkeypatch.setattr(sending, "RESTORE_RETRY_MS", 300)
+    monkeypatch.setattr(erasure_reports, "REPORT_INTERVAL_S", 0.05)
 
 
 async def unknown_orders(paid: PaidShop) -> list[int]:

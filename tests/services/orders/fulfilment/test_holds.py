@@ -179,7 +179,7 @@ async def test_a_block_holds_all_orders_of_the_mailbox_until_they_are_released(
         assert response.ok, await response.text()
         await paid.shop.told_orders()
 
-    monkeypatch.setattr(blocked_customers, "_PAGE", 2)
+    monkeypatch.setattr(blocked_customers, "_PAGE_SIZE", 2)
     async with PaidShop(store, tmp_path, with_users=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
         thief, admin = await paid.shop.register(), await paid.shop.admin()

@@ -107,7 +107,7 @@ async def test_a_transfer_is_not_accepted_without_its_goods_or_its_coupon(paid: 
 async def test_a_transfer_is_not_accepted_if_the_customer_has_cancelled_or_is_erased(paid: PaidShop) -> None:
     await problem(await accept(paid, await ended(paid, "buyer")), 409, "order_state")
     order = await ended(paid)
-    await OrderStore(paid.shop.store).apply(order["id"], lambda draft: forget(draft, now_ms(), is_last=False))
+    await OrderStore(paid.shop.store).apply(order["id"], lambda draft: forget(draft, now_ms(), deadline_passed=False))
     await problem(await accept(paid, order), 409, "customer_erased")
 
 

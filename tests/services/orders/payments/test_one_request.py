@@ -143,7 +143,10 @@ async def test_a_request_watches_only_its_payment_and_gets_a_result_from_before_
     with (
         patch.object(waiting_requests.PaymentResults, "wait", late),
         patch.object(kvstore.Client, "watch", autospec=True, side_effect=kvstore.Client.watch) as watch,
-        patch("services.orders.api.orders.order_body", side_effect=AssertionError("the watch has brought the result")),
+        patch(
+            "services.orders.api.orders.encode_order_body",
+            side_effect=AssertionError("the watch has brought the result"),
+        ),
     ):
         order = await paid.did(paid.buyer, f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}", sale())
     assert order["state"] == "confirmed"

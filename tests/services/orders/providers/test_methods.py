@@ -268,7 +268,7 @@ async def test_an_erased_customer_can_be_reached_while_a_refund_is_owed(paid: Pa
         await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside"})
         await paid.did(paid.staff, path(order, "/attended"))
         assert not await has_address(paid, order)
-    await OrderStore(store).apply(forgotten["id"], partial(erasure.forget, by_ms=by_ms, is_last=True))
+    await OrderStore(store).apply(forgotten["id"], partial(erasure.forget, by_ms=by_ms, deadline_passed=True))
     assert not await has_address(paid, forgotten)
     await codes_become(paid, forgotten, "refund_by_hand", "address_erased")
 

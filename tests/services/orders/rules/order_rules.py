@@ -330,7 +330,7 @@ class OrderRules(RuleBasedStateMachine):
     def say_where_to(self) -> None:
         before = self.order
         if self.command(lambda draft: fulfilment_rules.change_address(draft, ADDRESS)):
-            assert before.is_under_way
+            assert before.is_in_progress
             assert not 0 < before.forget_by_ms <= self.now_ms
 
     @rule()
@@ -338,7 +338,7 @@ class OrderRules(RuleBasedStateMachine):
         """Erase the customer, or repeat the job that follows from it, early or as the last one."""
         by_ms = self.order.forget_by_ms or self.now_ms + FORGET_WITHIN_MS
         is_last = self.now_ms >= by_ms
-        self.command(lambda draft: erasure.forget(draft, by_ms, is_last=is_last))
+        self.command(lambda draft: erasure.forget(draft, by_ms, deadline_passed=is_last))
         if is_last:
             assert not self.full_order().has_address
 
@@ -347,9 +347,9 @@ class OrderRules(RuleBasedStateMachine):
         if not self.shelf.records:
             return
         found = self.full_order()
-        if found.order.forget_by_ms and not (found.order.is_under_way or found.order.owes_refund):
+        if found.order.forget_by_ms and not (found.order.is_in_progress or found.order.owes_refund):
             assert not found.has_address
-        if found.order.is_under_way and not 0 < found.order.forget_by_ms <= self.now_ms:
+        if found.order.is_in_progress and not 0 < found.order.forget_by_ms <= self.now_ms:
             assert found.has_address
 
     @rule(number=st.integers(1, 3))
@@ -444,7 +444,7 @@ class OrderRules(RuleBasedStateMachine):
         lost=st.booleans(), twice=st.booleans(),
     )  # fmt: skip
     def work(self, choice: int, outcome: str, less: int, lost: bool, twice: bool) -> None:
-        """Let a worker do a job that is due. With `on_no_response` the bank acts, but its response is lost. With `twice` the job
+        """Let a worker do a job that is due. With `lost` the bank acts, but its response is lost. With `twice` the job
         comes again, as after a webhook."""
         due = [job for job in self.jobs() if job.due_ms <= self.now_ms]
         if due:
@@ -516,7 +516,7 @@ class OrderRules(RuleBasedStateMachine):
             case "refund":
                 self.do_refund(job, outcome, lost=lost)
             case "forget-guest":
-                self.finish(job, lambda draft: erasure.forget(draft, self.now_ms, is_last=True))
+                self.finish(job, lambda draft: erasure.forget(draft, self.now_ms, deadline_passed=True))
             case _:
                 raise AssertionError(job)
 

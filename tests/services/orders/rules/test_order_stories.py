@@ -286,9 +286,9 @@ async def test_shipments(story: OrderStory) -> None:
     await do(Draft.forget_contact)
     await do(goods.ship, pieces(cup=1), "DHL", "1Z")
     by_ms = story.now_ms + 4
-    await do(forget, by_ms, is_last=False)
+    await do(forget, by_ms, deadline_passed=False)
     await do(goods.change_address, b"Paris")
-    await do(forget, by_ms, is_last=True)
+    await do(forget, by_ms, deadline_passed=True)
     await do(goods.change_address, b"Paris")
     await do(goods.ship, pieces(cup=1), "DHL", "1Z")
     story.check("shipments")

@@ -36,7 +36,7 @@ async def test_the_old_address_loses_all_access(store: kvstore.Client, tmp_path:
             assert stream.status == 200
             assert "email_changed" not in await stream.text()
         await problem(await paid.shop.orders.get(path, headers=old.headers), 401, "invalid_token")
-        with pytest.raises(Problem, match="no such order"):
+        with pytest.raises(Problem, match="order does not exist"):
             await orders.read_for(*in_flight)
 
         email = await outbox.next("order-payment-due")

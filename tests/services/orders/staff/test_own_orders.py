@@ -134,7 +134,7 @@ async def test_the_decision_of_an_admin_on_their_own_order_is_flagged(paid: Paid
 async def test_the_auditor_finds_staff_who_got_around_these_rules(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("services.orders.rules.staff_rights.check", lambda *_, **__: False)
+    monkeypatch.setattr("services.orders.rules.staff_permissions.check", lambda *_, **__: False)
     thief = await paid.shop.register(Role.STAFF)
     await paid.did(thief, path(await ordered(paid, thief), "/payments/1/mark-paid"), MONEY)
     order = await ordered(paid, await paid.shop.register())
