@@ -62,7 +62,8 @@ def provider_options(command: F) -> F:
 @provider_options
 @click.option(
     "--return-origin", "return_origins", envvar="RETURN_ORIGINS", multiple=True,
-    help="An origin, such as https://app.example, that customers may return to after paying. --shop-url and " "--cors-origin are always allowed. May be repeated.",
+    help="An origin, such as https://app.example, that customers may return to after paying. --shop-url and "
+    "--cors-origin are always allowed. May be repeated.",
 )  # fmt: skip
 @click.option(
     "--pay-within-minutes",
@@ -80,7 +81,8 @@ def provider_options(command: F) -> F:
 )
 @click.option(
     "--declined-cards", type=click.IntRange(0), default=DECLINED_CARDS, show_default=True,
-    help="The maximum number of declined cards per customer per hour, or 0 for no limit. The limit per IP address " "is five times as high.",
+    help="The maximum number of declined cards per customer per hour, or 0 for no limit. The limit per IP address "
+    "is five times as high.",
 )  # fmt: skip
 def main(
     users_url: str,

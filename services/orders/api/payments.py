@@ -244,7 +244,7 @@ class PaymentEndpoints:
 
         def pay(draft: Draft, limits: Mapping[bytes, int] | UnsetType | None) -> Payment:
             body.check_allowed(call.caller)
-            method = self._methods.chosen(body.provider, body.token, body.capture, body.return_url)
+            method = self._methods.select(body.provider, body.token, body.capture, body.return_url)
             if method.flow is PaymentFlow.ACCOUNT and call.caller.user_id != draft.order.user_id:
                 raise Problem("forbidden", f"Only the customer may pay with {method.name}: use another method")
             if is_email_verified:

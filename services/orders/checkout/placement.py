@@ -366,7 +366,7 @@ class OrderPlacement:
         if choice is UNSET or not order.total:
             reservation = Reservation.PAYING if order.total else None
             return products, replace(order, is_mailed=is_mailed, is_proved=is_verified, reservation=reservation), None
-        method = self._methods.chosen(choice.provider, choice.token, choice.capture, choice.return_url, "/payment")
+        method = self._methods.select(choice.provider, choice.token, choice.capture, choice.return_url, "/payment")
         order = replace(order, is_mailed=is_mailed, is_proved=is_verified, reservation=reservation_for(method.flow))
         payment = new_payment(order, order.created_ms, method, choice.token, choice.capture, choice.return_url or "")
         return products, order, payment

@@ -84,7 +84,7 @@ async def to_grant(store: kvstore.Client, record: kvstore.Record) -> Conversion:
 
 
 def may_owe(record: kvstore.Record) -> bool:
-    """Return whether an order has no grants despite a refund, a deduction, or a dispute that may have blocked a refund."""
+    """Return whether an order has no grants despite a deduction, a refund or a dispute that may have blocked one."""
     value = record.value
     is_candidate = b'"refunds":' in value or (
         b'"disputes":' in value and _CANCELLED_OR_RETURNED.search(value) is not None

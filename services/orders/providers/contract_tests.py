@@ -159,7 +159,7 @@ class _Payment:
                 await asyncio.sleep(_POLL_S)
         return result
 
-    async def authorised(self) -> Charge:
+    async def authorise(self) -> Charge:
         """Send the payment, complete any customer action, and return the charge."""
         result = await self.send()
         if isinstance(result, RequiresAction):
@@ -170,7 +170,7 @@ class _Payment:
 
     async def pay(self) -> None:
         """Authorise and capture the full amount."""
-        if not (await self.authorised()).captured:
+        if not (await self.authorise()).captured:
             await self.expect_success(self.provider.capture, self.capture(self.request.amount))
 
     async def expect_success(
@@ -375,7 +375,7 @@ async def authorisation_can_be_captured_later(rig: Rig) -> str | None:
     if reason := _skip_reason(rig, Ability.CAPTURE_LATER):
         return reason
     payment, part = _Payment(rig, capture_later=True), rig.amount // 2
-    await payment.authorised()
+    await payment.authorise()
     await payment.expect_charge(authorised=rig.amount, captured=0)
     _expect((result := await payment.find(payment.key(Operation.CAPTURE))) is None, "None before the capture", result)
     await _expect_rejection(rig.provider.capture(payment.capture(rig.amount + 1)), "rejection of an excessive capture")
@@ -391,7 +391,7 @@ async def voided_authorisation_cannot_be_captured(rig: Rig) -> str | None:
     if reason := _skip_reason(rig, Ability.CAPTURE_LATER):
         return reason
     payment = _Payment(rig, capture_later=True)
-    await payment.authorised()
+    await payment.authorise()
     await payment.expect_success(rig.provider.void, payment.void())
     await _expect_rejection(rig.provider.capture(payment.capture(rig.amount)), "rejection of the capture")
     await payment.expect_no_funds_held()

@@ -64,7 +64,7 @@ class PaymentMethods:
         provider = self.providers.get(name) if name else next(iter(self.providers.values()), None)
         return None if provider is None else provider.method.flow
 
-    def chosen(self, name: str, token: str, capture: CaptureMode, return_url: str | None, pointer: str = "") -> Method:
+    def select(self, name: str, token: str, capture: CaptureMode, return_url: str | None, pointer: str = "") -> Method:
         """Validate the payment options and return the named method. An empty name selects the first.
 
         `pointer` is the JSON pointer to the payment in the request body. Raises `Problem`:

@@ -134,7 +134,7 @@ def request_key(order_id: int, attempt: int, operation: Operation, number: int =
 
 
 def next_request_key(key: str) -> str:
-    """Return the key for retrying an operation that was rejected under `key`, since a rejection is final for its key."""
+    """Return the key for retrying an operation that was rejected under `key`. A rejection is final for its key."""
     order, attempt, operation, number = parts_of_key(key)
     return request_key(order, attempt, operation, number + 1)
 

@@ -29,7 +29,7 @@ async def test_a_worker_makes_no_master_key_and_ends_without_the_right_one(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def is_waiting() -> bool:
-        return any("first start of the order service" in line["event"] for line in lines)
+        return any("order service to create the master key" in line["event"] for line in lines)
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(worker, "RESTART_DELAY_S", 0.01)

@@ -270,8 +270,8 @@ async def test_the_reconciliation_finds_changes_without_a_webhook(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There are more orders than fit on a page, in both states that are checked."""
-    monkeypatch.setattr(reconciliation_rounds, "PAGE", 2)
-    monkeypatch.setattr(reconciliation_rounds, "PAUSE_MS", 10)
+    monkeypatch.setattr(reconciliation_rounds, "PAGE_SIZE", 2)
+    monkeypatch.setattr(reconciliation_rounds, "PAGE_DELAY_MS", 10)
     monkeypatch.setattr(reconciliation_rounds, "ROUND_MS", 50)
     async with PaidShop(store, tmp_path, webhooks=False) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
@@ -304,7 +304,7 @@ async def test_the_reconciliation_finds_changes_without_a_webhook(
 async def test_the_reconciliation_finds_a_chargeback_of_a_cancelled_order(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reconciliation_rounds, "PAUSE_MS", 10)
+    monkeypatch.setattr(reconciliation_rounds, "PAGE_DELAY_MS", 10)
     monkeypatch.setattr(reconciliation_rounds, "ROUND_MS", 50)
     async with PaidShop(store, tmp_path, webhooks=False) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)

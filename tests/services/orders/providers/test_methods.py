@@ -105,7 +105,7 @@ async def test_money_that_arrives_after_the_order_has_expired_goes_back_or_staff
     assert await paid.stock_of("cup") == (100, 0, 0)
     # The refund fails later, and its webhook is lost.
     monkeypatch.setattr(Webhooks, "deliver", lambda *_: None)
-    monkeypatch.setattr(reconciliation_rounds, "PAUSE_MS", 10)
+    monkeypatch.setattr(reconciliation_rounds, "PAGE_DELAY_MS", 10)
     await control(paid, f"refunds/{(await paid.books.refunds(''))[0].id}/fail")
     await reconciliation_rounds.ensure_reconciliation_jobs(store)
     await codes_become(paid, order, "late_capture", "refund_failed")
