@@ -266,7 +266,7 @@ class Catalogue:
         reads = [kvstore.Range(image_file_key(image_hash, "small"), keys_only=True) for image_hash in new_hashes]
         for index, records in zip(new_hashes.values(), await read_ranges(self._store, reads), strict=True):
             if not records:
-                raise field_problem(f"/pictures/{index}/hash", "not_found", "x")
+                raise field_problem(f"/pictures/{index}/hash", "not_found", "Unknown image: upload it first")
 
     # --- item cache ---------------------------------------------------------------------------------------------------
 
@@ -361,7 +361,7 @@ def translate_write_error(write: ProductWrite, error: kvstore.Refused) -> Except
     if error.code == "out_of_range" and isinstance(add := write.operations[error.operation[0]], kvstore.Add):
         return _out_of_range(unescape_sku(add.key.split(b"/")[-2]), add.delta)
     if error.code in ("request_too_large", "too_many_operations"):
-        return Problem("product_too_large", "Too many variant and image changes: split them into two updates")
+        return Problem("product_too_large", "Too many variant and image changes: save them in two steps")
     return error
 
 

@@ -198,7 +198,7 @@ def adjustment_operations(*adjustments: Adjustment, allow_negative: bool = False
 
 
 def _audit_change(old: Product | None, product: Product, adjustments: Sequence[Adjustment]) -> Change:
-    """Build the audit entry. `variants` maps SKUs to their changed fields, or to null where a variant does not exist."""
+    """Build the audit entry. `variants` maps SKUs to their changed fields, or to null for an absent variant."""
     before, after = diff_fields(old, product, _PRODUCT_FIELDS)
     old_variants = {variant.sku: variant for variant in old.variants} if old else {}
     variants_before: dict[str, Any] = {}

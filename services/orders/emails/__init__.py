@@ -1,4 +1,5 @@
-"""Emails about orders. `rules/notifications.py` decides which change causes an email, `following.py` finds it in the
-event log, and `sending.py` sends it. `owner.py` writes the summaries for the shop's owner. The templates are in
-`shared/emails/`.
+"""Order emails.
+
+`rules/notifications.py` decides which changes trigger an email, `following.py` picks them up from the event log, and
+`sending.py` sends them. `owner.py` builds the shop owner's digests. The templates are in `shared/emails/`.
 """

@@ -1,12 +1,14 @@
-"""The rate limit for emails about unpaid orders. Anybody can trigger them, to any address. Unwanted emails damage the
-sender reputation on which receipts and password resets also depend.
+"""Rate limits for emails about unpaid orders.
 
-The shop sends at most `Budget.emails_per_hour` of them. An unverified address gets at most `UNVERIFIED_MAX` of those a
-day.
+Anyone can trigger these emails to any address, and spam damages the sender reputation that receipts and password resets
+depend on. The shop sends at most `Budget.emails_per_hour` of them, and at most `UNVERIFIED_MAX` a day to any unverified
+address.
 
-| key, after `orders/` | holds nothing: its version is the number of emails. It expires after a day |
+Each counter is the version of an empty key that expires after a day:
+
+| key, after `orders/` | counts emails |
 |---|---|
-| `budget/emails/{hour}` | of the shop |
+| `budget/emails/{hour}` | from the whole shop |
 | `mailbox/{pseudonym}/{day}` | to one mailbox |
 """
 
@@ -26,7 +28,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 
 HOUR_MS: Final = 3600_000
-UNVERIFIED_MAX: Final = 10  # one for each order of a guest who tries hard
+UNVERIFIED_MAX: Final = 10  # enough for a guest who reorders several times
 _DAY_MS: Final = 24 * HOUR_MS
 _BY_STRANGERS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.CANCELLED, OrderEmail.EXPIRED)
 
@@ -39,7 +41,7 @@ def is_counted(found: FullOrder, kind: OrderEmail) -> bool:
 
 
 class EmailBudget:
-    """Counts emails. One per process."""
+    """Enforces the rate limits. One instance per process."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store

@@ -1,11 +1,11 @@
-"""Follows the event log, and turns its notifications (`rules/notifications.py`) into work for `sending.py`.
+"""Follows the event log and turns its notifications (`rules/notifications.py`) into jobs for `sending.py`.
 
-A sale writes no job for its email. One step reads the new records of the log. Its transaction enqueues their emails in
-batches, collects the owner's notifications (`owner.py`), and advances the cursor by compare-and-set. So any number of
-processes may follow, each may be killed at any moment, and each email gets into exactly one batch.
+A sale does not enqueue its own email. Instead, each step reads the new log records and, in one transaction, enqueues
+their emails in batches, collects the owner's notifications (`owner.py`) and advances the cursor by compare-and-set.
+Every email therefore lands in exactly one batch, however many processes follow the log or crash.
 
-The cursor never waits for the mail server. Old events are deleted only after `catch_up`, also in a shop without a mail
-server. So no email leaves the log before it is in a batch.
+The cursor never waits for the mail server. Old events are deleted only after `catch_up`, even if no mail server is
+configured, so no email is lost before it is enqueued.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ from services.shared.store.records import encode, revision_of
 from services.shared.store.sealing import DECODE_ERRORS
 from services.shared.work import jobs
 
-BATCH: Final = 16  # emails. They share one job and one read. A larger batch saves little, and a crash repeats it
+BATCH: Final = 16  # emails per job; larger batches save little, and a crash resends the whole batch
 SUM_UP_EVERY_S: Final = 2.0  # alerts have no event, so they are polled
-# The pause after a step, for each email that it found. Above ten emails a second it grows, so that batches fill up.
+# The delay after a step, per email found. Above ten emails a second the delay keeps growing, so that batches fill up.
 _GATHER_S: Final = 0.1
 _GATHER_MAX_S: Final = 1.0
-# Of the log: a few milliseconds of CPU time. A read has at most 1 MiB, so its emails fit into one transaction.
+# A few milliseconds of CPU time. A read returns at most 1 MiB, so its emails fit in one transaction.
 _RECORDS_AT_ONCE: Final = 1000
 
 log = structlog.get_logger("services.orders")
 
 
 class NewsFollower:
-    """Follows the log. One per process. Without a mailer, it collects nothing for the owner."""
+    """Follows the event log. One instance per process. Owner notifications are collected only if there is a mailer."""
 
     def __init__(self, store: kvstore.Client, *, has_mailer: bool) -> None:
         self._store = store
@@ -60,15 +60,17 @@ class NewsFollower:
                 elif not page.more:
                     await asyncio.sleep(self._pause_s)
             except kvstore.KvError as error:
-                log.warning("new emails wait for the store", code=error.code)
+                log.warning("store unavailable, cannot enqueue emails", code=error.code)
                 await asyncio.sleep(SUM_UP_EVERY_S)
-            except Exception as error:  # no request would notice that this task has ended
-                log.error("new emails cannot be enqueued", exc_info=error)
+            except Exception as error:  # keep running, because nothing would notice if this task died
+                log.error("failed to enqueue emails", exc_info=error)
                 await asyncio.sleep(SUM_UP_EVERY_S)
 
     async def catch_up(self) -> None:
-        """Follow the log to its end. If another process wins the last step, the newest events may be left to it.
-        Raises `KvError`."""
+        """Process the log to its end. Raises `KvError`.
+
+        If another process wins the last step, the newest events may be left to it.
+        """
         while (await self._step()).more:
             pass
 
@@ -81,7 +83,7 @@ class NewsFollower:
                 await anext(changes)
 
     async def _step(self) -> kvstore.RangeResult:
-        """Take the next records of the log, unless another process is faster. Return their read."""
+        """Process and return the next page of the log. Nothing is written if another process gets there first."""
         store = self._store
         owner, stored = await store.get_many((OWNER_KEY, UNSENT_KEY))
         unsent = await self._unsent(stored)
@@ -94,7 +96,7 @@ class NewsFollower:
                 await report_damage(store, record.key)
                 continue
             emails += news.emails
-            if owner is not None and record.mod_revision >= owner.create_revision:  # since the owner gave an address
+            if owner is not None and record.mod_revision >= owner.create_revision:  # ignore events from before setup
                 collect(unsent, kinds, news.for_shop)
         self._pause_s = min(_GATHER_S * max(1, len(emails)), _GATHER_MAX_S)
         name = unsent.after.rpartition("/")[2]
@@ -106,7 +108,7 @@ class NewsFollower:
         if sums_up:
             writes += await sum_up(store, unsent, kinds)
         if (value := encode(unsent)) != (stored.value if stored else encode(Unsent())):
-            # A full store must not stop this, because the deletion of old events waits for it.
+            # Use the reserve: a full store cannot delete old events until the cursor advances.
             writes += [kvstore.Put(UNSENT_KEY, value), use_reserve(Service.ORDERS)]
             sums_up &= (await store.txn([kvstore.unchanged(UNSENT_KEY, revision_of(stored))], writes)).succeeded
         if sums_up:
@@ -114,15 +116,18 @@ class NewsFollower:
         return page
 
     async def _unsent(self, stored: kvstore.Record | None) -> Unsent:
-        """Return the cursor and the owner's notifications. If their record is damaged, continue from when it was
-        written: from the start of the log, customers would get the emails of weeks again."""
+        """Return the cursor and the owner's pending notifications.
+
+        If the record is damaged, resume from the revision at which it was written. Restarting from the beginning of the
+        log would resend weeks of emails.
+        """
         if stored is None:
             return Unsent()
         found = await decode_intact(self._store, [stored], decode_unsent)
         return found[0] if found else Unsent(unstable.append_key(EVENT_LOG.prefix, stored.mod_revision).decode())
 
     async def _records_after(self, key: bytes) -> kvstore.RangeResult:
-        while True:  # it repeats only after a stray record was moved away
+        while True:  # retry after quarantining a stray record
             start = max(EVENT_LOG.prefix, kvstore.key_after(key))
             page = await self._store.range(start, EVENT_LOG.end, limit=_RECORDS_AT_ONCE)
             if not await EVENT_LOG.quarantine_stray(self._store, page.records):
@@ -133,6 +138,6 @@ class NewsFollower:
             return ()
         try:
             return (await personal_data(self._store, Service.ORDERS).decode(StoredOwner, owner.value)).kinds
-        except DECODE_ERRORS:  # the emails to customers go on
+        except DECODE_ERRORS:  # must not block customer emails
             await report_damage(self._store, owner.key)
             return ()

@@ -1,10 +1,10 @@
-"""Sends the shop's owner digests of notifications (`rules/notifications.py`) and alerts.
+"""Builds the shop owner's digests of notifications (`rules/notifications.py`) and alerts.
 
-They add no write to a sale. `following.py` reads the notifications from the event log, and collects them in one record,
-`Unsent`. When the rate limit allows an email, one compare-and-set empties that record and enqueues the email.
+Digests add no writes to a sale. `following.py` collects notifications from the event log into a single `Unsent` record.
+When the rate limit allows, one compare-and-set empties that record and enqueues the email.
 
-Example: in a quiet shop, the owner gets an email within seconds of an order. In a flash sale, the owner gets a burst of
-a few emails, and then one every `PAUSE_MS`.
+In a quiet shop, the owner is emailed within seconds of an order. In a flash sale, a short burst is followed by one
+email every `INTERVAL_MS`.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from services.shared.store.owners import Service
 from services.shared.store.sealing import DECODE_ERRORS
 from services.shared.work import jobs
 
-PAUSE_MS: Final = 600_000  # at most 144 emails a day, whatever attackers order
-AT_ONCE: Final = 5  # the burst size
-_NAMED_MAX: Final = 10  # orders under one heading. The back office has the others
+PAUSE_MS: Final = 600_000  # 144 emails a day, however many orders an attacker places
+AT_ONCE: Final = 5
+_NAMED_MAX: Final = 10  # orders per heading; the rest are visible in the back office
 _DAY_MS: Final = 24 * 3600_000
-_PARKED: Final = "parked_jobs"  # sent like an alert, while there is a dead letter
+_PARKED: Final = "parked_jobs"  # a pseudo-alert, raised while any dead letter exists
 
 _ATTENTION: Final = "attention"
-# The notices that have a heading of their own in the template. Any other is `_HELD` or `_ATTENTION`.
+# Notices in `_KINDS` get their own heading in the template. All others fall under `_HELD` or `_ATTENTION`.
 _HELD: Final = "held"
 _KINDS: Final[dict[str, OwnerMailKind]] = {
     **dict.fromkeys((HoldReason.CHARGED_BACK, _HELD, _ATTENTION, Step.SEND_REFUND), OwnerMailKind.ATTENTION),
@@ -50,17 +50,17 @@ _KINDS: Final[dict[str, OwnerMailKind]] = {
 
 
 class Orders(Struct):
-    """The orders under one heading: how many, and the ids of the first ones."""
+    """The number of orders under a heading, and the first few ids."""
 
     count: int = 0
     ids: list[int] = []
 
 
 class Unsent(Struct, tag_field="v", tag=1):
-    """The notifications that are not yet sent to the owner.
+    """Notifications that have not been sent to the owner yet.
 
-    - `after`: the key of the newest record of the log that was read, also for the emails to customers.
-    - `rested_ms`: when the shop may send `AT_ONCE` emails again. Each email adds `PAUSE_MS`.
+    - `after`: the key of the last log record read. This is also the cursor for customer emails.
+    - `rested_ms`: when the full burst is available again. Each email adds `INTERVAL_MS`.
     - `told_ms`: when each alert was last sent.
     """
 
@@ -74,15 +74,17 @@ decode_unsent: Final = msgspec.json.Decoder(Unsent).decode
 
 
 def collect(unsent: Unsent, kinds: Collection[OwnerMailKind], news: Iterable[tuple[int, str]]) -> None:
-    """Add the notices of these kinds to `unsent`. Each is the id of an order and a name."""
+    """Add the `(order id, name)` notices that belong to one of `kinds` to `unsent`."""
     for order_id, heading in dict.fromkeys((order_id, _heading(name)) for order_id, name in news):
         if _KINDS[heading] in kinds and order_id not in (orders := unsent.news.setdefault(heading, Orders())).ids:
             orders.count, orders.ids = orders.count + 1, [*orders.ids, order_id][:_NAMED_MAX]
 
 
 async def sum_up(store: kvstore.Client, unsent: Unsent, kinds: Collection[OwnerMailKind]) -> list[kvstore.Put]:
-    """If there is news and the rate limit allows an email, empty `unsent`, and return the job of its digest. The caller
-    writes both in one transaction. Raises `KvError`."""
+    """Empty `unsent` and return the digest job, if there is anything to report and the rate limit allows.
+
+    The caller must write both in one transaction. Raises `KvError`.
+    """
     now = now_ms()
     if unsent.rested_ms - now > (AT_ONCE - 1) * PAUSE_MS:
         return []
@@ -98,7 +100,7 @@ async def sum_up(store: kvstore.Client, unsent: Unsent, kinds: Collection[OwnerM
 
 
 def _heading(notice: str) -> str:
-    if notice in (REFUND_BY_HAND, REFUND_FAILED):  # otherwise the same refund would stand under two headings
+    if notice in (REFUND_BY_HAND, REFUND_FAILED):  # avoid listing the same refund under two headings
         return Step.SEND_REFUND
     return notice if notice in _KINDS else _HELD if notice in tuple(HoldReason) else _ATTENTION
 
@@ -106,15 +108,17 @@ def _heading(notice: str) -> str:
 async def _raised_alerts(store: kvstore.Client) -> dict[str, int]:
     try:
         raised = {alarm.value: at_ms for alarm, at_ms in (await recent_alerts(store)).items()}
-    except DECODE_ERRORS:  # this must not stop the emails to customers. The auditor names the record
+    except DECODE_ERRORS:  # must not block customer emails; the auditor identifies the record
         raised = {Alarm.DAMAGED_RECORD.value: now_ms()}
     parked = await store.range(prefix=jobs.queue_of(Service.ORDERS).parked_prefix, limit=1, keys_only=True)
     return raised | {_PARKED: now_ms()} if parked.records else raised
 
 
 async def summary_values(store: kvstore.Client, job: unstable.Job, language: str, shop_url: str) -> dict[str, Any]:
-    """Return the values of a summary, as `EXAMPLES` has them. They have no personal data. An order that staff have
-    dealt with meanwhile is left out, so that nobody sends a parcel or a refund twice. Raises `KvError`."""
+    """Return the template values for a digest (see `EXAMPLES`), which contain no personal data.
+
+    Orders that staff have since handled are omitted, so that nobody ships or refunds twice. Raises `KvError`.
+    """
     news, topics = msgspec.convert(job.arguments["news"], dict[str, Orders]), []
     for name in filter(news.__contains__, _KINDS):
         count, orders = news[name].count, []

@@ -1,4 +1,4 @@
-"""The seller's details and the legal texts, as the confirmation of an order has them."""
+"""The seller details and legal texts included in order confirmations."""
 
 from __future__ import annotations
 
@@ -14,20 +14,19 @@ from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.settings import read_text
 from services.shared.emails.mailers import Attachment
 
-# They are attached, and not linked: the shop does not keep a text that it replaces, and the customer has to.
+# Attached rather than linked, because customers need a durable copy and the shop does not keep old versions.
 _ATTACHED: Final = (TextName.TERMS, TextName.RETURNS, TextName.IMPRINT)
 
 
 class Papers(NamedTuple):
-    """The seller's details and legal texts for a confirmation. `invoicing` has the seller's details, if the shop has
-    given them."""
+    """The legal content of a confirmation. `invoicing` holds the seller details, if configured."""
 
     invoicing: Invoicing | None = None
     attachments: tuple[Attachment, ...] = ()
 
 
 class KnownPapers:
-    """Caches the `Papers` for `FRESH_S`, so that a sale reads nothing for them. One per process."""
+    """Caches `LegalInfo` for `FRESH_S` to avoid extra reads on each sale. One instance per process."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
@@ -36,7 +35,7 @@ class KnownPapers:
         self._reading = asyncio.Lock()
 
     async def recent(self, language: str) -> Papers:
-        """Return the papers for a language such as `zh`. Raises `KvError`."""
+        """Return the legal content for a language such as `zh`. Raises `KvError`."""
         async with self._reading:
             if time.monotonic() - self._emptied_s >= FRESH_S:
                 self._by_language, self._emptied_s = {}, time.monotonic()

@@ -1,15 +1,15 @@
-"""Sends the emails about orders. Each process of the order service takes part.
+"""Sends order emails. Every order service process runs a sender.
 
-`following.py` enqueues them in batches. The queue is their own, so a mail server that is slow or down delays no
-payment. The emails of a batch are sent concurrently, and one transaction then ends the batch. It gives a job of its own
-to each email that has failed or has to wait. Such a job is retried for about three days. After that, or after a
-permanent rejection, it becomes a dead letter that staff can retry.
+`following.py` enqueues emails in batches on a dedicated queue, so that a slow or unavailable mail server cannot delay
+payments. A batch is sent concurrently and finished in one transaction, which creates an individual job for each failed
+or deferred email. Those jobs are retried for about three days. After that, or on a permanent rejection, they become
+dead letters that staff can retry.
 
-If a process is killed, its unfinished batches and jobs are sent again: at most `REPEATED_MAX` emails, each with the
-same Message-ID as before.
+If a process is killed, its unfinished work is repeated. This resends at most `DUPLICATES_MAX` emails, each with its
+original Message-ID.
 
-An email that is over the budget (`budget.py`) waits for the next hour. If its order has expired or was cancelled, it is
-not sent.
+An email that exceeds the rate limit (`budget.py`) is deferred to the next hour, or dropped if its order has expired or
+been cancelled.
 """
 
 from __future__ import annotations
@@ -57,8 +57,8 @@ from services.shared.work.worker import RESTART_DELAY_S, Worker
 
 _WITHOUT_PARTS: Final = (OrderEmail.RECEIVED, OrderEmail.PAID)
 _QUEUE: Final = jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB)
-# Of each process. Both keep the mailer's connections busy while some wait for the store, or for a slow connection.
-# The first counts emails and not batches, because most batches of a shop that is not very busy have only one.
+# Per-process limits, high enough to keep the mailer's connections busy while some sends are blocked. The first counts
+# emails rather than batches, because most batches in a quiet shop contain only one.
 _BATCHED_AT_ONCE: Final = 6 * BATCH
 _JOBS_AT_ONCE: Final = 32
 REPEATED_MAX: Final = _BATCHED_AT_ONCE + _JOBS_AT_ONCE
@@ -67,7 +67,7 @@ log = structlog.get_logger("services.orders")
 
 
 class OrderEmails:
-    """Does the jobs of the queue for emails. One per process."""
+    """Handles the jobs on the email queue. One instance per process."""
 
     def __init__(self, store: kvstore.Client, mailer: Mailer, templates: Templates, known: KnownShop) -> None:
         self._store = store
@@ -79,13 +79,14 @@ class OrderEmails:
         self._papers = KnownPapers(store)
         self._budget = EmailBudget(store)
         self._places = asyncio.Semaphore(_BATCHED_AT_ONCE)
-        self._taking_places = asyncio.Lock()  # batches that each have some of their places would deadlock
+        self._taking_places = asyncio.Lock()  # batches that each hold only some of their slots could deadlock
         handlers = {jobs.EMAIL_BATCH_JOB: self._handle_batch, jobs.EMAIL_JOB: self._handle_one}
         self.worker = Worker(store, _QUEUE, handlers, at_once=_JOBS_AT_ONCE)
 
     async def _handle_batch(self, run: JobRun) -> None:
         emails = [job_of(one) for one in convert(run.job.arguments["emails"], list[DueEmail])]
-        if run.job.attempt:  # one of them may kill the process, and must not make it repeat the others for days
+        # Split the batch, so that one email that crashes the process cannot keep resending the rest.
+        if run.job.attempt:
             await run.finish(success=[_QUEUE.write(job) for job in emails])
             return
         async with AsyncExitStack() as places:
@@ -99,15 +100,14 @@ class OrderEmails:
     async def _try_first(
         self, job: unstable.Job, record: kvstore.Record | None, address: kvstore.Record | None
     ) -> list[kvstore.Operation]:
-        """Make the first attempt at an email of a batch, whose job is not stored. Unless the email is done, return the
-        write of that job or of its dead letter."""
+        """Try to send a batched email. Return the write for its retry job or dead letter, if it needs one."""
         tracing.resume(job.traceparent)
         try:
             with tracing.work_span(f"job {job.kind}", "CONSUMER", job.traceparent, {"job.attempt": 0}):
                 return await self._send(job, record, address)
         except (NotSent, OSError) as error:
             failure = _failure(job, error)
-        except Exception as error:  # of the store, or a damaged record. The worker decides whether that is an attempt
+        except Exception as error:  # a store error or damaged record; let the worker classify it
             log.warning("email postponed", email_id=job.subject, why=type(error).__name__)
             return [_QUEUE.write(job)]
         if isinstance(failure, Park):
@@ -130,8 +130,10 @@ class OrderEmails:
     async def _send(
         self, job: unstable.Job, record: kvstore.Record | None, address: kvstore.Record | None
     ) -> list[kvstore.Operation]:
-        """Send an email about the order in `record`, unless it is outdated, or its receiver was erased or has got too
-        many. If it has to wait, return the write of its job. Raises `NotSent`."""
+        """Send an email about the order in `record`, unless it is outdated, rate-limited or its recipient was erased.
+
+        Return the write for a new job if the email is deferred. Raises `NotSent`.
+        """
         order_id, kind = job.arguments["order"], OrderEmail(job.arguments["mail"])
         contact = await self._contact(address)
         if record is None or address is None or contact is None:
@@ -141,7 +143,7 @@ class OrderEmails:
             return []
         is_usual_sale = order.awaits_initial_payment or (order.paid_ms and order.events == len(first_events(order)))
         restore = Restore() if is_usual_sale and not order.withdrawn_links else await read_restore(self._store)
-        # The email may ask for money that has come, or go to a person whose erasure or correction is not replayed yet.
+        # After a restore, the order may already be paid, or an erasure or address correction may still await replay.
         if restore.is_in_doubt(order_id):
             return [
                 jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + RESTORE_RETRY_MS, **job.arguments)
@@ -153,8 +155,8 @@ class OrderEmails:
         has_ended = "waited" in job.arguments and is_counted(found, kind) and not order.is_unpaid
         if has_ended or is_outdated(found, notice):
             return []
-        # Only the first attempt counts. Otherwise a mail server that is down would use the budget up. And a message of
-        # staff to a verified address is not the work of a stranger.
+        # Retries are exempt, or a mail server outage would exhaust the budget. Staff messages to a verified address are
+        # exempt because an attacker cannot trigger them.
         is_free = job.attempt or ("message" in job.arguments and order.is_proved) or not is_counted(found, kind)
         if not (is_free or await self._budget.take(order, contact.email)):
             due_ms = (now_ms() // HOUR_MS + 1) * HOUR_MS
@@ -166,7 +168,7 @@ class OrderEmails:
             carrier, tracking = [await decrypt_text(self._store, text) for text in (parcel.carrier, parcel.tracking)]
             found = replace(found, shipments={parcel.number: replace(parcel, carrier=carrier, tracking=tracking)})
         papers = await self._papers.recent(written := self._templates.language_of(language))
-        language = language if language.partition("-")[0] == written else written  # for months and countries
+        language = language if language.partition("-")[0] == written else written
         values = values_of(found, notice, language, link, contact, papers, job.arguments.get("message", ""))
         if values.get("message"):
             message = await decrypt_text(self._store, values["message"])
@@ -179,7 +181,7 @@ class OrderEmails:
         return []
 
     async def _send_summary(self, job: unstable.Job) -> list[kvstore.Operation]:
-        """Send a summary, if the owner still has an address, and something in it is still true. Raises `NotSent`."""
+        """Send a digest, unless the owner's address was removed or nothing is left to report. Raises `NotSent`."""
         owner = await read_owner(self._store)
         if owner.email:
             values = await summary_values(self._store, job, owner.language, self._templates.shop_url)
@@ -211,8 +213,8 @@ class OrderEmails:
 
 
 def job_of(email: DueEmail) -> unstable.Job:
-    """Return the job that an email has if it is not sent with its batch."""
-    # The subject makes the Message-ID, and mailboxes drop a second email with the same.
+    """Build the individual job for an email."""
+    # The job subject determines the Message-ID, which mailboxes use to drop duplicates.
     subject, now = f"{email.order_id}-{email.version}-{email.kind}-{email.number}", now_ms()
     arguments = {"order": email.order_id, "mail": email.kind, "number": email.number, "detail": email.detail}
     if email.message is not None:
@@ -221,8 +223,11 @@ def job_of(email: DueEmail) -> unstable.Job:
 
 
 async def _finish_batch(run: JobRun, writes: list[kvstore.Operation]) -> None:
-    """End a batch. If the store is too full for `writes`, wait for room: the worker would send the whole batch again
-    every minute. Raises what `JobRun.finish` raises."""
+    """Finish a batch, waiting for space if the store is full.
+
+    Failing instead would make the worker resend the whole batch every minute. Other errors from `JobRun.finish`
+    propagate.
+    """
     while not run.is_ended:
         try:
             await run.finish(success=writes)
@@ -240,6 +245,6 @@ def _failure(job: unstable.Job, error: NotSent | OSError) -> Again | Park:
 
 
 def _file_name(name: str, translated: Callable[[str], str]) -> str:
-    """Return the translated name of an attachment. The catalogues have the names that end with `.txt`."""
+    """Translate an attachment's file name. The message catalogues contain only the `.txt` names."""
     stem, _, suffix = name.rpartition(".")
     return f"{translated(f'{stem}.txt').removesuffix('.txt')}.{suffix}"

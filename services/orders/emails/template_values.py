@@ -1,4 +1,4 @@
-"""The values that the templates of order emails get. A customer has typed only the address and a withdrawal."""
+"""Template values for order emails. Only the address and the withdrawal fields contain customer input."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from services.shared.time_zone import shop_zone
 
 OWNER_SUMMARY: Final = "owner-summary"
 TEST_EMAIL: Final = "test"
-_LINK: Final = re.compile(r"://|@|\w[.\u3002\uff0e\uff61][^\W\d]{2}|\d(\.\d+){3}")  # IDNA has four dots
+_LINK: Final = re.compile(r"://|@|\w[.\u3002\uff0e\uff61][^\W\d]{2}|\d(\.\d+){3}")  # IDNA allows four kinds of dot
 
 _OF_ORDER: Final = {
     "number": "1234",
@@ -51,7 +51,7 @@ _GOODS: Final = [{"name": "Lamp", "quantity": 1}]
 _PAY_BY: Final = "31 Jan 2030 12:00 (Greenwich Mean Time)"
 _MESSAGE: Final = "We are sorry."
 _DOCUMENT: Final = "https://shop.example/orders/1/documents"
-# The values of each template, to try it.
+# Sample values for test-rendering each template.
 EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     OrderEmail.RECEIVED: {
         **_CONFIRMATION, "is_due_on_delivery": False, "needs_confirmation": False, "pay_by": _PAY_BY,
@@ -98,8 +98,11 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
 def values_of(
     found: FullOrder, notice: Notice, language: str, link: str, ship_to: PostalAddress, papers: Papers, message: str
 ) -> dict[str, Any]:
-    """Return the values of an email, as `EXAMPLES` has them. `link` leads to the order. `message` is that of its job.
-    The value `message` and the texts of a withdrawal are still encrypted."""
+    """Return the template values for an email (see `EXAMPLES`).
+
+    `link` is the order's URL, and `message` comes from the job. The returned `message` and withdrawal fields are still
+    encrypted.
+    """
     order, frozen, (kind, number, _) = found.order, found.order.quote, notice
 
     def money(amount: int) -> str:
@@ -133,7 +136,7 @@ def values_of(
         "total": money(order.total),
     }
     if kind in CONFIRMATIONS:
-        # Otherwise a stranger could send any text to any mailbox, at no cost.
+        # Omit an untrusted address, which would let an attacker send arbitrary text to any mailbox for free.
         address = _lines(ship_to, language)
         is_harmless = kind is OrderEmail.PAID and not any(map(_LINK.search, address))
         values["address"] = address if order.is_proved or is_harmless else []
@@ -144,7 +147,7 @@ def values_of(
     if kind in (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.PAY_AGAIN):
         values["pay_by"] = moment(order.expires_ms)
     if kind in (OrderEmail.PAID, OrderEmail.INVOICE_REISSUED, OrderEmail.REFUNDED):
-        # A job numbers the document a moment later. So the page looks for it when the customer opens the link.
+        # The document is numbered asynchronously, so link to a page that looks it up on demand.
         page, _, token = link.partition("?")
         grant = number and (found.refunds[number].grant or found.order.grants)  # the newest, for a dashboard refund
         query = "&".join(filter(None, [f"refund={grant}" if grant else "", token]))
@@ -153,7 +156,7 @@ def values_of(
         case OrderEmail.RECEIVED:
             values["is_due_on_delivery"] = order.is_due_on_delivery
             values["is_unreserved"] = order.is_unreserved
-            values["needs_confirmation"] = False  # templates that were written for 2.0.0 still use it
+            values["needs_confirmation"] = False  # still used by templates written for 2.0.0
         case OrderEmail.PAYMENT_DUE:
             values["instructions"] = found.payments[number].instructions
             values["is_unreserved"] = order.is_unreserved
@@ -187,7 +190,7 @@ def values_of(
             values |= {"state": one.state.value, "message": one.note}
         case OrderEmail.WITHDRAWAL:
             sent = order.withdrawals[number - 1]
-            # Order numbers can be guessed, so a sender who knows nothing else must not write to the customer.
+            # Order numbers are guessable, so knowing one must not be enough to send text to the customer.
             is_trusted = order.is_proved and sent.source is not WithdrawalSource.NUMBER
             values |= {name: getattr(sent, name) if is_trusted else "" for name in ("name", "email", "items")}
             values |= {"goods": goods(withdrawal_body(sent, order).lines), "received_at": moment(sent.received_ms)}
@@ -202,7 +205,7 @@ def values_of(
             if kind is OrderEmail.REFUNDED:
                 is_of_staff = refund.grant and found.grants[refund.grant].origin is GrantOrigin.STAFF
                 values["message"] = refund.reason if is_of_staff else ""
-            else:  # a refund in the provider's dashboard may have settled no debt
+            else:  # a refund issued in the provider's dashboard may not correspond to a debt
                 values["is_owed"] = order.outstanding >= refund.amount
     return values
 
@@ -216,7 +219,7 @@ def _lines(address: PostalAddress, language: str) -> list[str]:
     return address_lines(address, _country(address.country, language), is_latin=not language.startswith("zh"))
 
 
-@lru_cache(4096)  # Babel needs 0.1 ms, and most orders have the same prices
+@lru_cache(4096)  # Babel takes 0.1 ms per call, and prices repeat across orders
 def money_text(amount: int, currency: str, language: str) -> str:
     major = Decimal(amount).scaleb(-MINOR_DIGITS.get(currency, 0))
     return numbers.format_currency(major, currency, locale=_locale(language), decimal_quantization=False)
@@ -227,7 +230,7 @@ def _country(code: str, language: str) -> str:
     return str(_locale(language).territories.get(code, code))
 
 
-@lru_cache(64)  # a new `Locale` loads its data again. Customers choose the language, so this needs a bound
+@lru_cache(64)  # each new `Locale` reloads its data; bounded because customers choose the language
 def _locale(language: str) -> Locale:
     try:
         return Locale.parse(language, sep="-")

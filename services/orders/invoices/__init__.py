@@ -1,3 +1,5 @@
-"""Invoices and credit notes. Begin with `issuing.py`, which numbers them. `contents.py` fills them in, `e_invoice.py`
-writes their XML, and `export.py` the CSV for the accountant.
+"""Invoices and credit notes.
+
+Start with `issuing.py`, which numbers them. `contents.py` builds them, `e_invoice.py` renders them as XML, and
+`export.py` produces the accountant's CSV.
 """

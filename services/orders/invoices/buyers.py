@@ -1,7 +1,7 @@
-"""The buyer on an order's documents.
+"""The buyer shown on an order's documents.
 
-A sale writes nothing for it: the documents show the billing address of the order. Documents never change, and they
-outlive an erasure. Code that changes or deletes an order's address must therefore call `keep_buyer` first.
+To save a write per sale, documents use the order's billing address by default. Because documents are immutable and
+outlive an erasure, code that changes or deletes an order's address must call `preserve_buyer` first.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, revision_of
 from services.shared.store.sealing import Unreadable
 
-_NOBODY: Final = Buyer(*[""] * len(Buyer.__struct_fields__))  # so that a later address changes no document
+_NOBODY: Final = Buyer(*[""] * len(Buyer.__struct_fields__))  # stops a later address from appearing on old documents
 
 log = structlog.get_logger("services.orders")
 
 
 async def read_buyer(store: kvstore.Client, order_id: int, edition: int) -> PostalAddress | None:
-    """Return the buyer of an order's documents of this edition, or None if they have none, or no longer have one."""
+    """Return the buyer for this edition of an order's documents, or None if it is missing or erased."""
     kept, address = await store.get_many((buyer_key(order_id, edition), address_key(order_id)))
     personal = personal_data(store, Service.ORDERS)
     if kept is not None:
@@ -36,13 +36,13 @@ async def read_buyer(store: kvstore.Client, order_id: int, edition: int) -> Post
 
 
 async def keep_buyer(store: kvstore.Client, order_id: int) -> None:
-    """Copy the buyer of an invoiced order into a record of its own, unless it has one."""
+    """Copy an invoiced order's buyer into a separate record, unless that record already exists."""
     personal, key, buyer = personal_data(store, Service.ORDERS), buyer_key(order_id), _NOBODY
     address = await store.get(address_key(order_id))
     if address is not None:
         try:
             buyer = Buyer.of(await personal.decode(ShipTo, address.value))
-        except (Unreadable, msgspec.DecodeError):  # this must not stop an erasure or a new address
-            log.error("the address of an order is damaged, so its documents have no buyer", order_id=order_id)
+        except (Unreadable, msgspec.DecodeError):  # must not block an erasure or address change
+            log.error("order address is damaged, its documents will show no buyer", order_id=order_id)
     unchanged = kvstore.unchanged(address_key(order_id), revision_of(address))
     await store.txn([kvstore.absent(key), unchanged], [kvstore.Put(key, await personal.encode(buyer, SHOP))])

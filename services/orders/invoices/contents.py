@@ -1,5 +1,4 @@
-"""Builds an invoice or credit note from its `Cause`. This is pure, and takes all figures from the order's frozen
-quote."""
+"""Pure functions that build an invoice or credit note from its `Cause` and the order's frozen quote."""
 
 from __future__ import annotations
 
@@ -27,24 +26,27 @@ def document_of(
     earlier: Sequence[Summary],
     shipped_ms: int = 0,
 ) -> StoredDocument:
-    """Return the document with the number and the time of `counter`. `grant` is the one that the cause names.
-    `earlier` are the order's documents so far, the oldest first. `shipped_ms` is the time of its first parcel, or 0."""
+    """Build a document, taking its number and issue time from `counter`.
+
+    `grant` is the grant that the cause refers to, `earlier` lists the order's previous documents oldest first, and
+    `shipped_ms` is the time of its first shipment, or 0.
+    """
     cancelled_at = max((one.number for one in earlier if one.kind is DocumentKind.CANCELLATION), default=0)
     invoices = [one for one in earlier if one.kind is DocumentKind.INVOICE and one.number > cancelled_at]
     named: Sequence[Summary] = ()
     sold_on = None
     if cause.kind is DocumentKind.INVOICE:
         lines = _sold(cause, order, invoices)
-        if cause.edition:  # it is issued again
+        if cause.edition:  # a reissue
             named, sold_on = [one for one in earlier if one.kind is DocumentKind.INVOICE][-1:], earlier[0].issued_on
     elif cause.kind is DocumentKind.CANCELLATION:
         lines, named = _goods(cause, order), invoices
-        if by_rate(line.amount for line in lines) != _sum_of(invoices):  # they were for part payments
+        if by_rate(line.amount for line in lines) != _sum_of(invoices):  # the invoices covered partial payments
             lines = _amounts(_sum_of(invoices))
     elif cause.kind is DocumentKind.CREDIT_NOTE:
-        # A grant is split as if the order were paid in full. If it is not, less tax was invoiced.
+        # A grant's tax split assumes full payment. After a partial payment, less tax has been invoiced.
         left = _sum_of([one for one in earlier if one.kind.is_for_customer])
-        is_enough = sum(one.gross for one in left) >= cause.amount  # if not, a correction follows in the same change
+        is_enough = sum(one.gross for one in left) >= cause.amount  # otherwise the same change adds a correction
         parts = allocate_by_rate(left, cause.amount, cause.by_rate) if is_enough else cause.by_rate
         lines, named = _amounts(parts), invoices
     elif cause.kind is DocumentKind.CORRECTION:
@@ -94,14 +96,13 @@ def _day(at_ms: int, settings: Invoicing) -> date:
 
 
 def _sold(cause: Cause, order: Order, invoices: Sequence[Summary]) -> list[DocumentLine]:
-    """Return the lines of an invoice. If the money pays all that is charged, these are its goods. Otherwise it is a
-    part payment, which is spread over the tax rates that earlier invoices have left."""
+    """Return an invoice's lines: the goods for a full payment, or else the amount split over the uninvoiced rates."""
     lines = _goods(cause, order)
     charged = by_rate(line.amount for line in lines)
     if sum(one.gross for one in charged) == cause.amount:
         return lines
     left = subtract_by_rate(charged, _sum_of(invoices))
-    if sum(one.gross for one in left) < cause.amount:  # it is paid again, or the provider has taken too much
+    if sum(one.gross for one in left) < cause.amount:  # a repeat payment, or the provider overcharged
         times = cause.amount // order.total + 1
         left = by_rate(
             Taxed(one.rate, one.net * times, one.tax * times, one.gross * times) for one in order.quote.by_rate
@@ -110,8 +111,10 @@ def _sold(cause: Cause, order: Order, invoices: Sequence[Summary]) -> list[Docum
 
 
 def _goods(cause: Cause, order: Order) -> list[DocumentLine]:
-    """Return the goods that are charged, and shipping. A unit that was cancelled too late is charged too: its refund
-    gets a credit note."""
+    """Return the lines for charged goods and shipping.
+
+    Units that were cancelled too late to avoid the charge are included, because their refund gets a credit note.
+    """
     lines, none = [], [0] * len(order.lines)
     for line, cancelled, uncharged in zip(order.lines, cause.cancelled or none, cause.uncharged or none, strict=True):
         gone = bisect_right(range(1, cancelled + 1), uncharged, key=partial(first_units, line))
@@ -123,7 +126,7 @@ def _goods(cause: Cause, order: Order) -> list[DocumentLine]:
 
 
 def _sum_of(documents: Sequence[Summary]) -> tuple[Taxed, ...]:
-    """Return what the documents add to the shop's sales, at each rate."""
+    """Return the documents' combined effect on sales, by tax rate."""
     added, taken = ([part for one in documents if one.kind.sign == sign for part in one.by_rate] for sign in (1, -1))
     return subtract_by_rate(added, taken)
 

@@ -1,5 +1,8 @@
-"""A document as XML by EN 16931, in the syntax CII. `factur-x` writes it. `BT-…` and `BG-…` are the standard's names of
-fields and of groups. `make verify NAME=invoices` checks the result against the official schematron."""
+"""Renders a document as an EN 16931 e-invoice in CII syntax, using `factur-x`.
+
+`BT-…` and `BG-…` are the standard's identifiers for fields and groups. `make verify NAME=invoices` validates the output
+against the official Schematron rules.
+"""
 
 from __future__ import annotations
 
@@ -21,18 +24,20 @@ _TYPES: Final = {
 }
 _UNIT_CODE: Final = "C62"
 _NOT_IN_XML: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
-_COUNTRY_CODES: Final = {"XK": "1A"}  # the standard's list has another code for Kosovo
+_COUNTRY_CODES: Final = {"XK": "1A"}  # the standard uses a different code for Kosovo
 
 
 def xml_of(document: DocumentBody) -> bytes:
-    """Return the XML, in UTF-8. Raises `Problem` `no_e_invoice`."""
-    from facturx import generate_cii_xml  # it is slow to import, and most processes never need it
+    """Return the document as UTF-8 XML. Raises `Problem` `no_e_invoice`."""
+    from facturx import generate_cii_xml  # slow to import, and most processes never need it
 
     summary, seller = document.summary, document.seller
     if summary.kind not in _TYPES:
-        raise Problem("no_e_invoice", "This document is only for the shop's own books")
+        raise Problem("no_e_invoice", "This document is for internal accounting only")
     if MINOR_DIGITS.get(summary.currency, 0) > 2:
-        raise Problem("no_e_invoice", f"EN 16931 allows two decimals, and {summary.currency} has more: print the page")
+        raise Problem(
+            "no_e_invoice", f"EN 16931 allows two decimals, but {summary.currency} has more: print the document instead"
+        )
     money = partial(decimal_text, currency=summary.currency)
     net, named = sum(one.net for one in summary.by_rate), summary.refers_to
     unknown = {"name": "Customer", "country_code": _country(summary.country or seller.address.country)}
@@ -60,7 +65,7 @@ def xml_of(document: DocumentBody) -> bytes:
         "BT-109": money(net),
         "BT-110": money(summary.total - net),
         "BT-112": money(summary.total),
-        "BT-113": money(summary.total),  # a document follows its money, so nothing is due
+        "BT-113": money(summary.total),  # documents are issued after payment, so nothing is due
         "BT-115": money(0),
     }
     xml: bytes = generate_cii_xml(_cleaned(fields), level="en16931", check_xsd=False, check_schematron=False)
@@ -68,7 +73,7 @@ def xml_of(document: DocumentBody) -> bytes:
 
 
 def _line(document: DocumentBody, place: int, line: DocumentLine) -> dict[str, Any]:
-    """The price is that of all units (BT-149). The net price of one unit would need endless decimals."""
+    """Return a line's fields, priced for the whole quantity (BT-149) because a net unit price may not be exact."""
     net = decimal_text(line.amount.net, document.summary.currency)
     unnamed = "Shipping" if line.kind is LineKind.SHIPPING else f"Part of order {document.order_number}"
     return {
@@ -86,7 +91,7 @@ def _line(document: DocumentBody, place: int, line: DocumentLine) -> dict[str, A
 
 
 def _category(document: DocumentBody, rate: int) -> dict[str, str]:
-    """Return the tax category, and the reason if no tax is due. The category of an export needs a VAT id."""
+    """Return the tax category and any exemption reason. The export category requires a seller VAT id."""
     if rate:
         return {"BT-118": "S"}
     if document.summary.is_export:
@@ -112,7 +117,7 @@ def _country(code: str) -> str:
 
 
 def _cleaned(value: Any) -> Any:
-    """Return the fields without the characters that XML cannot hold."""
+    """Recursively replace characters that are invalid in XML."""
     if isinstance(value, dict):
         return {name: _cleaned(one) for name, one in value.items()}
     if isinstance(value, list):

@@ -1,4 +1,4 @@
-"""The documents of a period as CSV (RFC 4180), for the accountant. A document has a row for each of its tax rates."""
+"""Exports a period's documents as CSV (RFC 4180) for accounting, with one row per document and tax rate."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from services.shared.spreadsheets import escape_formulas
 from services.shared.store.ids import order_number, parse_timestamp
 from services.shared.store.records import read_values
 
-DOCUMENTS_MAX: Final = 100_000  # some 20 MB, which the service and the pages hold in memory
-_PAGE: Final = 500  # other requests wait while a page becomes rows
+DOCUMENTS_MAX: Final = 100_000  # about 20 MB, buffered by both this service and the storefront
+_PAGE: Final = 500  # formatting a page blocks other requests
 COLUMNS: Final = (
     "number", "kind", "date", "time", "order", "refers_to", "country", "is_export", "provider", "charge", "currency",
     "tax_rate", "net", "tax", "gross",
@@ -37,11 +37,13 @@ COLUMNS: Final = (
 
 
 async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
-    """Return the file for the documents from `from_ms` until before `to_ms`. It is never incomplete. Raises `Problem`:
-    `invalid_parameter`, `documents_waiting`."""
+    """Return the CSV for all documents issued in `[from_ms, to_ms)`, never a partial result.
+
+    Raises `Problem`: `invalid_parameter`, `documents_waiting`.
+    """
     if from_ms > to_ms:
         raise parameter_problem("issued_to", "not_combinable", "issued_to is before issued_from")
-    waiting = (await store.range(prefix=WAITING, limit=1)).records  # there are many if no worker runs
+    waiting = (await store.range(prefix=WAITING, limit=1)).records  # these pile up if no worker is running
     is_due = all(cause.at_ms < to_ms for cause in await decode_intact(store, waiting, decode_cause))
     if waiting and is_due and not await issue_all(store):
         raise Problem("documents_waiting", "Check that a worker is running, and try again")
@@ -49,14 +51,14 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     first, end = [await _first_from(store, at_ms, counter) for at_ms in (from_ms, to_ms)]
     count = (await store.range(summary_key(first), summary_key(end), count_only=True)).count if first < end else 0
     if count > DOCUMENTS_MAX:
-        detail = f"The period has {count} documents, and a file at most {DOCUMENTS_MAX}: choose a shorter one"
+        detail = f"The period contains {count} documents, but the limit is {DOCUMENTS_MAX}: choose a shorter one"
         raise parameter_problem("issued_to", "period_too_long", detail)
     text = io.StringIO()
-    writer = csv.writer(text, quoting=csv.QUOTE_ALL)  # so a semicolon begins no new cell, whatever the reader expects
+    writer = csv.writer(text, quoting=csv.QUOTE_ALL)  # some readers would split unquoted cells at semicolons
     writer.writerow(COLUMNS)
-    while first < end:  # summaries never change, so the pages need no common revision
+    while first < end:  # summaries are immutable, so pages need not share a revision
         page = (await store.range(summary_key(first), summary_key(end), limit=_PAGE)).records
-        assert page, "the number before `end` has a document"
+        assert page, "document `end - 1` must exist"
         for record in page:
             number = int(record.key.removeprefix(SUMMARIES))
             rows = [row for summary in await decode_intact(store, [record], decode_summary) for row in _rows(summary)]
@@ -66,8 +68,11 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
 
 
 async def _first_from(store: kvstore.Client, at_ms: int, counter: Counter) -> int:
-    """Return the number after that of the last document before a moment. Times rise with the numbers, so this bisects.
-    Between two series, numbers have no document. A damaged document has the time of the next one."""
+    """Return the number that follows the last document issued before `at_ms`.
+
+    Issue times never decrease, which allows a binary search. There are gaps between number series, and a damaged
+    document is dated like its successor.
+    """
     low, high = 1, counter.number + 1
     while low < high:
         middle = (low + high) // 2
@@ -77,7 +82,7 @@ async def _first_from(store: kvstore.Client, at_ms: int, counter: Counter) -> in
 
 
 async def _next_readable(store: kvstore.Client, first: int, counter: Counter) -> tuple[int, int]:
-    """Return the number and the time of the first document from `first` on that is not damaged, or of the last one."""
+    """Return the number and time of the first undamaged document from `first` onwards, or else of the last one."""
     while first < counter.number:
         (record,) = (await store.range(summary_key(first), summary_key(counter.number + 1), limit=1)).records
         for summary in await decode_intact(store, [record], decode_summary):
@@ -102,4 +107,4 @@ def _rows(summary: Summary) -> Iterator[list[str]]:
     ]
     for one in summary.by_rate:
         amounts = (decimal_text(summary.kind.sign * part, summary.currency) for part in (one.net, one.tax, one.gross))
-        yield [*map(escape_formulas, texts), rate_text(one.rate), *amounts]  # a provider chooses the charge's id
+        yield [*map(escape_formulas, texts), rate_text(one.rate), *amounts]  # the charge id is untrusted

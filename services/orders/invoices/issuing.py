@@ -1,13 +1,12 @@
 """Issues invoices and credit notes with gapless numbers, and erases their buyers after the retention period.
 
-A sale never touches the counter, so sales do not conflict. It only appends a `Cause`: a request for a document. One
-transaction processes a batch of causes: it deletes them, writes their documents, and advances the counter by
-compare-and-set. Any number of processes may try, and may crash at any moment. No number is skipped, and no cause gets
-two.
+To avoid conflicts, a sale never touches the counter. It only appends a `Cause`, which is a request for a document. One
+transaction then deletes a batch of causes, writes their documents and advances the counter by compare-and-set. However
+many processes compete or crash, no number is skipped and no cause is numbered twice.
 
-If a document cannot be made, the transaction sets its cause aside without a number, and all other orders go on. Later
-causes of that order follow it, because each document builds on the earlier ones. A job of the order tries them again,
-and the order needs attention until that succeeds.
+If a document cannot be built, its cause is set aside unnumbered so that other orders can proceed. The order's later
+causes are set aside too, because each document builds on the earlier ones. A per-order job retries them, and the order
+is flagged for attention until it succeeds.
 """
 
 from __future__ import annotations
@@ -54,23 +53,25 @@ from services.shared.store.records import encode, read_ranges, read_values, reco
 from services.shared.time_zone import shop_zone
 from services.shared.work import jobs
 
-FAILED_JOB: Final = "failed-documents"  # its subject is the id of an order, or 0 for causes that cannot be read
-DOCUMENT_FAILED: Final = "document_failed"  # an attention code, and the reason of that job
-FORGET_BUYER: Final = "forget-buyer"  # its subject is the id of an order
+FAILED_JOB: Final = "failed-documents"  # the subject is an order id, or 0 for unreadable causes
+DOCUMENT_FAILED: Final = "document_failed"  # both an attention code and that job's retry code
+FORGET_BUYER: Final = "forget-buyer"  # the subject is an order id
 
-# A document needs three of the 1,024 operations of a transaction. The largest orders have some 270 KB, so a
-# batch takes at most 27 MB of memory.
+# Each document takes three of a transaction's 1,024 operations. The largest orders are about 270 KB, so a batch uses at
+# most 27 MB of memory.
 BATCH: Final = 100
-_BATCH_BYTES: Final = 256 * 1024  # a transaction takes no further document after this. So it stays below 1 MiB
-_BATCHES_MAX: Final = 50  # in one attempt of a job. Then a new job goes on
+_BATCH_BYTES: Final = 256 * 1024  # a batch ends once it exceeds this, which keeps it below 1 MiB
+_BATCHES_MAX: Final = 50  # per job attempt; a new job handles the rest
 _DAY_MS: Final = 24 * 3_600_000
 
 log = structlog.get_logger("services.orders")
 
 
 async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
-    """Issue the oldest pending documents under `prefix`. Return whether none is left there. Raises `KvError`, and
-    `Again` if a document that was set aside fails again."""
+    """Issue the oldest pending documents under `prefix`, and return True if none remain.
+
+    Raises `KvError`, or `Again` if a previously failed document fails again.
+    """
     reads = [
         kvstore.Range(prefix, kvstore.prefix_end(prefix), BATCH),
         *map(kvstore.Range, (COUNTER_KEY, SETTINGS_KEY)),
@@ -80,7 +81,7 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
         return True
     settings = decode_settings(stored.records[0].value)
     counter = decode_counter(counted.records[0].value) if counted.records else Counter()
-    if counted.is_from_backup(record_of(counted)):  # customers may have documents with the next numbers
+    if counted.is_from_backup(record_of(counted)):  # the next numbers may already have been issued
         counter = Counter(max(counter.number, before_series(now_ms())), counter.issued_ms)
     causes = await decode_intact(store, waiting.records, decode_cause)
     keys = {order_key(cause.order_id) for cause in causes}
@@ -91,9 +92,9 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
 
     def documented(cause: Cause, counter: Counter) -> StoredDocument:
         before = earlier.setdefault(cause.order_id, [])
-        del before[cause.place - 1 :]  # another process may have been faster. Then the comparison below fails
+        del before[cause.place - 1 :]  # if another process got here first, the comparison below fails
         if len(before) < cause.place - 1:
-            raise LookupError("an earlier document of the order has failed, or is damaged")
+            raise LookupError("an earlier document for this order failed or is damaged")
         order = decode_order(found[order_key(cause.order_id)])
         grant = decode_grant(found[part_key("grant", order.id, cause.refund)]) if cause.refund else None
         parcel = found.get(part_key("shipment", order.id, 1))
@@ -108,7 +109,7 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
         order_id = 0
         try:
             cause = decode_cause(record.value)
-            at_ms = cause.at_ms if prefix == WAITING else now_ms()  # the period of a failed one may be exported already
+            at_ms = cause.at_ms if prefix == WAITING else now_ms()  # a retry must not land in an exported period
             order_id, following = cause.order_id, Counter(counter.number + 1, max(counter.issued_ms, at_ms))
             document = documented(cause, following)
             puts = [
@@ -117,8 +118,8 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
                 kvstore.Put(COUNTER_KEY, encode(following)),
             ]
             counter = following
-        except Exception as error:  # a bug or a damaged record, which must not stop the documents of other orders
-            log.error("a document could not be made", order=order_id, exc_info=error)
+        except Exception as error:  # a bug or damaged record must not block other orders
+            log.error("failed to build document", order=order_id, exc_info=error)
             if prefix != WAITING:
                 if writes:
                     break
@@ -131,7 +132,7 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
         size_bytes, taken = size_bytes + sum(len(put.value) for put in puts), taken + 1
         if size_bytes > _BATCH_BYTES:
             break
-    # A process that only sets causes aside does not move the counter. But it takes the oldest cause.
+    # Compare the oldest cause too, because a batch that only sets causes aside does not advance the counter.
     oldest = waiting.records[0]
     compare = [
         kvstore.unchanged(COUNTER_KEY, revision_of(record_of(counted))),
@@ -142,7 +143,7 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
 
 
 async def issue_all(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
-    """Do what `issue_some` does, for some thousand documents."""
+    """Issue up to `_BATCHES_MAX` batches, and return True if no documents remain."""
     for _ in range(_BATCHES_MAX):
         if await issue_some(store, prefix):
             return True
@@ -150,13 +151,13 @@ async def issue_all(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
 
 
 async def issue_documents(store: kvstore.Client, run: JobRun) -> None:
-    """The handler of `ISSUE_JOB`. A cause that comes meanwhile has written a job of its own."""
+    """Handle `ISSUE_JOB`. Causes that arrive in the meantime enqueue their own job."""
     is_done = await issue_all(store)
     await run.finish(success=[] if is_done else [issue_job(max(now_ms(), run.job.due_ms))])
 
 
 async def issue_failed(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
-    """The handler of `FAILED_JOB`."""
+    """Handle `FAILED_JOB` by retrying an order's failed documents."""
     order_id = int(run.job.subject)
     try:
         if not await issue_all(store, failed_documents_prefix(order_id)):
@@ -171,7 +172,7 @@ async def issue_failed(store: kvstore.Client, orders: OrderStore, run: JobRun) -
 async def summaries_of(
     store: kvstore.Client, order_ids: Sequence[int], level: kvstore.Level = "linearizable"
 ) -> dict[int, list[Summary]]:
-    """Return the documents of each order, the oldest first. A damaged one is left out."""
+    """Return each order's document summaries, oldest first, skipping damaged ones."""
     ranges = [kvstore.Range(one, kvstore.prefix_end(one), keys_only=True) for one in map(documents_prefix, order_ids)]
     if level == "local":  # a transaction always needs a quorum
         found = [(await store.range(one.start, one.end, keys_only=True, level=level)).records for one in ranges]
@@ -185,12 +186,12 @@ async def summaries_of(
 
 
 async def forget_buyer(store: kvstore.Client, run: JobRun) -> None:
-    """The handler of `FORGET_BUYER`. Delete the buyer of an order's documents, or reschedule the job for the end of the
-    newest one's retention period."""
+    """Handle `FORGET_BUYER`: delete the buyer, or reschedule until the newest document's retention period ends."""
     order_id = int(run.job.subject)
-    if not await issue_all(store):  # a waiting document counts too
+    if not await issue_all(store):  # pending documents also affect retention
         raise Again("contended")
-    if (await store.range(prefix=failed_documents_prefix(order_id), limit=1)).records:  # it will need its buyer
+    # A failed document still needs the buyer.
+    if (await store.range(prefix=failed_documents_prefix(order_id), limit=1)).records:
         await run.finish(success=[jobs.put(Service.ORDERS, FORGET_BUYER, run.job.subject, due_ms=now_ms() + _DAY_MS)])
         return
     newest = await store.range(prefix=documents_prefix(order_id), limit=1, reverse=True)

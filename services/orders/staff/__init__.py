@@ -1,1 +1,1 @@
-"""Order tools for staff: search, statistics and notes. Begin with `search.py`, which reads `index.py`."""
+"""Order tools for staff: search, statistics and notes. Start with `search.py`, which reads `index.py`."""

@@ -1,16 +1,17 @@
-"""API keys: a program acts as staff, but only at the endpoints that declare one of its key's scopes.
+"""API keys, which let a program act as staff on the endpoints covered by the key's scopes.
 
-Each key is an `ApiKey` in the record `orders/api-key/{id}`.
+Each key is stored as an `ApiKey` at `orders/api-key/{id}`.
 
-Rules
-1. A secret is `kvapi_{id}_{random}_{HMAC}`. The HMAC refuses a forged one without a read. The store has only a hash.
-2. Each request reads the key's record, so a revocation holds at once in all processes.
-3. A key counts as a session. Its revocation markers stop transactions and streams that have already begun.
-4. A record from a backup is never accepted, because the key may have been revoked since. So never write an active
-   key a second time: it would no longer look restored.
-5. The admin who created a key has seen its secret, so the key is disabled when they lose the role.
-6. A key outlives the session that created it, which may be a stolen one. So its creation needs a recent sign-in, and
-   alerts the owner.
+Rules:
+
+1. A secret has the form `kvapi_{id}_{random}_{HMAC}`, so forgeries are rejected without a read. Only a hash is stored.
+2. Every request reads the key's record, so revocation takes effect immediately in all processes.
+3. A key acts as a session: its revocation markers stop transactions and streams that are already in flight.
+4. A record restored from a backup is never accepted, because the key may have been revoked since. Never rewrite an
+   active key, or it would no longer be recognised as restored.
+5. The admin who created a key has seen its secret, so the key is disabled when they lose the admin role.
+6. A key outlives the session that created it, which may have been stolen. Creating one therefore requires a recent
+   sign-in and alerts the owner.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ KEYS_MAX: Final = 100  # so that one response lists them all, and one transactio
 _END: Final = kvstore.prefix_end(API_KEYS)
 _KEY: Final = API_KEYS + b"%d"
 _WHY_DISABLED: Final = {
-    ApiKeyState.RESTORED: "A restore from backup has disabled this API key",
-    ApiKeyState.ADMIN_LEFT: "The admin who created this API key has lost the role",
+    ApiKeyState.RESTORED: "This API key was disabled by a restore from backup",
+    ApiKeyState.ADMIN_LEFT: "The user who created this API key is no longer an admin",
 }
 
 
@@ -76,9 +77,9 @@ class ApiKeys:
         self._personal = personal_data(store, Service.ORDERS)
 
     async def verify(self, secret: str) -> Caller:
-        """Return the program that a secret names. Raises `Problem` `invalid_token`."""
+        """Authenticate a secret and return its caller. Raises `Problem` `invalid_token`."""
         if not (secret.isascii() and hmac.compare_digest(secret, await self._signed(secret.rpartition("_")[0]))):
-            raise token_problem("invalid_token", "This is not an API key of this shop. Check that it is complete")
+            raise token_problem("invalid_token", "This API key is not valid for this shop. Check that it is complete")
         key = await self._read(int(secret.split("_")[1]))
         if key is None or not hmac.compare_digest(key.secret_hash, _hash(secret)):
             raise token_problem("invalid_token", "This API key was revoked, or lost in a restore. Ask for a new one")
@@ -89,19 +90,19 @@ class ApiKeys:
         return Caller(key.id, Role.STAFF, key.session_id, until_s, now_s, api_key=key.name, scopes=key.scopes)
 
     async def read_all(self) -> list[ApiKeyBody]:
-        """Return all keys, the oldest first."""
+        """Return all keys, oldest first."""
         keys = await self._keys_in(await self._store.range(API_KEYS, _END))
         return sorted(map(_body, keys), key=lambda key: key.created_at)
 
     async def create(self, command: IdempotentRequest, admin: int, name: str, scopes: tuple[Scope, ...]) -> Response:
-        """Create a key. The stored response lacks the secret. Raises `Problem` `too_many_api_keys`."""
+        """Create a key. Replayed responses omit the secret. Raises `Problem` `too_many_api_keys`."""
         key_id = secrets.choice(API_KEY_IDS)
         secret = await self._signed(f"{API_KEY_PREFIX}{key_id}_{secrets.token_hex(16)}")
         key = ApiKey(key_id, name, tuple(one for one in Scope if one in scopes), _hash(secret), admin, now_ms())
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             if len(await self.read_all()) >= KEYS_MAX:
-                raise Problem("too_many_api_keys", f"There may be at most {KEYS_MAX}: revoke one first")
+                raise Problem("too_many_api_keys", f"The limit is {KEYS_MAX} API keys: revoke one first")
             has_room = kvstore.Compare(API_KEYS, kvstore.Target.COUNT, kvstore.Relation.LESS, KEYS_MAX, _END)
             return Attempt(
                 Response(201, encode(_body(key))),
@@ -118,7 +119,7 @@ class ApiKeys:
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             if (key := await self._read(key_id)) is None:
-                raise Problem("not_found", "There is no such API key. Perhaps it was revoked already")
+                raise Problem("not_found", "There is no such API key. It may already have been revoked")
             writes: list[kvstore.Operation] = [
                 kvstore.Delete(_KEY % key_id),
                 *self._ended.revoke_writes([key.session_id]),
@@ -138,7 +139,7 @@ class ApiKeys:
         return next(iter(await self._keys_in(await self._store.range(_KEY % key_id))), None)
 
     async def _keys_in(self, found: kvstore.RangeResult) -> list[ApiKey]:
-        """Return the keys of a read, with rule 4 applied. A damaged record is reported and left out."""
+        """Decode keys, marking those from a backup as restored. Damaged records are reported and skipped."""
         return [
             replace(key, state=ApiKeyState.RESTORED) if found.is_from_backup(record) else key
             for record in found.records

@@ -1,23 +1,22 @@
-"""The search index for staff: for each order, the text by which it is found (`search_terms.py`), and the work that it
-waits for.
+"""The staff search index, which holds each order's searchable text (`search_terms.py`) and pending actions.
 
-| key, after `orders/` | holds |
+| key, after `orders/` | value |
 |---|---|
-| `order-index/{lowest id}` | `Block`: the entries of some hundred orders, up to the lowest id of the next block |
-| `order-index-position` | `Position`: how far the blocks follow the event log |
+| `order-index/{lowest id}` | `Block`: entries for a few hundred orders, up to the next block's lowest id |
+| `order-index-position` | `Position`: how much of the event log has been indexed |
 
-Rules
-1. The index is updated asynchronously, and adds no write to a sale. The event log says which orders have changed.
-   Their entries are rebuilt from their records, in batches. So each change of an order's address, parcels or work needs
-   an event.
-2. One transaction writes blocks and the position, by compare-and-set, so any number of processes may try.
-3. The workers catch up every second. Each search catches up first, so it sees all earlier changes.
-4. The text is encrypted with the shop's key. When an order's address is erased, its entry loses all personal data.
-5. A process that searches keeps the blocks in its memory, and reads only those that have changed. It does so at least
-   once in `CACHE_TTL_S`, so erased data leaves the memory too.
-6. If the position is missing, or if events were lost, all entries are rebuilt. Searches use the old ones meanwhile.
-7. A damaged record spoils only the entry of its own order: it becomes empty, so it keeps no personal data. The log
-   names the order, the owner gets an alert, and the auditor tell of it.
+Rules:
+
+1. Indexing is asynchronous and adds no writes to a sale. Orders that appear in the event log are reindexed in batches,
+   so every change to an order's address, shipments or pending actions must emit an event.
+2. Blocks and the position are written in one compare-and-set, so any number of processes can compete.
+3. Workers catch up every second. Each search also catches up first, so it sees all earlier changes.
+4. The text is encrypted with the shop's key. Erasing an order's address removes all personal data from its entry.
+5. Processes that search cache the blocks and reload only the changed ones. They do so at least every `KEPT_S`, so that
+   erased data also disappears from memory.
+6. If the position is missing or events were lost, all entries are rebuilt. Searches use the old ones in the meantime.
+7. A damaged record affects only its own order, whose entry is emptied so that it retains no personal data. The order is
+   logged, the owner is alerted, and the auditor reports it.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ BLOCKS: Final = b"orders/order-index/"
 POSITION_KEY: Final = b"orders/order-index-position"
 _ORDERS: Final = b"orders/order/"
 
-# The bits of an entry's mark. They are stored, so they never change.
+# The flags in an entry's `marks` byte. They are persisted and must never change.
 BITS: Final = {
     WaitsFor.TRANSFER: 1,
     WaitsFor.CAPTURE: 2,
@@ -78,27 +77,27 @@ BITS: Final = {
     WaitsFor.CANCELLATION: 128,
 }
 HAS_PERSON: Final = 64
-# For `bytes.translate`: a mark becomes 1 if it has the bit.
+# `bytes.translate` tables that map a byte to 1 if the flag is set.
 _WITH_BIT: Final = {work: bytes(bool(mark & bit) for mark in range(256)) for work, bit in BITS.items()}
 _OF_RETURNS: Final = {ReturnWait.DECISION: WaitsFor.RETURN_DECISION, ReturnWait.GOODS: WaitsFor.RETURN_GOODS}
 
-# A block of twice this size is split. A change writes a whole block, and a search reads the key of each.
+# Blocks split at twice this size. This is a trade-off: each change rewrites a block, and a search lists all block keys.
 BLOCK_BYTES: Final = 24 * 1024
-_ENTRY_BYTES: Final = 16  # beside its line
-# For one transaction. With the longest lines and the largest blocks, it stays below 1 MiB.
+_ENTRY_BYTES: Final = 16  # per-entry overhead in addition to the line
+# These keep a transaction below 1 MiB, even with the longest lines and largest blocks.
 _ORDERS_AT_ONCE: Final = 200
 _BLOCKS_AT_ONCE: Final = 6
-_PARTS_AT_ONCE: Final = 100  # the largest have 70 KB
-_STEPS_MAX: Final = 25  # for one `catch_up`: some 5,000 new orders, which take about a second
+_PARTS_AT_ONCE: Final = 100  # up to 70 KB each
+_STEPS_MAX: Final = 25  # per `catch_up`: about 5,000 new orders, or one second
 _EVERY_S: Final = 1.0
-_SEARCHED_AT_ONCE_S: Final = 0.005  # then other requests can run
+_SEARCHED_AT_ONCE_S: Final = 0.005  # how long to search before yielding to other requests
 _SAMPLE_BLOCKS: Final = 8
 
 log = structlog.get_logger("services.orders")
 
 
 class Block(Struct, frozen=True, tag_field="v", tag=1):
-    """The entries of some orders, the oldest first. Each has an id, a byte of `marks`, and a line of `text`."""
+    """The entries for a range of orders, oldest first. Each is an id, one byte of `marks` and one line of `text`."""
 
     ids: list[int]
     marks: bytes
@@ -106,8 +105,11 @@ class Block(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class Position(Struct, frozen=True, tag_field="v", tag=1):
-    """`event` is the key of the newest record of the log that the blocks follow, without the log's prefix. While all
-    entries are made again, `next_order` is the key of the order that comes next. `form` is that of the lines."""
+    """Indexing progress.
+
+    `event` is the key of the last indexed log record, without the log's prefix. During a rebuild, `next_order` is the
+    order key to resume from. `form` is the index format version.
+    """
 
     event: str
     next_order: str
@@ -115,7 +117,7 @@ class Position(Struct, frozen=True, tag_field="v", tag=1):
 
 
 decode_position: Final = msgspec.json.Decoder(Position).decode
-_Entry = tuple[int, str]  # the mark and the line
+_Entry = tuple[int, str]  # (flags, line)
 
 
 def block_key(lowest_id: int) -> bytes:
@@ -123,7 +125,7 @@ def block_key(lowest_id: int) -> bytes:
 
 
 class _Kept(NamedTuple):
-    """A block as a process keeps it. `counts` are in the order of `BITS`."""
+    """A decrypted block in memory. `counts` follows the order of `BITS`."""
 
     revision: int
     ids: Sequence[int]
@@ -133,19 +135,18 @@ class _Kept(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The index at one moment. If `is_complete` is false, it lacks orders or their newest changes."""
+    """A point-in-time view of the index. Unless `is_complete`, some orders or recent changes are missing."""
 
     lowest_ids: Sequence[int]
     blocks: Sequence[_Kept]
     is_complete: bool
 
     def counts(self) -> dict[WaitsFor, int]:
-        """Return how many orders wait for each kind of work."""
+        """Return the number of orders waiting for each action."""
         sums = map(sum, zip((0,) * len(BITS), *(block.counts for block in self.blocks), strict=True))
         return dict(zip(BITS, sums, strict=True))
 
     def waits_for(self, order_id: int, work: WaitsFor) -> bool:
-        """Return whether an order waits for this work."""
         if not self.blocks:
             return False
         block = self.blocks[bisect.bisect(self.lowest_ids, order_id) - 1]
@@ -155,7 +156,7 @@ class Snapshot(NamedTuple):
     async def find(
         self, typed: str | None, work: WaitsFor | None, among: range, limit: int, *, oldest_first: bool
     ) -> list[int]:
-        """Return the ids of at most `limit` orders that have the typed terms, and wait for `work`."""
+        """Return up to `limit` ids in `id_range` whose orders match `text` and are waiting for `action`."""
         terms = None if typed is None else Terms(typed, [block.lines for block in self.blocks[-_SAMPLE_BLOCKS:]])
         first = max(0, bisect.bisect(self.lowest_ids, among.start) - 1)
         blocks = self.blocks[first : bisect.bisect_left(self.lowest_ids, among.stop)]
@@ -177,13 +178,14 @@ class Snapshot(NamedTuple):
         return found[:limit]
 
     async def has(self, typed: str) -> bool:
-        """Return whether any order has the typed terms."""
+        """Return whether any order matches `text`."""
         return bool(await self.find(typed, None, range(ID_MAX + 1), 1, oldest_first=False))
 
     async def nearest(self, typed: str) -> list[str]:
-        """Return the texts to search for if no order has all of `typed`: "Mrs Smith" gives "smith".
+        """Return looser queries to try when nothing matches `text`, such as "smith" for "Mrs Smith".
 
-        Words that no order has are left out. If no order has all the others, each text lacks one more word."""
+        Words that match no order are dropped. If the rest still do not match together, each query drops one more word.
+        """
         known: list[str] = []
         for forms in forms_of_words(typed):
             longest = ""
@@ -198,18 +200,18 @@ class Snapshot(NamedTuple):
 
 
 class OrderIndex:
-    """Writes and reads the index. One per process. All methods raise `KvError`, except those that run for ever."""
+    """Maintains and reads the index. One instance per process. All methods but the two loops can raise `KvError`."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._personal = personal_data(store, Service.ORDERS)
         self._lock = asyncio.Lock()
-        self._listed_at = -1  # the revision of the position for which `_revisions` is right
-        self._revisions: dict[int, int] = {}  # of the blocks, by their lowest ids
+        self._listed_at = -1  # the position revision at which `_revisions` is valid
+        self._revisions: dict[int, int] = {}  # block revisions by lowest id
         self._kept: dict[int, _Kept] = {}
 
     async def catch_up(self) -> bool:
-        """Enter the changes that were made so far. Return False if there are too many: then call it again."""
+        """Index all changes so far. Return False if a backlog remains and another call is needed."""
         async with self._lock:
             return await self._catch_up()
 
@@ -221,7 +223,7 @@ class OrderIndex:
             return Snapshot(list(self._kept), list(self._kept.values()), is_complete)
 
     async def keep_writing(self) -> None:
-        """Catch up every second, until the task is cancelled. If another process is at it, leave the work to it."""
+        """Catch up every second until cancelled, backing off if another process is already indexing."""
 
         async def write() -> bool:
             async with self._lock:
@@ -230,7 +232,7 @@ class OrderIndex:
         await _repeat(write, _EVERY_S)
 
     async def keep_reading(self) -> None:
-        """Keep the blocks in memory up to date, until the task is cancelled."""
+        """Refresh the cached blocks periodically until cancelled."""
 
         async def load() -> bool:
             async with self._lock:
@@ -242,7 +244,7 @@ class OrderIndex:
     # --- reading ------------------------------------------------------------------------------------------------------
 
     async def _list_blocks(self, position: kvstore.RangeResult) -> None:
-        """Learn which blocks there were when the position was read."""
+        """Refresh `_revisions` as of the revision at which `position` was read."""
         revision = revision_of(record_of(position))
         if revision != self._listed_at or not revision:  # a missing position says nothing about the blocks
             records = self._store.scan(prefix=BLOCKS, revision=position.revision, keys_only=True)
@@ -295,11 +297,10 @@ class OrderIndex:
         return False
 
     async def _step(self, stored: kvstore.RangeResult, position: Position, afresh: Position) -> Position | None:
-        """Enter some orders. Return the new position, or None if another process won the race. `afresh` is the position
-        from which all entries are made again."""
+        """Index one batch of orders. Return the new position, or None if another process won the race."""
         await self._list_blocks(stored)
         lowest_ids = sorted({0, *self._revisions})
-        homes: dict[int, int] = {}  # the block of each order
+        homes: dict[int, int] = {}  # by order id
         touched: set[int] = set()
         for following, ids in await self._next_orders(position, afresh, stored.revision):
             position = following
@@ -318,7 +319,7 @@ class OrderIndex:
                 for lowest_id, part in _split(home, before | changes[home]).items():
                     written[lowest_id] = await self._personal.encode(part, SHOP)
         puts: list[kvstore.Operation] = [kvstore.Put(block_key(one), value) for one, value in written.items()]
-        # A full store must not keep erased data in the index.
+        # Use the reserve, so that erased data leaves the index even when the store is full.
         puts += [kvstore.Put(POSITION_KEY, encode(position)), use_reserve(Service.ORDERS)]
         result = await self._store.txn([kvstore.unchanged(POSITION_KEY, self._listed_at)], puts)
         if not result.succeeded:
@@ -330,7 +331,7 @@ class OrderIndex:
     async def _next_orders(
         self, position: Position, afresh: Position, revision: int
     ) -> list[tuple[Position, Collection[int]]]:
-        """Return the next orders to enter, in small groups, each with the position after it."""
+        """Return the next orders to index in small groups, each with the position that follows it."""
         if position.next_order:
             start, end = position.next_order.encode(), kvstore.prefix_end(_ORDERS)
             page = await self._store.range(start, end, limit=_ORDERS_AT_ONCE, revision=revision, keys_only=True)
@@ -344,13 +345,13 @@ class OrderIndex:
         steps = []
         if not await EVENT_LOG.quarantine_stray(self._store, page.records):
             for record in page.records:
-                if (named := parse_order_ids(record)) is None:  # it may have named any order
+                if (named := parse_order_ids(record)) is None:  # a damaged event could concern any order
                     return [(afresh, ())]
                 steps.append((Position(_place_of(record), "", FORM), named))
         return steps
 
     async def _readable_entries(self, ids: Sequence[int]) -> dict[int, _Entry]:
-        """Return the entries of these orders. That of an order with a damaged record is empty."""
+        """Build the entries for these orders, bisecting to isolate damaged orders, whose entries are left empty."""
         try:
             return await self._entries(ids)
         except DECODE_ERRORS:
@@ -360,7 +361,7 @@ class OrderIndex:
             return {ids[0]: (0, "")}
 
     async def _entries(self, ids: Collection[int]) -> dict[int, _Entry]:
-        """Return the entries of these orders. If an order changes meanwhile, a later event names it again."""
+        """Build the entries for these orders. A concurrent change is picked up through its own event."""
         orders = await read_values(self._store, map(order_key, ids), decode_order)
         addresses = await self._store.get_many([address_key(order.id) for order in orders])
         marks = {order.id: sum(BITS[work] for work in _work_of(order)) for order in orders}
@@ -405,10 +406,10 @@ class OrderIndex:
 
 
 def _work_of(order: Order) -> Iterable[WaitsFor]:
-    """Yield the work that the order's own record tells."""
+    """Yield the pending actions that can be derived from the order record alone."""
     if order.state is not OrderState.CONFIRMED:
         return
-    is_paid = order.captured >= order.total or order.captured >= order.owed  # `owed` takes longer
+    is_paid = order.captured >= order.total or order.captured >= order.owed  # `owed` is slower to compute
     if not is_paid:
         yield WaitsFor.CAPTURE
     if (is_paid or order.is_due_on_delivery) and any(line.open for line in order.lines):
@@ -422,7 +423,7 @@ def _place_of(event: kvstore.Record) -> str:
 
 
 def _split(lowest_id: int, entries: Mapping[int, _Entry]) -> dict[int, Block]:
-    """Return the blocks for the entries of one block, by their lowest ids."""
+    """Pack entries into a block, splitting it if it is too large. Return the blocks by lowest id."""
     ids = sorted(entries)
     sizes = [len(entries[order_id][1].encode()) + _ENTRY_BYTES for order_id in ids]
     groups: dict[int, list[int]] = {lowest_id: ids}
@@ -442,14 +443,14 @@ def _split(lowest_id: int, entries: Mapping[int, _Entry]) -> dict[int, Block]:
 
 
 async def _repeat(work: Callable[[], Awaitable[bool]], every_s: float) -> None:
-    """Run `work` periodically, and again at once while it returns False."""
+    """Run `work` periodically, repeating it immediately while it returns False."""
     while True:
         await asyncio.sleep(every_s)
         try:
             while not await work():
                 pass
         except kvstore.KvError as error:
-            log.warning("the index of orders waits for the store", code=error.code)
+            log.warning("store unavailable, cannot update the order index", code=error.code)
         except Exception as error:  # a damaged block must not stop the service
-            log.error("the index of orders has failed", exc_info=error)
+            log.error("failed to update the order index", exc_info=error)
             await asyncio.sleep(CACHE_TTL_S)

@@ -1,11 +1,10 @@
-"""Notes of staff on an order. Customers see them only in the export of their data.
+"""Staff notes on orders. Customers see them only in their data export.
 
-A note is a record of its own. It does not change the order, and is not in its history. So the customer's page of
-the order does not tell that there is one.
+Notes are separate records that change neither the order nor its history, so the customer's order page does not reveal
+that they exist.
 
-Staff write personal things into notes. So the text is encrypted with the shop's key, as the order's address is, and it
-is not in the audit log. After the customer is erased, no note can be added, and `erasure.py` deletes the
-existing ones.
+Notes may contain personal data, so their text is encrypted with the shop's key and kept out of the audit log. Once a
+customer is erased, new notes are rejected and `erasure.py` deletes the existing ones.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, erased_key, personal_data
 from services.shared.store.records import body_of, encode, read_ranges
 
-# The longest note has 11 KB when it is encrypted. So all notes of an order fit into one result of the store (1 MiB).
+# An encrypted note is at most 11 KB, so all of an order's notes fit in one read (1 MiB).
 NOTES_MAX: Final = 50
 
 
@@ -40,18 +39,17 @@ class OrderNotes:
         self._audit = AuditLog(store, Service.ORDERS)
 
     async def add(self, command: IdempotentRequest, user_id: int, order_id: int, text: str) -> Response:
-        """Add a note as a command of `user_id`, who is staff. Raises `Problem`: `not_found`, `too_many_notes`,
-        `customer_erased`."""
+        """Add a note by staff member `user_id`. Raises `Problem`: `not_found`, `too_many_notes`, `customer_erased`."""
 
         async def shown(number: int, created_ms: int) -> bytes:
-            """A stored text would outlive an erasure. Each retry has it."""
+            """Build the response from the request's text, because a stored response would outlive an erasure."""
             return encode(body_of(NoteBody, Note(order_id, number, text, user_id, created_ms)))
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             order, notes = await self._read(order_id, keys_only=True)
             customer = order.user_id
             if order.forget_by_ms or await self._store.get(erased_key(Service.ORDERS, customer)) is not None:
-                raise Problem("customer_erased", "Nothing more may be noted about this customer's orders")
+                raise Problem("customer_erased", "Notes cannot be added to an erased customer's orders")
             if len(notes) >= NOTES_MAX:
                 raise Problem("too_many_notes", f"An order may have at most {NOTES_MAX} notes")
             note = Note(order_id, len(notes) + 1, text, user_id, now_ms())
@@ -68,8 +66,10 @@ class OrderNotes:
         return await command.run(self._store, prepare, shown)
 
     async def read(self, staff: StaffRequest, order_id: int) -> list[NoteBody]:
-        """Return the notes of an order, the oldest first. If there are any, the audit log records the look. Raises
-        `Problem`: `not_found`, `invalid_token`."""
+        """Return an order's notes, oldest first, and audit the access if there are any.
+
+        Raises `Problem`: `not_found`, `invalid_token`.
+        """
         order, records = await self._read(order_id)
         notes = await self._personal.decode_all(Note, [record.value for record in records])
         if notes:
@@ -89,7 +89,7 @@ async def forget_notes(store: kvstore.Client, order_ids: Sequence[int]) -> None:
     """Delete all notes of these orders."""
     ranges = [_notes_range(order_id, keys_only=True) for order_id in order_ids]
     for notes in await read_ranges(store, ranges):
-        if notes:  # order by order: the notes of many orders may be more than one transaction may delete
+        if notes:  # one transaction per order, to stay within the store's limits
             await store.txn(success=[kvstore.Delete(record.key) for record in notes])
 
 

@@ -1,18 +1,18 @@
-"""The search for orders. Customers find their own orders, and staff find all.
+"""Order search. Customers can search their own orders, and staff can search all orders.
 
-One of four indexes gives the candidates:
-- the index for staff (`index.py`), if the query has typed text, or asks for work or for the oldest orders;
-- the index of orders that need attention, if the query asks for these;
-- the index of one user's orders, if the query names a user, and always for customers;
-- otherwise the index by state. A query without a state reads the ranges of all states in one transaction, and merges
-  them, the newest first.
+Candidates come from one of four indexes:
 
-If the query has a period, only this part of the index is read. Then the record of each candidate is read, and all
-conditions are checked against it. A page ends after `SCANNED_MAX` candidates, and earlier if they have many
-lines. So it may have fewer orders than were asked for, or none, and its cursor continues after them.
+- the staff index (`index.py`), if the query contains search terms, filters by pending action or sorts oldest first;
+- the attention index, if the query asks for orders that need attention;
+- the per-user index, if the query specifies a user, as a customer's always does;
+- otherwise the state index. Without a state filter, all states are read in one transaction and merged newest first.
 
-If staff ask for the orders of one customer, that is in the audit log. An order alone names nobody, but such a list says
-what somebody buys. A list with contacts is there too, with the customers that it shows, and never with the typed text.
+A date filter narrows the index range. Each candidate is then loaded and checked against all filters. A page may be
+short or even empty, because at most `SCANNED_MAX` candidates are examined, and fewer if they have many lines. Its
+cursor resumes after them.
+
+Listing a customer's orders is audited: a single order identifies nobody, but the list reveals what a person buys.
+Listings with contact details are audited too, recording the customers shown but never the search terms.
 """
 
 from __future__ import annotations
@@ -51,36 +51,32 @@ OrderNumber = Annotated[
     Meta(
         min_length=1,
         max_length=NUMBER_CHARS_MAX,
-        description="The order's number. Hyphens, blanks and small letters do not matter.",
+        description="The order number. Hyphens, spaces and case are ignored.",
     ),
 ]
 AttentionCode = Annotated[str, Meta(max_length=64, pattern=r"\A[a-z0-9]+(_[a-z0-9]+)*\Z", examples=["refund_failed"])]
 
 
 class OrderQuery(PageQuery, frozen=True):
-    """The conditions of a search. An order must meet all that are given."""
+    """Search filters, all of which must match."""
 
     state: OrderState | None = None
     user_id: Annotated[int, Meta(ge=1, le=ID_MAX, description="For staff.")] | None = None
     number: OrderNumber | None = None
-    sku: Annotated[Sku, Meta(description="Finds orders with this product.")] | None = None
+    sku: Annotated[Sku, Meta(description="Only orders that contain this SKU.")] | None = None
     placed_from: (
-        Annotated[TimestampInput, Meta(description="Finds orders from this moment on. Send the + of an offset as %2B.")]
-        | None
+        Annotated[TimestampInput, Meta(description="Only orders placed at or after this time. Encode + as %2B.")] | None
     ) = None
-    placed_to: Annotated[TimestampInput, Meta(description="Finds orders before this moment.")] | None = None
-    needs_attention: Annotated[bool, Meta(description="For staff: whether staff have to look at the order.")] | None = (
-        None
-    )
+    placed_to: Annotated[TimestampInput, Meta(description="Only orders placed before this time.")] | None = None
+    needs_attention: Annotated[bool, Meta(description="For staff: whether the order needs attention.")] | None = None
     attention_code: (
-        Annotated[AttentionCode, Meta(description="For staff: a code for which staff have to look at the order.")]
-        | None
+        Annotated[AttentionCode, Meta(description="For staff: the reason the order needs attention.")] | None
     ) = None
-    waits_for: Annotated[WaitsFor, Meta(description="For staff: the work that the order waits for.")] | None = None
+    waits_for: Annotated[WaitsFor, Meta(description="For staff: the order's pending action.")] | None = None
 
 
 class StaffQuery(OrderQuery, frozen=True):
-    """The conditions of a search by staff. An order must meet all that are given."""
+    """Staff search filters, all of which must match."""
 
     q: (
         Annotated[
@@ -88,31 +84,34 @@ class StaffQuery(OrderQuery, frozen=True):
             Meta(
                 min_length=1,
                 max_length=300,
-                description="A name, phone number, postal code, SKU, a part of an email, the end of an order's number "
-                "or of a tracking number, or several of these. Or the number of an invoice.",
+                description="An invoice number, or any combination of name, phone number, postal code, SKU, part of "
+                "an email address, and the end of an order or tracking number.",
             ),
         ]
         | None
     ) = None
     or_user_id: (
-        Annotated[int, Meta(ge=1, le=ID_MAX, description="The newest 500 orders of this account also meet `q`.")] | None
+        Annotated[int, Meta(ge=1, le=ID_MAX, description="This account's latest 500 orders also match `q`.")] | None
     ) = None
     oldest_first: bool = False
 
 
-# Candidates that are read for one page, if the index alone cannot decide. The next page continues after them.
+# The maximum candidates examined per page when the index cannot apply every filter.
 SCANNED_MAX: Final = 500
-_READ_AT_ONCE: Final = 100  # candidates; if all of them match, that is a full page
-# A page ends when its orders have this many lines: 0.5 MB, or 3 MB with the longest names. Only large orders reach it.
+_READ_AT_ONCE: Final = 100  # a full page if every candidate matches
+# Caps the order lines in a page, at about 0.5 MB, or 3 MB with the longest names. Only large orders reach this.
 _LINES_SHOWN_MAX: Final = 10 * LINES_MAX
-_LINES_SCANNED_MAX: Final = 100 * LINES_MAX  # the same for all candidates: it bounds the time for a page
+_LINES_SCANNED_MAX: Final = 100 * LINES_MAX  # across all candidates; bounds the time spent on a page
 
 _Condition = Literal["state", "user_id", "sku", "placed", "needs_attention", "attention_code", "waits_for"]
 
 
 class _Candidates(Struct, frozen=True):
-    """Candidates in their order. `places` are their keys in the index without the prefix, and `ids` the ids of the
-    orders. `more` is true if others follow. `is_approximate`: they have only a part of the typed text."""
+    """Candidate order ids in result order.
+
+    `positions` are their index keys without the prefix. `more` means that further candidates follow, and
+    `is_approximate` that these match only some of the search terms.
+    """
 
     places: list[bytes]
     ids: list[int]
@@ -124,15 +123,14 @@ _NOTHING: Final = _Candidates([], [], False)
 
 
 class _Criteria(Struct, frozen=True):
-    """A query, with its period in milliseconds: from `oldest_ms` on, and before
-    `too_new_ms`."""
+    """A query with its date filter parsed into the interval `[from_ms, to_ms)`."""
 
     query: StaffQuery
     oldest_ms: int | None
     too_new_ms: int | None
 
     def matches(self, order: Order) -> bool:
-        """Return whether the order meets all conditions, apart from those that only an index tells."""
+        """Return whether the order passes all filters that can be checked without an index."""
         query = self.query
         return (
             query.state in (None, order.state)
@@ -145,7 +143,7 @@ class _Criteria(Struct, frozen=True):
         )
 
     def scan_limit(self, *decided: _Condition) -> int:
-        """Return how many candidates to read for a page. `decided` are the conditions that the index decides alone."""
+        """Return how many candidates to read for a page. `indexed` lists the filters that the index fully applies."""
         given: dict[_Condition, bool] = {
             "state": self.query.state is not None,
             "user_id": self.query.user_id is not None,
@@ -159,25 +157,24 @@ class _Criteria(Struct, frozen=True):
         return self.query.limit if is_exact else SCANNED_MAX
 
     def by_time(self) -> tuple[bytes, bytes]:
-        """Return where the page begins and ends in an index by inverted time. An empty end is the end of the index."""
+        """Return the page's key range in an index ordered by inverted time. An empty end means unbounded."""
         begin = inverted(self.too_new_ms - 1) if self.too_new_ms is not None else b""
-        # A key is the time, a slash and the id. The character 0 comes after the slash, so this is after all such keys.
+        # Keys are `{time}/{id}`, and "0" sorts just after "/", so this bound includes every id at that time.
         end = inverted(self.oldest_ms) + b"0" if self.oldest_ms is not None else b""
         return self._after_cursor(begin), end
 
     def by_id(self) -> tuple[bytes, bytes]:
-        """Return where the page begins and ends in an index by inverted id. The range may be some seconds too long."""
+        """Return the page's key range in an index ordered by inverted id. It may be a few seconds too wide."""
         begin, end = position_range(self.oldest_ms, self.too_new_ms)
         return self._after_cursor(begin), end
 
     def ids(self) -> range:
-        """Return the ids that the page may have. The range may be some seconds too long. Raises `Problem`
-        `invalid_parameter`."""
+        """Return the page's id range, which may be a few seconds too wide. Raises `Problem` `invalid_parameter`."""
         begin, end = position_range(self.oldest_ms, self.too_new_ms)
         start, stop = order_id_at(end[:-1]) if end else 0, (order_id_at(begin) if begin else ID_MAX) + 1
         if place := key_after_cursor(self.query.starting_after)[:-1]:
             if not place.isdigit():
-                raise parameter_problem("starting_after", "invalid_cursor", "This is not the next_cursor of this list")
+                raise parameter_problem("starting_after", "invalid_cursor", "Use a next_cursor from this list")
             last = order_id_at(place)
             return range(max(start, last + 1), stop) if self.query.oldest_first else range(start, min(stop, last))
         return range(start, stop)
@@ -187,7 +184,7 @@ class _Criteria(Struct, frozen=True):
 
 
 def _criteria(query: StaffQuery) -> _Criteria:
-    """Return the criteria of a query. Raises `Problem` `invalid_parameter`."""
+    """Parse and validate a query's date filter. Raises `Problem` `invalid_parameter`."""
     oldest_ms = parse_time_parameter("placed_from", query.placed_from)
     too_new_ms = parse_time_parameter("placed_to", query.placed_to)
     if oldest_ms is not None and too_new_ms is not None and oldest_ms > too_new_ms:
@@ -204,19 +201,21 @@ class OrderSearch:
         self._index = index
 
     async def page(self, caller: Caller, query: OrderQuery, staff: StaffRequest | None) -> Page[OrderBody]:
-        """Return a page of the orders that meet the query, and that the caller may read. `staff` is None for customers.
-        Raises `Problem`: `forbidden`, `invalid_parameter`, `invalid_token`, `store_unavailable`."""
+        """Return a page of matching orders that the caller may read. `staff` is None for customers.
+
+        Raises `Problem`: `forbidden`, `invalid_parameter`, `invalid_token`, `store_unavailable`.
+        """
         if not caller.is_staff:
             for_staff = (query.needs_attention, query.attention_code, query.waits_for)
             if any(one is not None for one in for_staff) or query.user_id not in (None, caller.user_id):
-                raise Problem("forbidden", "Only staff may search the orders of others")
+                raise Problem("forbidden", "Only staff may search other users' orders")
             query = msgspec.structs.replace(query, user_id=caller.user_id)
         wanted = _criteria(StaffQuery(**msgspec.structs.asdict(query)))
         if staff is not None and query.user_id is not None and query.user_id != caller.user_id:
             await self._audit.record_view(staff, query.user_id)
         index = _NO_INDEX if query.waits_for is None else await self._index.snapshot()
         if not index.is_complete:
-            raise Problem("store_unavailable", "The index of orders is being built. Try again in a minute")
+            raise Problem("store_unavailable", "The order index is being built. Try again in a minute")
         page = await self._orders(wanted, index, await self._candidates(wanted, index))
         return page.with_items(map(build_order_body, page.data))
 
@@ -244,12 +243,10 @@ class OrderSearch:
         looked_at = lines_scanned = lines_shown = 0
         is_full = False
         while looked_at < len(found.ids) and not is_full:
-            size = _READ_AT_ONCE if looked_at else query.limit  # first a page; then more, since few seem to match
+            size = _READ_AT_ONCE if looked_at else query.limit  # read more if the first batch fell short
             for record in await self._store.get_many(map(order_key, found.ids[looked_at : looked_at + size])):
                 looked_at += 1
-                if not (
-                    read := await decode_intact(self._store, [record], decode_order)
-                ):  # or no order has this number
+                if not (read := await decode_intact(self._store, [record], decode_order)):  # damaged or missing
                     continue
                 (order,) = read
                 lines_scanned += len(order.lines)
@@ -265,7 +262,7 @@ class OrderSearch:
         return Page(chosen, more, encode_cursor(found.places[looked_at - 1]) if more else None)
 
     async def _candidates(self, wanted: _Criteria, index: Snapshot) -> _Candidates:
-        """Return the candidates from the index that leaves the fewest."""
+        """Return candidates from the most selective index."""
         query = wanted.query
         if query.waits_for is WaitsFor.SHIPMENT and (await read_restore(self._store)).is_open:
             return _NOTHING
@@ -299,7 +296,7 @@ class OrderSearch:
             return await index.find(typed, query.waits_for, among, scan_limit + 1, oldest_first=query.oldest_first)
 
         ids, named, nearest = await find(query.q), await self._named(query), []
-        # All orders decide whether the text is found, so that a cursor or a filter does not change its meaning.
+        # Fall back only if no order at all matches, so that a cursor or filter cannot change what the query means.
         is_narrowed = query.waits_for is not None or among != range(ID_MAX + 1)
         if query.q is not None and not ids and not named and not (is_narrowed and await index.has(query.q)):
             nearest = await index.nearest(query.q)
@@ -310,11 +307,11 @@ class OrderSearch:
         return _Candidates([inverted(one) for one in page], page, len(ids) > scan_limit, bool(nearest and page))
 
     async def _named(self, query: StaffQuery) -> list[int]:
-        """Return the orders that the typed text names by their number, by that of an invoice, or by their account."""
+        """Return the ids of orders matched by order number, invoice number or `or_user_id`."""
         if query.q is None:
             return []
         ids = [*filter(None, [parse_order_number(query.q)])]
-        if ids and await self._store.get(order_key(ids[0])) is None:  # "Mrs Schmidtke" has the form of a number
+        if ids and await self._store.get(order_key(ids[0])) is None:  # "Mrs Schmidtke" parses as an order number
             ids = []
         if invoice := _INVOICE.fullmatch(query.q.strip()):
             key = summary_key(int(invoice[1].replace("-", "")))
@@ -330,7 +327,7 @@ class OrderSearch:
         return ids
 
     async def _merged(self, prefixes: list[bytes], wanted: _Criteria, scan_limit: int) -> _Candidates:
-        """Return the candidates of several indexes by inverted id, merged."""
+        """Merge the candidates from several indexes that are ordered by inverted id."""
         places = await read_positions(self._store, prefixes, *wanted.by_id(), scan_limit + 1)
         return _Candidates(
             places[:scan_limit], [order_id_at(place) for place in places[:scan_limit]], len(places) > scan_limit

@@ -1,24 +1,24 @@
-"""The terms that staff may type to find an order, and the line of text by which the index finds it.
+"""Builds each order's line in the staff search index, and matches queries against those lines.
 
-| the order has | it is found by |
+| field | matching queries |
 |---|---|
-| the name "Anne-Marie Müller" | `muller anne`, `mueller`, `annemarie`, `mül` |
-| the name "张伟" | `张伟`, `伟`, `zhang wei` |
-| the phone "+44 20 7946 0018" | `020 7946 0018`, `0044 2079460018`, `0018` |
-| the postal code "WC2A 2JR" | `wc2a2jr`, `WC2A 2JR`, `wc2a` |
-| the email "a.lovelace@example.com" | `a.lovelace`, `example.com`, `velac` |
-| the number "0A2C-4E6G-8HJK" | `8hjk`, `4E6G-8HJK` |
-| a tracking number | all of it, or its end |
-| a SKU | all of it |
+| name "Anne-Marie Müller" | `muller anne`, `mueller`, `annemarie`, `mül` |
+| name "张伟" | `张伟`, `伟`, `zhang wei` |
+| phone "+44 20 7946 0018" | `020 7946 0018`, `0044 2079460018`, `0018` |
+| postal code "WC2A 2JR" | `wc2a2jr`, `WC2A 2JR`, `wc2a` |
+| email "a.lovelace@example.com" | `a.lovelace`, `example.com`, `velac` |
+| order number "0A2C-4E6G-8HJK" | `8hjk`, `4E6G-8HJK` |
+| tracking number | the whole number or a suffix |
+| SKU | the whole SKU |
 
-An order must have all terms. Neighbours may also count as one term, because people put blanks where they like.
+An order must match every term. Adjacent terms may also match as one, because people use spaces inconsistently.
 
-Each order is indexed as one line of letters and digits, without capitals and accents. Separators mark the fields, here
+A line consists of lower-case, unaccented letters and digits, with separators between the fields. This one contains a
 name and postal code, phone, order number, SKU and email:
 
      ada lovelace wc2a 2jr wc2a2jr;442079460018;0a2c4e6g8hjk#=mug1=| alovelace@examplecom
 
-If you change the lines or the marks of the index, raise `FORM`. Then the index is built again.
+If you change the line format or the index flags, increment `FORMAT_VERSION` to trigger a rebuild.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ from anyascii import anyascii
 from services.orders.records.orders import Order, ShipTo
 
 FORM: Final = 3
-# A usual line has 120 bytes. This is enough for 20 parcels and 100 SKUs. Further SKUs are left out.
+# A typical line is 120 bytes. This fits 20 parcels and 100 SKUs, and any further SKUs are dropped.
 LINE_BYTES_MAX: Final = 2000
-_WORDS_BYTES_MAX: Final = 300  # of all spellings of one name. So a line has room for the order's number
-_TERMS_MAX: Final = 8  # more tell nothing new, and each costs time
-_SCANNED_BYTES_PER_LINE: Final = 4000  # scanning 4,000 bytes for a text costs as much as the check of one line
-_PART_CHARS_MIN: Final = 3  # a shorter end of a number, or part of an email, would find too many orders
-# The last digits of a phone number are the same in all its forms. Before them come the codes that people vary.
+_WORDS_BYTES_MAX: Final = 300  # for all spellings of one name, which leaves room for the order number
+_TERMS_MAX: Final = 8  # further terms cost time without narrowing the results
+_SCANNED_BYTES_PER_LINE: Final = 4000  # scanning this many bytes costs as much as fully checking one line
+_PART_CHARS_MIN: Final = 3  # shorter number suffixes or email fragments would match too many orders
+# Phone numbers match on their last digits, because country and trunk prefixes vary.
 _PHONE_DIGITS: Final = range(6, 10)
-_NAME_CHARS_MAX: Final = 6  # of a name in a script without spaces. Few are longer
+_NAME_CHARS_MAX: Final = 6  # in an unspaced script; longer names are rare
 
-# Thai to Burmese, Khmer, Japanese and Chinese, Korean. In these scripts a word may begin at any character.
+# Thai to Burmese, Khmer, Japanese, Chinese and Korean, in which a word may start at any character.
 _NO_BLANKS: Final = "\u0e00-\u109f\u1780-\u17ff\u3041-\u30fa\u30fc-\u9fff\uac00-\ud7af\U00020000-\U0003ffff"
 _RUN_WITHOUT_BLANKS: Final = re.compile(f"([{_NO_BLANKS}]+)")
 _WORD: Final = re.compile(f"[a-z0-9]+|[{_NO_BLANKS}]+")
@@ -53,11 +53,11 @@ _SYLLABLE: Final = re.compile(r"[A-Z][a-z]*")
 _TWO_LETTERS: Final = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "ø": "oe", "å": "aa"})
 _SPELLED_OUT: Final = re.compile(r"(?<=[aou])e")
 _PHONE_IN_GROUPS: Final = re.compile(r"(?<![\w@])(?:[+(]*(?:\+\d|0)\d*(?:[ ()./-]+\d+){2,}|\d{1,3}(?: \d{1,3}){2,})\b")
-_MISTAKEN: Final = bytes.maketrans(b"oil", b"011")  # an order's number has none of these letters
+_MISTAKEN: Final = bytes.maketrans(b"oil", b"011")  # order numbers never contain these letters
 
 
 def _folded(text: str) -> str:
-    """Return the text in lower-case ASCII. Only scripts without spaces stay as they are."""
+    """Transliterate to lower-case ASCII, leaving unspaced scripts unchanged."""
     if text.isascii():
         return text.lower()
     parts = _RUN_WITHOUT_BLANKS.split(unicodedata.normalize("NFKC", text).lower())
@@ -78,7 +78,7 @@ def _words_of_name(name: str) -> str:
     words = _WORD.findall(folded)
     if len(words) != len(whole := folded.split()):  # "O'Brien"
         words += map(_joined, whole)
-    words += _WORD.findall(_SPELLED_OUT.sub("", folded))  # "Mueller" is typed as "Müller"
+    words += _WORD.findall(_SPELLED_OUT.sub("", folded))  # lets "Müller" find "Mueller"
     if not name.isascii():
         words += _WORD.findall(_folded(unicodedata.normalize("NFC", name).lower().translate(_TWO_LETTERS)))
         if runs := _RUN_WITHOUT_BLANKS.findall(folded):
@@ -93,7 +93,7 @@ def _words_of_code(code: str) -> str:
 
 
 def line_of(order: Order, ship_to: ShipTo | None, tracking: Iterable[str]) -> str:
-    """Return the line of an order. Without `ship_to` it has nothing that leads to a person, so no tracking numbers."""
+    """Build an order's index line. Without `ship_to`, all personal data is omitted, including tracking numbers."""
     start, end = f";{order.number.replace('-', '').lower()}#", "|"
     if ship_to is not None:
         addresses = [one for one in (ship_to, ship_to.bill_to) if one is not None]
@@ -106,8 +106,11 @@ def line_of(order: Order, ship_to: ShipTo | None, tracking: Iterable[str]) -> st
 
 
 class _Term:
-    """One term. A line has it if it has one of `anywhere`, or if its email has `in_email`. Then it also has one of
-    `clues`."""
+    """A single search term.
+
+    It matches a line that contains any of `patterns`, or whose email contains `in_email`. Every matching line contains
+    at least one of `needles`, which serve as a prefilter.
+    """
 
     def __init__(self, text: bytes) -> None:
         self.anywhere = [b" " + text, b"=%b=" % text] if text.isascii() else [text]
@@ -126,28 +129,29 @@ class _Term:
 
 
 def _phone_digits(term: bytes) -> bytes:
-    """Return the digits that a phone number has in all its forms. Empty if the term is not such a number."""
+    """Return the trailing digits common to all forms of a phone number, or empty bytes if `term` is not one."""
     digits = term.lstrip(b"0")[-_PHONE_DIGITS[-1] :]
     return digits if term.isdigit() and len(digits) in _PHONE_DIGITS else b""
 
 
 def _sure_part(term: bytes) -> bytes:
-    """Return a part of a term that each line with this term has."""
+    """Return a substring of `term` that every matching line must contain."""
     if term.isdigit():
         return term.lstrip(b"0")[-_PHONE_DIGITS[-1] :]
     return term if term.isalpha() else max(re.split(b"[oil]", term), key=len)
 
 
 def _prepared(typed: str) -> str:
-    """Return the typed text folded, and with each phone number as one word."""
+    """Fold a query and collapse each phone number into one word."""
     return _PHONE_IN_GROUPS.sub(lambda found: _joined(found[0]), _folded(typed).replace("(0)", ""))
 
 
 def forms_of_words(typed: str) -> list[list[str]]:
-    """Return for each typed word the parts that may stand for it, the shortest first.
+    """Return the forms to try for each query word, shortest first.
 
-    In a script without spaces these are its beginnings, because a title follows the name: "张先生". For a phone number
-    it is its end, because some countries dial other digits before it at home than from abroad."""
+    In unspaced scripts these are its prefixes, because a title follows the name, as in "张先生". A phone number is also
+    tried by its last digits, because domestic and international prefixes can differ.
+    """
     forms = []
     for word in _RUN_WITHOUT_BLANKS.sub(r" \1 ", _prepared(typed)).split():
         if _RUN_WITHOUT_BLANKS.match(word):
@@ -160,7 +164,7 @@ def forms_of_words(typed: str) -> list[list[str]]:
 
 
 class Terms:
-    """The text that somebody has typed. `sample` are some lines: they tell which term is the rarest."""
+    """A compiled query. `sample` contains index lines, which are used to estimate how rare each term is."""
 
     def __init__(self, typed: str, sample: Sequence[bytes] = ()) -> None:
         text = _prepared(typed)
@@ -175,18 +179,18 @@ class Terms:
         count = cache(lambda part: sum(text.count(part) for text in sample))
         parts = set(filter(None, map(_sure_part, terms))) or {b"#"}
         self._rare = sorted(parts, key=lambda part: (count(part), -len(part)))[:3]
-        # Each line that has all terms has one of `_clues`. A short term is in most lines, but seldom where it counts.
+        # Choose the cheapest prefilter. A short term occurs in most lines, but rarely next to the right separator.
         scan = sum(map(len, sample)) / _SCANNED_BYTES_PER_LINE
         choices = [self._rare[:1], *map(self._clues_of, range(len(terms)))]
         self._clues = min(choices, key=lambda clues: sum(scan + count(clue) for clue in clues))
 
     def _clues_of(self, place: int) -> list[bytes]:
-        """Return some texts. A line that has the term at this place, alone or with neighbours, has one of them."""
+        """Return substrings of which a line must contain one to match term `index`, alone or joined to others."""
         clues = {clue for terms in self._from[: place + 1] for end, term in terms if end > place for clue in term.clues}
         return [clue for clue in sorted(clues) if not any(other in clue for other in clues - {clue})]
 
     def places_in(self, lines: bytes) -> Iterator[int]:
-        """Yield the numbers of the lines that have all terms, from 0. Each line ends with a line feed."""
+        """Yield the zero-based numbers of the newline-terminated `lines` that match every term."""
         ends = set()
         for clue in self._clues if self._from else ():
             at = lines.find(clue)

@@ -1,4 +1,4 @@
-"""The orders to ship as CSV (RFC 4180), with a row for each parcel, for a carrier's label software."""
+"""Exports orders to ship as CSV (RFC 4180) for carriers' label software, with one row per parcel."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ COLUMNS: Final = ("order", *_ADDRESS, "phone", "email", "shipping_method", "weig
 
 
 async def parcel_rows(store: kvstore.Client, orders: Sequence[FullOrder], restore: Restore) -> list[list[str]]:
-    """Return a row for each order whose goods a carrier can take now. Weights are those of the catalogue today."""
+    """Return a row for each order that is ready for a carrier, using current catalogue weights."""
     contacts = await read_contacts(store, [found.order.id for found in orders])
     parcels = [(found.order, lines) for found in orders if (lines := for_carrier(found, now_ms(), restore))]
     records = await store.get_many(map(item_key, {line.sku for _, lines in parcels for line in lines}))
@@ -38,7 +38,7 @@ async def parcel_rows(store: kvstore.Client, orders: Sequence[FullOrder], restor
         row = [
             order.number,
             *(getattr(contact.ship_to, name) for name in _ADDRESS),
-            re.sub(r"\A\+", "00", contact.ship_to.phone),  # a plus would need an apostrophe, which carriers refuse
+            re.sub(r"\A\+", "00", contact.ship_to.phone),  # "+" would be escaped, which carriers reject
             contact.email or "",
             order.quote.shipping_method.name if order.quote.shipping_method else "",
             str(sum(weights_g.get(line.sku, 0) * line.quantity for line in lines) or ""),
@@ -50,10 +50,10 @@ async def parcel_rows(store: kvstore.Client, orders: Sequence[FullOrder], restor
 
 
 def for_carrier(found: FullOrder, at_ms: int, restore: Restore) -> list[LineItem]:
-    """Return the units that the export covers. An unconfirmed withdrawal does not matter, as anybody can send one."""
+    """Return the units to export. Unconfirmed withdrawals are ignored, because anyone can submit one."""
     if found.order.quote.is_pickup or set(found.order.attention_codes) - {withdrawal_rules.PENDING}:
         return []
-    # Nobody has recorded what the carrier collects for an earlier parcel, so the amount for this one is unknown.
+    # The cash collected for an earlier parcel is not recorded, so the amount due for this one is unknown.
     if found.order.is_due_on_delivery and any(line.shipped and line.needs_shipping for line in found.order.lines):
         return []
     physical = {line.sku for line in found.order.lines if line.needs_shipping}
@@ -61,7 +61,7 @@ def for_carrier(found: FullOrder, at_ms: int, restore: Restore) -> list[LineItem
 
 
 def csv_file(rows: Sequence[Sequence[str]]) -> bytes:
-    """Return the file. It begins with a byte order mark, without which Excel misreads UTF-8."""
+    """Encode rows as CSV with a byte order mark, without which Excel misreads UTF-8."""
     text = io.StringIO()
     csv.writer(text, quoting=csv.QUOTE_ALL).writerows([COLUMNS, *rows])
     return text.getvalue().encode("utf-8-sig")

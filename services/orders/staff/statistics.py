@@ -1,8 +1,8 @@
-"""Statistics for staff: what happened in each interval of a period. An interval that is over does not change.
+"""Sales statistics for each interval of a period. The figures for a past interval never change.
 
-Nothing is counted in advance, because that would make each order slower. The orders of the period are read from the
-index by state, and its movements by their times (`records/movements.py`): the newest first, and all at one revision. So
-an order that changes meanwhile counts exactly once.
+Nothing is precomputed, because that would slow down every order. Orders are read through the state index and movements
+(`records/movements.py`) by time, newest first. All reads use one revision, so an order that changes concurrently is
+counted exactly once.
 """
 
 from __future__ import annotations
@@ -34,25 +34,23 @@ from services.shared.store.ids import TimestampInput, timestamp
 from services.shared.store.records import read_ranges
 
 INTERVALS_MAX: Final = 200  # enough for a week by the hour; a plot cannot show many more
-# These limit the cost of one request. A usual order has less than 1 KB, but the largest have 270 KB.
+# These bound the cost of a request. A typical order is under 1 KB, but the largest are 270 KB.
 ORDERS_MAX: Final = 20_000
 MOVEMENTS_MAX: Final = 2 * ORDERS_MAX
 BYTES_MAX: Final = 32 * 1024 * 1024
-# Other requests wait while a result of the store is made or decoded. With these sizes, that takes some milliseconds.
+# Building or decoding a result blocks other requests. These sizes keep that to a few milliseconds.
 _PLACES_AT_ONCE: Final = 500
 _ORDERS_AT_ONCE: Final = 100
 _INTERVAL_MINUTES_MAX: Final = 366 * 24 * 60  # a year
-_LAST_MS: Final = 253_402_300_799_999  # the end of the year 9999: a timestamp has four digits for its year
+_LAST_MS: Final = 253_402_300_799_999  # the end of 9999, the last four-digit year
 
 
 class StatisticsQuery(Query, frozen=True):
     """A period, and the length of its intervals."""
 
-    placed_from: Annotated[
-        TimestampInput, Meta(description="The first interval begins here. Send the + of an offset as %2B.")
-    ]
+    placed_from: Annotated[TimestampInput, Meta(description="The start of the first interval. Encode + as %2B.")]
     placed_to: Annotated[
-        TimestampInput, Meta(description="The last interval ends here, so it may be shorter than the others.")
+        TimestampInput, Meta(description="The end of the last interval, which may be shorter than the rest.")
     ]
     interval_minutes: Annotated[int, Meta(ge=1, le=_INTERVAL_MINUTES_MAX, description="The length of an interval.")] = (
         60
@@ -111,7 +109,7 @@ async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> Stat
 
 
 def _starts_ms(query: StatisticsQuery) -> range:
-    """Return the moments at which the intervals begin. Raises `Problem` `invalid_parameter`."""
+    """Return the start time of each interval. Raises `Problem` `invalid_parameter`."""
     oldest_ms, too_new_ms = (
         parse_time_parameter("placed_from", query.placed_from),
         parse_time_parameter("placed_to", query.placed_to),
@@ -130,7 +128,7 @@ def _starts_ms(query: StatisticsQuery) -> range:
 async def _records_of(
     store: kvstore.Client, oldest_ms: int, too_new_ms: int, revision: int
 ) -> AsyncGenerator[kvstore.Record, None]:
-    """Yield the records of the orders of a period and of some seconds around it, the newest first."""
+    """Yield the order records for a period, plus a margin of a few seconds, newest first."""
     indexes, (begin, end) = state_index_prefixes(OrderState), position_range(oldest_ms, too_new_ms)
     while places := await read_positions(store, indexes, begin, end, _PLACES_AT_ONCE, revision):
         reads = [kvstore.Range(order_key(order_id_at(place)), revision=revision) for place in places]

@@ -85,7 +85,7 @@ _REJECTIONS: Final[dict[str, RemarkCode]] = {"product_too_large": "too_large", "
 
 
 class Batch(Struct, frozen=True):
-    """The result of one batch. `position` is the file position of its last product, and `survey` is cumulative."""
+    """The result of one batch. `place` is the file position of its last product, and `survey` is cumulative."""
 
     place: int
     counts: Counts
@@ -104,7 +104,7 @@ class _ProductResult(Struct, frozen=True):
 
 
 class Report(Struct, frozen=True):
-    """An import's results so far. Only the first changes and the first remarks per code are kept, but all are counted."""
+    """An import's results so far. All changes and remarks are counted, but only the first few are kept."""
 
     counts: Counts = field(default_factory=Counts)
     remarks: list[Remark] = []

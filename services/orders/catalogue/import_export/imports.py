@@ -9,7 +9,7 @@
 
 Each import replaces the previous one, so these records do not accumulate.
 
-If the worker dies, another resumes after the last batch recorded in `Import.position`. Repeating a batch creates no
+If the worker dies, another resumes after the last batch recorded in `Import.place`. Repeating a batch creates no
 duplicates.
 
 **Authorisation.** Every product write checks that the session that started the import has not been revoked. Revocation
@@ -63,8 +63,8 @@ class Import(Struct, frozen=True, tag_field="v", tag=1):
     """The stored state of an import.
 
     - `starter`: the request that started it, cleared when it ends.
-    - `heartbeat_ms`: when that request's session was last known to be valid.
-    - `position`: the file position of the last product included in `report`.
+    - `looked_ms`: the heartbeat, or when that request's session was last known to be valid.
+    - `place`: the file position of the last product included in `report`.
     """
 
     id: int

@@ -133,7 +133,7 @@ async def test_the_index_catches_up_after_its_watch_has_failed(
         await is_written.wait()
         raise kvstore.Refused("the changes are forgotten", code="revision_compacted")
 
-    monkeypatch.setattr(search, "_PAUSE_S", 0)
+    monkeypatch.setattr(search, "_RETRY_DELAY_S", 0)
     async with running(store) as searching:
         with monkeypatch.context() as patch:
             patch.setattr(ProductSearch, "_follow", failing)
@@ -184,11 +184,11 @@ async def test_lists_work_and_stay_fresh_before_the_texts_are_analysed(
         assert (await searching.sitemap(1)).handles[:2] == ["cup", "spade"]
         page = await searching.page(ProductsQuery(q="RECIPE eclair", allow_partial=True), is_staff=False)
         assert ([one.sku for one in page.data], page.count) == (["e"], None)
-        with pytest.raises(Problem, match="still reading"):  # and not an empty list
+        with pytest.raises(Problem, match="still loading"):  # and not an empty list
             await initials(searching, q="kitchen", allow_partial=True)
         with monkeypatch.context() as patch:
             patch.setattr(search, "WAIT_S", 0)
-            with pytest.raises(Problem, match="still reading"):
+            with pytest.raises(Problem, match="still loading"):
                 await initials(searching, q="recipe")
         cup = await catalogue.by_sku("c")
         assert cup is not None
