@@ -30,7 +30,7 @@ from services.admin.access_keys import provision_access_keys
 from services.admin.audit.orders.orders import ORDERS
 from services.admin.audit.run import Report
 from services.contracts.catalogue.products import escaped
-from services.orders.emails.following import BATCH
+from services.orders.emails.following import BATCH_SIZE
 from services.orders.emails.owner import decode_unsent
 from services.orders.records.invoices import WAITING
 from services.orders.records.orders import decode_order, order_key
@@ -114,7 +114,7 @@ class OurShop:
                 start = kvstore.key_after(decode_unsent(cursor.value).after.encode()) if cursor else EVENT_LOG.prefix
                 unread = kvstore.Range(max(start, EVENT_LOG.prefix), EVENT_LOG.end, count_only=True)
                 invoices, batches, records = (await store.txn(success=[*ranges, unread])).ranges
-                return invoices.count + batches.count * BATCH + records.count
+                return invoices.count + batches.count * BATCH_SIZE + records.count
 
             yield count
 

@@ -42,7 +42,7 @@ from services.orders.catalogue.stock_counts import StockCounts
 from services.orders.checkout.cart_bodies import Quotes
 from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
-from services.orders.emails.following import NewsFollower
+from services.orders.emails.following import NotificationFollower
 from services.orders.emails.sending import OrderEmails
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.contacts import verify_guest
@@ -152,7 +152,7 @@ def create_app(
     )
     cards = CardLimit(store, settings.declined_cards)
     images, streams, results = Images(store, catalogue), Streams(), PaymentResults(store, cards)
-    follower = NewsFollower(store, has_mailer=has_emails)
+    follower = NotificationFollower(store, has_mailer=has_emails)
     delivery = Delivery(
         store, EVENT_LOG, (), settings.webhook_networks, before_sweep=follower.catch_up, decrypt_strings=decrypt
     )

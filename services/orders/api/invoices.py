@@ -17,9 +17,9 @@ from services.contracts.addresses import COUNTRIES, AddressInput, PostalAddress,
 from services.contracts.invoices import DocumentBody, Invoicing, Seller, Summary
 from services.contracts.orders import OrderBody
 from services.orders.invoices.buyers import read_buyer
-from services.orders.invoices.e_invoice import xml_of
+from services.orders.invoices.e_invoice import render_xml
 from services.orders.invoices.export import export
-from services.orders.invoices.issuing import issue_all, summaries_of
+from services.orders.invoices.issuing import issue_all, read_summaries
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import decode_intact
 from services.orders.records.invoices import (
@@ -143,13 +143,13 @@ class InvoiceApi:
     async def list_order_documents(self, call: Call, id: Id) -> web.Response:
         """List an order's invoices and credit notes, oldest first"""
         order = (await self._orders.read_for(call.caller, id)).order
-        summaries = (await summaries_of(self._store, [id]))[id]
+        summaries = (await read_summaries(self._store, [id]))[id]
         if len(summaries) < order.documents:  # the job that issues documents has not caught up yet
             async with self._issue_lock:
-                summaries = (await summaries_of(self._store, [id]))[id]
+                summaries = (await read_summaries(self._store, [id]))[id]
                 if len(summaries) < order.documents:
                     await issue_all(self._store)
-                    summaries = (await summaries_of(self._store, [id]))[id]
+                    summaries = (await read_summaries(self._store, [id]))[id]
         return json_response(
             encode([summary for summary in summaries if summary.kind.is_for_customer or call.caller.is_staff])
         )
@@ -185,7 +185,7 @@ class InvoiceApi:
     )
     async def read_document_xml(self, call: Call, id: Id, number: DocumentNumber) -> web.Response:
         """Read an invoice or a credit note as XML (EN 16931)"""
-        xml = await asyncio.to_thread(xml_of, await self._document(call, id, number))
+        xml = await asyncio.to_thread(render_xml, await self._document(call, id, number))
         return web.Response(body=xml, content_type=_XML, charset="utf-8")
 
     async def _document(self, call: Call, order_id: int, number: int) -> DocumentBody:

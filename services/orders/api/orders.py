@@ -39,8 +39,8 @@ from services.orders.api.event_stream import EventFeed
 from services.orders.api.payments import WaitQuery
 from services.orders.checkout.placement import GuestOrderInput, OrderInput, OrderPlacement
 from services.orders.fulfilment.blocked_customers import block_keys
-from services.orders.invoices.buyers import keep_buyer
-from services.orders.invoices.issuing import summaries_of
+from services.orders.invoices.buyers import preserve_buyer
+from services.orders.invoices.issuing import read_summaries
 from services.orders.order.contacts import guest_number, network_number, read_ship_to, signed_token
 from services.orders.order.order_store import OrderStore, may_see, order_not_found
 from services.orders.payments.waiting_requests import PaymentResults
@@ -299,7 +299,7 @@ class OrderEndpoints:
         overview, events, summaries, records = await asyncio.gather(
             self._overview(call, full_order),
             self._events(call, order, query),
-            summaries_of(self._store, [id] if order.documents else [], "local"),
+            read_summaries(self._store, [id] if order.documents else [], "local"),
             self._store.get_many((item_key(line.sku) for line in order.lines), level="local"),
         )
         items = await decode_intact(self._store, records, decode_item)
@@ -592,7 +592,7 @@ class OrderEndpoints:
 
     async def _retain_buyer(self, call: Call, order_id: int) -> None:
         if (await self._orders.read_for(call.caller, order_id)).order.is_invoiced:
-            await keep_buyer(self._store, order_id)
+            await preserve_buyer(self._store, order_id)
 
     @get("/v1/orders/{id}/proof", {200: ProofBody}, access=Access.ADMIN)
     async def read_proof(self, call: Call, id: Id) -> web.Response:

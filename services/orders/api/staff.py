@@ -23,7 +23,7 @@ from services.orders.rules.actions import build_packing_slip, lines_to_pack
 from services.orders.rules.draft import Draft, FullOrder
 from services.orders.staff.notes import OrderNotes
 from services.orders.staff.search import OrderSearch, StaffQuery
-from services.orders.staff.shipping_export import csv_file, for_carrier, parcel_rows
+from services.orders.staff.shipping_export import csv_file, exportable_lines, parcel_rows
 from services.shared.api.endpoints import Access, Call, Query, get, post
 from services.shared.api.paging import Cursor
 from services.shared.api.uploads import Media
@@ -115,7 +115,7 @@ class BackOfficeEndpoints:
             page = await self._search.with_contacts(page_query, call.staff)
             if not page.is_complete:
                 raise Problem("store_unavailable", "The order index is being built. Try again in a minute")
-            orders = await self._hand_over((entry.order.id for entry in page.data), for_carrier, restore)
+            orders = await self._hand_over((entry.order.id for entry in page.data), exportable_lines, restore)
             rows += await parcel_rows(self._store, orders, restore)
             if (cursor := page.next_cursor) is None:
                 break

@@ -221,7 +221,7 @@ class Catalogue:
             raise _contended()
         self.forget(variant.sku for variant in write.product.variants)
         stored = StoredProduct(write.product, result.ranges[-1].records[0].mod_revision)
-        return await self.commit(write.then(stored), by) if write.then else stored
+        return await self.commit(write.follow_up(stored), by) if write.follow_up else stored
 
     async def change(self, prepare: Callable[[], Awaitable[ProductWrite]], by: StaffRequest | None) -> StoredProduct:
         """Commit the write that `prepare` returns, retrying on conflict.

@@ -84,7 +84,7 @@ class ProductWrite(Struct, frozen=True):
     compare: list[kvstore.Compare]
     operations: list[kvstore.Operation]
     change: Change
-    then: Callable[[StoredProduct], ProductWrite] | None = None
+    follow_up: Callable[[StoredProduct], ProductWrite] | None = None
 
 
 def product_write(
@@ -114,8 +114,8 @@ def product_write(
         _write_images(write, old, files)
         write.operations.append(EVENT_LOG.append(product_event(product, skus, is_new=old is None)))
         if len(adjustments) > _ADJUSTMENTS_WITH_PRODUCT_MAX:
-            then = partial(product_write, product, adjustments=adjustments, stock_unchanged=stock_unchanged)
-            return replace(write, change=_audit_change(old, product, ()), then=then)
+            follow_up = partial(product_write, product, adjustments=adjustments, stock_unchanged=stock_unchanged)
+            return replace(write, change=_audit_change(old, product, ()), follow_up=follow_up)
     if adjustments:
         write.compare.extend(stock_unchanged)
         write.operations.extend(adjustment_operations(*adjustments))

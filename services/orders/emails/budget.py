@@ -30,14 +30,14 @@ from services.shared.store.personal_data import personal_data
 HOUR_MS: Final = 3600_000
 UNVERIFIED_MAX: Final = 10  # enough for a guest who reorders several times
 _DAY_MS: Final = 24 * HOUR_MS
-_BY_STRANGERS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.CANCELLED, OrderEmail.EXPIRED)
+_LIMITED_KINDS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.CANCELLED, OrderEmail.EXPIRED)
 
 
-def is_counted(found: FullOrder, kind: OrderEmail) -> bool:
+def is_rate_limited(full: FullOrder, kind: OrderEmail) -> bool:
     """Return whether an attacker could have triggered this email at no cost."""
     if kind is OrderEmail.WITHDRAWAL:  # a withdrawal voids an authorised payment before its email is sent
-        return not (found.was_authorised or found.shipments)  # a free order has no payment
-    return kind in _BY_STRANGERS and not found.order.captured
+        return not (full.was_authorised or full.shipments)  # a free order has no payment
+    return kind in _LIMITED_KINDS and not full.order.captured
 
 
 class EmailBudget:
@@ -48,14 +48,14 @@ class EmailBudget:
 
     async def take(self, order: Order, email: str) -> bool:
         """Count an email about an unpaid order, and return whether it may be sent. Raises `KvError`."""
-        of_shop = b"orders/budget/emails/%d" % (now_ms() // HOUR_MS)
-        limits = {of_shop: budget_from_record(await self._store.get(BUDGET_KEY)).emails_per_hour}
+        shop_key = b"orders/budget/emails/%d" % (now_ms() // HOUR_MS)
+        limits = {shop_key: budget_from_record(await self._store.get(BUDGET_KEY)).emails_per_hour}
         if not order.is_proved:
             mailbox = await personal_data(self._store, Service.ORDERS).pseudonym(f"mailbox {inbox_of(email)}")
             limits[f"orders/mailbox/{mailbox}/{now_ms() // _DAY_MS}".encode()] = UNVERIFIED_MAX
         lease = kvstore.lease_for(_DAY_MS / 1000)
-        few = [kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.LESS, limits[key]) for key in limits]
-        result = await self._store.txn(few, [kvstore.Put(key, b"", lease=lease) for key in limits])
+        compare = [kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.LESS, limits[key]) for key in limits]
+        result = await self._store.txn(compare, [kvstore.Put(key, b"", lease=lease) for key in limits])
         if not result.succeeded:
             await raise_alert(self._store, Alarm.UNPAID_MAILS)
         return result.succeeded

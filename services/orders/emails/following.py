@@ -20,7 +20,7 @@ import structlog
 import kvstore
 from kvstore import unstable
 from services.contracts.shop import OwnerMailKind
-from services.orders.emails.owner import Unsent, collect, decode_unsent, sum_up
+from services.orders.emails.owner import Unsent, collect, decode_unsent, flush_digest
 from services.orders.records.damage import decode_intact, report_damage
 from services.orders.records.public_events import EVENT_LOG, DueEmail, parse_notifications
 from services.orders.records.settings import OWNER_KEY, UNSENT_KEY, StoredOwner
@@ -30,25 +30,25 @@ from services.shared.store.records import encode, revision_of
 from services.shared.store.sealing import DECODE_ERRORS
 from services.shared.work import jobs
 
-BATCH: Final = 16  # emails per job; larger batches save little, and a crash resends the whole batch
-SUM_UP_EVERY_S: Final = 2.0  # alerts have no event, so they are polled
+BATCH_SIZE: Final = 16  # emails per job; larger batches save little, and a crash resends the whole batch
+POLL_INTERVAL_S: Final = 2.0  # alerts have no event, so they are polled
 # The delay after a step, per email found. Above ten emails a second the delay keeps growing, so that batches fill up.
-_GATHER_S: Final = 0.1
-_GATHER_MAX_S: Final = 1.0
+_LINGER_S: Final = 0.1
+_LINGER_MAX_S: Final = 1.0
 # A few milliseconds of CPU time. A read returns at most 1 MiB, so its emails fit in one transaction.
-_RECORDS_AT_ONCE: Final = 1000
+_RECORDS_PER_STEP: Final = 1000
 
 log = structlog.get_logger("services.orders")
 
 
-class NewsFollower:
+class NotificationFollower:
     """Follows the event log. One instance per process. Owner notifications are collected only if there is a mailer."""
 
     def __init__(self, store: kvstore.Client, *, has_mailer: bool) -> None:
         self._store = store
         self._has_mailer = has_mailer
-        self._summed_up_s = float("-inf")
-        self._pause_s = _GATHER_S
+        self._last_digest_s = float("-inf")
+        self._delay_s = _LINGER_S
 
     async def keep_following(self) -> None:
         """Follow the log until the task is cancelled."""
@@ -58,13 +58,13 @@ class NewsFollower:
                 if not page.records:
                     await self._wait_for_event(page.revision)
                 elif not page.more:
-                    await asyncio.sleep(self._pause_s)
+                    await asyncio.sleep(self._delay_s)
             except kvstore.KvError as error:
                 log.warning("store unavailable, cannot enqueue emails", code=error.code)
-                await asyncio.sleep(SUM_UP_EVERY_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
             except Exception as error:  # keep running, because nothing would notice if this task died
                 log.error("failed to enqueue emails", exc_info=error)
-                await asyncio.sleep(SUM_UP_EVERY_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
     async def catch_up(self) -> None:
         """Process the log to its end. Raises `KvError`.
@@ -77,7 +77,7 @@ class NewsFollower:
     async def _wait_for_event(self, revision: int) -> None:
         with contextlib.suppress(TimeoutError):
             async with (
-                asyncio.timeout(SUM_UP_EVERY_S),
+                asyncio.timeout(POLL_INTERVAL_S),
                 self._store.watch(prefix=EVENT_LOG.prefix, from_revision=revision + 1) as changes,
             ):
                 await anext(changes)
@@ -86,36 +86,36 @@ class NewsFollower:
         """Process and return the next page of the log. Nothing is written if another process gets there first."""
         store = self._store
         owner, stored = await store.get_many((OWNER_KEY, UNSENT_KEY))
-        unsent = await self._unsent(stored)
+        unsent = await self._decode_state(stored)
         page = await self._records_after(unsent.after.encode())
-        kinds = await self._wanted_kinds(owner)
+        kinds = await self._subscribed_kinds(owner)
         emails: list[DueEmail] = []
         for record in page.records:
-            unsent.after, news = record.key.decode(), parse_notifications(record)
-            if news is None:
+            unsent.after, notifications = record.key.decode(), parse_notifications(record)
+            if notifications is None:
                 await report_damage(store, record.key)
                 continue
-            emails += news.emails
+            emails += notifications.emails
             if owner is not None and record.mod_revision >= owner.create_revision:  # ignore events from before setup
-                collect(unsent, kinds, news.for_shop)
-        self._pause_s = min(_GATHER_S * max(1, len(emails)), _GATHER_MAX_S)
-        name = unsent.after.rpartition("/")[2]
+                collect(unsent, kinds, notifications.for_shop)
+        self._delay_s = min(_LINGER_S * max(1, len(emails)), _LINGER_MAX_S)
+        position = unsent.after.rpartition("/")[2]
         writes: list[kvstore.Operation] = [
-            jobs.put(Service.ORDERS, jobs.EMAIL_BATCH_JOB, f"{name}-{at}", emails=emails[at : at + BATCH])
-            for at in range(0, len(emails), BATCH)
+            jobs.put(Service.ORDERS, jobs.EMAIL_BATCH_JOB, f"{position}-{i}", emails=emails[i : i + BATCH_SIZE])
+            for i in range(0, len(emails), BATCH_SIZE)
         ]
-        sums_up = bool(kinds) and not page.more and time.monotonic() >= self._summed_up_s + SUM_UP_EVERY_S
-        if sums_up:
-            writes += await sum_up(store, unsent, kinds)
+        is_digest_due = bool(kinds) and not page.more and time.monotonic() >= self._last_digest_s + POLL_INTERVAL_S
+        if is_digest_due:
+            writes += await flush_digest(store, unsent, kinds)
         if (value := encode(unsent)) != (stored.value if stored else encode(Unsent())):
             # Use the reserve: a full store cannot delete old events until the cursor advances.
             writes += [kvstore.Put(UNSENT_KEY, value), use_reserve(Service.ORDERS)]
-            sums_up &= (await store.txn([kvstore.unchanged(UNSENT_KEY, revision_of(stored))], writes)).succeeded
-        if sums_up:
-            self._summed_up_s = time.monotonic()
+            is_digest_due &= (await store.txn([kvstore.unchanged(UNSENT_KEY, revision_of(stored))], writes)).succeeded
+        if is_digest_due:
+            self._last_digest_s = time.monotonic()
         return page
 
-    async def _unsent(self, stored: kvstore.Record | None) -> Unsent:
+    async def _decode_state(self, stored: kvstore.Record | None) -> Unsent:
         """Return the cursor and the owner's pending notifications.
 
         If the record is damaged, resume from the revision at which it was written. Restarting from the beginning of the
@@ -123,17 +123,17 @@ class NewsFollower:
         """
         if stored is None:
             return Unsent()
-        found = await decode_intact(self._store, [stored], decode_unsent)
-        return found[0] if found else Unsent(unstable.append_key(EVENT_LOG.prefix, stored.mod_revision).decode())
+        decoded = await decode_intact(self._store, [stored], decode_unsent)
+        return decoded[0] if decoded else Unsent(unstable.append_key(EVENT_LOG.prefix, stored.mod_revision).decode())
 
     async def _records_after(self, key: bytes) -> kvstore.RangeResult:
         while True:  # retry after quarantining a stray record
             start = max(EVENT_LOG.prefix, kvstore.key_after(key))
-            page = await self._store.range(start, EVENT_LOG.end, limit=_RECORDS_AT_ONCE)
+            page = await self._store.range(start, EVENT_LOG.end, limit=_RECORDS_PER_STEP)
             if not await EVENT_LOG.quarantine_stray(self._store, page.records):
                 return page
 
-    async def _wanted_kinds(self, owner: kvstore.Record | None) -> tuple[OwnerMailKind, ...]:
+    async def _subscribed_kinds(self, owner: kvstore.Record | None) -> tuple[OwnerMailKind, ...]:
         if owner is None or not self._has_mailer:
             return ()
         try:

@@ -31,11 +31,11 @@ from services.shared.store.owners import Service
 from services.shared.store.sealing import DECODE_ERRORS
 from services.shared.work import jobs
 
-PAUSE_MS: Final = 600_000  # 144 emails a day, however many orders an attacker places
-AT_ONCE: Final = 5
-_NAMED_MAX: Final = 10  # orders per heading; the rest are visible in the back office
+INTERVAL_MS: Final = 600_000  # 144 emails a day, however many orders an attacker places
+BURST_SIZE: Final = 5
+_LISTED_MAX: Final = 10  # orders per heading; the rest are visible in the back office
 _DAY_MS: Final = 24 * 3600_000
-_PARKED: Final = "parked_jobs"  # a pseudo-alert, raised while any dead letter exists
+_DEAD_LETTERS: Final = "parked_jobs"  # a pseudo-alert, raised while any dead letter exists
 
 _ATTENTION: Final = "attention"
 # Notices in `_KINDS` get their own heading in the template. All others fall under `_HELD` or `_ATTENTION`.
@@ -73,20 +73,20 @@ class Unsent(Struct, tag_field="v", tag=1):
 decode_unsent: Final = msgspec.json.Decoder(Unsent).decode
 
 
-def collect(unsent: Unsent, kinds: Collection[OwnerMailKind], news: Iterable[tuple[int, str]]) -> None:
+def collect(unsent: Unsent, kinds: Collection[OwnerMailKind], notices: Iterable[tuple[int, str]]) -> None:
     """Add the `(order id, name)` notices that belong to one of `kinds` to `unsent`."""
-    for order_id, heading in dict.fromkeys((order_id, _heading(name)) for order_id, name in news):
+    for order_id, heading in dict.fromkeys((order_id, _heading(name)) for order_id, name in notices):
         if _KINDS[heading] in kinds and order_id not in (orders := unsent.news.setdefault(heading, Orders())).ids:
-            orders.count, orders.ids = orders.count + 1, [*orders.ids, order_id][:_NAMED_MAX]
+            orders.count, orders.ids = orders.count + 1, [*orders.ids, order_id][:_LISTED_MAX]
 
 
-async def sum_up(store: kvstore.Client, unsent: Unsent, kinds: Collection[OwnerMailKind]) -> list[kvstore.Put]:
+async def flush_digest(store: kvstore.Client, unsent: Unsent, kinds: Collection[OwnerMailKind]) -> list[kvstore.Put]:
     """Empty `unsent` and return the digest job, if there is anything to report and the rate limit allows.
 
     The caller must write both in one transaction. Raises `KvError`.
     """
     now = now_ms()
-    if unsent.rested_ms - now > (AT_ONCE - 1) * PAUSE_MS:
+    if unsent.rested_ms - now > (BURST_SIZE - 1) * INTERVAL_MS:
         return []
     raised = await _raised_alerts(store) if OwnerMailKind.ALARMS in kinds else {}
     alerts = [name for name, at_ms in raised.items() if at_ms >= unsent.told_ms.get(name, 0) + _DAY_MS]
@@ -94,7 +94,7 @@ async def sum_up(store: kvstore.Client, unsent: Unsent, kinds: Collection[OwnerM
         return []
     subject = f"{OWNER_SUMMARY}-{now}"
     job = jobs.put(Service.ORDERS, jobs.EMAIL_JOB, subject, mail=OWNER_SUMMARY, news=unsent.news, alarms=alerts)
-    unsent.news, unsent.rested_ms = {}, max(unsent.rested_ms, now) + PAUSE_MS
+    unsent.news, unsent.rested_ms = {}, max(unsent.rested_ms, now) + INTERVAL_MS
     unsent.told_ms |= dict.fromkeys(alerts, now)
     return [job]
 
@@ -110,8 +110,8 @@ async def _raised_alerts(store: kvstore.Client) -> dict[str, int]:
         raised = {alarm.value: at_ms for alarm, at_ms in (await recent_alerts(store)).items()}
     except DECODE_ERRORS:  # must not block customer emails; the auditor identifies the record
         raised = {Alarm.DAMAGED_RECORD.value: now_ms()}
-    parked = await store.range(prefix=jobs.queue_of(Service.ORDERS).parked_prefix, limit=1, keys_only=True)
-    return raised | {_PARKED: now_ms()} if parked.records else raised
+    dead_letters = await store.range(prefix=jobs.queue_of(Service.ORDERS).parked_prefix, limit=1, keys_only=True)
+    return raised | {_DEAD_LETTERS: now_ms()} if dead_letters.records else raised
 
 
 async def summary_values(store: kvstore.Client, job: unstable.Job, language: str, shop_url: str) -> dict[str, Any]:
@@ -124,15 +124,15 @@ async def summary_values(store: kvstore.Client, job: unstable.Job, language: str
         count, orders = news[name].count, []
         for order_id in news[name].ids:
             try:
-                found = await OrderStore(store).read(order_id)
+                full = await OrderStore(store).read(order_id)
             except DECODE_ERRORS:
                 await report_damage(store, order_key(order_id))
                 continue
-            if found is None or name not in map(_heading, new_shop_notices(None, found)):
+            if full is None or name not in map(_heading, new_shop_notices(None, full)):
                 count -= 1
                 continue
-            total = money_text(found.order.total, found.order.currency, language)
-            orders.append({"number": found.order.number, "total": total, "link": f"{shop_url}/staff/orders/{order_id}"})
+            total = money_text(full.order.total, full.order.currency, language)
+            orders.append({"number": full.order.number, "total": total, "link": f"{shop_url}/staff/orders/{order_id}"})
         if count:
             topics.append({"name": str(name), "count": count, "orders": orders})
     return {"alarms": job.arguments["alarms"], "topics": topics}

@@ -18,32 +18,32 @@ from services.shared.emails.mailers import Attachment
 _ATTACHED: Final = (TextName.TERMS, TextName.RETURNS, TextName.IMPRINT)
 
 
-class Papers(NamedTuple):
+class LegalInfo(NamedTuple):
     """The legal content of a confirmation. `invoicing` holds the seller details, if configured."""
 
     invoicing: Invoicing | None = None
     attachments: tuple[Attachment, ...] = ()
 
 
-class KnownPapers:
+class LegalInfoCache:
     """Caches `LegalInfo` for `FRESH_S` to avoid extra reads on each sale. One instance per process."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self._by_language: dict[str, Papers] = {}
-        self._emptied_s = float("-inf")
-        self._reading = asyncio.Lock()
+        self._by_language: dict[str, LegalInfo] = {}
+        self._cleared_s = float("-inf")
+        self._lock = asyncio.Lock()
 
-    async def recent(self, language: str) -> Papers:
+    async def recent(self, language: str) -> LegalInfo:
         """Return the legal content for a language such as `zh`. Raises `KvError`."""
-        async with self._reading:
-            if time.monotonic() - self._emptied_s >= FRESH_S:
-                self._by_language, self._emptied_s = {}, time.monotonic()
+        async with self._lock:
+            if time.monotonic() - self._cleared_s >= FRESH_S:
+                self._by_language, self._cleared_s = {}, time.monotonic()
             if language not in self._by_language:
                 settings = await self._store.get(SETTINGS_KEY)
                 texts = {name: await read_text(self._store, name, language) for name in _ATTACHED}
-                files = tuple(_attachment(name, found[0]) for name, found in texts.items() if found)
-                self._by_language[language] = Papers(decode_settings(settings.value) if settings else None, files)
+                files = tuple(_attachment(name, stored[0]) for name, stored in texts.items() if stored)
+                self._by_language[language] = LegalInfo(decode_settings(settings.value) if settings else None, files)
             return self._by_language[language]
 
 

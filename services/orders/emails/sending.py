@@ -30,11 +30,11 @@ from kvstore import Again, Park, unstable
 from kvstore.unstable import JobRun
 from services.contracts.orders import is_guest
 from services.contracts.shop import KnownShop
-from services.orders.emails.budget import HOUR_MS, EmailBudget, is_counted
-from services.orders.emails.following import BATCH
+from services.orders.emails.budget import HOUR_MS, EmailBudget, is_rate_limited
+from services.orders.emails.following import BATCH_SIZE
 from services.orders.emails.owner import summary_values
-from services.orders.emails.seller import KnownPapers
-from services.orders.emails.template_values import OWNER_SUMMARY, values_of
+from services.orders.emails.seller import LegalInfoCache
+from services.orders.emails.template_values import OWNER_SUMMARY, email_values
 from services.orders.order.contacts import confirmation_code, link_number, signed_token
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order, ShipTo, address_key, decode_order, first_events, order_key
@@ -59,9 +59,9 @@ _WITHOUT_PARTS: Final = (OrderEmail.RECEIVED, OrderEmail.PAID)
 _QUEUE: Final = jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB)
 # Per-process limits, high enough to keep the mailer's connections busy while some sends are blocked. The first counts
 # emails rather than batches, because most batches in a quiet shop contain only one.
-_BATCHED_AT_ONCE: Final = 6 * BATCH
-_JOBS_AT_ONCE: Final = 32
-REPEATED_MAX: Final = _BATCHED_AT_ONCE + _JOBS_AT_ONCE
+_EMAIL_CONCURRENCY: Final = 6 * BATCH_SIZE
+_JOB_CONCURRENCY: Final = 32
+DUPLICATES_MAX: Final = _EMAIL_CONCURRENCY + _JOB_CONCURRENCY
 
 log = structlog.get_logger("services.orders")
 
@@ -69,35 +69,35 @@ log = structlog.get_logger("services.orders")
 class OrderEmails:
     """Handles the jobs on the email queue. One instance per process."""
 
-    def __init__(self, store: kvstore.Client, mailer: Mailer, templates: Templates, known: KnownShop) -> None:
+    def __init__(self, store: kvstore.Client, mailer: Mailer, templates: Templates, shop: KnownShop) -> None:
         self._store = store
         self._orders = OrderStore(store)
         self._personal = personal_data(store, Service.ORDERS)
         self._mailer = mailer
         self._templates = templates
-        self._known = known
-        self._papers = KnownPapers(store)
+        self._shop = shop
+        self._legal = LegalInfoCache(store)
         self._budget = EmailBudget(store)
-        self._places = asyncio.Semaphore(_BATCHED_AT_ONCE)
-        self._taking_places = asyncio.Lock()  # batches that each hold only some of their slots could deadlock
-        handlers = {jobs.EMAIL_BATCH_JOB: self._handle_batch, jobs.EMAIL_JOB: self._handle_one}
-        self.worker = Worker(store, _QUEUE, handlers, at_once=_JOBS_AT_ONCE)
+        self._slots = asyncio.Semaphore(_EMAIL_CONCURRENCY)
+        self._acquire_lock = asyncio.Lock()  # batches that each hold only some of their slots could deadlock
+        handlers = {jobs.EMAIL_BATCH_JOB: self._handle_batch, jobs.EMAIL_JOB: self._handle_single}
+        self.worker = Worker(store, _QUEUE, handlers, at_once=_JOB_CONCURRENCY)
 
     async def _handle_batch(self, run: JobRun) -> None:
-        emails = [job_of(one) for one in convert(run.job.arguments["emails"], list[DueEmail])]
+        emails = [email_job(email) for email in convert(run.job.arguments["emails"], list[DueEmail])]
         # Split the batch, so that one email that crashes the process cannot keep resending the rest.
         if run.job.attempt:
             await run.finish(success=[_QUEUE.write(job) for job in emails])
             return
-        async with AsyncExitStack() as places:
-            async with self._taking_places:
-                for _ in emails[:BATCH]:
-                    await places.enter_async_context(self._places)
-            records = await self._store.get_many([key for job in emails for key in _keys_of(job)])
-            left = await asyncio.gather(*map(self._try_first, emails, records[::2], records[1::2]))
-            await _finish_batch(run, [write for writes in left for write in writes])
+        async with AsyncExitStack() as stack:
+            async with self._acquire_lock:
+                for _ in emails[:BATCH_SIZE]:
+                    await stack.enter_async_context(self._slots)
+            records = await self._store.get_many([key for job in emails for key in _record_keys(job)])
+            results = await asyncio.gather(*map(self._first_attempt, emails, records[::2], records[1::2]))
+            await _finish_batch(run, [write for writes in results for write in writes])
 
-    async def _try_first(
+    async def _first_attempt(
         self, job: unstable.Job, record: kvstore.Record | None, address: kvstore.Record | None
     ) -> list[kvstore.Operation]:
         """Try to send a batched email. Return the write for its retry job or dead letter, if it needs one."""
@@ -111,18 +111,18 @@ class OrderEmails:
             log.warning("email postponed", email_id=job.subject, why=type(error).__name__)
             return [_QUEUE.write(job)]
         if isinstance(failure, Park):
-            dead = unstable.ParkedJob(job, failure.code, failure.detail, now_ms())
-            return [kvstore.Put(_QUEUE.parked_key(job.kind, job.subject), encode(dead))]
+            dead_letter = unstable.ParkedJob(job, failure.code, failure.detail, now_ms())
+            return [kvstore.Put(_QUEUE.parked_key(job.kind, job.subject), encode(dead_letter))]
         due_ms = now_ms() + int(1000 * _QUEUE.pause_s(0))
         return [_QUEUE.write(replace(job, due_ms=due_ms, attempt=1, code=failure.code))]
 
-    async def _handle_one(self, run: JobRun) -> None:
+    async def _handle_single(self, run: JobRun) -> None:
         job = run.job
         try:
             if job.arguments["mail"] == OWNER_SUMMARY:
                 writes = await self._send_summary(job)
             else:
-                writes = await self._send(job, *await self._store.get_many(_keys_of(job)))
+                writes = await self._send(job, *await self._store.get_many(_record_keys(job)))
         except (NotSent, OSError) as error:
             raise _failure(job, error) from None
         await run.finish(success=writes)
@@ -141,42 +141,42 @@ class OrderEmails:
         order = decode_order(record.value)
         if order.is_email_wrong:
             return []
-        is_usual_sale = order.awaits_initial_payment or (order.paid_ms and order.events == len(first_events(order)))
-        restore = Restore() if is_usual_sale and not order.withdrawn_links else await read_restore(self._store)
+        is_plain_sale = order.awaits_initial_payment or (order.paid_ms and order.events == len(first_events(order)))
+        restore = Restore() if is_plain_sale and not order.withdrawn_links else await read_restore(self._store)
         # After a restore, the order may already be paid, or an erasure or address correction may still await replay.
         if restore.is_in_doubt(order_id):
             return [
                 jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + RESTORE_RETRY_MS, **job.arguments)
             ]
         order = replace(order, withdrawn_links=link_number(order, restore))
-        found = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
-        found = found or full_order(order, record.mod_revision, {}, address.value)
+        full = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
+        full = full or full_order(order, record.mod_revision, {}, address.value)
         notice = Notice(kind, job.arguments["number"], job.arguments.get("detail", ""))
-        has_ended = "waited" in job.arguments and is_counted(found, kind) and not order.is_unpaid
-        if has_ended or is_outdated(found, notice):
+        has_ended = "waited" in job.arguments and is_rate_limited(full, kind) and not order.is_unpaid
+        if has_ended or is_outdated(full, notice):
             return []
         # Retries are exempt, or a mail server outage would exhaust the budget. Staff messages to a verified address are
         # exempt because an attacker cannot trigger them.
-        is_free = job.attempt or ("message" in job.arguments and order.is_proved) or not is_counted(found, kind)
-        if not (is_free or await self._budget.take(order, contact.email)):
+        is_exempt = job.attempt or ("message" in job.arguments and order.is_proved) or not is_rate_limited(full, kind)
+        if not (is_exempt or await self._budget.take(order, contact.email)):
             due_ms = (now_ms() // HOUR_MS + 1) * HOUR_MS
-            later = jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=due_ms, **{**job.arguments, "waited": True})
-            return [later] if order.is_unpaid else []
+            retry = jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=due_ms, **{**job.arguments, "waited": True})
+            return [retry] if order.is_unpaid else []
         language, link = contact.language.replace("_", "-"), await self._link(order)
         if kind is OrderEmail.SHIPPED:
-            parcel = found.shipments[notice.number]
+            parcel = full.shipments[notice.number]
             carrier, tracking = [await decrypt_text(self._store, text) for text in (parcel.carrier, parcel.tracking)]
-            found = replace(found, shipments={parcel.number: replace(parcel, carrier=carrier, tracking=tracking)})
-        papers = await self._papers.recent(written := self._templates.language_of(language))
-        language = language if language.partition("-")[0] == written else written
-        values = values_of(found, notice, language, link, contact, papers, job.arguments.get("message", ""))
+            full = replace(full, shipments={parcel.number: replace(parcel, carrier=carrier, tracking=tracking)})
+        legal = await self._legal.recent(email_language := self._templates.language_of(language))
+        language = language if language.partition("-")[0] == email_language else email_language
+        values = email_values(full, notice, language, link, contact, legal, job.arguments.get("message", ""))
         if values.get("message"):
             message = await decrypt_text(self._store, values["message"])
             values["message"] = "" if message in SYSTEM_REASONS else message
         if kind is OrderEmail.WITHDRAWAL:
             values |= {name: await decrypt_text(self._store, values[name]) for name in ("name", "email", "items")}
             values["email"] = values["email"] or contact.email
-        files = papers.attachments if kind in CONFIRMATIONS else ()
+        files = legal.attachments if kind in CONFIRMATIONS else ()
         await self._deliver(job.subject, kind, contact.email, language, values, files)
         return []
 
@@ -192,10 +192,10 @@ class OrderEmails:
     async def _deliver(
         self, id_: str, kind: str, to: str, language: str, values: dict[str, Any], files: tuple[Attachment, ...] = ()
     ) -> None:
-        of_shop = (await self._known.recent()).in_emails(self._templates.shop_url)
-        message = self._templates.write(id_, kind, to, language, values | of_shop)
-        translated = partial(self._templates.overlay.translated, self._templates.language_of(language))
-        files = tuple(Attachment(_file_name(one.name, translated), one.text) for one in files)
+        shop_values = (await self._shop.recent()).in_emails(self._templates.shop_url)
+        message = self._templates.write(id_, kind, to, language, values | shop_values)
+        translate = partial(self._templates.overlay.translated, self._templates.language_of(language))
+        files = tuple(Attachment(_file_name(file.name, translate), file.text) for file in files)
         await self._mailer.send(replace(message, attachments=files))
 
     async def _contact(self, address: kvstore.Record | None) -> ShipTo | None:
@@ -212,7 +212,7 @@ class OrderEmails:
         return f"{self._templates.shop_url}/orders/{order.id}?{urlencode(query)}".removesuffix("?")
 
 
-def job_of(email: DueEmail) -> unstable.Job:
+def email_job(email: DueEmail) -> unstable.Job:
     """Build the individual job for an email."""
     # The job subject determines the Message-ID, which mailboxes use to drop duplicates.
     subject, now = f"{email.order_id}-{email.version}-{email.kind}-{email.number}", now_ms()
@@ -235,7 +235,7 @@ async def _finish_batch(run: JobRun, writes: list[kvstore.Operation]) -> None:
             await asyncio.sleep(RESTART_DELAY_S)
 
 
-def _keys_of(job: unstable.Job) -> tuple[bytes, bytes]:
+def _record_keys(job: unstable.Job) -> tuple[bytes, bytes]:
     return order_key(job.arguments["order"]), address_key(job.arguments["order"])
 
 
@@ -244,7 +244,7 @@ def _failure(job: unstable.Job, error: NotSent | OSError) -> Again | Park:
     return job_failure(error)
 
 
-def _file_name(name: str, translated: Callable[[str], str]) -> str:
+def _file_name(name: str, translate: Callable[[str], str]) -> str:
     """Translate an attachment's file name. The message catalogues contain only the `.txt` names."""
     stem, _, suffix = name.rpartition(".")
-    return f"{translated(f'{stem}.txt').removesuffix('.txt')}.{suffix}"
+    return f"{translate(f'{stem}.txt').removesuffix('.txt')}.{suffix}"

@@ -18,7 +18,7 @@ from services.contracts.prices import PriceMode, rate_text
 from services.contracts.shipping import tracking_link
 from services.contracts.states import ReturnState, ShipmentState
 from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
-from services.orders.emails.seller import Papers
+from services.orders.emails.seller import LegalInfo
 from services.orders.rules.bodies import withdrawal_body
 from services.orders.rules.draft import FullOrder
 from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail
@@ -28,7 +28,7 @@ OWNER_SUMMARY: Final = "owner-summary"
 TEST_EMAIL: Final = "test"
 _LINK: Final = re.compile(r"://|@|\w[.\u3002\uff0e\uff61][^\W\d]{2}|\d(\.\d+){3}")  # IDNA allows four kinds of dot
 
-_OF_ORDER: Final = {
+_ORDER: Final = {
     "number": "1234",
     "link": "https://shop.example/",
     "lines": [{"name": "Lamp", "quantity": 1, "price": "€10.00"}],
@@ -42,7 +42,7 @@ _OF_ORDER: Final = {
 }
 _SELLER: Final = {"seller": ["Lamps Ltd", "1 High Street", "Leeds", "United Kingdom"], "vat_id": "GB123456789"}
 _CONFIRMATION: Final = {
-    **_OF_ORDER,
+    **_ORDER,
     "address": ["Ada Lovelace", "12 Bell Yard", "London", "United Kingdom"],
     **_SELLER,
     "has_terms": True,
@@ -60,29 +60,29 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     OrderEmail.PAYMENT_DUE: {
         **_CONFIRMATION, "instructions": "IBAN DE00 1234", "pay_by": _PAY_BY, "is_unreserved": True,
     },
-    OrderEmail.PAY_AGAIN: {**_OF_ORDER, "pay_by": _PAY_BY},
+    OrderEmail.PAY_AGAIN: {**_ORDER, "pay_by": _PAY_BY},
     OrderEmail.PAID: {**_CONFIRMATION, "document_link": _DOCUMENT},
     OrderEmail.SHIPPED: {
-        **_OF_ORDER, "parcel": _GOODS, "carrier": "DHL", "tracking": "1", "tracking_link": "https://carrier.example/1",
+        **_ORDER, "parcel": _GOODS, "carrier": "DHL", "tracking": "1", "tracking_link": "https://carrier.example/1",
     },
-    OrderEmail.PARCEL_FAILED: {**_OF_ORDER, "goods": _GOODS, "came_back": False},
+    OrderEmail.PARCEL_FAILED: {**_ORDER, "goods": _GOODS, "came_back": False},
     OrderEmail.LINES_CANCELLED: {
-        **_OF_ORDER, "goods": _GOODS, "has_paid": True, "is_disputed": False, "message": _MESSAGE,
+        **_ORDER, "goods": _GOODS, "has_paid": True, "is_disputed": False, "message": _MESSAGE,
     },
     OrderEmail.CANCELLED: {
-        **_OF_ORDER, "has_paid": False, "is_disputed": False, "is_sold_out": False, "message": _MESSAGE,
+        **_ORDER, "has_paid": False, "is_disputed": False, "is_sold_out": False, "message": _MESSAGE,
     },
-    OrderEmail.EXPIRED: {**_OF_ORDER, "has_paid": False},
-    OrderEmail.NEW_LINK: _OF_ORDER,
-    OrderEmail.RETURN: {**_OF_ORDER, **_SELLER, "goods": _GOODS, "state": "approved", "message": _MESSAGE},
-    OrderEmail.INVOICE_REISSUED: {**_OF_ORDER, "document_link": _DOCUMENT},
+    OrderEmail.EXPIRED: {**_ORDER, "has_paid": False},
+    OrderEmail.NEW_LINK: _ORDER,
+    OrderEmail.RETURN: {**_ORDER, **_SELLER, "goods": _GOODS, "state": "approved", "message": _MESSAGE},
+    OrderEmail.INVOICE_REISSUED: {**_ORDER, "document_link": _DOCUMENT},
     OrderEmail.REFUNDED: {
-        **_OF_ORDER, "amount": "€5.00", "is_credit": False, "message": _MESSAGE, "document_link": _DOCUMENT,
+        **_ORDER, "amount": "€5.00", "is_credit": False, "message": _MESSAGE, "document_link": _DOCUMENT,
     },
-    OrderEmail.REFUND_FAILED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False, "is_owed": True},
-    OrderEmail.REFUND_WITHDRAWN: {**_OF_ORDER, "amount": "€5.00", "message": _MESSAGE},
+    OrderEmail.REFUND_FAILED: {**_ORDER, "amount": "€5.00", "is_credit": False, "is_owed": True},
+    OrderEmail.REFUND_WITHDRAWN: {**_ORDER, "amount": "€5.00", "message": _MESSAGE},
     OrderEmail.WITHDRAWAL: {
-        **_OF_ORDER, "goods": _GOODS, "name": "Ada Lovelace", "email": "ada@example.com", "items": "", "message": "",
+        **_ORDER, "goods": _GOODS, "name": "Ada Lovelace", "email": "ada@example.com", "items": "", "message": "",
         "received_at": _PAY_BY, "is_partial": True, "is_unconfirmed": True,
     },
     TEST_EMAIL: {},
@@ -95,15 +95,15 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
 }  # fmt: skip
 
 
-def values_of(
-    found: FullOrder, notice: Notice, language: str, link: str, ship_to: PostalAddress, papers: Papers, message: str
+def email_values(
+    full: FullOrder, notice: Notice, language: str, link: str, ship_to: PostalAddress, legal: LegalInfo, message: str
 ) -> dict[str, Any]:
     """Return the template values for an email (see `EXAMPLES`).
 
     `link` is the order's URL, and `message` comes from the job. The returned `message` and withdrawal fields are still
     encrypted.
     """
-    order, frozen, (kind, number, _) = found.order, found.order.quote, notice
+    order, quote, (kind, number, _) = full.order, full.order.quote, notice
 
     def money(amount: int) -> str:
         return money_text(amount, order.currency, language)
@@ -111,15 +111,15 @@ def values_of(
     def percent(rate: int) -> str:
         return rate_text(rate).replace(".", numbers.get_decimal_symbol(_locale(language)))
 
-    def moment(at_ms: int) -> str:
-        zone = shop_zone(papers.invoicing.time_zone if papers.invoicing else "UTC")
-        return _deadline(datetime.fromtimestamp(at_ms // 1000, zone), _locale(language))
+    def local_time(at_ms: int) -> str:
+        zone = shop_zone(legal.invoicing.time_zone if legal.invoicing else "UTC")
+        return _format_datetime(datetime.fromtimestamp(at_ms // 1000, zone), _locale(language))
 
     def goods(items: Iterable[LineItem]) -> list[dict[str, Any]]:
         names = {line.sku: line.name for line in order.lines}
-        return [{"name": names[one.sku], "quantity": one.quantity} for one in items]
+        return [{"name": names[item.sku], "quantity": item.quantity} for item in items]
 
-    method = frozen.shipping_method
+    method = quote.shipping_method
     values: dict[str, Any] = {
         "number": order.number,
         "link": link,
@@ -127,29 +127,31 @@ def values_of(
             {"name": line.name, "quantity": line.quantity, "price": money(line.unit_price * line.quantity)}
             for line in order.lines
         ],
-        "discount": money(frozen.discount) if frozen.discount else "",
-        "shipping": money(frozen.shipping_price) if frozen.shipping_price else "",
+        "discount": money(quote.discount) if quote.discount else "",
+        "shipping": money(quote.shipping_price) if quote.shipping_price else "",
         "shipping_method": method and {"name": method.name, "days": method.days, "details": method.details},
-        "is_pickup": frozen.is_pickup,
-        "taxes": [{"rate": percent(one.rate), "amount": money(one.tax)} for one in frozen.by_rate if one.tax],
-        "is_tax_included": frozen.prices is PriceMode.GROSS,
+        "is_pickup": quote.is_pickup,
+        "taxes": [{"rate": percent(part.rate), "amount": money(part.tax)} for part in quote.by_rate if part.tax],
+        "is_tax_included": quote.prices is PriceMode.GROSS,
         "total": money(order.total),
     }
     if kind in CONFIRMATIONS:
         # Omit an untrusted address, which would let an attacker send arbitrary text to any mailbox for free.
-        address = _lines(ship_to, language)
+        address = _format_address(ship_to, language)
         is_harmless = kind is OrderEmail.PAID and not any(map(_LINK.search, address))
         values["address"] = address if order.is_proved or is_harmless else []
-        values["has_terms"] = bool(papers.attachments)
+        values["has_terms"] = bool(legal.attachments)
     if kind in (*CONFIRMATIONS, OrderEmail.RETURN):
-        seller = papers.invoicing.seller if papers.invoicing else None
-        values["seller"], values["vat_id"] = (_lines(seller.address, language), seller.vat_id) if seller else ([], "")
+        seller = legal.invoicing.seller if legal.invoicing else None
+        values["seller"], values["vat_id"] = (
+            (_format_address(seller.address, language), seller.vat_id) if seller else ([], "")
+        )
     if kind in (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.PAY_AGAIN):
-        values["pay_by"] = moment(order.expires_ms)
+        values["pay_by"] = local_time(order.expires_ms)
     if kind in (OrderEmail.PAID, OrderEmail.INVOICE_REISSUED, OrderEmail.REFUNDED):
         # The document is numbered asynchronously, so link to a page that looks it up on demand.
         page, _, token = link.partition("?")
-        grant = number and (found.refunds[number].grant or found.order.grants)  # the newest, for a dashboard refund
+        grant = number and (full.refunds[number].grant or full.order.grants)  # the newest, for a dashboard refund
         query = "&".join(filter(None, [f"refund={grant}" if grant else "", token]))
         values["document_link"] = f"{page}/documents?{query}".removesuffix("?") if order.is_invoiced else ""
     match kind:
@@ -158,10 +160,10 @@ def values_of(
             values["is_unreserved"] = order.is_unreserved
             values["needs_confirmation"] = False  # still used by templates written for 2.0.0
         case OrderEmail.PAYMENT_DUE:
-            values["instructions"] = found.payments[number].instructions
+            values["instructions"] = full.payments[number].instructions
             values["is_unreserved"] = order.is_unreserved
         case OrderEmail.SHIPPED:
-            parcel = found.shipments[number]
+            parcel = full.shipments[number]
             values |= {
                 "parcel": goods(parcel.lines or parcel.replacements),
                 "carrier": parcel.carrier,
@@ -169,7 +171,7 @@ def values_of(
             }
             values["tracking_link"] = tracking_link(parcel.carrier, parcel.tracking)
         case OrderEmail.PARCEL_FAILED:
-            parcel = found.shipments[number]
+            parcel = full.shipments[number]
             values["goods"] = goods(parcel.missing if notice.detail else parcel.goods or parcel.replacements)
             values["came_back"] = parcel.state is ShipmentState.RETURNED_TO_SENDER
         case OrderEmail.LINES_CANCELLED:
@@ -177,45 +179,51 @@ def values_of(
             values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
         case OrderEmail.CANCELLED:
             values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
-            has_money_come = any(
-                one.authorised and one.flow is not PaymentFlow.ON_DELIVERY for one in found.payments.values()
+            was_authorised = any(
+                payment.authorised and payment.flow is not PaymentFlow.ON_DELIVERY for payment in full.payments.values()
             )
-            values["is_sold_out"] = order.is_unreserved and order.is_cancelled_by_shop and has_money_come
+            values["is_sold_out"] = order.is_unreserved and order.is_cancelled_by_shop and was_authorised
         case OrderEmail.EXPIRED:
             values["has_paid"] = order.captured > 0
         case OrderEmail.RETURN:
-            one = found.returns[number]
-            is_received = one.state in (ReturnState.PARTIALLY_RECEIVED, ReturnState.RECEIVED)
-            values["goods"] = goods(one.received if is_received else one.awaited_lines)
-            values |= {"state": one.state.value, "message": one.note}
+            return_ = full.returns[number]
+            is_received = return_.state in (ReturnState.PARTIALLY_RECEIVED, ReturnState.RECEIVED)
+            values["goods"] = goods(return_.received if is_received else return_.awaited_lines)
+            values |= {"state": return_.state.value, "message": return_.note}
         case OrderEmail.WITHDRAWAL:
-            sent = order.withdrawals[number - 1]
+            withdrawal = order.withdrawals[number - 1]
             # Order numbers are guessable, so knowing one must not be enough to send text to the customer.
-            is_trusted = order.is_proved and sent.source is not WithdrawalSource.NUMBER
-            values |= {name: getattr(sent, name) if is_trusted else "" for name in ("name", "email", "items")}
-            values |= {"goods": goods(withdrawal_body(sent, order).lines), "received_at": moment(sent.received_ms)}
-            values |= {"is_partial": bool(sent.items), "is_unconfirmed": sent.state is WithdrawalState.UNCONFIRMED}
-            values["message"] = sent.note if notice.detail else ""
+            is_trusted = order.is_proved and withdrawal.source is not WithdrawalSource.NUMBER
+            values |= {name: getattr(withdrawal, name) if is_trusted else "" for name in ("name", "email", "items")}
+            values |= {
+                "goods": goods(withdrawal_body(withdrawal, order).lines),
+                "received_at": local_time(withdrawal.received_ms),
+            }
+            values |= {
+                "is_partial": bool(withdrawal.items),
+                "is_unconfirmed": withdrawal.state is WithdrawalState.UNCONFIRMED,
+            }
+            values["message"] = withdrawal.note if notice.detail else ""
         case OrderEmail.REFUND_WITHDRAWN:
-            values |= {"amount": money(found.grants[number].amount), "message": found.grants[number].note}
+            values |= {"amount": money(full.grants[number].amount), "message": full.grants[number].note}
         case OrderEmail.REFUNDED | OrderEmail.REFUND_FAILED:
-            refund = found.refunds[number]
+            refund = full.refunds[number]
             values["amount"] = money(refund.amount)
-            values["is_credit"] = refund.to_credit or found.payments[refund.attempt].flow is PaymentFlow.ACCOUNT
+            values["is_credit"] = refund.to_credit or full.payments[refund.attempt].flow is PaymentFlow.ACCOUNT
             if kind is OrderEmail.REFUNDED:
-                is_of_staff = refund.grant and found.grants[refund.grant].origin is GrantOrigin.STAFF
-                values["message"] = refund.reason if is_of_staff else ""
+                is_from_staff = refund.grant and full.grants[refund.grant].origin is GrantOrigin.STAFF
+                values["message"] = refund.reason if is_from_staff else ""
             else:  # a refund issued in the provider's dashboard may not correspond to a debt
                 values["is_owed"] = order.outstanding >= refund.amount
     return values
 
 
-def _deadline(moment: datetime, locale: Locale) -> str:
+def _format_datetime(moment: datetime, locale: Locale) -> str:
     day, time = dates.format_date(moment, locale=locale), dates.format_time(moment, "short", locale=locale)
     return f"{day} {time} ({dates.get_timezone_name(moment, locale=locale)})"
 
 
-def _lines(address: PostalAddress, language: str) -> list[str]:
+def _format_address(address: PostalAddress, language: str) -> list[str]:
     return address_lines(address, _country(address.country, language), is_latin=not language.startswith("zh"))
 
 

@@ -20,24 +20,24 @@ from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, revision_of
 from services.shared.store.sealing import Unreadable
 
-_NOBODY: Final = Buyer(*[""] * len(Buyer.__struct_fields__))  # stops a later address from appearing on old documents
+_NO_BUYER: Final = Buyer(*[""] * len(Buyer.__struct_fields__))  # stops a later address from appearing on old documents
 
 log = structlog.get_logger("services.orders")
 
 
 async def read_buyer(store: kvstore.Client, order_id: int, edition: int) -> PostalAddress | None:
     """Return the buyer for this edition of an order's documents, or None if it is missing or erased."""
-    kept, address = await store.get_many((buyer_key(order_id, edition), address_key(order_id)))
+    preserved, address = await store.get_many((buyer_key(order_id, edition), address_key(order_id)))
     personal = personal_data(store, Service.ORDERS)
-    if kept is not None:
-        buyer = await personal.decode(Buyer, kept.value)
-        return None if buyer == _NOBODY else body_of(PostalAddress, buyer)
+    if preserved is not None:
+        buyer = await personal.decode(Buyer, preserved.value)
+        return None if buyer == _NO_BUYER else body_of(PostalAddress, buyer)
     return body_of(PostalAddress, Buyer.of(await personal.decode(ShipTo, address.value))) if address else None
 
 
-async def keep_buyer(store: kvstore.Client, order_id: int) -> None:
+async def preserve_buyer(store: kvstore.Client, order_id: int) -> None:
     """Copy an invoiced order's buyer into a separate record, unless that record already exists."""
-    personal, key, buyer = personal_data(store, Service.ORDERS), buyer_key(order_id), _NOBODY
+    personal, key, buyer = personal_data(store, Service.ORDERS), buyer_key(order_id), _NO_BUYER
     address = await store.get(address_key(order_id))
     if address is not None:
         try:

@@ -17,7 +17,7 @@ from services.shared.store.ids import timestamp
 from services.shared.time_zone import shop_zone
 
 
-def document_of(
+def build_document(
     cause: Cause,
     counter: Counter,
     settings: Invoicing,
@@ -31,27 +31,30 @@ def document_of(
     `grant` is the grant that the cause refers to, `earlier` lists the order's previous documents oldest first, and
     `shipped_ms` is the time of its first shipment, or 0.
     """
-    cancelled_at = max((one.number for one in earlier if one.kind is DocumentKind.CANCELLATION), default=0)
-    invoices = [one for one in earlier if one.kind is DocumentKind.INVOICE and one.number > cancelled_at]
-    named: Sequence[Summary] = ()
+    last_cancellation = max((doc.number for doc in earlier if doc.kind is DocumentKind.CANCELLATION), default=0)
+    invoices = [doc for doc in earlier if doc.kind is DocumentKind.INVOICE and doc.number > last_cancellation]
+    references: Sequence[Summary] = ()
     sold_on = None
     if cause.kind is DocumentKind.INVOICE:
-        lines = _sold(cause, order, invoices)
+        lines = _invoice_lines(cause, order, invoices)
         if cause.edition:  # a reissue
-            named, sold_on = [one for one in earlier if one.kind is DocumentKind.INVOICE][-1:], earlier[0].issued_on
+            references, sold_on = (
+                [doc for doc in earlier if doc.kind is DocumentKind.INVOICE][-1:],
+                earlier[0].issued_on,
+            )
     elif cause.kind is DocumentKind.CANCELLATION:
-        lines, named = _goods(cause, order), invoices
-        if by_rate(line.amount for line in lines) != _sum_of(invoices):  # the invoices covered partial payments
-            lines = _amounts(_sum_of(invoices))
+        lines, references = _charged_lines(cause, order), invoices
+        if by_rate(line.amount for line in lines) != _balance(invoices):  # the invoices covered partial payments
+            lines = _amount_lines(_balance(invoices))
     elif cause.kind is DocumentKind.CREDIT_NOTE:
         # A grant's tax split assumes full payment. After a partial payment, less tax has been invoiced.
-        left = _sum_of([one for one in earlier if one.kind.is_for_customer])
-        is_enough = sum(one.gross for one in left) >= cause.amount  # otherwise the same change adds a correction
-        parts = allocate_by_rate(left, cause.amount, cause.by_rate) if is_enough else cause.by_rate
-        lines, named = _amounts(parts), invoices
+        balance = _balance([doc for doc in earlier if doc.kind.is_for_customer])
+        is_covered = sum(part.gross for part in balance) >= cause.amount  # otherwise the same change adds a correction
+        parts = allocate_by_rate(balance, cause.amount, cause.by_rate) if is_covered else cause.by_rate
+        lines, references = _amount_lines(parts), invoices
     elif cause.kind is DocumentKind.CORRECTION:
-        named = [one for one in earlier if one.refund == cause.refund][-1:]
-        lines = _amounts(named[0].by_rate)
+        references = [doc for doc in earlier if doc.refund == cause.refund][-1:]
+        lines = _amount_lines(references[0].by_rate)
     else:
         lines = [DocumentLine(LineKind.AMOUNT, Taxed(0, cause.amount, 0, cause.amount))]
     assert sum(line.amount.gross for line in lines) == cause.amount, (cause, lines)
@@ -60,7 +63,7 @@ def document_of(
         number=counter.number,
         kind=cause.kind,
         issued_at=timestamp(counter.issued_ms),
-        issued_on=_day(counter.issued_ms, settings),
+        issued_on=_local_date(counter.issued_ms, settings),
         order_id=order.id,
         currency=order.currency,
         total=cause.amount,
@@ -70,11 +73,11 @@ def document_of(
         provider=cause.provider,
         charge=cause.charge,
         refund=cause.refund,
-        refers_to=Reference(named[0].number, named[0].issued_on) if named else None,
+        refers_to=Reference(references[0].number, references[0].issued_on) if references else None,
     )
     delivered_on = None
     if cause.kind is DocumentKind.INVOICE and settings.seller.address.country in EU_COUNTRIES:
-        delivered_on = _day(shipped_ms, settings) if shipped_ms else sold_on or summary.issued_on
+        delivered_on = _local_date(shipped_ms, settings) if shipped_ms else sold_on or summary.issued_on
     refunded = _refunded_goods(grant, order), grant is not None and bool(grant.shipping)
     return StoredDocument(
         summary,
@@ -91,52 +94,56 @@ def document_of(
     )
 
 
-def _day(at_ms: int, settings: Invoicing) -> date:
+def _local_date(at_ms: int, settings: Invoicing) -> date:
     return datetime.fromtimestamp(at_ms // 1000, shop_zone(settings.time_zone)).date()
 
 
-def _sold(cause: Cause, order: Order, invoices: Sequence[Summary]) -> list[DocumentLine]:
+def _invoice_lines(cause: Cause, order: Order, invoices: Sequence[Summary]) -> list[DocumentLine]:
     """Return an invoice's lines: the goods for a full payment, or else the amount split over the uninvoiced rates."""
-    lines = _goods(cause, order)
+    lines = _charged_lines(cause, order)
     charged = by_rate(line.amount for line in lines)
-    if sum(one.gross for one in charged) == cause.amount:
+    if sum(part.gross for part in charged) == cause.amount:
         return lines
-    left = subtract_by_rate(charged, _sum_of(invoices))
-    if sum(one.gross for one in left) < cause.amount:  # a repeat payment, or the provider overcharged
-        times = cause.amount // order.total + 1
-        left = by_rate(
-            Taxed(one.rate, one.net * times, one.tax * times, one.gross * times) for one in order.quote.by_rate
+    uninvoiced = subtract_by_rate(charged, _balance(invoices))
+    if sum(part.gross for part in uninvoiced) < cause.amount:  # a repeat payment, or the provider overcharged
+        factor = cause.amount // order.total + 1
+        uninvoiced = by_rate(
+            Taxed(part.rate, part.net * factor, part.tax * factor, part.gross * factor) for part in order.quote.by_rate
         )
-    return _amounts(allocate_by_rate(left, cause.amount))
+    return _amount_lines(allocate_by_rate(uninvoiced, cause.amount))
 
 
-def _goods(cause: Cause, order: Order) -> list[DocumentLine]:
+def _charged_lines(cause: Cause, order: Order) -> list[DocumentLine]:
     """Return the lines for charged goods and shipping.
 
     Units that were cancelled too late to avoid the charge are included, because their refund gets a credit note.
     """
-    lines, none = [], [0] * len(order.lines)
-    for line, cancelled, uncharged in zip(order.lines, cause.cancelled or none, cause.uncharged or none, strict=True):
-        gone = bisect_right(range(1, cancelled + 1), uncharged, key=partial(first_units, line))
-        if gone < line.quantity:
+    lines, zeros = [], [0] * len(order.lines)
+    for line, cancelled, uncharged in zip(order.lines, cause.cancelled or zeros, cause.uncharged or zeros, strict=True):
+        uncharged_units = bisect_right(range(1, cancelled + 1), uncharged, key=partial(first_units, line))
+        if uncharged_units < line.quantity:
             amount = part_of(whole_line(line), uncharged, line.total - uncharged)
-            price = (0, 0) if gone or uncharged else (line.unit_price, line.discount)
-            lines.append(DocumentLine(LineKind.GOODS, amount, line.quantity - gone, line.sku, line.name, *price))
-    return [*lines, *(DocumentLine(LineKind.SHIPPING, one) for one in order.quote.shipping)]
+            price = (0, 0) if uncharged_units or uncharged else (line.unit_price, line.discount)
+            lines.append(
+                DocumentLine(LineKind.GOODS, amount, line.quantity - uncharged_units, line.sku, line.name, *price)
+            )
+    return [*lines, *(DocumentLine(LineKind.SHIPPING, part) for part in order.quote.shipping)]
 
 
-def _sum_of(documents: Sequence[Summary]) -> tuple[Taxed, ...]:
+def _balance(documents: Sequence[Summary]) -> tuple[Taxed, ...]:
     """Return the documents' combined effect on sales, by tax rate."""
-    added, taken = ([part for one in documents if one.kind.sign == sign for part in one.by_rate] for sign in (1, -1))
-    return subtract_by_rate(added, taken)
+    debits, credits_ = (
+        [part for doc in documents if doc.kind.sign == sign for part in doc.by_rate] for sign in (1, -1)
+    )
+    return subtract_by_rate(debits, credits_)
 
 
-def _amounts(parts: Sequence[Taxed]) -> list[DocumentLine]:
-    return [DocumentLine(LineKind.AMOUNT, one) for one in parts if one.gross]
+def _amount_lines(parts: Sequence[Taxed]) -> list[DocumentLine]:
+    return [DocumentLine(LineKind.AMOUNT, part) for part in parts if part.gross]
 
 
 def _refunded_goods(grant: Grant | None, order: Order) -> tuple[str, ...]:
     if grant is None:
         return ()
     names = {line.sku: line.name for line in order.lines}
-    return tuple(f"{one.quantity} × {names[one.sku]}" if one.quantity else names[one.sku] for one in grant.lines)
+    return tuple(f"{line.quantity} × {names[line.sku]}" if line.quantity else names[line.sku] for line in grant.lines)

@@ -23,11 +23,11 @@ _TYPES: Final = {
     DocumentKind.CORRECTION: "383",
 }
 _UNIT_CODE: Final = "C62"
-_NOT_IN_XML: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
+_INVALID_XML_CHARS: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _COUNTRY_CODES: Final = {"XK": "1A"}  # the standard uses a different code for Kosovo
 
 
-def xml_of(document: DocumentBody) -> bytes:
+def render_xml(document: DocumentBody) -> bytes:
     """Return the document as UTF-8 XML. Raises `Problem` `no_e_invoice`."""
     from facturx import generate_cii_xml  # slow to import, and most processes never need it
 
@@ -39,8 +39,8 @@ def xml_of(document: DocumentBody) -> bytes:
             "no_e_invoice", f"EN 16931 allows two decimals, but {summary.currency} has more: print the document instead"
         )
     money = partial(decimal_text, currency=summary.currency)
-    net, named = sum(one.net for one in summary.by_rate), summary.refers_to
-    unknown = {"name": "Customer", "country_code": _country(summary.country or seller.address.country)}
+    net, reference = sum(part.net for part in summary.by_rate), summary.refers_to
+    anonymous_buyer = {"name": "Customer", "country_code": _country(summary.country or seller.address.country)}
     refunded = [*document.refunded_goods, *["Shipping"] * document.refunds_shipping]
     fields = {
         "BT-1": number_text(summary.number),
@@ -49,17 +49,17 @@ def xml_of(document: DocumentBody) -> bytes:
         "BT-5": summary.currency,
         "BT-14": document.order_number,
         "BG-1": [{"BT-22": note} for note in (", ".join(refunded), seller.footer) if note.strip()],
-        "BG-3": [{"BT-25": number_text(named.number), "BT-26": named.issued_on}] if named else [],
+        "BG-3": [{"BT-25": number_text(reference.number), "BT-26": reference.issued_on}] if reference else [],
         "BG-4": _party(seller.address)
         | {"vat_identifier": seller.vat_id, "tax_identifier": seller.tax_number}
         | ({} if seller.vat_id else {"identifiers": {None: seller.tax_number}}),
-        "BG-7": _party(document.buyer) if document.buyer else unknown,
+        "BG-7": _party(document.buyer) if document.buyer else anonymous_buyer,
         "BT-72": document.delivered_on or document.sold_on or summary.issued_on,
-        "BG-25": [_line(document, place, line) for place, line in enumerate(document.lines, 1)],
+        "BG-25": [_line(document, position, line) for position, line in enumerate(document.lines, 1)],
         "BG-23": [
-            {"BT-116": money(one.net), "BT-117": money(one.tax), "BT-119": rate_text(one.rate)}
-            | _category(document, one.rate)
-            for one in summary.by_rate
+            {"BT-116": money(part.net), "BT-117": money(part.tax), "BT-119": rate_text(part.rate)}
+            | _category(document, part.rate)
+            for part in summary.by_rate
         ],
         "BT-106": money(net),
         "BT-109": money(net),
@@ -68,17 +68,17 @@ def xml_of(document: DocumentBody) -> bytes:
         "BT-113": money(summary.total),  # documents are issued after payment, so nothing is due
         "BT-115": money(0),
     }
-    xml: bytes = generate_cii_xml(_cleaned(fields), level="en16931", check_xsd=False, check_schematron=False)
+    xml: bytes = generate_cii_xml(_sanitise(fields), level="en16931", check_xsd=False, check_schematron=False)
     return xml
 
 
-def _line(document: DocumentBody, place: int, line: DocumentLine) -> dict[str, Any]:
+def _line(document: DocumentBody, position: int, line: DocumentLine) -> dict[str, Any]:
     """Return a line's fields, priced for the whole quantity (BT-149) because a net unit price may not be exact."""
     net = decimal_text(line.amount.net, document.summary.currency)
-    unnamed = "Shipping" if line.kind is LineKind.SHIPPING else f"Part of order {document.order_number}"
+    default_name = "Shipping" if line.kind is LineKind.SHIPPING else f"Part of order {document.order_number}"
     return {
-        "BT-126": str(place),
-        "BT-153": line.name or unnamed,
+        "BT-126": str(position),
+        "BT-153": line.name or default_name,
         "BT-155": line.sku,
         "BT-129": str(line.quantity),
         "BT-130": _UNIT_CODE,
@@ -116,10 +116,10 @@ def _country(code: str) -> str:
     return _COUNTRY_CODES.get(code, code)
 
 
-def _cleaned(value: Any) -> Any:
+def _sanitise(value: Any) -> Any:
     """Recursively replace characters that are invalid in XML."""
     if isinstance(value, dict):
-        return {name: _cleaned(one) for name, one in value.items()}
+        return {name: _sanitise(item) for name, item in value.items()}
     if isinstance(value, list):
-        return [_cleaned(one) for one in value]
-    return _NOT_IN_XML.sub("\ufffd", value) if isinstance(value, str) else value
+        return [_sanitise(item) for item in value]
+    return _INVALID_XML_CHARS.sub("\ufffd", value) if isinstance(value, str) else value

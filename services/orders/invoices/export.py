@@ -29,7 +29,7 @@ from services.shared.store.ids import order_number, parse_timestamp
 from services.shared.store.records import read_values
 
 DOCUMENTS_MAX: Final = 100_000  # about 20 MB, buffered by both this service and the storefront
-_PAGE: Final = 500  # formatting a page blocks other requests
+_PAGE_SIZE: Final = 500  # formatting a page blocks other requests
 COLUMNS: Final = (
     "number", "kind", "date", "time", "order", "refers_to", "country", "is_export", "provider", "charge", "currency",
     "tax_rate", "net", "tax", "gross",
@@ -48,7 +48,7 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     if waiting and is_due and not await issue_all(store):
         raise Problem("documents_waiting", "Check that a worker is running, and try again")
     (counter,) = await read_values(store, [COUNTER_KEY], decode_counter) or [Counter()]
-    first, end = [await _first_from(store, at_ms, counter) for at_ms in (from_ms, to_ms)]
+    first, end = [await _first_number_at(store, at_ms, counter) for at_ms in (from_ms, to_ms)]
     count = (await store.range(summary_key(first), summary_key(end), count_only=True)).count if first < end else 0
     if count > DOCUMENTS_MAX:
         detail = f"The period contains {count} documents, but the limit is {DOCUMENTS_MAX}: choose a shorter one"
@@ -57,7 +57,7 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     writer = csv.writer(text, quoting=csv.QUOTE_ALL)  # some readers would split unquoted cells at semicolons
     writer.writerow(COLUMNS)
     while first < end:  # summaries are immutable, so pages need not share a revision
-        page = (await store.range(summary_key(first), summary_key(end), limit=_PAGE)).records
+        page = (await store.range(summary_key(first), summary_key(end), limit=_PAGE_SIZE)).records
         assert page, "document `end - 1` must exist"
         for record in page:
             number = int(record.key.removeprefix(SUMMARIES))
@@ -67,7 +67,7 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     return text.getvalue().encode()
 
 
-async def _first_from(store: kvstore.Client, at_ms: int, counter: Counter) -> int:
+async def _first_number_at(store: kvstore.Client, at_ms: int, counter: Counter) -> int:
     """Return the number that follows the last document issued before `at_ms`.
 
     Issue times never decrease, which allows a binary search. There are gaps between number series, and a damaged
@@ -92,7 +92,7 @@ async def _next_readable(store: kvstore.Client, first: int, counter: Counter) ->
 
 
 def _rows(summary: Summary) -> Iterator[list[str]]:
-    texts = [
+    cells = [
         number_text(summary.number),
         summary.kind.value,
         summary.issued_on.isoformat(),
@@ -105,6 +105,8 @@ def _rows(summary: Summary) -> Iterator[list[str]]:
         summary.charge,
         summary.currency,
     ]
-    for one in summary.by_rate:
-        amounts = (decimal_text(summary.kind.sign * part, summary.currency) for part in (one.net, one.tax, one.gross))
-        yield [*map(escape_formulas, texts), rate_text(one.rate), *amounts]  # the charge id is untrusted
+    for taxed in summary.by_rate:
+        amounts = (
+            decimal_text(summary.kind.sign * part, summary.currency) for part in (taxed.net, taxed.tax, taxed.gross)
+        )
+        yield [*map(escape_formulas, cells), rate_text(taxed.rate), *amounts]  # the charge id is untrusted

@@ -22,7 +22,7 @@ import kvstore
 from kvstore import Again
 from kvstore.unstable import JobRun
 from services.contracts.invoices import DocumentKind, Summary, before_series
-from services.orders.invoices.contents import document_of
+from services.orders.invoices.contents import build_document
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import decode_intact
 from services.orders.records.invoices import (
@@ -59,7 +59,7 @@ FORGET_BUYER: Final = "forget-buyer"  # the subject is an order id
 
 # Each document takes three of a transaction's 1,024 operations. The largest orders are about 270 KB, so a batch uses at
 # most 27 MB of memory.
-BATCH: Final = 100
+BATCH_SIZE: Final = 100
 _BATCH_BYTES: Final = 256 * 1024  # a batch ends once it exceeds this, which keeps it below 1 MiB
 _BATCHES_MAX: Final = 50  # per job attempt; a new job handles the rest
 _DAY_MS: Final = 24 * 3_600_000
@@ -67,57 +67,57 @@ _DAY_MS: Final = 24 * 3_600_000
 log = structlog.get_logger("services.orders")
 
 
-async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
+async def issue_batch(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
     """Issue the oldest pending documents under `prefix`, and return True if none remain.
 
     Raises `KvError`, or `Again` if a previously failed document fails again.
     """
     reads = [
-        kvstore.Range(prefix, kvstore.prefix_end(prefix), BATCH),
+        kvstore.Range(prefix, kvstore.prefix_end(prefix), BATCH_SIZE),
         *map(kvstore.Range, (COUNTER_KEY, SETTINGS_KEY)),
     ]
-    waiting, counted, stored = (await store.txn(success=reads)).ranges
+    waiting, counter_read, settings_read = (await store.txn(success=reads)).ranges
     if not waiting.records:
         return True
-    settings = decode_settings(stored.records[0].value)
-    counter = decode_counter(counted.records[0].value) if counted.records else Counter()
-    if counted.is_from_backup(record_of(counted)):  # the next numbers may already have been issued
+    settings = decode_settings(settings_read.records[0].value)
+    counter = decode_counter(counter_read.records[0].value) if counter_read.records else Counter()
+    if counter_read.is_from_backup(record_of(counter_read)):  # the next numbers may already have been issued
         counter = Counter(max(counter.number, before_series(now_ms())), counter.issued_ms)
     causes = await decode_intact(store, waiting.records, decode_cause)
     keys = {order_key(cause.order_id) for cause in causes}
     keys.update(part_key("grant", cause.order_id, cause.refund) for cause in causes if cause.refund)
     keys.update(part_key("shipment", cause.order_id, 1) for cause in causes if cause.kind is DocumentKind.INVOICE)
-    found = {record.key: record.value for record in await store.get_many(keys) if record is not None}
-    earlier = await summaries_of(store, list({cause.order_id for cause in causes if cause.place > 1}))
+    values = {record.key: record.value for record in await store.get_many(keys) if record is not None}
+    earlier = await read_summaries(store, list({cause.order_id for cause in causes if cause.place > 1}))
 
-    def documented(cause: Cause, counter: Counter) -> StoredDocument:
-        before = earlier.setdefault(cause.order_id, [])
-        del before[cause.place - 1 :]  # if another process got here first, the comparison below fails
-        if len(before) < cause.place - 1:
+    def build(cause: Cause, counter: Counter) -> StoredDocument:
+        previous = earlier.setdefault(cause.order_id, [])
+        del previous[cause.place - 1 :]  # if another process got here first, the comparison below fails
+        if len(previous) < cause.place - 1:
             raise LookupError("an earlier document for this order failed or is damaged")
-        order = decode_order(found[order_key(cause.order_id)])
-        grant = decode_grant(found[part_key("grant", order.id, cause.refund)]) if cause.refund else None
-        parcel = found.get(part_key("shipment", order.id, 1))
+        order = decode_order(values[order_key(cause.order_id)])
+        grant = decode_grant(values[part_key("grant", order.id, cause.refund)]) if cause.refund else None
+        parcel = values.get(part_key("shipment", order.id, 1))
         shipped_ms = decode_shipment(parcel).created_ms if parcel else 0
-        document = document_of(cause, counter, settings, order, grant, before, shipped_ms)
-        before.append(document.summary)
+        document = build_document(cause, counter, settings, order, grant, previous, shipped_ms)
+        previous.append(document.summary)
         return document
 
     writes: dict[bytes, kvstore.Operation] = {}  # by key, so the counter is written once
-    size_bytes = taken = 0
+    size_bytes = processed = 0
     for record in waiting.records:
         order_id = 0
         try:
             cause = decode_cause(record.value)
             at_ms = cause.at_ms if prefix == WAITING else now_ms()  # a retry must not land in an exported period
-            order_id, following = cause.order_id, Counter(counter.number + 1, max(counter.issued_ms, at_ms))
-            document = documented(cause, following)
+            order_id, next_counter = cause.order_id, Counter(counter.number + 1, max(counter.issued_ms, at_ms))
+            document = build(cause, next_counter)
             puts = [
-                kvstore.Put(document_key(order_id, following.number), encode(document)),
-                kvstore.Put(summary_key(following.number), encode(StoredSummary(*astuple(document.summary)))),
-                kvstore.Put(COUNTER_KEY, encode(following)),
+                kvstore.Put(document_key(order_id, next_counter.number), encode(document)),
+                kvstore.Put(summary_key(next_counter.number), encode(StoredSummary(*astuple(document.summary)))),
+                kvstore.Put(COUNTER_KEY, encode(next_counter)),
             ]
-            counter = following
+            counter = next_counter
         except Exception as error:  # a bug or damaged record must not block other orders
             log.error("failed to build document", order=order_id, exc_info=error)
             if prefix != WAITING:
@@ -129,23 +129,23 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
                 jobs.put(Service.ORDERS, FAILED_JOB, str(order_id), traceparent=""),
             ]
         writes |= {put.key: put for put in puts} | {record.key: kvstore.Delete(record.key)}
-        size_bytes, taken = size_bytes + sum(len(put.value) for put in puts), taken + 1
+        size_bytes, processed = size_bytes + sum(len(put.value) for put in puts), processed + 1
         if size_bytes > _BATCH_BYTES:
             break
     # Compare the oldest cause too, because a batch that only sets causes aside does not advance the counter.
     oldest = waiting.records[0]
     compare = [
-        kvstore.unchanged(COUNTER_KEY, revision_of(record_of(counted))),
+        kvstore.unchanged(COUNTER_KEY, revision_of(record_of(counter_read))),
         kvstore.unchanged(oldest.key, oldest.mod_revision),
     ]
     result = await store.txn(compare, list(writes.values()))
-    return result.succeeded and taken == len(waiting.records) and not waiting.more
+    return result.succeeded and processed == len(waiting.records) and not waiting.more
 
 
 async def issue_all(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
     """Issue up to `_BATCHES_MAX` batches, and return True if no documents remain."""
     for _ in range(_BATCHES_MAX):
-        if await issue_some(store, prefix):
+        if await issue_batch(store, prefix):
             return True
     return False
 
@@ -162,23 +162,23 @@ async def issue_failed(store: kvstore.Client, orders: OrderStore, run: JobRun) -
     try:
         if not await issue_all(store, failed_documents_prefix(order_id)):
             raise Again("contended")
-    except Again as again:
-        if again.code == DOCUMENT_FAILED:
+    except Again as error:
+        if error.code == DOCUMENT_FAILED:
             await orders.apply(order_id, lambda draft: draft.flag_for_review(DOCUMENT_FAILED))
         raise
     await orders.finish(run, order_id, lambda draft: draft.clear_flags(DOCUMENT_FAILED))
 
 
-async def summaries_of(
+async def read_summaries(
     store: kvstore.Client, order_ids: Sequence[int], level: kvstore.Level = "linearizable"
 ) -> dict[int, list[Summary]]:
     """Return each order's document summaries, oldest first, skipping damaged ones."""
-    ranges = [kvstore.Range(one, kvstore.prefix_end(one), keys_only=True) for one in map(documents_prefix, order_ids)]
+    ranges = [kvstore.Range(key, kvstore.prefix_end(key), keys_only=True) for key in map(documents_prefix, order_ids)]
     if level == "local":  # a transaction always needs a quorum
-        found = [(await store.range(one.start, one.end, keys_only=True, level=level)).records for one in ranges]
+        results = [(await store.range(read.start, read.end, keys_only=True, level=level)).records for read in ranges]
     else:
-        found = await read_ranges(store, ranges)
-    keys = [summary_key(int(record.key.rpartition(b"/")[2])) for records in found for record in records]
+        results = await read_ranges(store, ranges)
+    keys = [summary_key(int(record.key.rpartition(b"/")[2])) for records in results for record in records]
     summaries: dict[int, list[Summary]] = {order_id: [] for order_id in order_ids}
     for summary in await decode_intact(store, await store.get_many(keys, level=level), decode_summary):
         summaries[summary.order_id].append(Summary(*astuple(summary)))
@@ -197,9 +197,11 @@ async def forget_buyer(store: kvstore.Client, run: JobRun) -> None:
     newest = await store.range(prefix=documents_prefix(order_id), limit=1, reverse=True)
     if newest.records:
         (settings,) = await read_values(store, [SETTINGS_KEY], decode_settings)
-        free_on = settings.last_day_kept(decode_document(newest.records[0].value).summary.issued_on) + timedelta(days=1)
-        free_ms = int(datetime.combine(free_on, time.min, shop_zone(settings.time_zone)).timestamp()) * 1000
-        if now_ms() < free_ms:
-            await run.finish(success=[jobs.put(Service.ORDERS, FORGET_BUYER, run.job.subject, due_ms=free_ms)])
+        expires_on = settings.last_day_kept(decode_document(newest.records[0].value).summary.issued_on) + timedelta(
+            days=1
+        )
+        expires_ms = int(datetime.combine(expires_on, time.min, shop_zone(settings.time_zone)).timestamp()) * 1000
+        if now_ms() < expires_ms:
+            await run.finish(success=[jobs.put(Service.ORDERS, FORGET_BUYER, run.job.subject, due_ms=expires_ms)])
             return
-    await run.finish(success=[kvstore.Delete(buyer_key(order_id, one)) for one in range(REISSUES_MAX + 1)])
+    await run.finish(success=[kvstore.Delete(buyer_key(order_id, edition)) for edition in range(REISSUES_MAX + 1)])

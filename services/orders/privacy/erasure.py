@@ -31,8 +31,8 @@ from services.contracts import events
 from services.contracts.orders import is_guest
 from services.contracts.states import OrderState
 from services.orders.checkout.carts import active_carts_prefix, cart_key, user_carts_prefix
-from services.orders.invoices.buyers import keep_buyer
-from services.orders.invoices.issuing import FORGET_BUYER, summaries_of
+from services.orders.invoices.buyers import preserve_buyer
+from services.orders.invoices.issuing import FORGET_BUYER, read_summaries
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order, address_key, decode_order, order_key, user_orders_prefix
 from services.orders.records.public_events import EVENT_LOG
@@ -149,8 +149,8 @@ async def _forget_orders(
 
 async def _forget_damaged(store: kvstore.Client, order_id: int, user_id: int) -> None:
     """Delete a damaged order's address directly, and emit the event that removes the customer from the staff index."""
-    if (await summaries_of(store, [order_id]))[order_id]:
-        await keep_buyer(store, order_id)
+    if (await read_summaries(store, [order_id]))[order_id]:
+        await preserve_buyer(store, order_id)
     key = address_key(order_id)
     event = EVENT_LOG.append(("order.updated", events.order(order_id), {"order_id": order_id, "user_id": user_id}))
     await store.txn([kvstore.absent(key)], failure=[kvstore.Delete(key), event])
@@ -167,7 +167,7 @@ async def _mark_for_erasure(
         order = draft.order  # a refund may have started since the order was read
 
     if order.is_invoiced:
-        await keep_buyer(store, order.id)
+        await preserve_buyer(store, order.id)
     if _is_open(order) or order.proof_until_ms or not order.forget_by_ms:
         await orders.apply(order.id, mark)
     is_open = _is_open(order)

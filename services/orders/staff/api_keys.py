@@ -45,7 +45,7 @@ API_KEYS: Final = b"orders/api-key/"
 KEYS_MAX: Final = 100  # so that one response lists them all, and one transaction can disable them all
 _END: Final = kvstore.prefix_end(API_KEYS)
 _KEY: Final = API_KEYS + b"%d"
-_WHY_DISABLED: Final = {
+_DISABLED_REASONS: Final = {
     ApiKeyState.RESTORED: "This API key was disabled by a restore from backup",
     ApiKeyState.ADMIN_LEFT: "The user who created this API key is no longer an admin",
 }
@@ -71,34 +71,34 @@ decode_api_key: Final = msgspec.json.Decoder(ApiKey).decode
 class ApiKeys:
     """Creates, verifies and revokes keys."""
 
-    def __init__(self, store: kvstore.Client, ended: EndedSessions) -> None:
+    def __init__(self, store: kvstore.Client, ended_sessions: EndedSessions) -> None:
         self._store = store
-        self._ended = ended
+        self._ended_sessions = ended_sessions
         self._personal = personal_data(store, Service.ORDERS)
 
     async def verify(self, secret: str) -> Caller:
         """Authenticate a secret and return its caller. Raises `Problem` `invalid_token`."""
-        if not (secret.isascii() and hmac.compare_digest(secret, await self._signed(secret.rpartition("_")[0]))):
+        if not (secret.isascii() and hmac.compare_digest(secret, await self._sign(secret.rpartition("_")[0]))):
             raise token_problem("invalid_token", "This API key is not valid for this shop. Check that it is complete")
         key = await self._read(int(secret.split("_")[1]))
         if key is None or not hmac.compare_digest(key.secret_hash, _hash(secret)):
             raise token_problem("invalid_token", "This API key was revoked, or lost in a restore. Ask for a new one")
         if key.state is not ApiKeyState.ACTIVE:
-            raise token_problem("invalid_token", f"{_WHY_DISABLED[key.state]}. Ask for a new one")
+            raise token_problem("invalid_token", f"{_DISABLED_REASONS[key.state]}. Ask for a new one")
         now_s = time.time()
-        until_s = now_s + TOKEN_TTL_S  # a stream must not outlive a revocation marker
-        return Caller(key.id, Role.STAFF, key.session_id, until_s, now_s, api_key=key.name, scopes=key.scopes)
+        expires_s = now_s + TOKEN_TTL_S  # a stream must not outlive a revocation marker
+        return Caller(key.id, Role.STAFF, key.session_id, expires_s, now_s, api_key=key.name, scopes=key.scopes)
 
     async def read_all(self) -> list[ApiKeyBody]:
         """Return all keys, oldest first."""
-        keys = await self._keys_in(await self._store.range(API_KEYS, _END))
+        keys = await self._decode_keys(await self._store.range(API_KEYS, _END))
         return sorted(map(_body, keys), key=lambda key: key.created_at)
 
     async def create(self, command: IdempotentRequest, admin: int, name: str, scopes: tuple[Scope, ...]) -> Response:
         """Create a key. Replayed responses omit the secret. Raises `Problem` `too_many_api_keys`."""
         key_id = secrets.choice(API_KEY_IDS)
-        secret = await self._signed(f"{API_KEY_PREFIX}{key_id}_{secrets.token_hex(16)}")
-        key = ApiKey(key_id, name, tuple(one for one in Scope if one in scopes), _hash(secret), admin, now_ms())
+        secret = await self._sign(f"{API_KEY_PREFIX}{key_id}_{secrets.token_hex(16)}")
+        key = ApiKey(key_id, name, tuple(scope for scope in Scope if scope in scopes), _hash(secret), admin, now_ms())
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             if len(await self.read_all()) >= KEYS_MAX:
@@ -122,31 +122,31 @@ class ApiKeys:
                 raise Problem("not_found", "There is no such API key. It may already have been revoked")
             writes: list[kvstore.Operation] = [
                 kvstore.Delete(_KEY % key_id),
-                *self._ended.revoke_writes([key.session_id]),
+                *self._ended_sessions.revoke_writes([key.session_id]),
             ]
             return Attempt(Response(200, encode(_body(key))), [], writes, change=Change(before={"name": key.name}))
 
         return await command.run(self._store, prepare)
 
-    async def disable(self, txn: kvstore.Transaction, why: ApiKeyState, is_void: Callable[[Grant], bool]) -> None:
+    async def disable(self, txn: kvstore.Transaction, state: ApiKeyState, is_void: Callable[[Grant], bool]) -> None:
         """Disable the keys whose grant is void, within `txn`. They stay listed, so that admins see what to replace."""
-        for key in await self._keys_in(await txn.range(prefix=API_KEYS)):
+        for key in await self._decode_keys(await txn.range(prefix=API_KEYS)):
             if is_void(Grant(key.created_by, key.created_ms)) and key.state is ApiKeyState.ACTIVE:
-                txn.put(_KEY % key.id, encode(replace(key, state=why)))
-                write(txn, self._ended.revoke_writes([key.session_id]))
+                txn.put(_KEY % key.id, encode(replace(key, state=state)))
+                write(txn, self._ended_sessions.revoke_writes([key.session_id]))
 
     async def _read(self, key_id: int) -> ApiKey | None:
-        return next(iter(await self._keys_in(await self._store.range(_KEY % key_id))), None)
+        return next(iter(await self._decode_keys(await self._store.range(_KEY % key_id))), None)
 
-    async def _keys_in(self, found: kvstore.RangeResult) -> list[ApiKey]:
+    async def _decode_keys(self, result: kvstore.RangeResult) -> list[ApiKey]:
         """Decode keys, marking those from a backup as restored. Damaged records are reported and skipped."""
         return [
-            replace(key, state=ApiKeyState.RESTORED) if found.is_from_backup(record) else key
-            for record in found.records
+            replace(key, state=ApiKeyState.RESTORED) if result.is_from_backup(record) else key
+            for record in result.records
             for key in await decode_intact(self._store, [record], decode_api_key)
         ]
 
-    async def _signed(self, text: str) -> str:
+    async def _sign(self, text: str) -> str:
         return f"{text}_{await self._personal.pseudonym(f'api key {text}')}"
 
 

@@ -54,7 +54,7 @@ from services.orders.records.orders import (
 from services.orders.records.public_events import EVENT_LOG, parse_order_ids
 from services.orders.records.texts import decrypt_strings
 from services.orders.rules.refund_parts import GrantTotals
-from services.orders.staff.search_terms import FORM, Terms, forms_of_words, line_of
+from services.orders.staff.search_terms import FORMAT_VERSION, Terms, index_line, word_forms
 from services.shared.events.envelope import sequence_of
 from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service, use_reserve
@@ -76,21 +76,21 @@ BITS: Final = {
     WaitsFor.RETURN_GOODS: 32,
     WaitsFor.CANCELLATION: 128,
 }
-HAS_PERSON: Final = 64
+HAS_PERSONAL_DATA: Final = 64
 # `bytes.translate` tables that map a byte to 1 if the flag is set.
-_WITH_BIT: Final = {work: bytes(bool(mark & bit) for mark in range(256)) for work, bit in BITS.items()}
-_OF_RETURNS: Final = {ReturnWait.DECISION: WaitsFor.RETURN_DECISION, ReturnWait.GOODS: WaitsFor.RETURN_GOODS}
+_BIT_TABLES: Final = {action: bytes(bool(mark & bit) for mark in range(256)) for action, bit in BITS.items()}
+_RETURN_ACTIONS: Final = {ReturnWait.DECISION: WaitsFor.RETURN_DECISION, ReturnWait.GOODS: WaitsFor.RETURN_GOODS}
 
 # Blocks split at twice this size. This is a trade-off: each change rewrites a block, and a search lists all block keys.
 BLOCK_BYTES: Final = 24 * 1024
 _ENTRY_BYTES: Final = 16  # per-entry overhead in addition to the line
 # These keep a transaction below 1 MiB, even with the longest lines and largest blocks.
-_ORDERS_AT_ONCE: Final = 200
-_BLOCKS_AT_ONCE: Final = 6
-_PARTS_AT_ONCE: Final = 100  # up to 70 KB each
+_ORDERS_PER_STEP: Final = 200
+_BLOCKS_PER_STEP: Final = 6
+_SHIPMENTS_PER_READ: Final = 100  # up to 70 KB each
 _STEPS_MAX: Final = 25  # per `catch_up`: about 5,000 new orders, or one second
-_EVERY_S: Final = 1.0
-_SEARCHED_AT_ONCE_S: Final = 0.005  # how long to search before yielding to other requests
+_INTERVAL_S: Final = 1.0
+_TIME_SLICE_S: Final = 0.005  # how long to search before yielding to other requests
 _SAMPLE_BLOCKS: Final = 8
 
 log = structlog.get_logger("services.orders")
@@ -124,7 +124,7 @@ def block_key(lowest_id: int) -> bytes:
     return b"%b%016d" % (BLOCKS, lowest_id)
 
 
-class _Kept(NamedTuple):
+class _CachedBlock(NamedTuple):
     """A decrypted block in memory. `counts` follows the order of `BITS`."""
 
     revision: int
@@ -138,7 +138,7 @@ class Snapshot(NamedTuple):
     """A point-in-time view of the index. Unless `is_complete`, some orders or recent changes are missing."""
 
     lowest_ids: Sequence[int]
-    blocks: Sequence[_Kept]
+    blocks: Sequence[_CachedBlock]
     is_complete: bool
 
     def counts(self) -> dict[WaitsFor, int]:
@@ -146,57 +146,57 @@ class Snapshot(NamedTuple):
         sums = map(sum, zip((0,) * len(BITS), *(block.counts for block in self.blocks), strict=True))
         return dict(zip(BITS, sums, strict=True))
 
-    def waits_for(self, order_id: int, work: WaitsFor) -> bool:
+    def waits_for(self, order_id: int, action: WaitsFor) -> bool:
         if not self.blocks:
             return False
         block = self.blocks[bisect.bisect(self.lowest_ids, order_id) - 1]
-        place = bisect.bisect(block.ids, order_id) - 1
-        return place >= 0 and block.ids[place] == order_id and bool(block.marks[place] & BITS[work])
+        index = bisect.bisect(block.ids, order_id) - 1
+        return index >= 0 and block.ids[index] == order_id and bool(block.marks[index] & BITS[action])
 
     async def find(
-        self, typed: str | None, work: WaitsFor | None, among: range, limit: int, *, oldest_first: bool
+        self, text: str | None, action: WaitsFor | None, id_range: range, limit: int, *, oldest_first: bool
     ) -> list[int]:
         """Return up to `limit` ids in `id_range` whose orders match `text` and are waiting for `action`."""
-        terms = None if typed is None else Terms(typed, [block.lines for block in self.blocks[-_SAMPLE_BLOCKS:]])
-        first = max(0, bisect.bisect(self.lowest_ids, among.start) - 1)
-        blocks = self.blocks[first : bisect.bisect_left(self.lowest_ids, among.stop)]
-        if work is not None:
-            column = list(BITS).index(work)
+        terms = None if text is None else Terms(text, [block.lines for block in self.blocks[-_SAMPLE_BLOCKS:]])
+        first = max(0, bisect.bisect(self.lowest_ids, id_range.start) - 1)
+        blocks = self.blocks[first : bisect.bisect_left(self.lowest_ids, id_range.stop)]
+        if action is not None:
+            column = list(BITS).index(action)
             blocks = [block for block in blocks if block.counts[column]]
         step = 1 if oldest_first else -1
-        found: list[int] = []
-        began_s = time.perf_counter()
+        matches: list[int] = []
+        started_s = time.perf_counter()
         for block in blocks[::step]:
-            places = range(len(block.ids)) if terms is None else terms.places_in(block.lines)
-            ids = [block.ids[place] for place in places if work is None or block.marks[place] & BITS[work]]
-            found += [order_id for order_id in ids[::step] if order_id in among]
-            if len(found) >= limit:
+            indexes = range(len(block.ids)) if terms is None else terms.matching_lines(block.lines)
+            ids = [block.ids[index] for index in indexes if action is None or block.marks[index] & BITS[action]]
+            matches += [order_id for order_id in ids[::step] if order_id in id_range]
+            if len(matches) >= limit:
                 break
-            if time.perf_counter() - began_s > _SEARCHED_AT_ONCE_S:
+            if time.perf_counter() - started_s > _TIME_SLICE_S:
                 await asyncio.sleep(0)
-                began_s = time.perf_counter()
-        return found[:limit]
+                started_s = time.perf_counter()
+        return matches[:limit]
 
-    async def has(self, typed: str) -> bool:
+    async def has_match(self, text: str) -> bool:
         """Return whether any order matches `text`."""
-        return bool(await self.find(typed, None, range(ID_MAX + 1), 1, oldest_first=False))
+        return bool(await self.find(text, None, range(ID_MAX + 1), 1, oldest_first=False))
 
-    async def nearest(self, typed: str) -> list[str]:
+    async def fallback_queries(self, text: str) -> list[str]:
         """Return looser queries to try when nothing matches `text`, such as "smith" for "Mrs Smith".
 
         Words that match no order are dropped. If the rest still do not match together, each query drops one more word.
         """
         known: list[str] = []
-        for forms in forms_of_words(typed):
+        for forms in word_forms(text):
             longest = ""
             for form in forms:
-                if not await self.has(form):
+                if not await self.has_match(form):
                     break
                 longest = form
             known += filter(None, [longest])
-        if len(known) == 1 or (known and await self.has(" ".join(known))):
+        if len(known) == 1 or (known and await self.has_match(" ".join(known))):
             return [" ".join(known)]
-        return [" ".join(known[:place] + known[place + 1 :]) for place in range(len(known))]
+        return [" ".join(known[:index] + known[index + 1 :]) for index in range(len(known))]
 
 
 class OrderIndex:
@@ -208,7 +208,7 @@ class OrderIndex:
         self._lock = asyncio.Lock()
         self._listed_at = -1  # the position revision at which `_revisions` is valid
         self._revisions: dict[int, int] = {}  # block revisions by lowest id
-        self._kept: dict[int, _Kept] = {}
+        self._cache: dict[int, _CachedBlock] = {}
 
     async def catch_up(self) -> bool:
         """Index all changes so far. Return False if a backlog remains and another call is needed."""
@@ -220,16 +220,16 @@ class OrderIndex:
         async with self._lock:
             is_complete = await self._catch_up()
             await self._load()
-            return Snapshot(list(self._kept), list(self._kept.values()), is_complete)
+            return Snapshot(list(self._cache), list(self._cache.values()), is_complete)
 
     async def keep_writing(self) -> None:
         """Catch up every second until cancelled, backing off if another process is already indexing."""
 
         async def write() -> bool:
             async with self._lock:
-                return await self._catch_up(gives_way=True)
+                return await self._catch_up(stop_on_conflict=True)
 
-        await _repeat(write, _EVERY_S)
+        await _repeat(write, _INTERVAL_S)
 
     async def keep_reading(self) -> None:
         """Refresh the cached blocks periodically until cancelled."""
@@ -254,71 +254,75 @@ class OrderIndex:
     async def _load(self) -> None:
         position = await self._store.range(POSITION_KEY)
         await self._list_blocks(position)
-        kept = self._kept
-        changed = [one for one, at in self._revisions.items() if one not in kept or kept[one].revision != at]
-        for start in range(0, len(changed), 2 * _BLOCKS_AT_ONCE):
-            some = changed[start : start + 2 * _BLOCKS_AT_ONCE]
-            for lowest_id, block in (await self._read_blocks(some, position.revision)).items():
-                counts = tuple(block.marks.translate(table).count(1) for table in _WITH_BIT.values())
+        cache = self._cache
+        changed = [id_ for id_, rev in self._revisions.items() if id_ not in cache or cache[id_].revision != rev]
+        for start in range(0, len(changed), 2 * _BLOCKS_PER_STEP):
+            batch = changed[start : start + 2 * _BLOCKS_PER_STEP]
+            for lowest_id, block in (await self._read_blocks(batch, position.revision)).items():
+                counts = tuple(block.marks.translate(table).count(1) for table in _BIT_TABLES.values())
                 ids = array("q", block.ids)
-                kept[lowest_id] = _Kept(self._revisions[lowest_id], ids, block.marks, block.text.encode(), counts)
-        self._kept = {lowest_id: kept[lowest_id] for lowest_id in sorted(self._revisions)}
+                cache[lowest_id] = _CachedBlock(
+                    self._revisions[lowest_id], ids, block.marks, block.text.encode(), counts
+                )
+        self._cache = {lowest_id: cache[lowest_id] for lowest_id in sorted(self._revisions)}
 
     async def _read_blocks(self, lowest_ids: Collection[int], revision: int) -> dict[int, Block]:
-        found = await read_ranges(self._store, [kvstore.Range(block_key(one), revision=revision) for one in lowest_ids])
+        results = await read_ranges(
+            self._store, [kvstore.Range(block_key(id_), revision=revision) for id_ in lowest_ids]
+        )
         return {
             lowest_id: await self._personal.decode(Block, records[0].value) if records else Block([], b"", "")
-            for lowest_id, records in zip(lowest_ids, found, strict=True)
+            for lowest_id, records in zip(lowest_ids, results, strict=True)
         }
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
-    async def _catch_up(self, *, gives_way: bool = False) -> bool:
-        goal = None
+    async def _catch_up(self, *, stop_on_conflict: bool = False) -> bool:
+        target = None
         for _ in range(_STEPS_MAX):
             reads = [kvstore.Range(POSITION_KEY), kvstore.Range(EVENT_LOG.swept_key), EVENT_LOG.newest]
             stored, swept, newest = (await self._store.txn(success=reads)).ranges
             if await EVENT_LOG.quarantine_stray(self._store, newest.records):
                 continue
             last_swept = sequence_of(swept.records[0].text).rpartition("-")[0] if swept.records else ""
-            last = _place_of(newest.records[0]) if newest.records else last_swept
-            goal = last if goal is None else goal
+            last = _event_position(newest.records[0]) if newest.records else last_swept
+            target = last if target is None else target
             position = decode_position(stored.records[0].value) if stored.records else None
-            afresh = Position(last, _ORDERS.decode(), FORM)
-            if position is None or position.form != FORM or position.event < last_swept:
-                position = afresh
-            if position.next_order or position.event < goal:
-                position = await self._step(stored, position, afresh)
+            rebuild_start = Position(last, _ORDERS.decode(), FORMAT_VERSION)
+            if position is None or position.form != FORMAT_VERSION or position.event < last_swept:
+                position = rebuild_start
+            if position.next_order or position.event < target:
+                position = await self._step(stored, position, rebuild_start)
             if position is None:
-                if gives_way:
+                if stop_on_conflict:
                     return True
-            elif not position.next_order and position.event >= goal:
+            elif not position.next_order and position.event >= target:
                 return True
         return False
 
-    async def _step(self, stored: kvstore.RangeResult, position: Position, afresh: Position) -> Position | None:
+    async def _step(self, stored: kvstore.RangeResult, position: Position, rebuild_start: Position) -> Position | None:
         """Index one batch of orders. Return the new position, or None if another process won the race."""
         await self._list_blocks(stored)
         lowest_ids = sorted({0, *self._revisions})
-        homes: dict[int, int] = {}  # by order id
+        block_ids: dict[int, int] = {}  # by order id
         touched: set[int] = set()
-        for following, ids in await self._next_orders(position, afresh, stored.revision):
-            position = following
+        for next_position, ids in await self._next_orders(position, rebuild_start, stored.revision):
+            position = next_position
             for order_id in ids:
-                homes[order_id] = lowest_ids[bisect.bisect(lowest_ids, order_id) - 1]
-                touched.add(homes[order_id])
-            if len(homes) >= _ORDERS_AT_ONCE or len(touched) >= _BLOCKS_AT_ONCE:
+                block_ids[order_id] = lowest_ids[bisect.bisect(lowest_ids, order_id) - 1]
+                touched.add(block_ids[order_id])
+            if len(block_ids) >= _ORDERS_PER_STEP or len(touched) >= _BLOCKS_PER_STEP:
                 break
         changes: defaultdict[int, dict[int, _Entry]] = defaultdict(dict)
-        for order_id, entry in (await self._readable_entries(list(homes))).items():
-            changes[homes[order_id]][order_id] = entry
+        for order_id, entry in (await self._readable_entries(list(block_ids))).items():
+            changes[block_ids[order_id]][order_id] = entry
         written: dict[int, bytes] = {}
-        for home, block in (await self._read_blocks(changes, stored.revision)).items():
+        for block_id, block in (await self._read_blocks(changes, stored.revision)).items():
             before = dict(zip(block.ids, zip(block.marks, block.text.split("\n")[:-1], strict=True), strict=True))
-            if not changes[home].items() <= before.items():
-                for lowest_id, part in _split(home, before | changes[home]).items():
+            if not changes[block_id].items() <= before.items():
+                for lowest_id, part in _split(block_id, before | changes[block_id]).items():
                     written[lowest_id] = await self._personal.encode(part, SHOP)
-        puts: list[kvstore.Operation] = [kvstore.Put(block_key(one), value) for one, value in written.items()]
+        puts: list[kvstore.Operation] = [kvstore.Put(block_key(id_), value) for id_, value in written.items()]
         # Use the reserve, so that erased data leaves the index even when the store is full.
         puts += [kvstore.Put(POSITION_KEY, encode(position)), use_reserve(Service.ORDERS)]
         result = await self._store.txn([kvstore.unchanged(POSITION_KEY, self._listed_at)], puts)
@@ -329,42 +333,42 @@ class OrderIndex:
         return position
 
     async def _next_orders(
-        self, position: Position, afresh: Position, revision: int
+        self, position: Position, rebuild_start: Position, revision: int
     ) -> list[tuple[Position, Collection[int]]]:
         """Return the next orders to index in small groups, each with the position that follows it."""
         if position.next_order:
             start, end = position.next_order.encode(), kvstore.prefix_end(_ORDERS)
-            page = await self._store.range(start, end, limit=_ORDERS_AT_ONCE, revision=revision, keys_only=True)
+            page = await self._store.range(start, end, limit=_ORDERS_PER_STEP, revision=revision, keys_only=True)
             ids = [int(record.key[len(_ORDERS) :]) for record in page.records]
             steps: list[tuple[Position, Collection[int]]] = [
-                (replace(position, next_order=f"{order_key(one).decode()}\0"), (one,)) for one in ids
+                (replace(position, next_order=f"{order_key(order_id).decode()}\0"), (order_id,)) for order_id in ids
             ]
             return steps if page.more else [*steps, (replace(position, next_order=""), ())]
         start = kvstore.key_after(EVENT_LOG.prefix + position.event.encode())
-        page = await self._store.range(start, EVENT_LOG.end, limit=2 * _ORDERS_AT_ONCE, revision=revision)
+        page = await self._store.range(start, EVENT_LOG.end, limit=2 * _ORDERS_PER_STEP, revision=revision)
         steps = []
         if not await EVENT_LOG.quarantine_stray(self._store, page.records):
             for record in page.records:
-                if (named := parse_order_ids(record)) is None:  # a damaged event could concern any order
-                    return [(afresh, ())]
-                steps.append((Position(_place_of(record), "", FORM), named))
+                if (order_ids := parse_order_ids(record)) is None:  # a damaged event could concern any order
+                    return [(rebuild_start, ())]
+                steps.append((Position(_event_position(record), "", FORMAT_VERSION), order_ids))
         return steps
 
     async def _readable_entries(self, ids: Sequence[int]) -> dict[int, _Entry]:
         """Build the entries for these orders, bisecting to isolate damaged orders, whose entries are left empty."""
         try:
-            return await self._entries(ids)
+            return await self._build_entries(ids)
         except DECODE_ERRORS:
             if half := len(ids) // 2:
                 return await self._readable_entries(ids[:half]) | await self._readable_entries(ids[half:])
             await report_damage(self._store, order_key(ids[0]))
             return {ids[0]: (0, "")}
 
-    async def _entries(self, ids: Collection[int]) -> dict[int, _Entry]:
+    async def _build_entries(self, ids: Collection[int]) -> dict[int, _Entry]:
         """Build the entries for these orders. A concurrent change is picked up through its own event."""
         orders = await read_values(self._store, map(order_key, ids), decode_order)
         addresses = await self._store.get_many([address_key(order.id) for order in orders])
-        marks = {order.id: sum(BITS[work] for work in _work_of(order)) for order in orders}
+        marks = {order.id: sum(BITS[action] for action in _pending_actions(order)) for order in orders}
 
         for order in orders:
             if (order.grants or order.disputes.taken) and marks[order.id] & BITS[WaitsFor.SHIPMENT]:
@@ -384,28 +388,28 @@ class OrderIndex:
                 marks[payment.order_id] |= BITS[WaitsFor.TRANSFER]
 
         waits = [(wait, order.id) for order in orders if order.returns for wait in ReturnWait]
-        found = await self._store.get_many([open_return_key(*one) for one in waits])
-        for (wait, order_id), record in zip(waits, found, strict=True):
+        records = await self._store.get_many([open_return_key(*pair) for pair in waits])
+        for (wait, order_id), record in zip(waits, records, strict=True):
             if record is not None:
-                marks[order_id] |= BITS[_OF_RETURNS[wait]]
+                marks[order_id] |= BITS[_RETURN_ACTIONS[wait]]
 
         tracking: defaultdict[int, list[str]] = defaultdict(list)
         keys = [part_key("shipment", order.id, number + 1) for order in orders for number in range(order.shipments)]
-        for start in range(0, len(keys), _PARTS_AT_ONCE):
-            shipments = await read_values(self._store, keys[start : start + _PARTS_AT_ONCE], decode_shipment)
-            opened = await decrypt_strings(self._store, encode([shipment.tracking for shipment in shipments]))
-            for shipment, number in zip(shipments, msgspec.json.decode(opened, type=list[str]), strict=True):
+        for start in range(0, len(keys), _SHIPMENTS_PER_READ):
+            shipments = await read_values(self._store, keys[start : start + _SHIPMENTS_PER_READ], decode_shipment)
+            decrypted = await decrypt_strings(self._store, encode([shipment.tracking for shipment in shipments]))
+            for shipment, number in zip(shipments, msgspec.json.decode(decrypted, type=list[str]), strict=True):
                 tracking[shipment.order_id].append(number)
 
         entries = {}
         for order, address in zip(orders, addresses, strict=True):
             ship_to = None if address is None else await self._personal.decode(ShipTo, address.value)
-            mark = marks[order.id] | (0 if ship_to is None else HAS_PERSON)
-            entries[order.id] = mark, line_of(order, ship_to, tracking.get(order.id, ()))
+            mark = marks[order.id] | (0 if ship_to is None else HAS_PERSONAL_DATA)
+            entries[order.id] = mark, index_line(order, ship_to, tracking.get(order.id, ()))
         return entries
 
 
-def _work_of(order: Order) -> Iterable[WaitsFor]:
+def _pending_actions(order: Order) -> Iterable[WaitsFor]:
     """Yield the pending actions that can be derived from the order record alone."""
     if order.state is not OrderState.CONFIRMED:
         return
@@ -418,7 +422,7 @@ def _work_of(order: Order) -> Iterable[WaitsFor]:
         yield WaitsFor.DELIVERY
 
 
-def _place_of(event: kvstore.Record) -> str:
+def _event_position(event: kvstore.Record) -> str:
     return event.key[len(EVENT_LOG.prefix) :].decode()
 
 
@@ -436,16 +440,16 @@ def _split(lowest_id: int, entries: Mapping[int, _Entry]) -> dict[int, Block]:
             filled += size
     return {
         lowest: Block(
-            group, bytes([entries[one][0] for one in group]), "".join([f"{entries[one][1]}\n" for one in group])
+            group, bytes([entries[id_][0] for id_ in group]), "".join([f"{entries[id_][1]}\n" for id_ in group])
         )
         for lowest, group in groups.items()
     }
 
 
-async def _repeat(work: Callable[[], Awaitable[bool]], every_s: float) -> None:
+async def _repeat(work: Callable[[], Awaitable[bool]], interval_s: float) -> None:
     """Run `work` periodically, repeating it immediately while it returns False."""
     while True:
-        await asyncio.sleep(every_s)
+        await asyncio.sleep(interval_s)
         try:
             while not await work():
                 pass

@@ -41,7 +41,7 @@ class OrderNotes:
     async def add(self, command: IdempotentRequest, user_id: int, order_id: int, text: str) -> Response:
         """Add a note by staff member `user_id`. Raises `Problem`: `not_found`, `too_many_notes`, `customer_erased`."""
 
-        async def shown(number: int, created_ms: int) -> bytes:
+        async def render_body(number: int, created_ms: int) -> bytes:
             """Build the response from the request's text, because a stored response would outlive an erasure."""
             return encode(body_of(NoteBody, Note(order_id, number, text, user_id, created_ms)))
 
@@ -56,14 +56,16 @@ class OrderNotes:
             key = note_key(order_id, note.number)
             event = EVENT_LOG.append(order_event(events.NOTE_ADDED, order, number=note.number))
             return Attempt(
-                Response(201, await shown(note.number, note.created_ms), body_arguments=(note.number, note.created_ms)),
+                Response(
+                    201, await render_body(note.number, note.created_ms), body_arguments=(note.number, note.created_ms)
+                ),
                 # Without the second comparison, a slow request could write its note after the erasure has run.
                 compare=[kvstore.absent(key), kvstore.absent(erased_key(Service.ORDERS, customer))],
                 success=[kvstore.Put(key, await self._personal.encode(note, SHOP)), event],
                 change=Change((customer,), after={"note": note.number}),
             )
 
-        return await command.run(self._store, prepare, shown)
+        return await command.run(self._store, prepare, render_body)
 
     async def read(self, staff: StaffRequest, order_id: int) -> list[NoteBody]:
         """Return an order's notes, oldest first, and audit the access if there are any.

@@ -98,7 +98,7 @@ class StaffQuery(OrderQuery, frozen=True):
 
 # The maximum candidates examined per page when the index cannot apply every filter.
 SCANNED_MAX: Final = 500
-_READ_AT_ONCE: Final = 100  # a full page if every candidate matches
+_READ_BATCH_SIZE: Final = 100  # a full page if every candidate matches
 # Caps the order lines in a page, at about 0.5 MB, or 3 MB with the longest names. Only large orders reach this.
 _LINES_SHOWN_MAX: Final = 10 * LINES_MAX
 _LINES_SCANNED_MAX: Final = 100 * LINES_MAX  # across all candidates; bounds the time spent on a page
@@ -113,21 +113,21 @@ class _Candidates(Struct, frozen=True):
     `is_approximate` that these match only some of the search terms.
     """
 
-    places: list[bytes]
+    positions: list[bytes]
     ids: list[int]
     more: bool
     is_approximate: bool = False
 
 
-_NOTHING: Final = _Candidates([], [], False)
+_NO_CANDIDATES: Final = _Candidates([], [], False)
 
 
 class _Criteria(Struct, frozen=True):
     """A query with its date filter parsed into the interval `[from_ms, to_ms)`."""
 
     query: StaffQuery
-    oldest_ms: int | None
-    too_new_ms: int | None
+    from_ms: int | None
+    to_ms: int | None
 
     def matches(self, order: Order) -> bool:
         """Return whether the order passes all filters that can be checked without an index."""
@@ -137,45 +137,45 @@ class _Criteria(Struct, frozen=True):
             and query.user_id in (None, order.user_id)
             and query.needs_attention in (None, bool(order.needs_attention))
             and (query.attention_code is None or query.attention_code in order.attention_codes)
-            and (self.oldest_ms is None or order.created_ms >= self.oldest_ms)
-            and (self.too_new_ms is None or order.created_ms < self.too_new_ms)
+            and (self.from_ms is None or order.created_ms >= self.from_ms)
+            and (self.to_ms is None or order.created_ms < self.to_ms)
             and (query.sku is None or any(line.sku.lower() == query.sku.lower() for line in order.lines))
         )
 
-    def scan_limit(self, *decided: _Condition) -> int:
+    def scan_limit(self, *indexed: _Condition) -> int:
         """Return how many candidates to read for a page. `indexed` lists the filters that the index fully applies."""
-        given: dict[_Condition, bool] = {
+        filters: dict[_Condition, bool] = {
             "state": self.query.state is not None,
             "user_id": self.query.user_id is not None,
             "sku": self.query.sku is not None,
-            "placed": self.oldest_ms is not None or self.too_new_ms is not None,
+            "placed": self.from_ms is not None or self.to_ms is not None,
             "needs_attention": self.query.needs_attention is not None,
             "attention_code": self.query.attention_code is not None,
             "waits_for": self.query.waits_for is not None,
         }
-        is_exact = all(name in decided for name, is_given in given.items() if is_given)
+        is_exact = all(name in indexed for name, is_set in filters.items() if is_set)
         return self.query.limit if is_exact else SCANNED_MAX
 
-    def by_time(self) -> tuple[bytes, bytes]:
+    def time_bounds(self) -> tuple[bytes, bytes]:
         """Return the page's key range in an index ordered by inverted time. An empty end means unbounded."""
-        begin = inverted(self.too_new_ms - 1) if self.too_new_ms is not None else b""
+        begin = inverted(self.to_ms - 1) if self.to_ms is not None else b""
         # Keys are `{time}/{id}`, and "0" sorts just after "/", so this bound includes every id at that time.
-        end = inverted(self.oldest_ms) + b"0" if self.oldest_ms is not None else b""
+        end = inverted(self.from_ms) + b"0" if self.from_ms is not None else b""
         return self._after_cursor(begin), end
 
-    def by_id(self) -> tuple[bytes, bytes]:
+    def id_bounds(self) -> tuple[bytes, bytes]:
         """Return the page's key range in an index ordered by inverted id. It may be a few seconds too wide."""
-        begin, end = position_range(self.oldest_ms, self.too_new_ms)
+        begin, end = position_range(self.from_ms, self.to_ms)
         return self._after_cursor(begin), end
 
     def ids(self) -> range:
         """Return the page's id range, which may be a few seconds too wide. Raises `Problem` `invalid_parameter`."""
-        begin, end = position_range(self.oldest_ms, self.too_new_ms)
+        begin, end = position_range(self.from_ms, self.to_ms)
         start, stop = order_id_at(end[:-1]) if end else 0, (order_id_at(begin) if begin else ID_MAX) + 1
-        if place := key_after_cursor(self.query.starting_after)[:-1]:
-            if not place.isdigit():
+        if position := key_after_cursor(self.query.starting_after)[:-1]:
+            if not position.isdigit():
                 raise parameter_problem("starting_after", "invalid_cursor", "Use a next_cursor from this list")
-            last = order_id_at(place)
+            last = order_id_at(position)
             return range(max(start, last + 1), stop) if self.query.oldest_first else range(start, min(stop, last))
         return range(start, stop)
 
@@ -183,13 +183,13 @@ class _Criteria(Struct, frozen=True):
         return max(begin, key_after_cursor(self.query.starting_after))
 
 
-def _criteria(query: StaffQuery) -> _Criteria:
+def _parse_criteria(query: StaffQuery) -> _Criteria:
     """Parse and validate a query's date filter. Raises `Problem` `invalid_parameter`."""
-    oldest_ms = parse_time_parameter("placed_from", query.placed_from)
-    too_new_ms = parse_time_parameter("placed_to", query.placed_to)
-    if oldest_ms is not None and too_new_ms is not None and oldest_ms > too_new_ms:
+    from_ms = parse_time_parameter("placed_from", query.placed_from)
+    to_ms = parse_time_parameter("placed_to", query.placed_to)
+    if from_ms is not None and to_ms is not None and from_ms > to_ms:
         raise parameter_problem("placed_to", "not_combinable", "placed_to is before placed_from")
-    return _Criteria(query, oldest_ms, too_new_ms)
+    return _Criteria(query, from_ms, to_ms)
 
 
 class OrderSearch:
@@ -206,24 +206,24 @@ class OrderSearch:
         Raises `Problem`: `forbidden`, `invalid_parameter`, `invalid_token`, `store_unavailable`.
         """
         if not caller.is_staff:
-            for_staff = (query.needs_attention, query.attention_code, query.waits_for)
-            if any(one is not None for one in for_staff) or query.user_id not in (None, caller.user_id):
+            staff_filters = (query.needs_attention, query.attention_code, query.waits_for)
+            if any(value is not None for value in staff_filters) or query.user_id not in (None, caller.user_id):
                 raise Problem("forbidden", "Only staff may search other users' orders")
             query = msgspec.structs.replace(query, user_id=caller.user_id)
-        wanted = _criteria(StaffQuery(**msgspec.structs.asdict(query)))
+        criteria = _parse_criteria(StaffQuery(**msgspec.structs.asdict(query)))
         if staff is not None and query.user_id is not None and query.user_id != caller.user_id:
             await self._audit.record_view(staff, query.user_id)
         index = _NO_INDEX if query.waits_for is None else await self._index.snapshot()
         if not index.is_complete:
             raise Problem("store_unavailable", "The order index is being built. Try again in a minute")
-        page = await self._orders(wanted, index, await self._candidates(wanted, index))
+        page = await self._build_page(criteria, index, await self._candidates(criteria, index))
         return page.with_items(map(build_order_body, page.data))
 
     async def with_contacts(self, query: StaffQuery, staff: StaffRequest) -> OrderListBody:
         """Return a page of orders with their contacts. Raises `Problem`: `invalid_parameter`, `invalid_token`."""
-        wanted, index = _criteria(query), await self._index.snapshot()
-        found = await self._candidates(wanted, index)
-        page = await self._orders(wanted, index, found)
+        criteria, index = _parse_criteria(query), await self._index.snapshot()
+        candidates = await self._candidates(criteria, index)
+        page = await self._build_page(criteria, index, candidates)
         contacts = await read_contacts(self._store, [order.id for order in page.data])
         customers = {order.user_id for order in page.data} | ({query.user_id} if query.user_id else set())
         if customers or query.q is not None:
@@ -235,78 +235,82 @@ class OrderSearch:
         counts = index.counts()
         if counts[WaitsFor.SHIPMENT] and (await read_restore(self._store)).is_open:
             counts[WaitsFor.SHIPMENT] = 0
-        return OrderListBody(listed, page.has_more, page.next_cursor, counts, index.is_complete, found.is_approximate)
+        return OrderListBody(
+            listed, page.has_more, page.next_cursor, counts, index.is_complete, candidates.is_approximate
+        )
 
-    async def _orders(self, wanted: _Criteria, index: Snapshot, found: _Candidates) -> Page[Order]:
-        query = wanted.query
-        chosen: list[Order] = []
-        looked_at = lines_scanned = lines_shown = 0
+    async def _build_page(self, criteria: _Criteria, index: Snapshot, candidates: _Candidates) -> Page[Order]:
+        query = criteria.query
+        matches: list[Order] = []
+        scanned = lines_scanned = lines_shown = 0
         is_full = False
-        while looked_at < len(found.ids) and not is_full:
-            size = _READ_AT_ONCE if looked_at else query.limit  # read more if the first batch fell short
-            for record in await self._store.get_many(map(order_key, found.ids[looked_at : looked_at + size])):
-                looked_at += 1
-                if not (read := await decode_intact(self._store, [record], decode_order)):  # damaged or missing
+        while scanned < len(candidates.ids) and not is_full:
+            size = _READ_BATCH_SIZE if scanned else query.limit  # read more if the first batch fell short
+            for record in await self._store.get_many(map(order_key, candidates.ids[scanned : scanned + size])):
+                scanned += 1
+                if not (decoded := await decode_intact(self._store, [record], decode_order)):  # damaged or missing
                     continue
-                (order,) = read
+                (order,) = decoded
                 lines_scanned += len(order.lines)
-                if wanted.matches(order) and (query.waits_for is None or index.waits_for(order.id, query.waits_for)):
-                    chosen.append(order)
+                if criteria.matches(order) and (query.waits_for is None or index.waits_for(order.id, query.waits_for)):
+                    matches.append(order)
                     lines_shown += len(order.lines)
                 is_full = (
-                    len(chosen) == query.limit or lines_shown >= _LINES_SHOWN_MAX or lines_scanned >= _LINES_SCANNED_MAX
+                    len(matches) == query.limit
+                    or lines_shown >= _LINES_SHOWN_MAX
+                    or lines_scanned >= _LINES_SCANNED_MAX
                 )
                 if is_full:
                     break
-        more = found.more or looked_at < len(found.ids)
-        return Page(chosen, more, encode_cursor(found.places[looked_at - 1]) if more else None)
+        more = candidates.more or scanned < len(candidates.ids)
+        return Page(matches, more, encode_cursor(candidates.positions[scanned - 1]) if more else None)
 
-    async def _candidates(self, wanted: _Criteria, index: Snapshot) -> _Candidates:
+    async def _candidates(self, criteria: _Criteria, index: Snapshot) -> _Candidates:
         """Return candidates from the most selective index."""
-        query = wanted.query
+        query = criteria.query
         if query.waits_for is WaitsFor.SHIPMENT and (await read_restore(self._store)).is_open:
-            return _NOTHING
+            return _NO_CANDIDATES
         if query.number is not None:
             order_id = parse_order_number(query.number)
-            return _NOTHING if order_id is None else _Candidates([b""], [order_id], False)
+            return _NO_CANDIDATES if order_id is None else _Candidates([b""], [order_id], False)
         if query.q is not None or query.oldest_first:
-            return await self._from_index(wanted, index)
+            return await self._from_index(criteria, index)
         if query.needs_attention or query.attention_code is not None:
-            return await self._merged([ATTENTION], wanted, wanted.scan_limit("needs_attention"))
+            return await self._merge_indexes([ATTENTION], criteria, criteria.scan_limit("needs_attention"))
         if query.user_id is not None:
             prefix = user_orders_prefix(query.user_id)
-            scan_limit = wanted.scan_limit("user_id", "placed")
-            begin, end = wanted.by_time()
+            scan_limit = criteria.scan_limit("user_id", "placed")
+            begin, end = criteria.time_bounds()
             if end and begin >= end:
-                return _NOTHING
+                return _NO_CANDIDATES
             until = prefix + end if end else kvstore.prefix_end(prefix)
-            found = await self._store.range(prefix + begin, until, limit=scan_limit + 1, keys_only=True)
-            places = [record.key[len(prefix) :] for record in found.records[:scan_limit]]
-            ids = [int(place.rpartition(b"/")[2]) for place in places]
-            return _Candidates(places, ids, len(found.records) > scan_limit)
+            page = await self._store.range(prefix + begin, until, limit=scan_limit + 1, keys_only=True)
+            positions = [record.key[len(prefix) :] for record in page.records[:scan_limit]]
+            ids = [int(position.rpartition(b"/")[2]) for position in positions]
+            return _Candidates(positions, ids, len(page.records) > scan_limit)
         if query.waits_for is not None:
-            return await self._from_index(wanted, index)
+            return await self._from_index(criteria, index)
         states = [state for state in OrderState if query.state in (None, state)]
-        return await self._merged(state_index_prefixes(states), wanted, wanted.scan_limit("state"))
+        return await self._merge_indexes(state_index_prefixes(states), criteria, criteria.scan_limit("state"))
 
-    async def _from_index(self, wanted: _Criteria, index: Snapshot) -> _Candidates:
-        query, among, scan_limit = wanted.query, wanted.ids(), wanted.scan_limit("waits_for")
+    async def _from_index(self, criteria: _Criteria, index: Snapshot) -> _Candidates:
+        query, id_range, scan_limit = criteria.query, criteria.ids(), criteria.scan_limit("waits_for")
 
-        async def find(typed: str | None) -> list[int]:
-            return await index.find(typed, query.waits_for, among, scan_limit + 1, oldest_first=query.oldest_first)
+        async def find(text: str | None) -> list[int]:
+            return await index.find(text, query.waits_for, id_range, scan_limit + 1, oldest_first=query.oldest_first)
 
-        ids, named, nearest = await find(query.q), await self._named(query), []
+        ids, direct, fallbacks = await find(query.q), await self._direct_matches(query), []
         # Fall back only if no order at all matches, so that a cursor or filter cannot change what the query means.
-        is_narrowed = query.waits_for is not None or among != range(ID_MAX + 1)
-        if query.q is not None and not ids and not named and not (is_narrowed and await index.has(query.q)):
-            nearest = await index.nearest(query.q)
-        for typed in nearest:
-            ids += await find(typed)
-        ids = sorted({*ids, *(one for one in named if one in among)}, reverse=not query.oldest_first)
+        is_narrowed = query.waits_for is not None or id_range != range(ID_MAX + 1)
+        if query.q is not None and not ids and not direct and not (is_narrowed and await index.has_match(query.q)):
+            fallbacks = await index.fallback_queries(query.q)
+        for text in fallbacks:
+            ids += await find(text)
+        ids = sorted({*ids, *(id_ for id_ in direct if id_ in id_range)}, reverse=not query.oldest_first)
         page = ids[:scan_limit]
-        return _Candidates([inverted(one) for one in page], page, len(ids) > scan_limit, bool(nearest and page))
+        return _Candidates([inverted(id_) for id_ in page], page, len(ids) > scan_limit, bool(fallbacks and page))
 
-    async def _named(self, query: StaffQuery) -> list[int]:
+    async def _direct_matches(self, query: StaffQuery) -> list[int]:
         """Return the ids of orders matched by order number, invoice number or `or_user_id`."""
         if query.q is None:
             return []
@@ -320,15 +324,17 @@ class OrderSearch:
                 for summary in await decode_intact(self._store, [await self._store.get(key)], decode_summary)
             ]
         if query.or_user_id is not None:
-            found = await self._store.range(
+            page = await self._store.range(
                 prefix=user_orders_prefix(query.or_user_id), limit=SCANNED_MAX, keys_only=True
             )
-            ids += [int(record.key.rpartition(b"/")[2]) for record in found.records]
+            ids += [int(record.key.rpartition(b"/")[2]) for record in page.records]
         return ids
 
-    async def _merged(self, prefixes: list[bytes], wanted: _Criteria, scan_limit: int) -> _Candidates:
+    async def _merge_indexes(self, prefixes: list[bytes], criteria: _Criteria, scan_limit: int) -> _Candidates:
         """Merge the candidates from several indexes that are ordered by inverted id."""
-        places = await read_positions(self._store, prefixes, *wanted.by_id(), scan_limit + 1)
+        positions = await read_positions(self._store, prefixes, *criteria.id_bounds(), scan_limit + 1)
         return _Candidates(
-            places[:scan_limit], [order_id_at(place) for place in places[:scan_limit]], len(places) > scan_limit
+            positions[:scan_limit],
+            [order_id_at(position) for position in positions[:scan_limit]],
+            len(positions) > scan_limit,
         )

@@ -39,10 +39,10 @@ ORDERS_MAX: Final = 20_000
 MOVEMENTS_MAX: Final = 2 * ORDERS_MAX
 BYTES_MAX: Final = 32 * 1024 * 1024
 # Building or decoding a result blocks other requests. These sizes keep that to a few milliseconds.
-_PLACES_AT_ONCE: Final = 500
-_ORDERS_AT_ONCE: Final = 100
+_PAGE_SIZE: Final = 500
+_ORDERS_PER_READ: Final = 100
 _INTERVAL_MINUTES_MAX: Final = 366 * 24 * 60  # a year
-_LAST_MS: Final = 253_402_300_799_999  # the end of 9999, the last four-digit year
+_TIMESTAMP_MAX_MS: Final = 253_402_300_799_999  # the end of 9999, the last four-digit year
 
 
 class StatisticsQuery(Query, frozen=True):
@@ -81,7 +81,7 @@ async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> Stat
     count = size_bytes = 0
     is_complete = True
     revision = (await store.range(STATE_INDEX)).revision
-    async with aclosing(_records_of(store, starts.start - PROMPT_PAYMENT_MS, starts.stop, revision)) as records:
+    async with aclosing(_order_records(store, starts.start - PROMPT_PAYMENT_MS, starts.stop, revision)) as records:
         async for record in records:
             count, size_bytes = count + 1, size_bytes + len(record.value)
             if count > ORDERS_MAX or size_bytes > BYTES_MAX:
@@ -91,49 +91,51 @@ async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> Stat
                 sums_at(order.created_ms).placed += 1
                 if movement := first_movement(order):
                     sums_at(movement.at_ms).add(movement)
-    begin, end, left = movements_from(starts.start), movements_from(starts.stop), MOVEMENTS_MAX
+    begin, end, remaining = movements_from(starts.start), movements_from(starts.stop), MOVEMENTS_MAX
     while begin < end:
-        page = await store.range(begin, end, limit=min(left, _PLACES_AT_ONCE), revision=revision, reverse=True)
+        page = await store.range(begin, end, limit=min(remaining, _PAGE_SIZE), revision=revision, reverse=True)
         for movement in await decode_intact(store, page.records, decode_movement):
             sums_at(movement.at_ms).add(movement)
-        left -= len(page.records)
-        if not (page.more and left):
+        remaining -= len(page.records)
+        if not (page.more and remaining):
             is_complete = is_complete and not page.more
             break
         end = page.records[-1].key
     intervals = [
-        IntervalStatistics(timestamp(start_ms), one.placed, one.paid, one.lost, dict(sorted(one.revenue.items())))
-        for start_ms, one in zip(starts, sums, strict=True)
+        IntervalStatistics(
+            timestamp(start_ms), total.placed, total.paid, total.lost, dict(sorted(total.revenue.items()))
+        )
+        for start_ms, total in zip(starts, sums, strict=True)
     ]
     return StatisticsBody(intervals, is_complete)
 
 
 def _starts_ms(query: StatisticsQuery) -> range:
     """Return the start time of each interval. Raises `Problem` `invalid_parameter`."""
-    oldest_ms, too_new_ms = (
+    from_ms, to_ms = (
         parse_time_parameter("placed_from", query.placed_from),
         parse_time_parameter("placed_to", query.placed_to),
     )
-    assert oldest_ms is not None
-    assert too_new_ms is not None
-    if oldest_ms > too_new_ms:
+    assert from_ms is not None
+    assert to_ms is not None
+    if from_ms > to_ms:
         raise parameter_problem("placed_to", "not_combinable", "placed_to is before placed_from")
-    starts = range(oldest_ms, min(too_new_ms, _LAST_MS), query.interval_minutes * 60_000)
+    starts = range(from_ms, min(to_ms, _TIMESTAMP_MAX_MS), query.interval_minutes * 60_000)
     if len(starts) > INTERVALS_MAX:
         message = f"A period may have at most {INTERVALS_MAX} intervals: choose longer intervals, or a shorter period"
         raise parameter_problem("interval_minutes", "not_combinable", message)
     return starts
 
 
-async def _records_of(
-    store: kvstore.Client, oldest_ms: int, too_new_ms: int, revision: int
+async def _order_records(
+    store: kvstore.Client, from_ms: int, to_ms: int, revision: int
 ) -> AsyncGenerator[kvstore.Record, None]:
     """Yield the order records for a period, plus a margin of a few seconds, newest first."""
-    indexes, (begin, end) = state_index_prefixes(OrderState), position_range(oldest_ms, too_new_ms)
-    while places := await read_positions(store, indexes, begin, end, _PLACES_AT_ONCE, revision):
-        reads = [kvstore.Range(order_key(order_id_at(place)), revision=revision) for place in places]
-        for at in range(0, len(reads), _ORDERS_AT_ONCE):
-            for found in await read_ranges(store, reads[at : at + _ORDERS_AT_ONCE]):
-                for record in found:
+    indexes, (begin, end) = state_index_prefixes(OrderState), position_range(from_ms, to_ms)
+    while positions := await read_positions(store, indexes, begin, end, _PAGE_SIZE, revision):
+        reads = [kvstore.Range(order_key(order_id_at(position)), revision=revision) for position in positions]
+        for offset in range(0, len(reads), _ORDERS_PER_READ):
+            for records in await read_ranges(store, reads[offset : offset + _ORDERS_PER_READ]):
+                for record in records:
                     yield record
-        begin = places[-1] + b"\0"
+        begin = positions[-1] + b"\0"

@@ -29,7 +29,7 @@ def field_changes(
     `stock` maps each SKU to its old and new quantity. Images that are still to be fetched count as added.
     """
     old, new = map(_fields, products)
-    known = known_images(entry, merged.given)
+    known = known_images(entry, merged.data)
     pending = [source for source in image_rows(entry) if source not in known]
     new[""]["pictures"] = (*_image_names(products[1]).values(), *pending)
     if products[0].category_ids != products[1].category_ids:

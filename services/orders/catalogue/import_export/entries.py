@@ -83,9 +83,9 @@ class VariantEntry(Struct):
     on_shelf: int | None = None
     expected_on_shelf: int | None = None
     defaults: dict[str, Any] = {}
-    lone_price: Literal["", "regular", "sale"] = ""
-    unfilled: VariantEntry | None = None
-    is_repeated: bool = False  # an earlier row has the same SKU
+    sole_price: Literal["", "regular", "sale"] = ""
+    unexpanded: VariantEntry | None = None
+    is_duplicate: bool = False  # an earlier row has the same SKU
     is_stock_shared: bool = False  # `stock` is a share of the parent's stock
     lacks_handle: bool = False  # the product was inferred from the row's title or position
 
@@ -112,10 +112,10 @@ class Entry(Struct):
     foreign_id: str = ""
     currency: str = ""
     fields: dict[str, Any] = field(default_factory=dict)
-    says_currency: bool = False
+    has_explicit_currency: bool = False
     options: tuple[str, ...] = ()
-    places: tuple[int, ...] = ()
-    lone_text: Literal["", "summary", "description"] = ""
+    option_indexes: tuple[int, ...] = ()
+    sole_text: Literal["", "summary", "description"] = ""
     missing_parent: str | None = None
     categories: list[tuple[str, ...]] | None = None
     pictures: dict[str, int] = field(default_factory=dict)

@@ -265,7 +265,7 @@ class Importer:
                 entry.warn(entry.rows[0], "no_place", name or ", ".join(map(str, entry.fields.values())))
             entry.fields, entry.pictures, category_ids = {}, {}, None
         product = merge_entry(entry, before.product if before else None, taken_skus, category_ids)
-        data = with_images(entry, product, known_images(entry, product.given))
+        data = with_images(entry, product, known_images(entry, product.data))
         if before is None:
             data = replace(data, handle=entry.handle)
         elif not entry.handle and data.name != before.product.name:
@@ -332,7 +332,7 @@ class Importer:
 
     async def _match_product(self, file: ProductFile, entry: Entry) -> tuple[int, set[str]]:
         """Return the matching product's id (0 if there is none), and the entry's SKUs that belong to other products."""
-        skus = [row.sku if row.sku and not row.is_repeated else generate_sku(entry, row) for row in entry.variants]
+        skus = [row.sku if row.sku and not row.is_duplicate else generate_sku(entry, row) for row in entry.variants]
         keys = [item_key(sku) for sku in skus[:_SKUS_READ_MAX] if len(sku) <= SKU_CHARS_MAX]
         by_handle, *records = await self._store.get_many([handle_key(entry.handle), *keys])
         items = [
@@ -409,7 +409,7 @@ class Importer:
 
     async def _add_images(self, entry: Entry, product: Merged, product_id: int) -> bool:
         """Add the images that the product is missing, and return whether any were added."""
-        hashes, added = known_images(entry, product.given), False
+        hashes, added = known_images(entry, product.data), False
 
         async def prepare_reorder() -> ProductWrite:
             before = await self._catalogue.product(product_id)
@@ -417,7 +417,7 @@ class Importer:
             data = to_input(before.product)
             stored_hashes = {picture.hash for picture in data.pictures or ()}
             attached = {source: image_hash for source, image_hash in hashes.items() if image_hash in stored_hashes}
-            data = with_images(entry, replace(product, given=data), attached)
+            data = with_images(entry, replace(product, data=data), attached)
             return await self._catalogue.prepare(data, before, self._by)
 
         for source, row in image_rows(entry).items():

@@ -226,7 +226,7 @@ class _Run:
     async def execute(self) -> None:
         """Run the import to completion. Raises `_Stopped`, or `Problem`: `invalid_file`, `invalid_token`."""
         await self._save_progress()
-        tasks = asyncio.create_task(self._work()), asyncio.create_task(self._heartbeat_loop())
+        tasks = asyncio.create_task(self._import_file()), asyncio.create_task(self._heartbeat_loop())
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             async with self._write_lock:  # cancelling mid-write would leave the revision unknown
@@ -248,7 +248,7 @@ class _Run:
             await asyncio.sleep(_HEARTBEAT_INTERVAL_S)
             await self._save_progress()
 
-    async def _work(self) -> None:
+    async def _import_file(self) -> None:
         current = self._import
         with tempfile.TemporaryFile() as content:
             await self._copy_file(content)

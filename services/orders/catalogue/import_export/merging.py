@@ -34,7 +34,7 @@ _SOURCE_CHARS_MAX: Final = 500  # so that 250 images fit comfortably in a produc
 class Merged(Struct):
     """The product to write, and the imported variant entries by SKU."""
 
-    given: ProductInput
+    data: ProductInput
     variants: dict[str, VariantEntry]
 
 
@@ -92,7 +92,7 @@ class _VariantMerger:
             fields["options"] = dict(zip(self._old_names, fields["options"], strict=True))
         self._old_skus = set(self._variants)
         # A variant whose SKU is not in the file can still be matched by its options.
-        file_skus = {row.sku for row in rows if not row.is_repeated}
+        file_skus = {row.sku for row in rows if not row.is_duplicate}
         self._skus_by_options = {
             _options_key(fields["options"]): sku for sku, fields in self._variants.items() if sku not in file_skus
         }
@@ -132,7 +132,7 @@ class _VariantMerger:
 
     def _has_usable_sku(self, row: VariantEntry) -> bool:
         return (
-            bool(row.sku) and not row.is_repeated and row.sku not in self._taken_skus and row.sku not in self.imported
+            bool(row.sku) and not row.is_duplicate and row.sku not in self._taken_skus and row.sku not in self.imported
         )
 
     def _is_complete(self, row: VariantEntry, options: dict[str, str]) -> bool:
@@ -183,8 +183,8 @@ def _merge_product_fields(entry: Entry, old: ProductInput | None, overrides: dic
     if not fields.get("name"):
         raise Refused("no_name")
     text = entry.fields.get("description")
-    if old and old.description and text and entry.lone_text:  # our description combines both WooCommerce texts
-        if text in old.description or entry.lone_text == "summary":
+    if old and old.description and text and entry.sole_text:  # our description combines both WooCommerce texts
+        if text in old.description or entry.sole_text == "summary":
             fields["description"] = old.description
         if text not in fields["description"]:
             entry.warn(entry.rows[0], "summary_kept", text)
@@ -199,7 +199,7 @@ def _option_names(entry: Entry, old: tuple[str, ...]) -> tuple[tuple[str, ...], 
     """
     if not entry.options and len(entry.variants) > 1 and entry.fields.get("name") and old in ((), ("SKU",)):
         return ("SKU",), old
-    indexes = entry.places or range(len(entry.options) if len(entry.options) >= len(old) else 0)
+    indexes = entry.option_indexes or range(len(entry.options) if len(entry.options) >= len(old) else 0)
     names, renamed = list[str](), list(old)
     for position, name in enumerate(entry.options):
         index = indexes[position] if indexes else len(old)
@@ -223,8 +223,12 @@ def _applicable_rows(entry: Entry, old_skus: set[str]) -> list[VariantEntry]:
             by_row[variant.row].append(variant)
     rows: list[VariantEntry] = []
     for first, *others in by_row.values():
-        if first.unfilled is not None and first.sku in old_skus and old_skus.isdisjoint(other.sku for other in others):
-            rows.append(replace(first.unfilled, is_repeated=first.is_repeated))  # blank is not "any value" here
+        if (
+            first.unexpanded is not None
+            and first.sku in old_skus
+            and old_skus.isdisjoint(other.sku for other in others)
+        ):
+            rows.append(replace(first.unexpanded, is_duplicate=first.is_duplicate))  # blank is not "any value" here
         else:
             rows += [first, *others]
     if len(rows) < len(old_skus) and (sharing := [row for row in rows if row.is_stock_shared]):
@@ -241,12 +245,16 @@ def _resolve_currency(
     An existing product changes currency only if the file states one explicitly.
     """
     currency = next((row.fields["currency"] for row in rows if "currency" in row.fields), entry.currency)
-    if old is None or currency == old.currency or (entry.says_currency and any("price" in row.fields for row in rows)):
+    if (
+        old is None
+        or currency == old.currency
+        or (entry.has_explicit_currency and any("price" in row.fields for row in rows))
+    ):
         return currency, rows
     if any(_PRICES.intersection(row.fields) for row in rows):
         entry.warn(entry.rows[0], "currency_kept", old.currency)
     return old.currency, [
-        replace(row, fields={name: value for name, value in row.fields.items() if name not in _PRICES}, lone_price="")
+        replace(row, fields={name: value for name, value in row.fields.items() if name not in _PRICES}, sole_price="")
         for row in rows
     ]
 
@@ -259,7 +267,7 @@ def _merge_variant(entry: Entry, row: VariantEntry, sku: str, old: dict[str, Any
     fields.pop("currency", None)
     if fields.pop("is_taxed", False) and fields.get("tax_class") == UNTAXED_CLASS:  # other classes are already taxable
         fields["tax_class"] = STANDARD_CLASS
-    if before["price"] and row.lone_price:
+    if before["price"] and row.sole_price:
         fields |= _merge_sole_price(entry, row, before["price"], before["former_price"])
     elif not before["price"] and not before["is_active"]:
         fields["is_active"] = "price" in row.fields and (row.defaults | row.fields).get(
@@ -277,7 +285,7 @@ def _merge_variant(entry: Entry, row: VariantEntry, sku: str, old: dict[str, Any
 def _merge_sole_price(entry: Entry, row: VariantEntry, price: int, former_price: int) -> dict[str, int]:
     """Return a variant's prices when its row gives only the regular price or only the sale price."""
     regular, sale = (former_price, price) if former_price > price else (price, 0)
-    if row.lone_price == "sale":
+    if row.sole_price == "sale":
         sale = row.fields.get("price", 0)
     else:
         regular = row.fields["price"]
@@ -334,7 +342,7 @@ def with_images(entry: Entry, product: Merged, hashes: Mapping[str, str]) -> Pro
 
     Images that the file does not list keep their positions. `hashes` maps sources to the product's existing images.
     """
-    images = {picture.hash: picture for picture in product.given.pictures or ()}
+    images = {picture.hash: picture for picture in product.data.pictures or ()}
     listed = dict.fromkeys(hashes[source] for source in entry.pictures if source in hashes)
     for source, alt in reversed(entry.alt_texts.items()):
         if source in hashes:
@@ -343,7 +351,7 @@ def with_images(entry: Entry, product: Merged, hashes: Mapping[str, str]) -> Pro
     assigned = {sku: row.picture and hashes.get(row.picture) for sku, row in product.variants.items()}
     variants = (
         variant if (image := assigned.get(variant.sku)) is None else replace(variant, picture=image)
-        for variant in product.given.variants
+        for variant in product.data.variants
     )
     ordered = (images[next(file_order) if image_hash in listed else image_hash] for image_hash in images)
-    return replace(product.given, pictures=tuple(ordered), variants=tuple(variants))
+    return replace(product.data, pictures=tuple(ordered), variants=tuple(variants))

@@ -185,7 +185,7 @@ class ProductFile:
         return [self.header.cells[index][:_CELL_CHARS_MAX] for index in sorted(self._unread)]
 
     def has_handle(self, handle: str) -> bool:
-        return bool(self._first("handle", handle.casefold()))
+        return bool(self._first_row("handle", handle.casefold()))
 
     def entries(self, after: int = 0) -> Iterator[tuple[int, Entry]]:
         """Yield `(position, entry)` for each product that follows position `after`."""
@@ -223,12 +223,12 @@ class ProductFile:
             self._decimal_marks.update(mark for name in _PRICES for mark in decimal_marks(row[name]))
             if self.header.is_shopify:
                 if handle := shopify.parse_handle(row):
-                    product = self._first("handle", handle.casefold(), number)
+                    product = self._first_row("handle", handle.casefold(), number)
                 elif not shopify.is_continuation(row):
                     product = 0
                 self._insert(row, product or number)
                 if product == number and not is_valid(handle, Handle):
-                    self._first("made", slugify(handle), number)
+                    self._first_row("made", slugify(handle), number)
             elif woocommerce.is_variation(row):
                 self._insert(row, number, row["parent"])
             else:
@@ -236,9 +236,9 @@ class ProductFile:
                     row.cells["twin"] = str(self._count(f"{row['name']}\n{row['sku']}"))
                 self._insert(row, number)
                 for name in {row["sku"], row["id"], row["id"] and f"id:{row['id']}"} - {""}:
-                    self._first("parent", name, number)
+                    self._first_row("parent", name, number)
             if row["sku"] and (self.header.is_shopify or "variable" not in row["type"].lower()):
-                self._first("sku", clean_line(row["sku"]), number)
+                self._first_row("sku", clean_line(row["sku"]), number)
 
     def _parse_row(self, number: int, cells: list[str]) -> Row:
         columns, row = self.header.columns, Row(number, {}, columns=self.header.titles)
@@ -264,7 +264,7 @@ class ProductFile:
         cells = msgspec.msgpack.encode(row.cells)
         self._database.execute("INSERT INTO rows VALUES (?, ?, ?, ?)", (row.number, product, parent, cells))
 
-    def _first(self, kind: str, text: str, number: int = 0) -> int:
+    def _first_row(self, kind: str, text: str, number: int = 0) -> int:
         """Return the first row that contains `text`, or 0. If `number` is given, record that occurrence first."""
         if number:
             self._database.execute("INSERT INTO seen VALUES (?, ?, ?)", (kind, text, number))
@@ -285,7 +285,7 @@ class ProductFile:
             entry = shopify.parse_entry(rows, self._currency)
             if not is_valid(entry.handle, Handle):  # "C Book" and "C++ Book" must get distinct handles
                 slug = slugify(entry.handle)
-                is_taken = self.has_handle(slug) or self._first("made", slug) != rows[0].number
+                is_taken = self.has_handle(slug) or self._first_row("made", slug) != rows[0].number
                 entry.handle = f"{slug}-{_short_hash(entry.handle)}" if is_taken else slug
         else:
             entry = woocommerce.parse_entry(rows, self._currency, self.header.weight_unit, self._today)
@@ -295,7 +295,7 @@ class ProductFile:
             for cell in islice((cell for cell in row.cells.values() if "\ufffd" in cell), 1):
                 entry.warn(row.number, "damaged_text", cell)
         for variant in entry.variants:
-            variant.is_repeated = self._first("sku", variant.sku) not in (0, variant.row)
+            variant.is_duplicate = self._first_row("sku", variant.sku) not in (0, variant.row)
         return entry
 
 

@@ -92,7 +92,7 @@ def parse_entry(rows: list[Row], currency: str) -> Entry:
     first = next((row for row in rows if row["name"]), replace(rows[0], cells=combined | rows[0].cells))
     entry = Entry([row.number for row in rows], "" if first["sku"] and not first["handle"] else parse_handle(first))
     file_currency = next(filter(None, map(entries.parse_currency, (first, *rows))), "")
-    entry.currency, entry.says_currency = file_currency or currency, bool(file_currency)
+    entry.currency, entry.has_explicit_currency = file_currency or currency, bool(file_currency)
     entry.fields = parse_cells(
         first,
         name=clean_line,
@@ -125,7 +125,7 @@ def parse_entry(rows: list[Row], currency: str) -> Entry:
     ):
         numbers = numbers[1:]
     entry.options = tuple(clean_line(first[f"option {number}"]) for number in numbers)
-    entry.places = tuple(number - 1 for number in numbers)
+    entry.option_indexes = tuple(number - 1 for number in numbers)
     for row in variant_rows:
         try:
             options = tuple(clean_line(row[f"value {number}"]) for number in numbers)

@@ -115,7 +115,7 @@ def parse_entry(rows: list[Row], currency: str, unit: str, today: str) -> Entry:
             return entry
     _read_product_fields(entry, parent)
     file_currency = next(filter(None, map(entries.parse_currency, rows)), "")
-    entry.currency, entry.says_currency = file_currency or currency, bool(file_currency)
+    entry.currency, entry.has_explicit_currency = file_currency or currency, bool(file_currency)
     variations = sorted((row for row in rows if row is not parent), key=_position)
     selections = [_attributes(row) for row in variations]
     choices = {name: entries.parse_names(values) for name, values in _attributes(parent).items()}
@@ -157,7 +157,7 @@ def _read_product_fields(entry: Entry, row: Row) -> None:
         entry.fields["brand"] = ", ".join(path[-1] for path in entries.parse_paths(_decode_name(row["brand"])))
     if "summary" in row.cells or "description" in row.cells:
         entry.fields["description"] = "\n".join(map(_to_html, filter(None, [row["summary"], row["description"]])))
-        entry.lone_text = (
+        entry.sole_text = (
             "description" if "summary" not in row.cells else "" if "description" in row.cells else "summary"
         )
     if "published" in row.cells:
@@ -218,9 +218,9 @@ def _parse_variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str
     quantity_row = row if "net_amount" in row.cells else parent
     fields |= entries.parse_net_quantity(entry, quantity_row, row["net_unit"] or parent["net_unit"])
     if "sale_price" in row.cells and not row["price"]:
-        variant.lone_price = "sale"
+        variant.sole_price = "sale"
     elif "sale_price" not in row.cells and row["price"] and row.columns["price"].strip().lower() not in _PLAIN_PRICE:
-        variant.lone_price = "regular"
+        variant.sole_price = "regular"
     if row["type"]:
         fields["needs_shipping"] = "virtual" not in row["type"].lower()
     name = (parent if row["tax_class"] == "parent" else row).cells.get("tax_class")
@@ -339,13 +339,15 @@ def _expand_wildcards(entry: Entry, choices: dict[str, tuple[str, ...]]) -> None
                     if variant.stock is None
                     else variant.stock // len(unused) + (index < variant.stock % len(unused))
                 )
-                expanded.append(replace(variant, sku=sku, options=options, stock=stock, unfilled=variant))
+                expanded.append(replace(variant, sku=sku, options=options, stock=stock, unexpanded=variant))
         else:
             if any(len(names) > 1 for names in values):
                 entry.warn(variant.row, "any_value_kept", variant.sku)
                 variant.fields.pop("is_active", None)
                 variant.defaults["is_active"] = False
             expanded.append(
-                replace(variant, options=tuple(", ".join(names)[:TEXT_CHARS_MAX] for names in values), unfilled=variant)
+                replace(
+                    variant, options=tuple(", ".join(names)[:TEXT_CHARS_MAX] for names in values), unexpanded=variant
+                )
             )
     entry.variants = expanded

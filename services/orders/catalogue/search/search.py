@@ -327,7 +327,7 @@ class ProductSearch:
         """Load the index and apply product changes, rebuilding it after a store error."""
         while True:
             try:
-                revision = await self._fill()
+                revision = await self._load_listings()
                 async with asyncio.TaskGroup() as tasks:
                     tasks.create_task(self._analyse(revision))
                     await self._follow()
@@ -336,7 +336,7 @@ class ProductSearch:
             self._index, self._tree, self._revision = SearchIndex(self._analyser), None, -1
             await asyncio.sleep(_RETRY_DELAY_S)
 
-    async def _fill(self) -> int:
+    async def _load_listings(self) -> int:
         """Add all products to the empty index, and return the revision at which they were read."""
         revision = (await self._store.range(PRODUCTS_CHANGED)).revision
         await self._read_all(revision, self._index.add)

@@ -150,7 +150,7 @@ async def test_the_index_catches_up_after_its_watch_has_failed(
 async def test_a_new_process_is_not_ready_before_it_can_list(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    may_fill, fill_index = asyncio.Event(), ProductSearch._fill
+    may_fill, fill_index = asyncio.Event(), ProductSearch._load_listings
 
     async def held(searching: ProductSearch) -> int:
         await may_fill.wait()

@@ -17,8 +17,8 @@ import kvstore
 from kvstore import unstable
 from services.contracts.shop import Alarm, KnownShop
 from services.orders.emails import following
-from services.orders.emails.following import BATCH, NewsFollower
-from services.orders.emails.sending import REPEATED_MAX, OrderEmails, job_of
+from services.orders.emails.following import BATCH_SIZE, NotificationFollower
+from services.orders.emails.sending import DUPLICATES_MAX, OrderEmails, email_job
 from services.orders.records.alerts import recent_alerts
 from services.orders.records.orders import address_key, order_key
 from services.orders.records.public_events import EVENT_LOG, DueEmail, email_entries
@@ -51,7 +51,7 @@ async def happen(store: kvstore.Client, order_id: int, versions: range) -> None:
 
 
 async def catch_up(store: kvstore.Client) -> None:
-    await NewsFollower(store, has_mailer=True).catch_up()
+    await NotificationFollower(store, has_mailer=True).catch_up()
 
 
 async def enqueued(store: kvstore.Client) -> list[int]:
@@ -77,7 +77,7 @@ async def sending(store: kvstore.Client, mailer: Outbox) -> AsyncIterator[None]:
 
 
 async def test_only_a_busy_shop_gathers_emails_for_a_second(store: kvstore.Client) -> None:
-    follower = NewsFollower(store, has_mailer=True)
+    follower = NotificationFollower(store, has_mailer=True)
     for count, pause_s in ((1, 0.1), (30, 1.0), (1, 0.1)):
         await happen(store, 1, range(count))
         await follower.catch_up()
@@ -104,7 +104,7 @@ async def test_a_card_that_pays_at_once_gives_one_email_and_no_job_of_its_own(
 async def test_racing_processes_enqueue_each_email_once(
     store: kvstore.Client, order_id: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(following, "_RECORDS_AT_ONCE", 40)
+    monkeypatch.setattr(following, "_RECORDS_PER_STEP", 40)
     await catch_up(store)
     assert await enqueued(store) == [], "a shop that gets a mail server sends nothing about its old orders"
     await happen(store, order_id, range(200))
@@ -122,7 +122,7 @@ async def test_a_bad_or_slow_email_holds_up_no_other(
         async def send(self, mail: EmailMessage) -> None:
             if (version := version_of(mail)) < len(errors):
                 raise errors[version] if version < 3 else errors.pop()
-            if version == BATCH - 1:
+            if version == BATCH_SIZE - 1:
                 await slow.wait()
             await super().send(mail)
 
@@ -130,7 +130,7 @@ async def test_a_bad_or_slow_email_holds_up_no_other(
         return len(outbox.mails) == count - 5
 
     monkeypatch.setattr(QUEUE, "pause_min_s", QUEUE.pause_max_s)
-    outbox, count = Picky(), 2 * REPEATED_MAX
+    outbox, count = Picky(), 2 * DUPLICATES_MAX
     await happen(store, order_id, range(count))
     await catch_up(store)
     async with sending(store, outbox):
@@ -153,11 +153,11 @@ async def test_a_kill_at_the_worst_moment_repeats_few(
         await asyncio.Event().wait()
 
     async def is_stuck() -> bool:
-        return len(outbox.mails) >= REPEATED_MAX
+        return len(outbox.mails) >= DUPLICATES_MAX
 
-    await happen(store, order_id, range(12 * BATCH))
+    await happen(store, order_id, range(12 * BATCH_SIZE))
     await catch_up(store)
-    singles = [job_of(DueEmail(order_id, version, "order-paid")) for version in range(12 * BATCH, 260)]
+    singles = [email_job(DueEmail(order_id, version, "order-paid")) for version in range(12 * BATCH_SIZE, 260)]
     await store.txn(success=list(map(QUEUE.write, singles)))
     with monkeypatch.context() as patched:
         patched.setattr(unstable.JobRun, "finish", never_finish)
@@ -167,7 +167,7 @@ async def test_a_kill_at_the_worst_moment_repeats_few(
         await all_tried(store)
     copies = Counter(map(version_of, outbox.mails))
     assert sorted(copies) == [*range(260)]
-    assert copies.total() - len(copies) <= REPEATED_MAX == 128  # as docs/shop/emails.md says
+    assert copies.total() - len(copies) <= DUPLICATES_MAX == 128  # as docs/shop/emails.md says
 
 
 async def test_a_batch_that_has_failed_is_split_and_a_damaged_order_stops_only_its_own_email(

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.states import RefundState
-from services.orders.emails.following import NewsFollower
-from services.orders.emails.sending import job_of
+from services.orders.emails.following import NotificationFollower
+from services.orders.emails.sending import email_job
 from services.orders.order.order_store import OrderStore
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.settings import UNSENT_KEY
@@ -53,7 +53,7 @@ async def all_tried(store: kvstore.Client, left: int = 0) -> None:
     """Wait until each email in the log has had its first attempt, and `left` of them have jobs of their own."""
 
     async def is_so() -> bool:
-        await NewsFollower(store, has_mailer=True).catch_up()
+        await NotificationFollower(store, has_mailer=True).catch_up()
         cursor, newest, waiting = (await store.txn(success=_PROGRESS)).ranges
         kinds = [decode_job(record.value).kind for record in waiting.records]
         return newest.records[0].key in cursor.records[0].value and kinds == [EMAIL_JOB] * left
@@ -148,7 +148,7 @@ async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.C
         cancelled = await OrderStore(store).read(placed["order"]["id"])
         assert cancelled is not None
         late = due_email(cancelled.order, Notice(OrderEmail.PAYMENT_DUE, 1))  # nothing is due now
-        await store.txn(success=[QUEUE.write(job_of(late))])
+        await store.txn(success=[QUEUE.write(email_job(late))])
         body = {
             "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email},
             "payment": {"provider": "cash_on_delivery"},

@@ -24,7 +24,7 @@ from tests.support.shop.shop import Outbox, problem
 
 async def summaries(store: kvstore.Client) -> list[dict[str, object]]:
     """Let two processes sum up, and take the jobs of their emails."""
-    await asyncio.gather(*(following.NewsFollower(store, has_mailer=True).catch_up() for _ in range(2)))
+    await asyncio.gather(*(following.NotificationFollower(store, has_mailer=True).catch_up() for _ in range(2)))
     found = [QUEUE.read(record) async for record in store.scan(prefix=QUEUE.jobs_prefix)]
     await store.txn(success=[kvstore.Delete(QUEUE.jobs_prefix, kvstore.prefix_end(QUEUE.jobs_prefix))])
     return [dict(job.arguments) for job in found if job is not None]
@@ -33,7 +33,7 @@ async def summaries(store: kvstore.Client) -> list[dict[str, object]]:
 async def test_the_owner_is_told_of_an_order_a_return_and_a_hold(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(following, "SUM_UP_EVERY_S", 0.02)
+    monkeypatch.setattr(following, "POLL_INTERVAL_S", 0.02)
     outbox, settings = Outbox(), {"email": "owner@example.com"}
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
         put = paid.shop.orders.put
@@ -74,7 +74,7 @@ async def test_a_flash_sale_gives_a_summary(store: kvstore.Client, monkeypatch: 
             success=[EVENT_LOG.append(("order.updated", "", {}), *shop_notice_entries(one, [name])) for one in ids]
         )
 
-    monkeypatch.setattr(following, "_RECORDS_AT_ONCE", 100)
+    monkeypatch.setattr(following, "_RECORDS_PER_STEP", 100)
     await happen("ship", 999)  # before the owner has asked
     kinds = (OwnerMailKind.ORDERS, OwnerMailKind.ATTENTION)
     await store.txn(success=[await owner_write(store, StoredOwner("owner@example.com", "en", kinds))])
@@ -84,8 +84,8 @@ async def test_a_flash_sale_gives_a_summary(store: kvstore.Client, monkeypatch: 
         sent += await summaries(store)
     await happen("decide_return", 1)
     await happen("a_code_of_tomorrow", 2)
-    assert (len(sent), await summaries(store)) == (owner.AT_ONCE, [])
-    later_ms = owner.now_ms() + owner.PAUSE_MS
+    assert (len(sent), await summaries(store)) == (owner.BURST_SIZE, [])
+    later_ms = owner.now_ms() + owner.INTERVAL_MS
     monkeypatch.setattr(owner, "now_ms", lambda: later_ms)
     (summary,) = await summaries(store)
     assert summary["news"] == {"ship": {"count": 600, "ids": [*range(600, 610)]}, "attention": {"count": 1, "ids": [2]}}

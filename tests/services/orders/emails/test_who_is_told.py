@@ -22,8 +22,8 @@ from services.contracts.states import (
 )
 from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.orders.emails.owner import Unsent, collect
-from services.orders.emails.seller import Papers
-from services.orders.emails.template_values import EXAMPLES, values_of
+from services.orders.emails.seller import LegalInfo
+from services.orders.emails.template_values import EXAMPLES, email_values
 from services.orders.records.orders import Grant, Order, OrderLine, Payment, Refund, Return, Shipment, Withdrawal
 from services.orders.rules.draft import FullOrder
 from services.orders.rules.next_steps import pending_steps
@@ -182,7 +182,7 @@ def test_paying_does_not_let_an_attacker_email_a_link_to_an_unverified_mailbox()
         for is_proved in (False, True):
             found = changed(PAID, is_proved=is_proved, withdrawals=(withdrawal,))
             for notice in (Notice(OrderEmail.PAID), Notice(OrderEmail.WITHDRAWAL, 1)):
-                assert (link in str(values_of(found, notice, "en", "", address, Papers(), ""))) is is_proved
+                assert (link in str(email_values(found, notice, "en", "", address, LegalInfo(), ""))) is is_proved
 
 
 def test_nobody_is_asked_to_send_back_a_pickup() -> None:
@@ -211,7 +211,9 @@ def test_a_failed_refund_promises_only_money_that_is_owed() -> None:
     assert failed is not None
     address = PostalAddress("Ada", "1 Street", "", "1", "Town", "", "DE", "")
     for owed in (0, 5):
-        values = values_of(changed(failed, outstanding=owed), notice, "en", "https://x.example/", address, Papers(), "")
+        values = email_values(
+            changed(failed, outstanding=owed), notice, "en", "https://x.example/", address, LegalInfo(), ""
+        )
         assert ("still owe you" in Templates().write("1", notice.kind, "", "en", values).text) is bool(owed)
 
 
@@ -232,7 +234,9 @@ def test_each_email_can_be_written_and_has_the_address_only_if_paid_or_proved() 
         for notice in new_customer_notices(before, after):
             kinds.add(notice.kind)
             for language, found in (("en", changed(after, is_proved=False)), ("zh", after)):
-                values = values_of(found, notice, language, "https://shop.example/orders/1", address, Papers(), "")
+                values = email_values(
+                    found, notice, language, "https://shop.example/orders/1", address, LegalInfo(), ""
+                )
                 assert values.keys() == EXAMPLES[notice.kind].keys()
                 text = templates.write("1", notice.kind, "", language, values).text
                 is_trusted = notice.kind is OrderEmail.PAID or found.order.is_proved

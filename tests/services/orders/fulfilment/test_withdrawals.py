@@ -17,7 +17,7 @@ from services.contracts.orders import LineItem
 from services.contracts.prices import ShippingMethod
 from services.contracts.withdrawals import WithdrawalSource
 from services.orders.api import withdrawals
-from services.orders.emails.budget import EmailBudget, is_counted
+from services.orders.emails.budget import EmailBudget, is_rate_limited
 from services.orders.prices.calculation import Item
 from services.orders.records.alerts import Alarm, recent_alerts
 from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore
@@ -25,7 +25,7 @@ from services.orders.records.withdrawals import DECLARATIONS
 from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, withdrawal_rules
 from services.orders.rules.draft import Draft
 from services.orders.rules.notifications import OrderEmail
-from services.orders.staff.shipping_export import for_carrier
+from services.orders.staff.shipping_export import exportable_lines
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.records import encode
@@ -191,7 +191,7 @@ def test_a_late_transfer_does_not_reopen_a_withdrawn_order() -> None:
 def test_no_limit_drops_the_acknowledgement_for_free_goods_that_were_shipped() -> None:
     sale = cups()
     sale.deliver(cup=1)
-    assert not is_counted(replace(sale.found, payments={}), OrderEmail.WITHDRAWAL)
+    assert not is_rate_limited(replace(sale.found, payments={}), OrderEmail.WITHDRAWAL)
 
 
 def test_the_limit_of_partial_withdrawals_never_stops_a_complete_one() -> None:
@@ -206,7 +206,7 @@ def test_strangers_use_up_nothing_of_the_customer() -> None:
     sale, record = cups(), withdrawal_rules.record_unconfirmed
     for source, most in ((WithdrawalSource.NUMBER, 1), (WithdrawalSource.NUMBER_AND_EMAIL, 3)):
         assert sum(sale.accepts(record, source, 1, f"{source} {n}", "e@example.com", "") for n in range(5)) == most
-    assert for_carrier(sale.found, now_ms(), Restore()) == [LineItem("cup", 3)]
+    assert exportable_lines(sale.found, now_ms(), Restore()) == [LineItem("cup", 3)]
     sale.deliver(cup=1)
     assert (sale.found.grants, declare(sale)) == ({}, "applied")
 

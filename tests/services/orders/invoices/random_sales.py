@@ -11,7 +11,7 @@ from services.contracts.invoices import DocumentBody, DocumentKind, Invoicing, S
 from services.contracts.orders import GrantOrigin, RefundLine
 from services.contracts.prices import PriceMode, first_units, price_without, units_of
 from services.contracts.states import GrantState, OrderState
-from services.orders.invoices.contents import document_of
+from services.orders.invoices.contents import build_document
 from services.orders.prices.calculation import Discount, Item, calculate
 from services.orders.records.invoices import Cause, Counter
 from services.orders.records.orders import Grant, Order, OrderLine
@@ -64,7 +64,7 @@ def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
             uncharged=uncharged,
         )
         earlier = [one.summary for one in documents]
-        document = document_of(cause, Counter(len(documents) + 1, _NOW_MS), settings, order, refund, earlier)
+        document = build_document(cause, Counter(len(documents) + 1, _NOW_MS), settings, order, refund, earlier)
         documents.append(DocumentBody(**asdict(document), buyer=buyer))
 
     way, line = chance.random(), order.lines[-1]

@@ -11,7 +11,7 @@ from xml.etree import ElementTree
 from facturx import xml_check_xsd
 from saxonche import PySaxonProcessor
 
-from services.orders.invoices.e_invoice import xml_of
+from services.orders.invoices.e_invoice import render_xml
 from tests.services.orders.invoices.random_sales import documents_of_a_sale
 
 _RULES = files("facturx") / "xsd_and_schematron/facturx-en16931/FACTUR-X_EN16931.xslt"
@@ -32,7 +32,7 @@ def main(count: int, seed: int) -> int:
     wrong = 0
     for sale in range(seed, seed + count):
         for document in documents_of_a_sale(Random(sale))[1]:
-            xml = xml_of(document)
+            xml = render_xml(document)
             xml_check_xsd(xml, flavor="factur-x", level="en16931")
             if not kinds:
                 assert findings(xml.decode().replace("GrandTotalAmount>", "GrandTotalAmount>1", 1)), (

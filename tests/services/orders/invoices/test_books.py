@@ -16,7 +16,7 @@ from services.admin.audit.orders.invoices import check_documents
 from services.contracts.invoices import Document, Invoicing, Reference
 from services.contracts.orders import CaptureMode
 from services.contracts.prices import Taxed, by_rate
-from services.orders.invoices.contents import document_of
+from services.orders.invoices.contents import build_document
 from services.orders.prices.calculation import Item, calculate
 from services.orders.records.invoices import ISSUE_JOB, WAITING, Counter, decode_cause
 from services.orders.records.orders import OrderLine, order_key
@@ -58,7 +58,7 @@ class InvoicedRules(OrderRules):
     def issue(self, draft: Draft, stored: bytes) -> None:
         cause, earlier = decode_cause(stored), [one.summary for one in self.documents]
         invoicing, refund = Invoicing(SELLERS[0], True, "UTC", 10), draft.grants.get(cause.refund)
-        self.documents.append(document_of(cause, Counter(cause.place, 0), invoicing, draft.order, refund, earlier))
+        self.documents.append(build_document(cause, Counter(cause.place, 0), invoicing, draft.order, refund, earlier))
 
     def place(self, quantities: list[int], prices: list[int]) -> None:
         items = [Item(*one) for one in zip(prices, quantities, _RATES, strict=False)]

@@ -12,7 +12,7 @@ import kvstore
 from services.admin.audit.run import audit
 from services.orders.emails.owner import summary_values
 from services.orders.invoices import issuing
-from services.orders.invoices.contents import document_of
+from services.orders.invoices.contents import build_document
 from services.orders.jobs import OrderJobs
 from services.orders.order.order_store import OrderStore
 from services.orders.payments import reconciliation_rounds
@@ -80,7 +80,7 @@ async def test_a_document_that_fails_stops_only_its_own_order(paid: PaidShop, mo
 
     def with_a_bug(cause: Cause, *more: Any) -> Any:
         assert (cause.order_id, cause.place) != (faulty, 1)
-        return document_of(cause, *more)
+        return build_document(cause, *more)
 
     async def codes() -> Any:
         return (await paid.get(f"/v1/orders/{faulty}/details", paid.staff))["attention_codes"]

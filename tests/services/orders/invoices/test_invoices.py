@@ -25,7 +25,7 @@ from services.contracts.invoices import DocumentKind, Invoicing
 from services.contracts.orders import CaptureMode
 from services.contracts.states import ShipmentState
 from services.orders.invoices import issuing
-from services.orders.invoices.contents import document_of
+from services.orders.invoices.contents import build_document
 from services.orders.invoices.export import export
 from services.orders.order.order_store import OrderStore
 from services.orders.privacy import erasure
@@ -100,7 +100,7 @@ def test_money_beyond_the_total_does_not_stop_the_invoices() -> None:
     order, (first, *_) = documents_of_a_sale(Random(1))
     cause = Cause(DocumentKind.INVOICE, order.id, 3 * order.total + 1, "sandbox", "ch_2")
     settings = Invoicing(first.seller, True, "UTC", 10)
-    assert document_of(cause, Counter(2, 0), settings, order, None, [first.summary]).summary.total == cause.amount
+    assert build_document(cause, Counter(2, 0), settings, order, None, [first.summary]).summary.total == cause.amount
 
 
 async def test_an_invoice_has_the_day_of_the_first_parcel(paid: PaidShop) -> None:
@@ -243,18 +243,18 @@ async def test_one_invoice_replaces_the_parts_also_if_two_number_them_at_once(
         payment_rules.on_authorised(draft, 1, Charge("ch_1", "EUR", 2870, 1000, 0))
 
     await OrderStore(store).apply(order_id, pay_a_part)
-    assert await issuing.issue_some(store)
+    assert await issuing.issue_batch(store)
     rest = Charge("ch_1", "EUR", 2870, 2870, 0)
     await OrderStore(store).apply(order_id, lambda draft: reconcile(draft, 1, rest))
-    summaries_of = issuing.summaries_of
+    summaries_of = issuing.read_summaries
 
     async def overtaken(*arguments: Any) -> Any:
         monkeypatch.setattr(issuing, "summaries_of", summaries_of)
-        assert await issuing.issue_some(store)
+        assert await issuing.issue_batch(store)
         return await summaries_of(*arguments)
 
     monkeypatch.setattr(issuing, "summaries_of", overtaken)
-    assert not await issuing.issue_some(store)
+    assert not await issuing.issue_batch(store)
     found = [(row["kind"], row["gross"]) for row in await exported(paid)]
     assert found == [("invoice", "10.00"), ("cancellation", "-10.00"), ("invoice", "28.70")]
     assert not (await audit(store)).violations

@@ -15,7 +15,7 @@ from services.admin.audit.orders.order_case import ORDER_CHECKS
 from services.contracts.invoices import Document, Invoicing
 from services.contracts.orders import Balance, CaptureMode, LineItem, RefundLine
 from services.contracts.prices import PriceMode
-from services.orders.invoices.contents import document_of
+from services.orders.invoices.contents import build_document
 from services.orders.prices.calculation import Discount, Item, calculate
 from services.orders.providers.offline import BankTransfer, CashOnDelivery
 from services.orders.providers.provider import Charge, RequiresAction
@@ -68,7 +68,7 @@ class Sale:
             if isinstance(one, kvstore.Append) and one.prefix == WAITING:
                 cause, earlier = decode_cause(one.value), [document.summary for document in self.documents]
                 number, grant = Counter(cause.place, 0), draft.grants.get(cause.refund)
-                self.documents.append(document_of(cause, number, _INVOICING, draft.order, grant, earlier))
+                self.documents.append(build_document(cause, number, _INVOICING, draft.order, grant, earlier))
             elif not isinstance(one, kvstore.Append):
                 writes.append(one)
         self._shop.shelf.write(writes)

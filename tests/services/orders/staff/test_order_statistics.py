@@ -78,7 +78,7 @@ async def test_everything_counts_in_the_interval_in_which_it_happened(shop: Shop
 async def test_beyond_the_limit_the_oldest_movements_are_left_out(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(5):
         await shop.store.put(movements_from(NOON_MS + number), encode(Movement(NOON_MS + number, "EUR", 10**number)))
-    monkeypatch.setattr(statistics, "_PLACES_AT_ONCE", 3)
+    monkeypatch.setattr(statistics, "_PAGE_SIZE", 3)
     for most, revenue in ((5, 11111), (4, 11110)):
         monkeypatch.setattr(statistics, "MOVEMENTS_MAX", most)
         found = await read(shop, HOUR_MS)
@@ -87,8 +87,8 @@ async def test_beyond_the_limit_the_oldest_movements_are_left_out(shop: Shop, mo
 
 async def test_beyond_the_limits_the_oldest_orders_are_left_out(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     await keep(shop.store, 7, [NOON_MS + hour * HOUR_MS + number for hour in (0, 1) for number in range(5)])
-    monkeypatch.setattr(statistics, "_PLACES_AT_ONCE", 3)
-    monkeypatch.setattr(statistics, "_ORDERS_AT_ONCE", 2)
+    monkeypatch.setattr(statistics, "_PAGE_SIZE", 3)
+    monkeypatch.setattr(statistics, "_ORDERS_PER_READ", 2)
     for limit, value, placed in (("ORDERS_MAX", 10, [5, 5]), ("ORDERS_MAX", 9, [4, 5]), ("BYTES_MAX", 300, [0, 1])):
         monkeypatch.setattr(statistics, limit, value)
         found = await read(shop, 2 * HOUR_MS)
@@ -103,7 +103,7 @@ async def test_the_statistics_are_those_of_one_revision(shop: Shop, monkeypatch:
     await shop.store.txn(
         success=[*order_at(5, "confirmed", paid_ms=paid_ms), *order_at(6, "confirmed", paid_ms=paid_ms)]
     )
-    monkeypatch.setattr(statistics, "_PLACES_AT_ONCE", 1)
+    monkeypatch.setattr(statistics, "_PAGE_SIZE", 1)
 
     async def read_after_a_change(store: kvstore.Client, ranges: list[kvstore.Range]) -> Any:
         await shop.store.txn(success=[*order_at(4, "expired"), *order_at(5, "cancelled")])

@@ -9,15 +9,15 @@ from phonenumbers import PhoneNumberFormat, PhoneNumberType
 from services.contracts.addresses import PostalAddress
 from services.contracts.states import OrderState
 from services.orders.records.orders import Order, OrderLine, ShipTo
-from services.orders.staff.index import Snapshot, _Kept
-from services.orders.staff.search_terms import LINE_BYTES_MAX, Terms, line_of
+from services.orders.staff.index import Snapshot, _CachedBlock
+from services.orders.staff.search_terms import LINE_BYTES_MAX, Terms, index_line
 
 
 def line(name: str, code: str, phone: str, email: str, number: str, sku: str = "cup", billed: str = "") -> str:
     order = Order(1, number, 1, OrderState.CONFIRMED, "EUR", (OrderLine(sku, sku, 1, 5, 5),), 5, 0)
     bill_to = PostalAddress(billed, "", "", "99999", "", "", "", "") if billed else None
     ship_to = ShipTo(name, "", "", code, "", "", "", phone, email=email, bill_to=bill_to)
-    return line_of(order, ship_to, [f"RM {number[:4]} 77 GB"])
+    return index_line(order, ship_to, [f"RM {number[:4]} 77 GB"])
 
 
 LINES = [
@@ -45,7 +45,7 @@ FOUND_BY = {
 def test_each_way_finds_its_orders_and_no_others() -> None:
     lines = "".join(f"{one}\n" for one in LINES).encode()
     expected = {typed: places for places, ways in FOUND_BY.items() for typed in ways.split(", ")}
-    assert {typed: tuple(Terms(typed, [lines]).places_in(lines)) for typed in expected} == expected
+    assert {typed: tuple(Terms(typed, [lines]).matching_lines(lines)) for typed in expected} == expected
 
 
 async def test_a_phone_number_of_each_country_is_found_however_it_is_typed() -> None:
@@ -58,20 +58,20 @@ async def test_a_phone_number_of_each_country_is_found_however_it_is_typed() -> 
             national = phonenumbers.format_number(number, PhoneNumberFormat.NATIONAL)
             digits, at_home = map(phonenumbers.normalize_digits_only, (stored, national))
             lines = f"{line('Ada', '', stored, '', 'AAAA-AAAA-AAAA')}\n".encode()
-            index = Snapshot([0], [_Kept(1, [1], b"\0", lines, ())], True)
+            index = Snapshot([0], [_CachedBlock(1, [1], b"\0", lines, ())], True)
             for typed in (stored, national, at_home, f"+{digits}", f"00{digits}", digits[-4:]):
-                if not await index.has(typed) and not await index.nearest(typed):
+                if not await index.has(typed) and not await index.fallback_queries(typed):
                     missed.append((stored, typed))
     assert missed == []
 
 
 def test_short_terms_check_only_the_lines_that_may_have_them(monkeypatch: pytest.MonkeyPatch) -> None:
     lines = f"{LINES[0]}\n".encode() * 200
-    monkeypatch.delattr(Terms, "_are_in")
-    assert list(Terms("e x 1", [lines]).places_in(lines)) == []
+    monkeypatch.delattr(Terms, "_matches")
+    assert list(Terms("e x 1", [lines]).matching_lines(lines)) == []
 
 
 def test_the_longest_texts_fit_into_a_line() -> None:
     longest = line("𠀀 " * 100, "1" * 20, "1" * 20, "𠀀" * 254, "0A2C-4E6G-8H01", "x" * 3000, "ü-" * 100)
     assert len(longest.encode()) <= LINE_BYTES_MAX
-    assert list(Terms("8h01").places_in(f"{longest}\n".encode())) == [0]
+    assert list(Terms("8h01").matching_lines(f"{longest}\n".encode())) == [0]
