@@ -18,7 +18,7 @@ _checked_site = app.load_site
 
 
 def _site_with_card(*arguments: Any, **options: Any) -> Site:
-    cards = {CARD.name: [TestCard("tok_ok", "4242", "Pays at once")]}
+    cards = {CARD.name: [TestCard("tok_ok", "4242", "Payment succeeds")]}
     return replace(_checked_site(*arguments, **options), test_cards=cards)
 
 

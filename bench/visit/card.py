@@ -15,7 +15,7 @@ def open_extension(store: kvstore.Client, site: Site) -> Extension:
     return Extension(
         pages=(),
         overlay=Path(__file__).parent,  # it has no templates
-        test_cards={CARD.name: [TestCard("tok_ok", "4242", "Pays at once")]},
+        test_cards={CARD.name: [TestCard("tok_ok", "4242", "Payment succeeds")]},
         admit=lambda _: None,
         close=lambda: asyncio.sleep(0),
     )

@@ -118,7 +118,7 @@ def _tell(report: Report, is_dry_run: bool, as_json: bool) -> None:
         f"{good} of {counts.rows} rows {'would be' if is_dry_run else 'are'} imported. "
         f"Refused: {counts.rows_refused}. Warnings: {counts.warnings}.\n"
         f"Products: {counts.created} new, {counts.updated} changed, {counts.unchanged} unchanged.\n"
-        f"Variants that customers can buy: {survey.buyable} of {survey.variants}."
+        f"Variants available to buy: {survey.buyable} of {survey.variants}."
     )
     for one in survey.obstacles:
         where = ", ".join(filter(None, (one.value, one.country, f"such as {', '.join(one.skus) or one.sku}")))

@@ -40,7 +40,7 @@ SHOP_TRUSTED_PROXIES='198.51.100.0/24 2001:db8::/32'
 """
 # The command of `make shop`, without the minutes for a second virtual environment.
 _MAKE_SHOP = f"env PYTHONPATH=$PWD /opt/kvstore/.venv/bin/python -m services.admin.own_shop --email {OWNER}"
-_NOTICE = "Shipping has stopped: the shop was restored"
+_NOTICE = "Shipping is paused because the shop was restored"
 _CUSTOMER = {"email": "bob@example.com", "password": "marble-orchard-31"}
 
 

@@ -106,8 +106,8 @@ def test_from_an_empty_shop_to_a_shipped_order_with_its_invoice(tmp_path: Path) 
         buy(customer, messages)
         ship(owner)
         owner.page.goto("/staff")
-        owner.sees("#backups", "Age of the newest backup")
-        owner.sees("#backups", "on the shop's own disk")
+        owner.sees("#backups", "Time since last backup")
+        owner.sees("#backups", "on the same disk as the shop")
         customer.sees("#waits", "on its way with DHL")
         customer.press(re.compile("Invoice 000001"))
         customer.look()
@@ -119,7 +119,7 @@ def test_from_an_empty_shop_to_a_shipped_order_with_its_invoice(tmp_path: Path) 
         block_until(
             lambda: any(to == [OWNER] and "order" in message["Subject"].lower() for to, message in messages.mails)
         )
-        assert "A test email from Tea & Linen" in [message["Subject"] for _, message in messages.mails]
+        assert "Test email from Tea & Linen" in [message["Subject"] for _, message in messages.mails]
         assert list(faults_in(window(browser, url), seen)) == []
 
 
@@ -134,11 +134,11 @@ def sign_in(owner: Reader, password: str) -> None:
     owner.type({"Email": OWNER, "Password": password})
     owner.press("Sign in")
     owner.type({"Password": password})
-    owner.press("Set it up")
-    owner.type({"Code from your app": pyotp.TOTP(owner.page.locator("#secret").inner_text().replace(" ", "")).now()})
-    owner.press("Turn it on")
+    owner.press("Start setup")
+    owner.type({"Authentication code": pyotp.TOTP(owner.page.locator("#secret").inner_text().replace(" ", "")).now()})
+    owner.press("Turn on")
     assert owner.page.locator("#next-steps .button").all_inner_texts() == [
-        "Name and logo", "Products", "Shipping costs", "Tax rates", "Seller's details", "Email", "Legal pages",
+        "Name and logo", "Products", "Shipping costs", "Tax rates", "Seller details", "Email", "Legal pages",
     ]  # fmt: skip
 
 
@@ -151,7 +151,7 @@ def set_up(owner: Reader, products: Path) -> None:
 
     owner.press("Import a file")
     page.get_by_label("CSV file").set_input_files(products)
-    page.get_by_label("Currency of the prices").select_option("EUR")
+    page.get_by_label("Price currency").select_option("EUR")
     owner.press("Import")
     expect(page.get_by_role("heading", name="Import complete")).to_be_visible()
 
@@ -159,12 +159,12 @@ def set_up(owner: Reader, products: Path) -> None:
     page.get_by_label("Shop country").select_option("DE")
     owner.press("Save")
     owner.save("Add shipping rate", {"Price": "4.90", "Longest delivery time": "4"})
-    owner.save("Add a tax rate", {"Rate in percent": "19"})
+    owner.save("Add tax rate", {"Rate in percent": "19"})
 
     owner.press("Invoices")
     page.get_by_label("Country").select_option("DE", force=True)
     address = {"Street": "Am Markt 1", "Postal code": "10115", "City": "Berlin"}
-    owner.save("Seller's details", {**address, "VAT ID": "DE123456789"})
+    owner.save("Seller details", {**address, "VAT ID": "DE123456789"})
 
     owner.press("Setup")
     owner.type({"Email": OWNER})
@@ -185,7 +185,7 @@ def set_up(owner: Reader, products: Path) -> None:
     page.get_by_label("Image").set_input_files(ROOT / "docs" / "cup.webp")
     owner.press("Save")
     owner.press("Setup")
-    expect(page.locator("#all-done")).to_have_text("All steps are done.")
+    expect(page.locator("#all-done")).to_have_text("Setup is complete.")
 
 
 def buy(customer: Reader, mails: EmailServer) -> None:
@@ -209,7 +209,7 @@ def ship(owner: Reader) -> None:
     owner.press("Orders")
     owner.look()
     owner.page.locator("main a[href^='/staff/orders/']").first.click()
-    owner.save("Mark as paid", {"Number of the bank statement": "1"}, "Mark as paid")
+    owner.save("Mark as paid", {"Bank statement or receipt number": "1"}, "Mark as paid")
     owner.sees("#waits", "prepared for shipment")
     owner.save("Ship", {"Carrier": "DHL", "Tracking number": "4711"}, "Mark as shipped")
     owner.look()

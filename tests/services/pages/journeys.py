@@ -145,7 +145,7 @@ def reach_bank(customer: Person) -> None:
     block_until(lambda: page.wait_for_load_state() or "/to-bank" not in page.url)
     if "/orders/" in page.url:  # the provider was slower than the checkout waits
         customer.sees("main", "Use another payment method")
-        customer.press(re.compile("Confirm at your bank|Go on to the payment page"))
+        customer.press(re.compile("Confirm with your bank|Continue to payment"))
     expect(page.get_by_role("heading")).to_have_text("Sandbox bank")
 
 
@@ -196,7 +196,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     sign_in(staff, shop)
     _add(customer, "saucepan", 2)
     _add(customer, "jumper", 1)
-    fill_in_checkout(customer, "Pays at once")
+    fill_in_checkout(customer, "Payment succeeds")
     order(customer)
     open_order(staff, customer)
     ship(staff)
@@ -215,7 +215,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     guests_order = guest.page.url.removeprefix(shop.url)
     _add(guest, "towel", 1)
     addresses = {}
-    for name, card in (("paid", "Pays at once"), ("unpaid", "declines"), ("bank", "3-D Secure")):
+    for name, card in (("paid", "Payment succeeds"), ("unpaid", "declined"), ("bank", "3-D Secure")):
         _add(customer, "toaster", 1)
         fill_in_checkout(customer, card)
         order(customer)

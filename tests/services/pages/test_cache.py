@@ -324,4 +324,4 @@ async def test_the_first_add_to_cart_needs_the_origin_headers_of_our_own_page(pa
     second = await (await pages.guest()).request("POST", url, data=fields, headers={"Origin": ours})
     assert second.fields("update")["form_token"] != guest.fields("update")["form_token"]
     async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
-        assert "Allow cookies" in (await (await Visitor(session, url).open()).submit("add", status=403)).text()
+        assert "enable cookies" in (await (await Visitor(session, url).open()).submit("add", status=403)).text()

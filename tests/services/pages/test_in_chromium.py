@@ -93,7 +93,7 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
     staff.press("Approve return")
     staff.type({"Message": "It is as new"}, staff.unfold("Receive return"))
     staff.press("Receive and refund")
-    staff.type({"Or goodwill": "2.50", "Reason": "For the postage"}, staff.unfold("Refund"))
+    staff.type({"Or a goodwill refund": "2.50", "Reason": "For the postage"}, staff.unfold("Refund"))
     staff.press("Issue refund")
     customer.sees("#sums", "€15.00")
     customer.sees("#waits", "No action needed")
@@ -125,14 +125,14 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails
     journeys.order(guest)
     journeys.reach_bank(guest)
     page.go_back()
-    guest.sees("#waits", "The order is not paid yet")
+    guest.sees("#waits", "The order is awaiting payment")
     guest.press("Continue to payment")
     journeys.confirm_at_bank(guest)
     assert page.locator("#sums").inner_text().startswith(figures)
     heading, total = page.get_by_role("heading", level=1).inner_text(), page.locator("#sums .total dd").inner_text()
 
     elsewhere = Person(shop.window(java_script_enabled=False), has_script=False)  # it has no cookie of the guest
-    message = elsewhere.page.locator("article", has_text=f"{heading} is paid")
+    message = elsewhere.page.locator("article", has_text=f"Payment confirmed for {heading}")
     block_until(lambda: elsewhere.page.goto("/demo/emails?to=zoe@example.com") and message.count())
     assert total in message.inner_text()
     message.locator("a[href*='token=']").first.click()
@@ -224,7 +224,7 @@ def test_staff_ship_20_orders_with_one_file(shop: Running) -> None:
         guest.press("Add to cart")
         guest.page.goto("/checkout")
         guest.type({"Email": f"bulk-{index}@example.com", **IN_BERLIN})
-        guest.choose_card("Pays at once")
+        guest.choose_card("Payment succeeds")
         journeys.order(guest)
     guest.sees("#state", "Confirmed")
 
@@ -274,7 +274,7 @@ def test_back_at_the_bank_leads_to_the_order_also_if_the_checkout_was_the_respon
     journeys.order(guest)
     journeys.reach_bank(guest)
     guest.page.go_back()
-    guest.sees("#waits", "The order is not paid yet")
+    guest.sees("#waits", "The order is awaiting payment")
 
 
 def test_a_new_quantity_or_country_updates_the_page_without_a_button(shop: Running) -> None:
@@ -415,7 +415,7 @@ def test_a_wide_logo_overlaps_nothing_and_no_photo_is_cropped(shop: Running) -> 
         expect(page).to_have_url(re.compile("category="))
     finally:
         page.goto("/staff/setup")
-        owner.press("Remove the logo")
+        owner.press("Remove logo")
 
 
 def faults_of(page: Page, frames: set[str]) -> Iterator[str]:

@@ -20,7 +20,7 @@ from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.cluster import until as eventually
 from tests.support.shop.shop import PASSWORD
 
-NO_ACCOUNTS, NO_ORDERS = "Accounts are not available", "Products, carts and orders are not available"
+NO_ACCOUNTS, NO_ORDERS = "Accounts are temporarily unavailable", "carts and orders are temporarily unavailable"
 
 
 class Cable:
@@ -128,9 +128,9 @@ async def test_admins_see_what_orders_has_not_confirmed(pages: Pages, monkeypatc
     ada, bob = await shop.register(), await shop.register()
     await shop.orders.close()
     await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=ada.at_users)
-    assert "has not confirmed them yet: 1" in (await admin.open("/staff/customers")).text()
+    assert "awaiting confirmation from the order service: 1" in (await admin.open("/staff/customers")).text()
     await (await admin.open(f"/staff/customers/{bob.id}")).submit("block", {"reason": "fraud"})
-    assert "The account is blocked. The order service has not confirmed it yet" in admin.text()
+    assert "Account blocked. The order service has not confirmed the change" in admin.text()
 
 
 @pytest.mark.parametrize("service", ["orders"])

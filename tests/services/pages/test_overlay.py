@@ -56,7 +56,10 @@ async def get(pages: Pages, path: str, status: int = 200) -> str:
 
 async def test_the_examples_of_the_docs(pages: Pages, tmp_path: Path) -> None:
     french = TEMPLATE.read_text(encoding="utf-8") + example("start.md", "po")
-    for message, text in {"Order %(number)s is paid": "%(number)s payée", "Categories": r"\"Rayons\""}.items():
+    for message, text in {
+        "Payment confirmed for order %(number)s": "%(number)s payée",
+        "Categories": r"\"Rayons\"",
+    }.items():
         french = french.replace(entry(message, ""), entry(message, text))
     files = {
         "style.css": example("start.md", "css"),
@@ -247,7 +250,7 @@ async def test_customers_get_ours_in_place_of_a_mistake(
         "templates/personal.html": "",
         "templates/shop/cart.html": "{% if %}",
         "emails/order-paid.html": "{{ 1 / 0 }}",
-        FRENCH: entry("Cart", "Panier") + entry("Order %(number)s is paid", "%(numero)s"),
+        FRENCH: entry("Cart", "Panier") + entry("Payment confirmed for order %(number)s", "%(numero)s"),
     }
     folder = write(tmp_path / "overlay", files)
     _, templates = configure_email({"shop_url": "", "email_directory": "", "overlay": str(folder)}, EXAMPLES)

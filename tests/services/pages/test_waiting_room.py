@@ -136,8 +136,8 @@ async def test_a_flooding_address_is_not_promised_a_place(pages: Pages, clock: S
     flooder = await pages.guest(**ADA)
     with overloaded(pages):
         texts = [(await flooder.open("/cart")).text() for _ in range(2 * admission.FAIR_REQUESTS[0])]
-    assert "You keep your place" in texts[0]
-    assert any("Too many requests" in text for text in texts)
+    assert "Your place in the queue is saved" in texts[0]
+    assert any("too many requests" in text for text in texts)
 
 
 async def test_priority_covers_one_order_of_the_admitted_goods(
@@ -214,7 +214,7 @@ async def test_the_waiting_page_resubmits_no_password_and_no_foreign_form(pages:
         await ada.submit("sign-in", {"email": "ada@example.com", "password": PASSWORD}, 503)
         assert PASSWORD not in ada.html
     clock.now_s += 1
-    assert "your turn" in (await resubmit(ada)).text()
+    assert "Thank you for waiting" in (await resubmit(ada)).text()
     assert ada.fields("sign-in")["email"] == "ada@example.com"
     with overloaded(pages):
         form, url = {"do": "add", "sku": "cup", "quantity": "1"}, ada.url.with_path("/products/cup")
@@ -223,7 +223,7 @@ async def test_the_waiting_page_resubmits_no_password_and_no_foreign_form(pages:
             assert (ada.status, ada.page.select("form[data-retry]")) == (503, [])
         await ada.request("POST", url, data=form | {"form_token": "old"}, headers={"Sec-Fetch-Site": "same-origin"})
     clock.now_s += 1
-    assert "Nothing was done" in (await resubmit(ada)).text()
+    assert "we did not save this form" in (await resubmit(ada)).text()
 
 
 async def test_no_slot_is_held_for_a_slow_sender_or_the_payment_provider(

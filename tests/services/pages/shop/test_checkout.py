@@ -24,7 +24,7 @@ async def test_cart_checkout_and_order_show_the_same_figures_for_an_address_abro
     await customer.submit("order", ADDRESS, 409)  # the figures for this country were not shown yet
     abroad = customer.text("#sums")
     assert "Shipping to United Kingdom" in abroad
-    assert "import tax" in abroad
+    assert "Import taxes" in abroad
     await customer.submit("order")
     await customer.waits_for("Confirmed", "#state")
     assert customer.text("#sums").startswith(abroad)

@@ -129,7 +129,7 @@ async def test_an_admin_exports_and_erases_a_guest(pages: Pages, monkeypatch: py
         paths.append(guest.url.path)
         if is_cancelled:
             await guest.submit("cancel", {"reason": MARK})
-            await guest.waits_for("The order is cancelled")
+            await guest.waits_for("Order cancelled")
 
     async def reasons(email: str) -> list[str | None]:
         await (await admin.open("/staff/customers")).submit("export-guest", {"email": email})
@@ -143,7 +143,7 @@ async def test_an_admin_exports_and_erases_a_guest(pages: Pages, monkeypatch: py
     await admin.open("/staff/customers")
     await admin.submit("erase-guest", {"email": "ada@example.com", "password": PASSWORD})
     assert len((await pages.store.range(prefix=ERASED_ORDERS)).records) == 2
-    assert "personal data is erased: 1. Orders that are still open or owe a refund: 1." in admin.text()
+    assert "personal data erased: 1. Still open or awaiting a refund: 1." in admin.text()
     assert (await pages.paid.say(pages.paid.staff, f"/v1{paths[0]}/notes", {"text": MARK})).status == 409
     assert (await reasons("ada@example.com"), await reasons("bob@example.com")) == ([None], [MARK])
 
@@ -158,7 +158,7 @@ async def test_a_guest_is_told_how_long_the_proof_stays_and_only_admins_open_it(
     path, paid = guest.url.path, pages.paid
     await paid.did(paid.staff, f"/v1{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": MARK})
     await paid.did(paid.staff, f"/v1{path}/shipments/1/deliver")
-    assert "deleted 180 days after the delivery" in (await guest.open(path)).html
+    assert "deleted 180 days after delivery" in (await guest.open(path)).html
     await guest.submit("erase")
     for page in (guest, await admin.open(f"/staff{path}")):
         assert ("They will be deleted on" in page.text(), MARK in page.html, "ada@" in page.html) == (
@@ -175,14 +175,14 @@ async def test_a_guest_is_not_erased_before_a_refund_by_transfer_is_sent(pages: 
     path = guest.url.path
     await guest.waits_for("IBAN")
     await guest.submit("cancel")
-    await guest.waits_for("The order is cancelled")
+    await guest.waits_for("Order cancelled")
     await (await staff.open(f"/staff{path}")).submit("mark-paid-1", {"reference": "statement 7"})
-    await staff.waits_for("Send the refund to the customer")
+    await staff.waits_for("Refund the customer manually")
     assert "Not sent yet" in staff.text("#grant-1")
     assert "Refund 1 · Not sent yet" in staff.text("#story")
     assert "Processing" not in staff.text("#story")
     await (await guest.open(path)).submit("erase", status=409)
-    assert "Try again when it is paid" in guest.text()
+    assert "try again once it has been paid" in guest.text()
     await staff.submit("settle-1")
     await (await guest.open(path)).submit("erase")
     assert "ada@example.com" not in guest.text()
@@ -195,7 +195,7 @@ async def test_an_account_has_the_guests_orders_of_its_verified_email(pages: Pag
     await guest.submit("order", {**TYPED_ADDRESS, "email": email, "way": "sandbox:tok_ok"})
     await guest.waits_for("Paid €12.50", "#sums")
     await guest.submit("cancel", {"reason": MARK})
-    await guest.waits_for("The order is cancelled")
+    await guest.waits_for("Order cancelled")
     ada = await (await pages.customer(email)).open("/account/settings")
     user_id, personal = (
         int(ada.fields("profile")["author"].partition(":")[2]),

@@ -52,7 +52,7 @@ async def test_a_double_click_orders_once_and_a_new_price_is_not_charged(pages: 
     await customer.open("/checkout")
     await pages.paid.shop.stock(pages.paid.staff, "cup", 1, price=1500)
     await customer.submit("order", ADDRESS, 409)
-    assert "Check the new total" in customer.text("[role=alert]")
+    assert "review the new total" in customer.text("[role=alert]")
     assert await orders_in(pages) == []
 
     fields, url = customer.fields("order"), customer.url
@@ -159,7 +159,7 @@ async def test_an_account_from_its_addresses_to_its_erasure(pages: Pages) -> Non
     ) == (True, 1, "London")
     assert exported["orders"][0]["contact"]["name"], "staff find a gift by the name of the account"
     await (await customer.open("/account/data")).submit("erase", {"password": PASSWORD})
-    assert "Your account is erased" in customer.text()
+    assert "Your account has been deleted" in customer.text()
     assert (await customer.open("/account")).url.path == "/sign-in"
 
 

@@ -24,9 +24,9 @@ async def test_the_customer_is_told_that_the_goods_are_not_reserved_and_when_the
     assert "restock" in staff.text("#sold-out")
     await staff.submit("mark-paid-1", {"if_sold_out": "wait"})
     assert "Mark as done" not in staff.text("#attention-paid_without_stock")
-    assert "payment has arrived" in (await guest.open()).text("#waits")
+    assert "Payment received" in (await guest.open()).text("#waits")
     assert "do not pay" not in guest.text()
-    assert "not paid yet" not in (await guest.open("/cart")).text()
+    assert "awaiting payment" not in (await guest.open("/cart")).text()
     await staff.submit("mark-paid-1", {"if_sold_out": "refund"})
     assert "no longer available" in (await guest.open(f"/orders/{order['id']}")).text("#waits")
 

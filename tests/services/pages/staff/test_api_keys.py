@@ -15,11 +15,11 @@ async def test_a_key_is_shown_once_and_named_in_the_log(pages: Pages) -> None:
     secret = (await admin.request("POST", admin.url, data=form)).text("#secret")
     assert "Set-Cookie" not in admin.headers
     assert "no-store" in admin.headers["Cache-Control"]
-    assert "sent twice" in (await admin.request("POST", admin.url, data=form)).text()
+    assert "submitted twice" in (await admin.request("POST", admin.url, data=form)).text()
 
     key = Person(int(secret.split("_")[1]), "", secret)
     await pages.paid.did(key, "/v1/products/cup/stock", DELIVERY)
-    assert "a program" in (await admin.open("/staff/variant?sku=cup")).text()
+    assert "an app" in (await admin.open("/staff/variant?sku=cup")).text()
     assert "API key <b>Depot" in (await admin.open(f"/staff/audit?about=staff/{key.id}")).text()
     assert secret not in str((await admin.open("/staff/api-keys")).page)
     assert "Depot" not in (await admin.submit(f"revoke-{key.id}")).text()
@@ -32,7 +32,7 @@ async def test_an_admin_signs_in_again_for_a_key_and_gets_the_form_back(pages: P
     email = (await shop.register(Role.ADMIN)).email
     admin = await (await (await pages.guest()).sign_in(email)).open("/staff/api-keys")
     shop.clock.ahead_s = 0
-    assert "sign in again" in (await admin.submit("create", {"name": "Depot", "stock:write": "on"}, 403)).text()
+    assert "Your session expired" in (await admin.submit("create", {"name": "Depot", "stock:write": "on"}, 403)).text()
     await admin.submit("sign-in", {"email": email, "password": PASSWORD})
     assert admin.fields("create").items() >= {"name": "Depot", "stock:write": "on"}.items()
     assert (await admin.submit("create")).text("#secret").startswith("kvapi_")

@@ -54,7 +54,7 @@ async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
     await staff.submit("close-1", {"note": "the other one did not"})
     await staff.submit("refund", {"amount": "1,000", "reason": "late"}, 422)
     await staff.submit("refund", {"amount": "2,5"})
-    await staff.waits_for("Total €90.00 Paid €90.00 Refunds granted €55.00 Refunded €55.00", "#sums")
+    await staff.waits_for("Total €90.00 Paid €90.00 Refunds approved €55.00 Refunded €55.00", "#sums")
     assert "No action needed" in staff.text("#waits")
     assert await paid.stock_of("cup") == (6, 0, 0)
     await staff.open("/staff")
@@ -85,7 +85,7 @@ async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages
     await staff.submit("note", {"text": "She called.\r\nBe kind."})
     await staff.submit("refund", {"reason": "sorry", "everything": "on"})
     await staff.open("/staff")
-    await staff.waits_for("A refund has failed", "#attention")
+    await staff.waits_for("A refund failed", "#attention")
     await staff.open(str(staff.page.select("#attention a")[0]["href"]))
     await staff.submit("settle-1", {"note": "by transfer"})
     assert "Be kind" in staff.text("#notes")
@@ -115,7 +115,7 @@ async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(
     await (await staff.open(f"/staff/orders/{refunded['id']}")).submit(
         "refund", {"reason": "all of it", "everything": "on"}
     )
-    assert "has to cancel them" in staff.text("#waits")
+    assert "need to be cancelled" in staff.text("#waits")
     assert staff.forms() & {"ship", "cancel"} == {"cancel"}
 
     await paid.stop_workers()
@@ -134,7 +134,7 @@ async def test_only_an_admin_is_offered_to_change_an_account(pages: Pages) -> No
     assert (await staff.request("POST", staff.url, data=forged)).status == 403
     await admin.submit("role", {"role": "staff", "password": PASSWORD}, 409)
     await admin.submit("block", {"reason": "fraud"})
-    assert "The account is blocked. The order service has confirmed it." in admin.text()
+    assert "Account blocked. The change is now in effect." in admin.text()
     await customer.open("/account")
     await customer.waits_for("Forgot your password?")
     await admin.submit("unblock")
@@ -185,7 +185,7 @@ async def test_staff_record_the_money_of_a_bank_transfer(store: kvstore.Client, 
         await staff.open(f"/staff/orders/{order['id']}")
         await staff.waits_for("The bank transfer has not arrived yet", "#waits")
         await staff.submit("mark-paid-1", {"amount": "24.00", "reference": "statement 7"}, status=409)
-        assert "wait for the rest" in staff.text("#actions")
+        assert "wait for the balance" in staff.text("#actions")
         await staff.submit("mark-paid-1", {"amount": "25.00", "reference": "statement 7"})
         assert "statement 7" in staff.text("#payment-1")
         await staff.submit("cancel", {"reason": "sold out"})
@@ -208,7 +208,7 @@ async def test_a_refund_to_store_credit_pays_the_next_order(pages: Pages) -> Non
     await (await customer.open("/account/credit")).waits_for("7.50", "#statement")
     assert "You still have" in (await customer.open("/account/data")).text()
     await (await customer.put_into_cart("cup")).open("/checkout")
-    assert "You have €7.50. Store credit can only pay for a whole order." in customer.text()
+    assert "Your balance is €7.50. Store credit must cover the whole order." in customer.text()
     assert [one["value"] for one in customer.page.select("[name=way][disabled]")] == ["store_credit"]
 
 

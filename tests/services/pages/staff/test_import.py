@@ -28,10 +28,10 @@ async def upload(staff: Visitor, content: str | bytes, **more: str) -> None:
 async def test_a_file_is_checked_imported_and_exported(pages: Pages) -> None:
     staff = await (await pages.staff()).open("/staff/import")
     await upload(staff, "PK")
-    assert "This is not a product file" in staff.text("[role=alert]")
+    assert "Unrecognised file format" in staff.text("[role=alert]")
     await upload(staff, WOOCOMMERCE, dry_run="yes")
     await staff.waits_for("Check complete")
-    assert "Rows: 5 of 8. Refused: 3." in staff.text("#counts")
+    assert "Rows: 5 of 8. Rejected: 3." in staff.text("#counts")
     assert "Row 5: Set" in staff.text("#remarks")
     assert (await (await pages.guest()).open("/products/sale")).status == 404
     await pages.paid.stop_workers()
@@ -66,7 +66,7 @@ async def test_a_large_export_is_compressed_and_can_be_imported(pages: Pages, mo
         assert "products.zip" in response.headers["Content-Disposition"]
         await upload(staff, await response.read(), dry_run="yes")
     await staff.waits_for("Check complete")
-    assert "Refused: 0. Products: 0 new, 0 changed" in staff.text("#counts")
+    assert "Rejected: 0. Products: 0 new, 0 changed" in staff.text("#counts")
 
 
 async def test_an_export_streams_and_cannot_end_short(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,10 +22,10 @@ async def test_the_invoice_of_a_small_business_has_no_tax_columns(pages: Pages) 
 async def test_from_the_sellers_details_to_the_export(pages: Pages) -> None:
     staff, customer = await pages.staff(Role.ADMIN), await pages.customer()
     assert "save" not in (await (await pages.staff()).open("/staff/invoices")).forms()
-    assert "New orders get no invoices" in (await staff.open("/staff/invoices")).text()
+    assert "Invoicing is off" in (await staff.open("/staff/invoices")).text()
     await staff.submit("save", {**ADDRESS, "name": "Shop Ltd"}, 422)
     await staff.submit("save", {"vat_id": "de 123456789", "keep_years": 8, "country": "DE", "postal_code": "10115"})
-    assert "New orders get no invoices" not in staff.text()
+    assert "Invoicing is off" not in staff.text()
 
     await customer.buy({"cup": 2})
     await customer.waits_for("Invoice 000001")

@@ -26,23 +26,23 @@ async def test_from_the_packing_list_to_a_corrected_tracking_number(pages: Pages
     assert staff.text("#to-pack a") == new["number"]
 
     await staff.open("/staff/packing/slips?" + "&".join(f"order={one['id']}" for one in (old, new, awaited)))
-    assert "shipped already" in staff.text(f"#slip-{old['id']}")
+    assert "already shipped" in staff.text(f"#slip-{old['id']}")
     assert "张伟" in staff.text(f"#slip-{new['id']}")
     assert f"{awaited['number']} cannot be shipped" in staff.text()
-    assert "Tick from 1 to 50" in (await staff.open("/staff/packing/slips")).text()
+    assert "Select 1 to 50" in (await staff.open("/staff/packing/slips")).text()
 
     await staff.open(f"/staff/orders/{old['id']}")
     assert "A parcel is on its way." in staff.text("#waits")
     await staff.submit("tracking-1", {"carrier": "Post", "tracking": "RM 1234 GB"})
     assert "Zoë Quill" in (await staff.open("/staff/orders?q=rm1234gb")).text("table")
-    assert "No order has all" not in staff.text()
+    assert "No exact matches" not in staff.text()
     assert "Zoë Quill" in (await staff.open("/staff/orders?q=Mrs+Quill")).text("table")
-    assert "No order has all" in staff.text()
+    assert "No exact matches" in staff.text()
 
 
 async def test_only_the_first_parcel_asks_for_cash_on_delivery(pages: Pages) -> None:
     paid, staff = pages.paid, await pages.staff()
-    for parcels, texts in (([2], ["will collect"] * 2), ([1, 1], ["will collect", "only once", "only once"])):
+    for parcels, texts in (([2], ["will collect"] * 2), ([1, 1], ["will collect", "pay it once", "pay it once"])):
         order = await paid.placed({"cup": 2})
         await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "cash_on_delivery"})
         for units, text in zip([0, *parcels], texts, strict=True):

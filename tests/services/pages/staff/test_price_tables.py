@@ -15,7 +15,7 @@ async def test_staff_set_the_tables_and_a_coupon(pages: Pages) -> None:
         return (await response.json())["total"]
 
     assert "Tax rates" in (await staff.open("/staff")).text("#next-steps")
-    assert "charges no tax" in (await staff.open("/staff/prices")).text()
+    assert "no tax is charged" in (await staff.open("/staff/prices")).text()
     await (await staff.open("/staff/prices")).submit("settings", {"home": "DE", "prices": "net"})
     assert staff.text("#add-tax .check") == "Germany"
     assert staff.text("#add-tax select[name=countries] [value=CA]") == "Canada"
@@ -23,18 +23,18 @@ async def test_staff_set_the_tables_and_a_coupon(pages: Pages) -> None:
     assert "Choose the countries from the list" in staff.text("#add-tax")
     await staff.submit("add-tax", {"countries": "FR"})
     await staff.submit("add-tax", {"rate": "19"}, 422)
-    assert "the same start already" in staff.text("#add-tax")
+    assert "this tax class and start date" in staff.text("#add-tax")
     assert staff.text("#refusal strong") == "Please correct the highlighted field."
     await staff.submit("add-tax", {"starts_at": "2999-01-01T00:00"})
     await staff.submit("add-shipping", {"countries": "de fi", "price": "9"})
     assert staff.text("#without-rate").endswith(": Finland")
-    assert "without tax" in (await (await pages.guest()).open("/products/cup")).text("#price-note")
+    assert "exclude tax" in (await (await pages.guest()).open("/products/cup")).text("#price-note")
     outdated = (await staff.open("?change=tax-0")).fields("remove-tax-0")
     await (await staff.open("?change=shipping-0")).submit("shipping-0", {"price": "7.50", "weight_max_g": 1000})
     assert (await staff.request("POST", staff.url, data=outdated)).status == 412
     await (await staff.open("?change=tax-1")).submit("remove-tax-1")
     assert "5.5 % · standard · Germany, France" in staff.text("#tax-rates")
-    assert "charges no tax" not in staff.text()
+    assert "no tax is charged" not in staff.text()
     assert await total() == 2110  # (12.50 + 7.50) × 1.055
 
     await (await staff.open("/staff/coupons")).submit("create", {"code": "spring"}, 422)

@@ -24,7 +24,7 @@ from tests.support.shop.shop import Shop, problem
 async def test_an_admin_names_the_shop_and_writes_its_legal_pages(pages: Pages) -> None:
     admin, guest = await pages.staff(Role.ADMIN), await pages.guest(**{"Accept-Language": "zh"})
     assert "Name and logo" in (await admin.open("/staff")).text("#next-steps")
-    assert "without real money" in (await admin.open("/staff/setup")).text("#step-payment")
+    assert "in test mode" in (await admin.open("/staff/setup")).text("#step-payment")
     form = aiohttp.FormData(admin.fields("name", {"name": "Tea & <Co>", "shows_name": "on", "logo": None}))
     form.add_field("logo", saved(plain(RED)), filename="logo.png")
     await admin.request("POST", admin.url, data=form)
@@ -56,7 +56,7 @@ async def test_an_admin_chooses_the_emails_to_the_owner(pages: Pages) -> None:
     assert "orders" not in [box["name"] for box in admin.page.select("#step-owner [checked]")]
     assert (await audit(pages.store)).is_clean
     await raise_alert(pages.store, Alarm.UNPAID_ORDERS)
-    assert "Unpaid orders kept" in (await admin.open("/staff")).text("#attention")
+    assert "Unpaid orders are tying up" in (await admin.open("/staff")).text("#attention")
 
 
 async def test_a_test_email_counts_only_for_the_server_that_took_it(store: kvstore.Client) -> None:
@@ -76,7 +76,7 @@ async def test_a_test_email_counts_only_for_the_server_that_took_it(store: kvsto
             await shop.orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=admin)
             assert (await newest(shop))["failure"] == failure
         ((_, message),) = server.mails
-        assert message["Subject"] == "A test email from Tea"
+        assert message["Subject"] == "Test email from Tea"
         assert '<img src="http://127.0.0.1:8000/logo?v=' in message.get_body(("html",)).get_content()
         await shop.users.post("/v1/password-resets", json={"email": (await shop.register()).email})
         assert 'alt="Tea"' in (await shop.outbox.next(RESET)).html
@@ -156,4 +156,4 @@ async def test_a_large_shop_is_sampled_with_its_extreme_variants(pages: Pages, m
     assert {one["sku"]: one["code"] for one in survey["obstacles"] if one["code"] != "sold_out"} == {
         "z1": "too_heavy", "z2": "standard_rate", "z3": "no_shipping_currency", "z4": "below_least_price",
     }  # fmt: skip
-    assert "for a sample" in (await (await pages.staff()).open("/staff/setup")).text("#survey")
+    assert "based on a sample" in (await (await pages.staff()).open("/staff/setup")).text("#survey")

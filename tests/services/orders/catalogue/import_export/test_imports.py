@@ -97,7 +97,7 @@ async def test_another_worker_continues_a_killed_import(
     assert [await shop.on_hand(f"s{at}") for at in range(5)] == [5] * 5
     assert {one.changed_by for one in (await products(store)).values()} == {done["user_id"]}
     report = await (await shop.orders.get(f"/v1/imports/{done['id']}/remarks", headers=staff.headers)).text()
-    assert report.splitlines()[1:] == ["7,refused,invalid_number,'=x,This number cannot be read.,,"]
+    assert report.splitlines()[1:] == ["7,refused,invalid_number,'=x,This is not a valid number.,,"]
     assert not (await store.range(prefix=b"orders/import/file/")).records
 
 
