@@ -86,6 +86,6 @@ async def rotate_master_key(endpoints: str, migrations: Migrations) -> str:
         f"Added a new key at the top of {path}. Copy the file to every host that runs this service.\n" if path else ""
     )
     return (
-        f"{copy_hint}Keep the old key for as long as you may need earlier backups. Once it is deleted, the personal data "
-        "in those backups becomes unreadable."
+        f"{copy_hint}Keep the old key for as long as you may need earlier backups. Once it is deleted, the personal "
+        "data in those backups becomes unreadable."
     )

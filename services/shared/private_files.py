@@ -82,7 +82,7 @@ def replace_file(path: Path, content: bytes, dir_fd: int | None = None) -> None:
     temp_path = path.with_name(f".{path.name}.new")
     with suppress(FileNotFoundError):
         os.unlink(temp_path, dir_fd=dir_fd)
-    # buffered, so that a short write cannot go unnoticed.
+    # Use buffered I/O, so that a short write cannot go unnoticed.
     with open(temp_path, "xb", opener=partial(private_opener, dir_fd=dir_fd)) as file:
         file.write(content)
         file.flush()

@@ -70,7 +70,7 @@ class Access(StrEnum):
 
 
 class Condition(StrEnum):
-    """How a write treats `If-Match`: unsupported (400 if present), optional, or required (428 if absent)."""
+    """How a write treats `If-Match`: unsupported (400 unless `*`), optional, or required (428 if absent)."""
 
     NONE = "none"
     OFFERED = "offered"
@@ -179,7 +179,7 @@ _COMMON_PROBLEMS: Final = frozenset(
     {"internal", "malformed_request", "overloaded", "rate_limited", "shutting_down", "store_unavailable",
      "store_full", "outcome_unknown", "contended"}
 )  # fmt: skip
-_TOKEN_PROBLEMS: Final = frozenset({"invalid_token", "token_expired", "keys_unavailable"})  # even if it is optional
+_TOKEN_PROBLEMS: Final = frozenset({"invalid_token", "token_expired", "keys_unavailable"})
 _UPLOAD_PROBLEMS: Final = frozenset({"unsupported_media_type", "body_too_large", "body_timeout"})
 _BODY_PROBLEMS: Final = _UPLOAD_PROBLEMS | {"malformed_json", "invalid_body"}
 _IDEMPOTENCY_PROBLEMS: Final = frozenset(

@@ -186,12 +186,10 @@ class Delivery:
         result = await self._store.txn(
             success=[*map(prefix_range, (subscriptions, progresses, queue)), self.events.newest]
         )
-        if await self.events.quarantine_stray(
-            self._store, result.ranges[3].records
-        ):  # a stray record hides the newest event
+        if await self.events.quarantine_stray(self._store, result.ranges[3].records):  # strays hide the newest event
             return
         subscribed = decode_subscriptions(result.ranges[0])
-        # Still measured, so that the lag alert fires.
+        # Suspended subscriptions stay in `_names`, so that their lag still triggers alerts.
         suspended = {str(sub.id) for sub in subscribed if sub.is_suspended}
         self._names = [*self._configured, *(str(sub.id) for sub in subscribed if sub.url)]
         records = {record.key: record for read in result.ranges[1:3] for record in read.records}

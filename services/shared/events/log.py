@@ -139,7 +139,7 @@ class EventLog:
         return events[-1] if events else None
 
     async def last_before_restore(self, store: kvstore.Client, restored: kvstore.Record) -> int:
-        """Return the time of a backup's newest event in milliseconds, or 0. `restored` is any record from the backup."""
+        """Return when a backup's newest event occurred, in milliseconds, or 0. `restored` is any of its records."""
         end = unstable.append_key(self.prefix, restored.mod_revision + unstable.RESTORED_AHEAD)
         last = self.last_event(await store.range(self.prefix, end, limit=1, reverse=True))
         return 0 if last is None else event_time_ms(last)
@@ -208,9 +208,7 @@ class EventLog:
     ) -> kvstore.RangeResult:
         start = self.prefix + after.rpartition("-")[0].encode()
         result = await store.range(start, self.end, limit=_SCANNED_MAX if types else limit + 1)
-        await self.quarantine_stray(
-            store, result.records
-        )  # otherwise a page full of strays would block readers forever
+        await self.quarantine_stray(store, result.records)  # a page full of strays would block readers
         return result
 
     def _batch(self, result: kvstore.RangeResult, after: str, limit: int, types: Collection[str]) -> Batch:

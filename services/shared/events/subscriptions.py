@@ -180,7 +180,7 @@ class Subscriptions:
     async def page(self, query: PageQuery) -> Page[SubscriptionBody]:
         """Return a page of subscriptions, oldest first."""
         page = await read_page(self._store, subscriptions_prefix(self._service), query)
-        reads = [await self._store.range(record.key) for record in page.data]  # a `Page` does not reveal restores
+        reads = [await self._store.range(record.key) for record in page.data]  # reread to detect restored records
         subscriptions = [sub for read in reads for sub in decode_subscriptions(read)]
         progress_records = await self._store.get_many(
             SubscriberKeys(self._service, sub.id).progress for sub in subscriptions

@@ -26,7 +26,7 @@ from kvstore import unstable
 from services.shared.authorities import aiohttp_ssl
 from services.shared.http.slow_clients import SlowClients
 
-# More clients than one Python process can serve. Some systems allow a billion, which slows down every `fork`.
+# More than one Python process can serve. Some systems allow a billion descriptors, which slows down `fork`.
 DESCRIPTORS_MAX: Final = 16_384
 # macOS reports no hard limit, but may still reject values above its OPEN_MAX.
 _MACOS_DESCRIPTORS: Final = 10_240

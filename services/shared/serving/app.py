@@ -197,7 +197,7 @@ def _request_middleware(state: State, metrics: Metrics, access_log: AccessLog | 
         add_headers(response, request)
         resource = request.match_info.route.resource
         metrics.record_end(request.method, None if resource is None else resource.canonical, response.status, started)
-        if access_log is not None and request.raw_path != "/livez?quiet":  # Caddy asks twice a second
+        if access_log is not None and request.raw_path != "/livez?quiet":  # Caddy polls twice a second
             access_log.add(request.method, request.path, response.status, started, request_id, notes.caller_id, trace)
         return response
 
@@ -310,7 +310,7 @@ class Health:
         return Problem("store_unavailable", reason) if reason else None
 
     async def _warmup_error(self) -> str:
-        """Return an error message if warm-up is incomplete. Waits briefly, so that a small shop passes its first probe."""
+        """Wait briefly for warm-up, so that a small shop passes its first probe. Return an error if it times out."""
         if self._state.warmed_up is not None:
             try:
                 async with asyncio.timeout(READY_TIMEOUT_S):

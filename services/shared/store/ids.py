@@ -3,7 +3,7 @@
 Ids are time-ordered integers below 2^53, so JavaScript represents them exactly. The top 41 bits are milliseconds since
 2025 (enough until 2094). The low 12 bits are a counter that starts at a random value each millisecond.
 
-Ids are unique within a process, but two processes at 500 ids per second collide about every ten seconds. A transaction
+A generator never repeats an id, but two processes at 500 ids per second collide about every ten seconds. A transaction
 that creates a record must therefore check that the id is free, and retry with a new one if not. Ids are not secret,
 because every read is authorised.
 

@@ -38,7 +38,7 @@ class MasterKey(Protocol):
         """Encrypt `plain` with the current key."""
 
     async def unwrap(self, wrapped: bytes) -> bytes:
-        """Decrypt data wrapped with the current or an earlier key. Raise `kvstore.StartupError` if it is missing."""
+        """Decrypt data wrapped with the current or an earlier key. Raise `kvstore.StartupError` for an unknown key."""
 
 
 class SecretMasterKey:
@@ -70,7 +70,10 @@ class SecretMasterKey:
             return self._keys[name].decrypt(wrapped[_NAME_BYTES:])
         except KeyError:
             available = ", ".join(key_name.hex() for key_name in self._keys)
-            reason = f"the personal data needs the master key {name.hex()}, but {MASTER_KEY[self._service]} contains {available}"
+            reason = (
+                f"the personal data needs the master key {name.hex()}, but {MASTER_KEY[self._service]} contains "
+                f"{available}"
+            )
         except Unreadable:
             reason = "the record of the shop's keys is damaged"
         raise _master_key_error(self._service, reason)

@@ -222,7 +222,7 @@ class Migrations:
         except Exception as error:
             if isinstance(error, kvstore.KvError) or (isinstance(error, Problem) and error.retryable):
                 raise
-            # The message may contain personal data.
+            # Log only the exception type, because its message may contain personal data.
             key, error_type = record.key.decode(errors="replace"), type(error).__name__
             log.error("a record cannot be migrated", migration=step.number, record=key, error=error_type)
         if self._report is not None:

@@ -12,7 +12,7 @@
 
 Services have separate keys, so one cannot read another's personal data, even from a backup.
 
-**Erasure.** Erasing an account deletes the customer's key, which makes every copy of their data unreadable. Other
+**Erasure.** Erasing an account deletes the customer's key, so the data encrypted with it is unreadable. Other
 processes drop the key within `CACHE_TTL_S`. They cannot store readable data with it in the meantime: such a transaction
 either reads the deleted account, or writes an audit entry whose IP address then cannot be decrypted.
 

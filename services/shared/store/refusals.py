@@ -13,7 +13,7 @@ _FULL_RETRY_AFTER_S: Final = 30
 
 
 def transient_problem(error: kvstore.Refused) -> Problem | None:
-    """Return a 503 problem if the error is transient. Otherwise return None, which indicates a bug in the service."""
+    """Return a 503 problem for a transient rejection, or None for any other, which is a bug in the service."""
     if not error.is_transient:
         return None
     if error.code in ("quota_exceeded", "too_many_leases"):

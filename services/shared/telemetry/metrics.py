@@ -55,9 +55,7 @@ class Metrics:
             multiprocess_mode="livesum",
         )
         self._running = 0
-        self._unpublished: dict[tuple[str, str, int], _Durations] = defaultdict(
-            _Durations
-        )  # by method, path and status
+        self._unpublished: dict[tuple[str, str, int], _Durations] = defaultdict(_Durations)  # by label values
         self._timer: asyncio.TimerHandle | None = None
 
     def record_start(self) -> None:

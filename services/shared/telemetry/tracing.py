@@ -104,7 +104,7 @@ def start_recording(service: str) -> None:
         from services.shared.telemetry.otlp import Recorder
     except ModuleNotFoundError as error:
         raise kvstore.StartupError(
-            f"an OTLP address is set, but {error.name} is not installed: run `pip install --group traces` in the "
+            f"an OTLP endpoint is set, but {error.name} is not installed: run `pip install --group traces` in the "
             "repository, or unset OTEL_EXPORTER_OTLP_ENDPOINT"
         ) from None
     _recorder = Recorder(service, _admit_store_span)

@@ -294,5 +294,5 @@ def test_the_variable_wins_over_the_zone_of_the_invoice_settings(monkeypatch: py
     monkeypatch.setenv("SHOP_TIME_ZONE", "Asia/Tokyo")
     assert shop_zone("Europe/Berlin").key == "Asia/Tokyo"
     monkeypatch.setenv("SHOP_TIME_ZONE", "Tokyo")
-    with pytest.raises(kvstore.StartupError, match="no time zone Tokyo"):
+    with pytest.raises(kvstore.StartupError, match="unknown time zone Tokyo"):
         shop_zone()

@@ -96,5 +96,5 @@ def test_a_file_without_the_secret_of_its_access_key_is_an_error(content: str) -
     """Without a secret, the key would silently be one that a certificate proves."""
     access_key(MAIN_STORE.access, "users")
     (MAIN_STORE.access / "users").write_text(f"{content}\n")
-    with pytest.raises(kvstore.StartupError, match="needs one line, users:SECRET"):
+    with pytest.raises(kvstore.StartupError, match="must contain one line, users:SECRET"):
         access_key(MAIN_STORE.access, "users")

@@ -349,6 +349,6 @@ def test_every_record_with_personal_data_is_known_to_the_auditor() -> None:
 async def test_a_store_that_has_lost_its_keys_is_refused(store: kvstore.Client) -> None:
     await PersonalData(store, Service.USERS).poll()
     await store.delete(shop_keys_key(Service.USERS))
-    with pytest.raises(kvstore.StartupError, match="has lost the record users/keys"):
+    with pytest.raises(kvstore.StartupError, match="has lost the key record users/keys"):
         await PersonalData(store, Service.USERS).poll()
     assert await store.get(shop_keys_key(Service.USERS)) is None
