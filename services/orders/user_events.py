@@ -163,9 +163,9 @@ class UserEventEndpoints:
     async def _apply(self, txn: kvstore.Transaction, data: EventData | None) -> None:
         if isinstance(data, events.SessionEnded):
             if await txn.get(signed_out_key(Service.ORDERS, data.session_id)) is None:
-                write(txn, self._ended_sessions.revoke_writes([data.session_id]))
+                write(txn, self._ended_sessions.session_revocations([data.session_id]))
         elif isinstance(data, events.AllSessionsEnded):
-            write(txn, self._ended_sessions.revoke_all_writes(_issued_before_s(data)))
+            write(txn, self._ended_sessions.global_revocations(_issued_before_s(data)))
             restore = restore_from_record(await txn.get(RESTORE_KEY))
             is_new = data.ended_ms > (restore.accounts.until_ms if restore.accounts else restore.confirmed_ms)
             # Someone who was an admin during the lost period may no longer be one, yet their tokens were accepted until

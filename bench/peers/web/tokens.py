@@ -15,7 +15,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from services.shared.auth.public_keys import ALGORITHM
-from services.shared.auth.tokens import ISSUER, VERIFIED_MAX, Audience
+from services.shared.auth.tokens import CACHED_TOKENS_MAX, ISSUER, Audience
 
 LOOK_EVERY_S = 5.0
 _CLOCK_SKEW_S = 5
@@ -87,7 +87,7 @@ class TokenCheck:
             raise Refused("invalid_token") from None
         if time.time() >= good_until_s:
             raise Refused("token_expired")
-        if len(self._verified) >= VERIFIED_MAX:
+        if len(self._verified) >= CACHED_TOKENS_MAX:
             self._verified.clear()
         self._verified[token] = (caller, good_until_s)
         return caller, good_until_s

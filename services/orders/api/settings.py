@@ -79,7 +79,7 @@ from services.shared.emails.mailers import Mailer, NotSent
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.emails.writing import Templates
 from services.shared.events.records import Grant
-from services.shared.http.bodies import ANY_LINES, PRINTABLE, RequestBody
+from services.shared.http.bodies import MULTILINE, PRINTABLE, RequestBody
 from services.shared.http.responses import json_response
 from services.shared.language import shop_language
 from services.shared.problems import Problem, unusable_value
@@ -131,7 +131,7 @@ class TextInput(RequestBody, frozen=True):
 
     bytes_max: ClassVar[int] = 6 * TEXT_CHARS_MAX + 1000  # a JSON escape takes six bytes
 
-    text: Annotated[str, Meta(min_length=1, max_length=TEXT_CHARS_MAX, pattern=ANY_LINES)]
+    text: Annotated[str, Meta(min_length=1, max_length=TEXT_CHARS_MAX, pattern=MULTILINE)]
     title: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=PRINTABLE)] | None = None
 
 

@@ -31,7 +31,7 @@ from services.contracts.metadata import Metadata, merged_metadata
 from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.prior_prices import with_history
 from services.orders.records.products import Currency, Price, Product, ProductImage, TaxClass, Variant
-from services.shared.http.bodies import ANY_LINES, PRINTABLE, RequestBody
+from services.shared.http.bodies import MULTILINE, PRINTABLE, RequestBody
 from services.shared.problems import field_problem
 from services.shared.store.ids import Id
 from services.shared.store.records import body_of
@@ -127,7 +127,7 @@ class ProductInput(RequestBody, frozen=True):
     pictures: Annotated[tuple[PictureInput, ...], Meta(max_length=IMAGES_MAX)] | None = None
     is_active: bool = True
     metadata: Metadata = msgspec.field(default_factory=dict)
-    safety_information: Annotated[str, Meta(max_length=SAFETY_CHARS_MAX, pattern=ANY_LINES)] | None = None
+    safety_information: Annotated[str, Meta(max_length=SAFETY_CHARS_MAX, pattern=MULTILINE)] | None = None
 
 
 def to_input(product: Product) -> ProductInput:

@@ -86,7 +86,7 @@ from services.orders.rules.draft import new_order_writes
 from services.orders.rules.payment_rules import new_payment
 from services.orders.rules.staff_permissions import OWN_ORDER
 from services.shared.auth.tokens import Caller
-from services.shared.http.bodies import ANY_LINES, Name, RequestBody
+from services.shared.http.bodies import MULTILINE, Name, RequestBody
 from services.shared.language import shop_language_tag
 from services.shared.problems import FieldError, Problem, field_problem
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
@@ -160,7 +160,7 @@ class OrderInput(RequestBody, frozen=True):
     coupon: Code | UnsetType = UNSET
     contact: ContactInput | UnsetType = UNSET
     bill_to: AddressInput | UnsetType = UNSET
-    note: Annotated[str, Meta(max_length=NOTE_CHARS_MAX, pattern=ANY_LINES)] | UnsetType = UNSET
+    note: Annotated[str, Meta(max_length=NOTE_CHARS_MAX, pattern=MULTILINE)] | UnsetType = UNSET
     metadata: Metadata | UnsetType = UNSET
     shipping_method: MethodId | UnsetType = UNSET
 

@@ -122,7 +122,7 @@ class ApiKeys:
                 raise Problem("not_found", "There is no such API key. It may already have been revoked")
             writes: list[kvstore.Operation] = [
                 kvstore.Delete(_KEY % key_id),
-                *self._ended_sessions.revoke_writes([key.session_id]),
+                *self._ended_sessions.session_revocations([key.session_id]),
             ]
             return Attempt(Response(200, encode(_body(key))), [], writes, change=Change(before={"name": key.name}))
 
@@ -133,7 +133,7 @@ class ApiKeys:
         for key in await self._decode_keys(await txn.range(prefix=API_KEYS)):
             if is_void(Grant(key.created_by, key.created_ms)) and key.state is ApiKeyState.ACTIVE:
                 txn.put(_KEY % key.id, encode(replace(key, state=state)))
-                write(txn, self._ended_sessions.revoke_writes([key.session_id]))
+                write(txn, self._ended_sessions.session_revocations([key.session_id]))
 
     async def _read(self, key_id: int) -> ApiKey | None:
         return next(iter(await self._decode_keys(await self._store.range(_KEY % key_id))), None)

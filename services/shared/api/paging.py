@@ -88,10 +88,10 @@ def parse_time_parameter(name: str, text: str | None) -> int | None:
     """
     if text is None:
         return None
-    moment_ms = parse_timestamp(text)
-    if moment_ms is None:
+    time_ms = parse_timestamp(text)
+    if time_ms is None:
         raise parameter_problem(name, "invalid_value", "Invalid date")
-    return max(moment_ms, 0)
+    return max(time_ms, 0)
 
 
 def encode_cursor(key: bytes) -> str:

@@ -76,7 +76,7 @@ class EndedSessions:
             await self._load()
         return session_id in self._ended
 
-    def revoke_writes(self, session_ids: Collection[str]) -> list[kvstore.Put]:
+    def session_revocations(self, session_ids: Collection[str]) -> list[kvstore.Put]:
         """Return the writes that revoke these sessions. Call `mark_revoked` once they are committed."""
         now = now_ms()
         pairs = (
@@ -85,7 +85,7 @@ class EndedSessions:
         )
         return [kvstore.Put(key, b"", lease=self._ttl) for keys in pairs for key in keys]
 
-    def revoke_all_writes(self, issued_before_s: int) -> list[kvstore.Put]:
+    def global_revocations(self, issued_before_s: int) -> list[kvstore.Put]:
         """Return the writes that revoke all earlier tokens. Call `mark_all_revoked` once they are committed."""
         list_key = ended_key(self.service, f"{_ALL}{issued_before_s}", now_ms())
         keys = (list_key, all_signed_out_key(self.service, issued_before_s))

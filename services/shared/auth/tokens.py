@@ -47,7 +47,7 @@ _AHEAD_MAX_S: Final = 60
 # The age at which every process rejects a token, allowing for clock skew.
 TOKEN_AGE_MAX_S: Final = TOKEN_TTL_S + 2 * _CLOCK_SKEW_S
 # Cache size, about 25 MiB. A cache miss costs about as much as a small request.
-VERIFIED_MAX: Final = 32_768
+CACHED_TOKENS_MAX: Final = 32_768
 _TOKEN_CHARS_MAX: Final = 4096  # ours are about 400
 
 
@@ -154,7 +154,7 @@ class Tokens:
         caller = self._verified.get(header)
         if caller is None:
             caller = await self._verify(token)
-            if len(self._verified) >= VERIFIED_MAX:
+            if len(self._verified) >= CACHED_TOKENS_MAX:
                 self._verified.clear()  # simpler than LRU eviction, and rarely needed
             self._verified[header] = caller
         elif self._clock_s() >= caller.valid_until_s:

@@ -136,10 +136,8 @@ class EventEndpoints:
             yield await self._decrypt_strings(_encode_frames(batch, allowed))
             if not batch.has_more:
                 await asyncio.sleep(_BATCH_DELAY_S)
-                next_revision = batch.revision + 1
-                async with self._store.watch(
-                    prefix=self._log.prefix, from_revision=next_revision, deletes=False
-                ) as watch:
+                start = batch.revision + 1
+                async with self._store.watch(prefix=self._log.prefix, from_revision=start, deletes=False) as watch:
                     await anext(watch)
 
     def _requested_types(self, query: StreamQuery) -> list[str]:

@@ -112,7 +112,7 @@ class Delivery:
         self._queue = jobs.queue_of(events.service, DELIVER_JOB)
         self._configured = {subscriber.name: subscriber for subscriber in subscribers}
         self._names: list[str] = []  # webhook subscribers, as of the last poll
-        self._is_needed = asyncio.Event()
+        self._has_work = asyncio.Event()
 
     # --- subscriber progress ------------------------------------------------------------------------------------------
 
@@ -167,7 +167,7 @@ class Delivery:
         async with asyncio.TaskGroup() as group:
             group.create_task(_repeat(self._start_rounds, _BATCH_DELAY_S))
             group.create_task(_repeat(self.sweep, _SWEEP_EVERY_S, _FIRST_SWEEP_S))
-            await self._is_needed.wait()
+            await self._has_work.wait()
             group.create_task(_repeat(partial(self._update_metrics, lag, attempts, set()), MEASURE_EVERY_S))
             async with webhook_session(self.allowed) as restricted, webhook_session(ALL_NETWORKS) as unrestricted:
                 deliver = partial(self._deliver, restricted, unrestricted, attempts)
@@ -194,7 +194,7 @@ class Delivery:
         self._names = [*self._configured, *(str(sub.id) for sub in subscribed if sub.url)]
         records = {record.key: record for read in result.ranges[1:3] for record in read.records}
         if self._names or result.ranges[2].records:
-            self._is_needed.set()
+            self._has_work.set()
         last, now = self.events.last_event(result.ranges[3]), self.clock_ms()
         # Dropped jobs do not trigger the watch, so poll as well while there are subscribers.
         wait_s, watch_log = POLL_EVERY_S if self._names else None, False
@@ -228,13 +228,11 @@ class Delivery:
         name = run.job.subject
         keys = SubscriberKeys(self._service, name)
         result = await self._store.txn(success=[kvstore.Range(keys.subscription), kvstore.Range(keys.progress)])
-        subscription_record, progress_record = map(record_of, result.ranges)
+        sub_record, progress_record = map(record_of, result.ranges)
         progress = _parse_progress(progress_record)
         outcome: Outcome
-        if subscription_record is not None and not decode_subscriptions(result.ranges[0])[0].is_suspended:
-            subscription = await personal_data(self._store, self._service).decode(
-                Subscription, subscription_record.value
-            )
+        if sub_record is not None and not decode_subscriptions(result.ranges[0])[0].is_suspended:
+            subscription = await personal_data(self._store, self._service).decode(Subscription, sub_record.value)
             secrets = [subscription.secret]
             if self.clock_ms() < subscription.old_until_ms:
                 secrets.append(subscription.old_secret)

@@ -51,13 +51,13 @@ _DECODE_ERRORS: Final = (ValueError, LookupError, TypeError, AttributeError, Rec
 RawEvent = tuple[str, str, dict[str, Any]]  # type, subject, data
 
 
-class _StoredSubscription(msgspec.Struct, array_like=True):
+class _LogRecord(msgspec.Struct, array_like=True):
     at_ms: Annotated[int, msgspec.Meta(ge=0, lt=2**47)]  # must fit in an event id and a datetime
     events: Annotated[list[RawEvent], msgspec.Meta(min_length=1)]
     traceparent: str = ""
 
 
-_decode: Final = msgspec.json.Decoder(_StoredSubscription).decode
+_decode: Final = msgspec.json.Decoder(_LogRecord).decode
 
 log = structlog.get_logger("services.events")
 
@@ -253,7 +253,7 @@ class EventLog:
             )
 
 
-def _try_decode(record: kvstore.Record) -> _StoredSubscription | None:
+def _try_decode(record: kvstore.Record) -> _LogRecord | None:
     """Decode a log record, or return None if it is damaged."""
     try:
         return _decode(record.value)

@@ -42,7 +42,7 @@ _WAITING_MAX: Final = 512  # per pool; more could not be served within `WAIT_S` 
 # applies at the front of the queue, where customers already see the waiting page.
 _LONG_WAIT_FACTOR: Final = 5
 # New-cart requests that may wait in the pool. They retry immediately, so that later arrivals cannot overtake.
-_NEXT_MAX: Final = 64
+_FRONT_OF_QUEUE_MAX: Final = 64
 _GREEDY_MAX: Final = 32  # greedy waiters, each of which ties up a proxy connection
 _QUEUE_MAX: Final = 100_000  # about 25 MB. Further customers wait too, but are not counted
 _RATE_WINDOW_S: Final = 10.0
@@ -200,7 +200,7 @@ class Gate:
             return
         loop, is_greedy = asyncio.get_running_loop(), self.is_greedy(request, stage)
         insort(pool.waiters, waiter := _Waiter(is_greedy, stage, arrived_s, next(self._numbers), loop.create_future()))
-        if stage is Stage.NEW_CART and len(new_carts := pool.waiters_at(stage)) > _NEXT_MAX:
+        if stage is Stage.NEW_CART and len(new_carts := pool.waiters_at(stage)) > _FRONT_OF_QUEUE_MAX:
             pool.reject(new_carts[-1])
         elif len(pool.waiters) > min(self._waiting_max, bisect_left(pool.waiters, (True,)) + _GREEDY_MAX):
             pool.reject(pool.waiters[-1])
@@ -243,8 +243,10 @@ class Gate:
             self._logged_s = now_s
             log.warning("the queue is active", stage=stage)
         ahead, rate = queue.ahead_of(waiter.arrived_s, now_s) + bisect_left(waiters, waiter), queue.rate(now_s)
-        is_next = ahead < _NEXT_MAX and len(pool.waiters) < self._waiting_max  # a full pool would reject it again
-        retry_s = 0.0 if is_next else max((ahead - _NEXT_MAX / 2) / rate / 2, 1)
+        is_next = (
+            ahead < _FRONT_OF_QUEUE_MAX and len(pool.waiters) < self._waiting_max
+        )  # a full pool would reject it again
+        retry_s = 0.0 if is_next else max((ahead - _FRONT_OF_QUEUE_MAX / 2) / rate / 2, 1)
         if units is not None:
             retry_s = min(retry_s, units / rate + random.uniform(*_SOLD_OUT_SPREAD_S))  # noqa: S311  # jitter
         if not waiter.is_greedy:

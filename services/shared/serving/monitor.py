@@ -29,7 +29,7 @@ class Monitor:
     `check` must have a timeout. The first probe starts the loop and waits for a result.
     """
 
-    _first: asyncio.Task[None]
+    _first_check: asyncio.Task[None]
 
     def __init__(self, check: Callable[[], Awaitable[Problem | None]], grace_s: float = 0.0) -> None:
         self._check, self._grace_s = check, grace_s
@@ -41,10 +41,10 @@ class Monitor:
         self._probed_at_s = monotonic()
         if self._loop_task is None or self._loop_task.done():
             # An empty context keeps the checks out of this request's trace.
-            self._first = asyncio.create_task(self._check_once(), context=contextvars.Context())
+            self._first_check = asyncio.create_task(self._check_once(), context=contextvars.Context())
             self._loop_task = asyncio.create_task(self._repeat(), context=contextvars.Context())
             self._loop_task.add_done_callback(log_failure)
-        await asyncio.shield(self._first)
+        await asyncio.shield(self._first_check)
         return self._problem
 
     async def stop(self, _: web.Application) -> None:
@@ -53,7 +53,7 @@ class Monitor:
             await asyncio.wait([self._loop_task])
 
     async def _repeat(self) -> None:
-        await self._first
+        await self._first_check
         while monotonic() - self._probed_at_s < _IDLE_S:
             await asyncio.sleep(CHECK_EVERY_S)
             await self._check_once()

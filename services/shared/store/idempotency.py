@@ -151,7 +151,7 @@ class IdempotentRequest:
             try:
                 attempt = await prepare(results)
             except Problem as problem:
-                return await self._refuse(store, problem, build_body)
+                return await self._reject(store, problem, build_body)
             success = [*attempt.success, await self._put(attempt.response)]
             if staff is not None:
                 success += await self._audit.staff_puts(staff, attempt.change, attempt.response.location)
@@ -160,7 +160,7 @@ class IdempotentRequest:
             except kvstore.Refused as error:
                 if attempt.refused is None:
                     raise
-                return await self._refuse(store, attempt.refused(error), build_body)
+                return await self._reject(store, attempt.refused(error), build_body)
             if result.succeeded:
                 return replace(attempt.response, revision=result.revision)
             stored, *others = result.ranges
@@ -173,7 +173,7 @@ class IdempotentRequest:
         """Return the service's data key, for encrypting free text in the request."""
         return await self._personal.shop_key()
 
-    async def _refuse(self, store: kvstore.Client, problem: Problem, build_body: BuildBody | None) -> Response:
+    async def _reject(self, store: kvstore.Client, problem: Problem, build_body: BuildBody | None) -> Response:
         """Record and raise a problem, unless a duplicate has already stored a response, which is returned instead."""
         if problem.retryable or not problem.is_stored:
             raise problem

@@ -172,7 +172,7 @@ class PersonalData:
         keys = await self._shop_keys()
         if is_blank(record):
             return encode(record)
-        return seal(record, owner, await self._key(keys, owner))
+        return seal(record, owner, await self._get_or_create_key(keys, owner))
 
     async def decode(self, kind: type[R], value: bytes) -> R:
         """Decode a record, with blank personal fields if its owner has been erased.
@@ -230,7 +230,7 @@ class PersonalData:
         """Generate a key for a new account, and return the write to include in the transaction that creates it."""
         keys = await self._shop_keys()
         key, put = _new_key(self._service, keys, user_id)
-        self._cache_key(key)  # safe before the commit, because the user id is not yet known elsewhere
+        self._add_to_cache(key)  # safe before the commit, because the user id is not yet known elsewhere
         return [put]
 
     async def prime_cache(self, user_id: int, results: Sequence[kvstore.RangeResult]) -> None:
@@ -241,7 +241,7 @@ class PersonalData:
         """Evict an erased account's key from the cache. Call after the erasure commits."""
         self._customer_keys.pop(user_id, None)
 
-    async def _key(self, keys: _Keys, owner: int) -> DataKey | None:
+    async def _get_or_create_key(self, keys: _Keys, owner: int) -> DataKey | None:
         """Return the owner's key, creating it if needed, or None if the account has been erased."""
         for _ in range(_ATTEMPTS_MAX):
             existing = (await self._load({owner}))[owner]
@@ -254,7 +254,7 @@ class PersonalData:
             ]
             result = await self._store.txn(guards, [put], [kvstore.Range(erased_key(self._service, owner))])
             if result.succeeded:
-                self._cache_key(key)
+                self._add_to_cache(key)
                 return key
             if result.ranges[0].records:
                 return None
@@ -297,7 +297,7 @@ class PersonalData:
                 self.forget(user_id)  # the account was erased, or the store was restored
             else:
                 loaded[user_id] = _unwrap_customer_key(keys, user_id, record)
-                self._cache_key(loaded[user_id])
+                self._add_to_cache(loaded[user_id])
         return loaded
 
     def _cached_key(self, owner: int) -> DataKey | None:
@@ -308,7 +308,7 @@ class PersonalData:
         except KeyError:
             return None
 
-    def _cache_key(self, key: DataKey) -> None:
+    def _add_to_cache(self, key: DataKey) -> None:
         self._customer_keys[key.owner] = key
 
     # --- shop keys ----------------------------------------------------------------------------------------------------

@@ -51,11 +51,11 @@ class WorkMetrics:
         self._running.inc()
         self._taken(self._kind_label(kind)).inc()
 
-    def record_end(self, kind: str, ending: AttemptOutcome, code: str) -> None:
+    def record_end(self, kind: str, outcome: AttemptOutcome, code: str) -> None:
         """Record an attempt's outcome. `code` is the failure reason, or empty on success."""
         self._running.dec()
         code_label = code if not code or code in self._codes else _OTHER
-        self._ended(self._kind_label(kind), ending, code_label).inc()
+        self._ended(self._kind_label(kind), outcome, code_label).inc()
 
     def record_interruption(self, kind: str) -> None:
         """Record an attempt with an unknown outcome, instead of calling `record_end`."""

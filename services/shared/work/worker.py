@@ -67,7 +67,7 @@ class Worker(unstable.Worker):
         with tracing.work_span(f"job {job.kind}", "CONSUMER", job.traceparent, {"job.attempt": job.attempt}):
             self._metrics.record_start(job.kind)
             try:
-                ending, code = await super().attempt(run)
+                outcome, code = await super().attempt(run)
             except (unstable.JobLost, kvstore.KvError) as error:
                 self._metrics.record_interruption(job.kind)
                 interruption = error
@@ -75,10 +75,10 @@ class Worker(unstable.Worker):
                 self._metrics.record_interruption(job.kind)
                 raise
             else:
-                self._metrics.record_end(job.kind, ending, code)
-                is_failure = ending is AttemptOutcome.PARKED or code == self.INTERNAL
-                tracing.set_attribute("job.outcome", code or ending.value, is_failure=is_failure)
-                return ending, code
+                self._metrics.record_end(job.kind, outcome, code)
+                is_failure = outcome is AttemptOutcome.PARKED or code == self.INTERNAL
+                tracing.set_attribute("job.outcome", code or outcome.value, is_failure=is_failure)
+                return outcome, code
         raise interruption  # outside the span, because the job itself did not fail
 
     def on_lease_lost(self) -> None:

@@ -198,7 +198,7 @@ class Sessions:
 
     def _ending(self, user_id: int, session_ids: list[str]) -> list[kvstore.Put | kvstore.Delete]:
         deletes = [kvstore.Delete(session_key(user_id, session_id)) for session_id in session_ids]
-        return [*deletes, *self._tokens.ended.revoke_writes(session_ids)]
+        return [*deletes, *self._tokens.ended.session_revocations(session_ids)]
 
     # --- with their own transaction -----------------------------------------------------------------------------------
 
@@ -287,7 +287,7 @@ class Sessions:
             if not all(map(found.is_from_backup, found.records)):
                 return 0
             now = now_ms()  # tokens have the real time
-            write(txn, [kvstore.Put(_ALL_ENDED, b""), *self._tokens.ended.revoke_all_writes(now // 1000)])
+            write(txn, [kvstore.Put(_ALL_ENDED, b""), *self._tokens.ended.global_revocations(now // 1000)])
             keys = await txn.get(shop_keys_key(Service.USERS))
             known_until_ms = 0 if keys is None else await EVENTS.last_before_restore(self._store, keys)
             data = msgspec.to_builtins(events.AllSessionsEnded(now, known_until_ms))

@@ -31,7 +31,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Let no request wait. Return the clock of the tickets, which stands still until its `now_s` is changed."""
     for module, name in (
         (admission, "WAIT_S"),
-        (admission, "_NEXT_MAX"),
+        (admission, "_FRONT_OF_QUEUE_MAX"),
         (waiting_room, "WAIT_S"),
     ):
         monkeypatch.setattr(module, name, 0)

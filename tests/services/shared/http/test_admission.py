@@ -108,7 +108,7 @@ async def test_many_orders_of_one_address_share_its_priority(process: Process) -
 async def test_customers_far_from_the_front_retry_halfway_to_their_turn(
     process: Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "_NEXT_MAX", 0)
+    monkeypatch.setattr(admission, "_FRONT_OF_QUEUE_MAX", 0)
     monkeypatch.setattr(admission, "_RATE_MIN", 0.1)
     await process.fill()
 
