@@ -43,7 +43,7 @@ class Journal:
         self._file = os.open(directory / FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self._durable_bytes = 0
         try:
-            self._read(directory / FILE_NAME, replay)
+            self._lock_and_replay(directory / FILE_NAME, replay)
             sync_directory(directory)
         except BaseException:
             os.close(self._file)
@@ -118,7 +118,7 @@ class Journal:
         sync_file(self._file)
         self._durable_bytes += len(data)
 
-    def _read(self, path: Path, replay: Callable[[bytes], None]) -> None:
+    def _lock_and_replay(self, path: Path, replay: Callable[[bytes], None]) -> None:
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:

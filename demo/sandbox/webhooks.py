@@ -61,7 +61,7 @@ class Webhooks:
     def deliver(self, event: Event) -> None:
         """Deliver an event in the background."""
         if len(self._tasks) >= WAITING_MAX:
-            self._end(event, "overflown")
+            self._mark_done(event, "overflown")
             return
         task = asyncio.ensure_future(self._deliver(event))
         self._tasks.add(task)
@@ -81,7 +81,7 @@ class Webhooks:
     async def _deliver(self, event: Event) -> None:
         try:
             await self._books.synced()
-            self._end(event, await self._send(event))
+            self._mark_done(event, await self._send(event))
         except OSError:
             self.counts["journal_failed"] += 1  # the event is resent after a restart
 
@@ -137,6 +137,6 @@ class Webhooks:
             except (aiohttp.ClientError, OSError, TimeoutError):
                 return False
 
-    def _end(self, event: Event, outcome: str) -> None:
+    def _mark_done(self, event: Event, outcome: str) -> None:
         self.counts[outcome] += 1
         self._books.commit(Change(event_done=event.id))

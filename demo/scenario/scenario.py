@@ -35,7 +35,7 @@ import kvstore
 from demo.page.local_cluster import DemoFailed, LocalCluster, dev_store
 from demo.sandbox import PROVIDERS
 from demo.scenario.guest_sale import fetch_invoice_number, sell_to_guest
-from demo.scenario.order_life import OrderLifecycle, fetch_stock, post
+from demo.scenario.order_lifecycle import OrderLifecycle, fetch_stock, post
 from demo.scenario.report import Report, Step
 from demo.seed.drawings import image_for
 from demo.shoppers.accounts import Account
@@ -186,7 +186,7 @@ class _Scenario:
                     )
                 step.detail = "each is restricted to its own service's records"
         with report.step("wait for the services"):
-            await _wait_for(report, "the services", lambda: self._ready(*urls), _STARTUP_TIMEOUT_S)
+            await _wait_for(report, "the services", lambda: self._check_ready(*urls), _STARTUP_TIMEOUT_S)
 
     def _store_env(self, orders_key: str, users_key: str) -> dict[str, str]:
         """Return environment variables that point at both stores with the given access keys."""
@@ -322,7 +322,7 @@ class _Scenario:
             statistics.kill_to_back_ms,
         )
 
-    async def _ready(self, *urls: str) -> None:
+    async def _check_ready(self, *urls: str) -> None:
         """Raise `DemoFailed` if a service is not ready."""
         for url in urls:
             try:
@@ -333,7 +333,11 @@ class _Scenario:
                 raise DemoFailed(f"{url} is not responding: {error or type(error).__name__}") from None
 
     def _print_next_steps(self, users_url: str, orders_url: str, email: str, password: str, order_id: int) -> None:
-        statistics, say, plain = self._report.statistics, self._report.print_markup, self._report.print_plain
+        statistics, print_markup, print_plain = (
+            self._report.statistics,
+            self._report.print_markup,
+            self._report.print_plain,
+        )
         statistics.addresses = [f"{users_url}/docs", f"{orders_url}/docs"]
         cwd, bin_dir = Path.cwd(), Path(sys.executable).parent
         if bin_dir.is_relative_to(cwd):
@@ -356,19 +360,21 @@ class _Scenario:
         ]
         if shutil.which("curl") is None:  # Debian does not install it by default
             statistics.commands = [command for command in statistics.commands if "curl" not in command]
-        say()
-        say("[bold]To explore both APIs, open[/]")
+        print_markup()
+        print_markup("[bold]To explore both APIs, open[/]")
         for address, service in zip(statistics.addresses, ("users", "orders"), strict=True):
-            plain(f"  {address}    {service}")
-        say(f"  To sign in, use {escape(email)} with the password {escape(password)}")
-        say()
-        say("[bold]To try the store and the shop from another terminal, paste[/]")
+            print_plain(f"  {address}    {service}")
+        print_markup(f"  To sign in, use {escape(email)} with the password {escape(password)}")
+        print_markup()
+        print_markup("[bold]To try the store and the shop from another terminal, paste[/]")
         for command in statistics.commands:
-            plain(command)
+            print_plain(command)
         if self._orders_store.url(EXAMPLES_KEY) != self._orders_store.endpoints:
-            say()
-            say(f"That access key covers only keys that start with {EXAMPLES_PREFIX.decode()}, not the shop's records.")
-        say()
+            print_markup()
+            print_markup(
+                f"That access key covers only keys that start with {EXAMPLES_PREFIX.decode()}, not the shop's records."
+            )
+        print_markup()
 
 
 async def _wait_for(report: Report, description: str, attempt: Callable[[], Awaitable[T]], timeout_s: float) -> T:

@@ -16,9 +16,9 @@ class ProductType(NamedTuple):
     """
 
     noun: str
-    low: int
-    high: int
-    praise: str
+    min_price: int
+    max_price: int
+    tagline: str
     options: tuple[str, ...] = ()
     net_quantity: str = ""
 
@@ -36,8 +36,8 @@ class Category(Struct, frozen=True, forbid_unknown_fields=True):
 
     path: tuple[str, ...]
     code: str
-    makers: tuple[str, ...]
-    things: tuple[ProductType, ...]
+    brands: tuple[str, ...]
+    product_types: tuple[ProductType, ...]
 
 
 class _Assortment(Struct, frozen=True, forbid_unknown_fields=True):

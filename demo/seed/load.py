@@ -134,7 +134,7 @@ async def load_manufacturers(store: kvstore.Client) -> None:
             f"{brand} GmbH", "Musterstraße 2, 10115 Berlin", "DE", f"info@{slugify(brand)}.example"
         )
         for category in CATEGORIES
-        for brand in category.makers
+        for brand in category.brands
     }
     await store.txn(
         [kvstore.absent(key) for key in manufacturers],

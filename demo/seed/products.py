@@ -60,7 +60,7 @@ def generate_product(seed: int, number: int) -> SeedProduct:
     name, sku = f"{brand} {series} {product_type.noun}", f"{category.code}-{seed_tag(seed)}-{number:05d}"
     shared = {
         "tax_class": REDUCED if category.code in _REDUCED_TAX_CATEGORIES else STANDARD_CLASS,
-        "weight_g": 10 * (product_type.low + product_type.high),
+        "weight_g": 10 * (product_type.min_price + product_type.max_price),
         "net_quantity": product_type.net_quantity,
     }
     variants = [variant | shared for variant in _variants(rng, product_type, sku)]
@@ -68,7 +68,7 @@ def generate_product(seed: int, number: int) -> SeedProduct:
         "name": name,
         "handle": slugify(f"{name} {seed_tag(seed)} {number}"),
         "currency": _CURRENCY,
-        "description": f"<p>{product_type.praise}.</p><p>From the {series} series by {html.escape(brand)}.</p>",
+        "description": f"<p>{product_type.tagline}.</p><p>From the {series} series by {html.escape(brand)}.</p>",
         "brand": brand,
         "tags": [series],
         "options": [OPTIONS[key].name for key in product_type.options],
@@ -84,8 +84,8 @@ def generate_product(seed: int, number: int) -> SeedProduct:
 def _shuffled_combinations(seed: int, category_index: int) -> tuple[tuple[ProductType, str, str], ...]:
     """Return a category's 300 or so (type, brand, series) combinations, cycling through the types."""
     category, rng = CATEGORIES[category_index], random.Random(f"order {seed} {category_index}")
-    brands = list(itertools.product(category.makers, SERIES))
-    product_types = rng.sample(category.things, len(category.things))
+    brands = list(itertools.product(category.brands, SERIES))
+    product_types = rng.sample(category.product_types, len(category.product_types))
     shuffles = [rng.sample(brands, len(brands)) for _ in product_types]
     return tuple(
         (product_type, *shuffle[index])
@@ -113,7 +113,7 @@ def _variants(rng: random.Random, product_type: ProductType, sku: str) -> list[d
 
 def _price(rng: random.Random, product_type: ProductType) -> int:
     """Return a realistic price in cents, such as 1299, skewed towards the low end of the range."""
-    low, high = math.log(product_type.low), math.log(product_type.high)
+    low, high = math.log(product_type.min_price), math.log(product_type.max_price)
     euros = round(math.exp(rng.triangular(low, high, low + (high - low) / 3)))
     return euros * 100 - rng.choice((1, 5, 10, 0, 50))
 

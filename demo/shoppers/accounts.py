@@ -58,7 +58,7 @@ class Account:
         self._rng = rng
         # 198.18.0.0/15 is reserved for benchmarking.
         self._headers = {"X-Forwarded-For": f"198.18.{number // 250}.{number % 250 + 1}"}
-        self._access = self._account_token = ""
+        self._access_token = self._account_token = ""
         self._refresh_token = ""
         self._renew_at = self._usable_until = 0.0
         self._renew_lock = asyncio.Lock()
@@ -91,7 +91,7 @@ class Account:
         """Return an access token, renewing it when due. Other callers keep using the old one while it is valid."""
         now = time.monotonic()
         if now < self._renew_at or (self._renew_lock.locked() and now < self._usable_until):
-            return self._access
+            return self._access_token
         async with self._renew_lock:
             try:
                 if time.monotonic() >= self._renew_at:
@@ -99,7 +99,7 @@ class Account:
             except RetryTimeout:
                 if time.monotonic() >= self._usable_until:
                     raise
-        return self._access
+        return self._access_token
 
     async def account_token(self) -> str:
         """Return a token for the user service, renewing it when due."""
@@ -119,7 +119,7 @@ class Account:
             self._store_tokens(response)
 
     def _store_tokens(self, response: Response) -> None:
-        self._access, self._refresh_token = response.body["access_token"], response.body["refresh_token"]
+        self._access_token, self._refresh_token = response.body["access_token"], response.body["refresh_token"]
         self._account_token = response.body["account_token"]
         self.user_id = response.body["user_id"]
         self._renew_at = time.monotonic() + self._rng.uniform(*RENEW_AFTER_S)
@@ -138,7 +138,7 @@ class Account:
         except Refused as error:
             if error.code not in _TOKEN_ERRORS:
                 raise
-        if token == self._access:  # the session was revoked because a refresh response arrived too late
+        if token == self._access_token:  # the session was revoked because a refresh response arrived too late
             self._renew_at = self._usable_until = 0.0
         return await self._orders.send(method, template, *parts, token=await self.token(), allowed=allowed, **kwargs)
 
@@ -171,11 +171,11 @@ class Guest(Account):
 
     async def token(self) -> str:
         """Return the order's token, or "" if no order has been placed yet."""
-        return self._access
+        return self._access_token
 
     def adopt_order(self, body: Any) -> Any:
         """Store the token from a `POST /v1/guest-orders` response, and return the order."""
-        self._access, self.user_id = body["token"], body["order"]["user_id"]
+        self._access_token, self.user_id = body["token"], body["order"]["user_id"]
         return body["order"]
 
 

@@ -98,7 +98,7 @@ def build_report(simulation: Simulation, duration_s: float, orders_read_back: in
         problems=tally.problems(),
         endpoints=tally.endpoints(),
         errors=tally.error_count,
-        stories=tally.stories,
+        stories=tally.error_messages,
     )
 
 
@@ -140,7 +140,8 @@ async def _show_progress(console: Console, simulation: Simulation, started: floa
             elapsed_s = min(time.monotonic() - started, total_s)
             is_over = elapsed_s >= total_s and not simulation.visitors
             phase = "checking all orders" if is_over else f"{simulation.visitors} customers"
-            text = f"{phase}, {len(simulation.ledger.orders)} orders, {tally.requests} requests, {tally.error_count} errors"
+            orders = len(simulation.ledger.orders)
+            text = f"{phase}, {orders} orders, {tally.requests} requests, {tally.error_count} errors"
             progress.update(bar, completed=elapsed_s, description=text)
             progress.refresh()
             await asyncio.sleep(_REFRESH_S)

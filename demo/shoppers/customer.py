@@ -126,7 +126,7 @@ class Customer:
             outcome = await self._cancel(tracked, "cancelled_unpaid")
             if tracked.cart_id is None or outcome != "cancelled_unpaid" or self._with_probability(0.5):
                 return outcome
-            tracked = await self._place(
+            tracked = await self._place_order(
                 dict(tracked.lines), {"cart_id": tracked.cart_id, "ship_to": self._address}, tracked.cart_id
             )
         await self._pay(tracked, is_started=bool(payment_fields))
@@ -169,11 +169,13 @@ class Customer:
         body: dict[str, Any] = {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]}
         if self._is_guest or self._with_probability(0.9):  # otherwise staff have to add an address
             body["ship_to"] = self._address
-        return await self._place(lines, body | payment_fields, None)
+        return await self._place_order(lines, body | payment_fields, None)
 
     async def _order_from_cart(self, lines: dict[str, int], payment_fields: dict[str, Any]) -> TrackedOrder:
         try:
-            cart = (await self._account.command("/v1/carts", key=self._key(), allowed=("too_many_carts",))).body
+            cart = (
+                await self._account.command("/v1/carts", key=self._idempotency_key(), allowed=("too_many_carts",))
+            ).body
         except Refused:
             raise CustomerLeft("too_many_carts") from None
         for sku, quantity in lines.items():
@@ -207,7 +209,7 @@ class Customer:
         if self._with_probability(0.3):  # prices may change while the customer reads the terms
             await self._think()
         try:
-            return await self._place(lines, placement | payment_fields, cart["id"])
+            return await self._place_order(lines, placement | payment_fields, cart["id"])
         except CustomerLeft:
             await self._delete_cart(cart["id"])
             raise
@@ -216,7 +218,7 @@ class Customer:
         with suppress(Refused):  # an earlier attempt deleted it
             await self._account.request("DELETE", "/v1/carts/{}", cart_id, allowed=("not_found",))
 
-    async def _place(self, lines: dict[str, int], body: dict[str, Any], cart_id: int | None) -> TrackedOrder:
+    async def _place_order(self, lines: dict[str, int], body: dict[str, Any], cart_id: int | None) -> TrackedOrder:
         account = self._account
         placement = self._ledger.record_request(account, lines, cart_id)
         if "ship_to" in body:
@@ -311,7 +313,7 @@ class Customer:
                 continue
             payment = await self._wait_for_payment(tracked, attempt, is_manual)
             if payment["state"] == "requires_action" and payment["flow"] == "transfer":
-                payment = await self._transfer(tracked, payment)
+                payment = await self._pay_by_transfer(tracked, payment)
             elif payment["state"] == "requires_action":
                 payment = await self._visit_bank_page(tracked, payment, is_manual)
             if payment["state"] in ("captured", "partially_captured", "authorised"):
@@ -323,7 +325,7 @@ class Customer:
                 break
         raise CustomerLeft("payment_failed")
 
-    async def _transfer(self, tracked: TrackedOrder, payment: Any) -> Any:
+    async def _pay_by_transfer(self, tracked: TrackedOrder, payment: Any) -> Any:
         """Have staff record a bank transfer, and return the updated payment. Raises `CustomerLeft`."""
         if self._with_probability(0.15):  # switch to a card instead
             return payment
@@ -474,7 +476,7 @@ class Customer:
 
         One command in twenty is sent twice, to simulate a double click. The two responses must match.
         """
-        key = self._key()
+        key = self._idempotency_key()
 
         async def send() -> Any:
             return (await (actor or self._account).command(template, *parts, key=key, body=body, allowed=allowed)).body
@@ -494,7 +496,7 @@ class Customer:
                 raise result
         return list(results)
 
-    def _key(self) -> str:
+    def _idempotency_key(self) -> str:
         return f"{self._rng.getrandbits(128):032x}"
 
     def _with_probability(self, probability: float) -> bool:

@@ -120,8 +120,8 @@ class Ledger:
         self._unanswered: set[Placement] = set()
         self.orders: dict[int, TrackedOrder] = {}
         self.paid_late: set[tuple[int, int]] = set()
+        """(order id, attempt) for payments whose money may arrive after they have ended."""
         self.reopened: set[int] = set()
-        """The payments whose money may arrive after they have ended, as order and attempt."""
         self.refunds_failed: Counter[int] = Counter()
         """The amount of successful refunds that may be reversed, in minor units, by order id."""
 

@@ -54,7 +54,7 @@ class Options(Struct, frozen=True, kw_only=True):
     packers: int = 3
     think_s: float = 0.2
     patience_s: float = 15.0
-    response_patience_s: float = 30.0
+    retry_timeout_s: float = 30.0
 
 
 class StaffCredentials(Struct, frozen=True):
@@ -184,8 +184,11 @@ class Simulation:
 
     def _create_account(self, number: int, email: str, password: str) -> Account:
         rng = Random(f"{self.options.seed} account {number}")
-        users, orders = self._client(self.options.users_urls, rng), self._client(self.options.orders_urls, rng)
+        users, orders = (
+            self._create_client(self.options.users_urls, rng),
+            self._create_client(self.options.orders_urls, rng),
+        )
         return Account(number, email, password, users, orders, rng)
 
-    def _client(self, urls: Sequence[str], rng: Random) -> ServiceClient:
-        return ServiceClient(self._session, urls, self.tally, rng, self.options.response_patience_s)
+    def _create_client(self, urls: Sequence[str], rng: Random) -> ServiceClient:
+        return ServiceClient(self._session, urls, self.tally, rng, self.options.retry_timeout_s)

@@ -53,8 +53,11 @@ def hot_skus(count: int) -> tuple[str, ...]:
 
     The last two of every five are variants of one product. They contain spaces and symbols, and differ only in case.
     """
-    templates = ("hot-{:02}", "hot-{:02}", "hot-{:02}", "hot {:02}/茶 5%", "HOT {:02}/茶 5%")
-    return tuple(templates[index % 5].format(index + (index % 5 < 4)) for index in range(count))
+    skus = []
+    for start in range(0, count, 5):
+        skus += [f"hot-{start + offset:02}" for offset in (1, 2, 3)]
+        skus += [f"{prefix} {start + 4:02}/茶 5%" for prefix in ("hot", "HOT")]
+    return tuple(skus[:count])
 
 
 class ReturnsDesk:
@@ -520,8 +523,12 @@ class Staff:
         """Await `work`, counting a failed request as an outcome instead of raising."""
         try:
             await work
-        except (Refused, RetryTimeout, UnexpectedResponse) as error:
-            self._tally.outcomes[f"(staff: {type(error).__name__.lower()})"] += 1
+        except Refused:
+            self._tally.outcomes["(staff: refused)"] += 1
+        except RetryTimeout:
+            self._tally.outcomes["(staff: gaveup)"] += 1
+        except UnexpectedResponse:
+            self._tally.outcomes["(staff: broken)"] += 1
 
     def _with_probability(self, probability: float) -> bool:
         return self._rng.random() < probability

@@ -59,7 +59,7 @@ class Tally:
 
     def __init__(self) -> None:
         self.outcomes: Counter[str] = Counter()
-        self.stories: list[str] = []
+        self.error_messages: list[str] = []
         self.error_count = 0
         self._latencies: dict[str, Histogram] = {}
         self._responses: dict[str, Counter[str]] = {}
@@ -76,8 +76,8 @@ class Tally:
     def error(self, message: str) -> None:
         """Record a service error."""
         self.error_count += 1
-        if len(self.stories) < ERROR_MESSAGES_MAX:
-            self.stories.append(message)
+        if len(self.error_messages) < ERROR_MESSAGES_MAX:
+            self.error_messages.append(message)
 
     def problems(self) -> dict[str, int]:
         """Return the counts of problems and network errors across all endpoints."""

@@ -42,7 +42,7 @@ async def test_a_sale_sells_exactly_its_stock(store: kvstore.Client, tmp_path: P
         ({1: 7, 2: 7}, 0, 4, 0, ""),
         ({1: 7, 2: 7, 3: 8}, -2, 6, 2, "the stock went from 4 to -2"),
         ({1: 7, 2: 7, 3: 8}, 0, 6, 2, "the orders have 6 units"),
-        ({1: 7, 2: 7, 3: 7}, 0, 6, 2, "no buyer was told of"),
+        ({1: 7, 2: 7, 3: 7}, 0, 6, 2, "never acknowledged to a buyer"),
         ({1: 7}, 0, 2, 0, "are missing"),
     ],
 )

@@ -97,7 +97,7 @@ def test_the_seed_makes_different_people() -> None:
 
 
 def test_each_thing_has_a_drawing() -> None:
-    for thing in (thing for category in CATEGORIES for thing in category.things):
+    for thing in (thing for category in CATEGORIES for thing in category.product_types):
         assert motif_for(thing.noun, 0).drawing != SHAPES["parcel"], thing.noun
     inks = {polygon.ink for drawing in set(SHAPES.values()) for polygon in parse_drawing(drawing)}
     draw(motif_for("A cup", 0)._replace(drawing=";".join(f"{ink} dot 0 0 1" for ink in inks)))  # each ink has a colour

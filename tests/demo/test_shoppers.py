@@ -103,7 +103,7 @@ async def test_any_other_answer_is_an_error(response: Callable[[], web.Response]
     async with wire_to(respond) as (wire, tally):
         with pytest.raises(UnexpectedResponse):
             await wire.send("GET", "/v1/orders", allowed=("not_found",))
-        assert why in tally.stories[0]
+        assert why in tally.error_messages[0]
 
 
 async def test_a_gap_in_a_stream_of_events_is_an_error() -> None:
@@ -138,11 +138,11 @@ class Told:
         self.account = Account(1, "a@example.com", "a password", wire, wire, Random(1))
         self.account.user_id = 1
         placement = self.ledger.record_request(self.account, {"cup": 2})
-        self.note: TrackedOrder = self.ledger.placed(placement, order_body())
+        self.note: TrackedOrder = self.ledger.record_order(placement, order_body())
 
     def saw(self, **changes: Any) -> str:
         self.ledger.check_order(self.note, self.note.snapshot(), order_body(**changes))
-        return " ".join(story.partition(":")[0] for story in self.tally.stories)
+        return " ".join(story.partition(":")[0] for story in self.tally.error_messages)
 
 
 @asynccontextmanager
@@ -171,9 +171,9 @@ async def test_a_normal_order_is_not_an_error() -> None:
         [order_body(state="completed", captured=10, refunded=3)], [{"attempt": 1, "state": "captured"}]
     ) as it:
         assert it.saw(state="confirmed", captured=10) == ""
-        it.ledger.saw(it.note, it.note.snapshot(), ("payment", 1), "authorising")
+        it.ledger.check_state(it.note, it.note.snapshot(), ("payment", 1), "authorising")
         assert await it.ledger.read_back([it.account]) == 1
-        assert it.tally.stories == []
+        assert it.tally.error_messages == []
         assert it.note.state == "completed"
 
 
@@ -200,7 +200,7 @@ async def test_an_overtaken_answer_is_not_an_error() -> None:
         before = it.note.snapshot()
         it.saw(state="completed")
         it.ledger.check_order(it.note, before, order_body())
-        assert it.tally.stories == []
+        assert it.tally.error_messages == []
         assert it.note.state == "completed"
 
 
@@ -208,7 +208,7 @@ async def test_an_order_that_is_not_listed_is_lost() -> None:
     async with told([]) as it:
         with pytest.raises(ExceptionGroup):
             await it.ledger.read_back([it.account])
-        assert it.tally.stories[0].startswith("order_lost")
+        assert it.tally.error_messages[0].startswith("order_lost")
 
 
 async def test_an_order_that_nobody_placed_is_an_error() -> None:
@@ -217,22 +217,22 @@ async def test_an_order_that_nobody_placed_is_an_error() -> None:
             it.account, {"cup": 2}
         )  # and got no response, so one of the two orders may be its result
         await it.ledger.read_back([it.account])
-        assert [story.partition(":")[0] for story in it.tally.stories] == ["order_unasked"]
+        assert [story.partition(":")[0] for story in it.tally.error_messages] == ["order_unasked"]
 
 
 async def test_orders_from_before_the_run_are_ignored() -> None:
     async with told([order_body(), order_body(6)]) as it:
         it.account.baseline_order_id = 6
         await it.ledger.read_back([it.account])
-        assert it.tally.stories == []
+        assert it.tally.error_messages == []
 
 
 async def test_an_acknowledged_payment_that_is_missing_is_an_error() -> None:
     async with told(parts=[{"attempt": 1, "state": "captured"}]) as it:
         for attempt in (1, 2):
-            it.ledger.saw(it.note, it.note.snapshot(), ("payment", attempt), "created")
+            it.ledger.check_state(it.note, it.note.snapshot(), ("payment", attempt), "created")
         await it.ledger.read_back([it.account])
-        assert it.tally.stories == ["part_lost: order 7 has no payment 2"]
+        assert it.tally.error_messages == ["part_lost: order 7 has no payment 2"]
         assert it.note.states[WHOLE_ORDER] == "pending_payment"
 
 
@@ -268,6 +268,6 @@ async def test_a_run_fails_if_the_services_give_wrong_answers() -> None:
 async def test_a_parcel_that_comes_back_is_not_an_error() -> None:
     async with told() as it:
         for state in ("shipped", "returned_to_sender"):
-            it.ledger.saw(it.note, it.note.snapshot(), ("shipment", 1), state)
-        assert it.tally.stories == []
+            it.ledger.check_state(it.note, it.note.snapshot(), ("shipment", 1), state)
+        assert it.tally.error_messages == []
         assert it.note.states["shipment", 1] == "returned_to_sender"

@@ -186,7 +186,7 @@ class ShopChaos(Campaign[Options]):
             with self.collecting("wrong responses from the services"):
                 async with Simulation.open(shoppers, staff) as simulation:
                     self.simulation = simulation
-                    await simulation.staff_account.ask("PUT", "/v1/shop/unpaid-budget", body=_BUDGET)
+                    await simulation.staff_account.request("PUT", "/v1/shop/unpaid-budget", body=_BUDGET)
                     await _verify_emails(shop, simulation.accounts)
                     leavers = Leavers(session, shop.url("users"), shoppers.orders_urls, simulation.tally, options.seed)
                     late_money = LateMoney(store, provider, stripe, simulation.ledger, options.seed)
@@ -437,7 +437,7 @@ class ShopChaos(Campaign[Options]):
         staff, skus = simulation.staff_account, simulation.skus
         for sku in skus:
             body = {"delta": self.options.orders_after, "reason": "enough for all"}
-            await staff.do("/v1/products/{}/stock", sku, key=uuid.uuid4().hex, body=body)
+            await staff.command("/v1/products/{}/stock", sku, key=uuid.uuid4().hex, body=body)
         confirmed = await asyncio.gather(
             *(self._one_more(simulation, number) for number in range(self.options.orders_after))
         )
@@ -451,13 +451,13 @@ class ShopChaos(Campaign[Options]):
         lines = {simulation.skus[number % len(simulation.skus)]: 1}
         placement = simulation.ledger.record_request(account, lines)
         body = {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]}
-        order = (await account.do("/v1/orders", key=uuid.uuid4().hex, body=body)).body
-        note = simulation.ledger.placed(placement, order)
-        await account.do("/v1/orders/{}/payments", note.id, key=uuid.uuid4().hex, body={"token": "tok_ok"})
+        order = (await account.command("/v1/orders", key=uuid.uuid4().hex, body=body)).body
+        note = simulation.ledger.record_order(placement, order)
+        await account.command("/v1/orders/{}/payments", note.id, key=uuid.uuid4().hex, body={"token": "tok_ok"})
 
         async def is_confirmed() -> bool:
             known = note.snapshot()
-            found = (await account.ask("GET", "/v1/orders/{}", note.id)).body
+            found = (await account.request("GET", "/v1/orders/{}", note.id)).body
             simulation.ledger.check_order(note, known, found)
             return bool(found["state"] == "confirmed" and found["payment_status"] == "paid")
 
@@ -493,7 +493,7 @@ class ShopChaos(Campaign[Options]):
         """Record the violations that the shoppers' errors and the processes show, however the campaign ended."""
         tally = self.simulation.tally if self.simulation is not None else None
         if tally is not None and tally.error_count:
-            text = f"{tally.error_count}, the first:\n" + "\n".join(tally.stories[:_STORIES_MAX])
+            text = f"{tally.error_count}, the first:\n" + "\n".join(tally.error_messages[:_STORIES_MAX])
             self.found("shoppers met errors", text)
         if fallen := shop.fallen():
             self.found("a process ended by itself", ", ".join(fallen))

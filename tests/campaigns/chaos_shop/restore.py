@@ -99,11 +99,11 @@ async def _paid(buyer: Account, sku: str) -> int:
 
 
 async def _do(who: Account, template: str, *parts: object, **more: Any) -> Any:
-    return (await who.do(template, *parts, key=uuid.uuid4().hex, **more)).body
+    return (await who.command(template, *parts, key=uuid.uuid4().hex, **more)).body
 
 
 async def _get(who: Account, template: str, *parts: object) -> Any:
-    return (await who.ask("GET", template, *parts)).body
+    return (await who.request("GET", template, *parts)).body
 
 
 async def _run(*arguments: str) -> None:

@@ -109,10 +109,10 @@ class Customer:
     async def order(self) -> Any:
         """Order a cup, and return the order."""
         body = {"lines": [{"sku": SKU, "quantity": 1}], "ship_to": self.home}
-        return (await self.account.do("/v1/orders", key=uuid.uuid4().hex, body=body)).body
+        return (await self.account.command("/v1/orders", key=uuid.uuid4().hex, body=body)).body
 
     async def pay(self, order_id: int) -> None:
-        await self.account.do("/v1/orders/{}/payments", order_id, key=uuid.uuid4().hex, body={"token": "tok_ok"})
+        await self.account.command("/v1/orders/{}/payments", order_id, key=uuid.uuid4().hex, body={"token": "tok_ok"})
 
 
 class Buyers:
@@ -201,7 +201,7 @@ class Buyers:
             asked_s = monotonic()
             order = await buyer.order()
             self.orders.append(Order(asked_s, monotonic()))
-            self.ledger.placed(placement, order)
+            self.ledger.record_order(placement, order)
             await buyer.pay(order["id"])
             await asyncio.sleep(_PAUSE_S)
 

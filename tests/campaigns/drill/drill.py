@@ -161,7 +161,7 @@ class Drill(Campaign[Options]):
     async def _check_orders(self, shop: Deployment, buyers: Buyers) -> None:
         """Check that no order is lost, and that the auditor finds nothing."""
         orders = await buyers.end()
-        for story in buyers.tally.stories:
+        for story in buyers.tally.error_messages:
             self.found("buyers met an error", story)
         self.say(f"{orders} orders read again: {buyers.tally.error_count} are lost, twice there or different")
 

@@ -227,10 +227,14 @@ class Move:
 async def _buy(customer: Customer) -> Any:
     """Order, and wait until a worker has supplied the bank account. Return the order."""
     order, account = await customer.order(), customer.account
-    await account.do("/v1/orders/{}/payments", order["id"], key=uuid.uuid4().hex, body={"provider": "bank_transfer"})
+    await account.command(
+        "/v1/orders/{}/payments", order["id"], key=uuid.uuid4().hex, body={"provider": "bank_transfer"}
+    )
 
     async def can_pay() -> bool:
-        return bool((await account.ask("GET", "/v1/orders/{}/payments/1", order["id"])).body["instructions"] == _BANK)
+        return bool(
+            (await account.request("GET", "/v1/orders/{}/payments/1", order["id"])).body["instructions"] == _BANK
+        )
 
     await until(can_pay, PATIENCE_S, "the customer sees the bank account", poll_s=0.1)
     return order

@@ -74,7 +74,7 @@ async def test_the_shop_keeps_selling_while_the_disk_of_the_leader_hangs(tmp_pat
         async with Simulation.open(options, await create_staff_account(cluster.endpoints)) as simulation:
             await together(simulation.run(math.inf), hang_the_leader(cluster, simulation, where))
             await simulation.read_back()
-        assert not simulation.tally.stories
+        assert not simulation.tally.error_messages
         code, output = await command(
             "audit", "--json", "--declined-cards=1000", "--endpoints", cluster.endpoints, SANDBOX_BOOKS,
             **sandbox_variables(shop.url("psp")),

@@ -139,7 +139,9 @@ class OrderLifecycle:
     async def _post_as_staff(self, path: str, body: dict[str, Any] | None = None) -> Any:
         order_path = f"/v1/orders/{self._id}"
         version = (await self._staff.request("GET", f"{order_path}/overview")).body["version"]
-        return (await self._staff.command(f"{order_path}/{path}", key=uuid.uuid4().hex, body=body, seen=version)).body
+        return (
+            await self._staff.command(f"{order_path}/{path}", key=uuid.uuid4().hex, body=body, if_match=version)
+        ).body
 
 
 async def post(account: Account, path: str, body: dict[str, Any] | None = None) -> Any:
