@@ -170,7 +170,8 @@ def subscription_options(command: F) -> F:
 def cors_option(command: F) -> F:
     return click.option(
         "--cors-origin", "cors_origins", envvar="CORS_ORIGINS", multiple=True, type=parse_origin, metavar="ORIGIN",
-        help="Origin that may call this service from a browser, such as https://app.example. May be repeated. Can " "also be set with CORS_ORIGINS, separated by spaces.",
+        help="Origin that may call this service from a browser, such as https://app.example. May be repeated. Can "
+        "also be set with CORS_ORIGINS, separated by spaces.",
     )(command)  # fmt: skip
 
 

@@ -193,30 +193,13 @@ class OverlaidTemplates:
                     self._add_error(
                         name, f"cannot use the template '{file}'. The built-in version is 'original/{name}'"
                     )
-            if (
-                name in builtin
-                and parse_builtin(name)[0].find(nodes.Extends)
-                and not _is_full_page(tree, self.sources[name])
-            ):
+            original = parse_builtin(name)[0] if name in builtin else None
+            if original is not None and original.find(nodes.Extends) and not _is_full_page(tree, self.sources[name]):
                 self._add_error(name, f"not a complete page. Start it with {{% extends 'original/{name}' %}}")
                 del self.sources[name]  # it would render without error, so there would be no fallback
             others = [*reference_trees, *(other for other in trees.values() if other is not tree)]
-            blocks = {block.name for other in others for block in other.find_all(nodes.Block)}
-            for node in tree.body if tree.find(nodes.Extends) else ():
-                if isinstance(node, nodes.Block) and node.name not in blocks:
-                    self._add_error(name, f"unknown block '{node.name}'. Choose one of: {', '.join(sorted(blocks))}")
-                elif (
-                    isinstance(node, nodes.Macro)
-                    and name in builtin
-                    and node.name in _declared_names(parse_builtin(name)[0])
-                ):
-                    self._add_error(
-                        name, f"`extends` cannot replace the macro '{node.name}'. Edit a copy of the original file"
-                    )
-                elif isinstance(node, nodes.Output) and any(
-                    text.data.strip() for text in node.find_all(nodes.TemplateData)
-                ):
-                    self._add_error(name, f"line {node.lineno}: this text is outside the page. Move it into a block")
+            for error in _inheritance_errors(tree, original, others):
+                self._add_error(name, error)
 
     def _expression_errors(self, tree: nodes.Template, attributes: dict[str, list[str]]) -> Iterator[str]:
         """Yield errors that Jinja would detect only at render time."""
@@ -236,6 +219,22 @@ class OverlaidTemplates:
 
     def _add_error(self, name: str, error: str) -> None:
         self._overlay.errors.append(f"{self._part}/{name}: {error}")
+
+
+def _inheritance_errors(
+    tree: nodes.Template, original: nodes.Template | None, others: list[nodes.Template]
+) -> Iterator[str]:
+    """Yield an error for each misplaced top-level node in a template that extends another."""
+    if not tree.find(nodes.Extends):
+        return
+    blocks = {block.name for other in others for block in other.find_all(nodes.Block)}
+    for node in tree.body:
+        if isinstance(node, nodes.Block) and node.name not in blocks:
+            yield f"unknown block '{node.name}'. Choose one of: {', '.join(sorted(blocks))}"
+        elif isinstance(node, nodes.Macro) and original is not None and node.name in _declared_names(original):
+            yield f"`extends` cannot replace the macro '{node.name}'. Edit a copy of the original file"
+        elif isinstance(node, nodes.Output) and any(text.data.strip() for text in node.find_all(nodes.TemplateData)):
+            yield f"line {node.lineno}: this text is outside the page. Move it into a block"
 
 
 def _is_full_page(tree: nodes.Template, source: str) -> bool:

@@ -88,7 +88,10 @@ def replace_file(path: Path, content: bytes, dir_fd: int | None = None) -> None:
         file.flush()
         sync_file(file.fileno())
     os.rename(temp_path, path, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
-    sync_directory(path.parent) if dir_fd is None else sync_file(dir_fd)
+    if dir_fd is None:
+        sync_directory(path.parent)
+    else:
+        sync_file(dir_fd)
 
 
 def sync_file(fd: int) -> None:

@@ -249,11 +249,8 @@ def route(method: str, path: str, responses: Responses, **options: Any) -> Calla
     """Declare the decorated method as an endpoint. `options` are passed to `Endpoint`."""
 
     def declare(handler: H) -> H:
-        setattr(
-            handler,
-            _ENDPOINT_ATTRIBUTE,
-            Endpoint(method=method, path=path, responses=responses, handler=handler, **options),
-        )
+        endpoint = Endpoint(method=method, path=path, responses=responses, handler=handler, **options)
+        setattr(handler, _ENDPOINT_ATTRIBUTE, endpoint)
         return handler
 
     return declare
@@ -448,11 +445,10 @@ class Api:
     async def _authenticate(self, request: web.Request, endpoint: Endpoint) -> Caller | None:
         """Return the caller, or None if the request is anonymous. Raises `Problem`."""
         if endpoint.access is not Access.ANYONE or (endpoint.reads_token and AUTHORIZATION in request.headers):
-            return self._tokens.cached_caller(request.headers.get(AUTHORIZATION)) or await self._caller(
-                request, endpoint
-            )
+            cached = self._tokens.cached_caller(request.headers.get(AUTHORIZATION))
+            return cached or await self._verify_token(request, endpoint)
         if endpoint.scope is not None and bearer_token(request).startswith(API_KEY_PREFIX):
-            return await self._caller(request, endpoint)
+            return await self._verify_token(request, endpoint)
         return None
 
     def _authorise(self, call: Call, endpoint: Endpoint) -> None:
@@ -512,7 +508,7 @@ class Api:
                 # The usual error for a failed read would wrongly claim that nothing has changed.
                 raise Problem("outcome_unknown", "Retry the request with the same Idempotency-Key") from None
 
-    async def _caller(self, request: web.Request, endpoint: Endpoint) -> Caller:
+    async def _verify_token(self, request: web.Request, endpoint: Endpoint) -> Caller:
         header, token = request.headers.get(AUTHORIZATION), bearer_token(request)
         try:
             if token.startswith(API_KEY_PREFIX) and self._verify_key is not None:

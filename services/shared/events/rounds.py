@@ -149,11 +149,8 @@ async def _rewind_target(store: kvstore.Client, log: EventLog, result: SendResul
 def _rewind(progress: Progress, last: str, now: int) -> Progress:
     """Return progress that resumes delivery after the event id `last`."""
     rewinds = progress.rewinds + 1 if now - progress.rewound_ms < _REWIND_RESET_MS else 1
-    delay_s = (
-        min(_REWIND_BACKOFF_MAX_S, 2 ** min(rewinds - _REWINDS_BEFORE_BACKOFF, 10))
-        if rewinds > _REWINDS_BEFORE_BACKOFF
-        else 0
-    )
+    excess = rewinds - _REWINDS_BEFORE_BACKOFF
+    delay_s = min(_REWIND_BACKOFF_MAX_S, 2 ** min(excess, 10)) if excess > 0 else 0
     cursor = min(progress.cursor, sequence_of(last))
     return Progress(cursor, now, now + delay_s * 1000, acknowledged=last, rewound_ms=now, rewinds=rewinds)
 
@@ -210,17 +207,7 @@ class SubscriptionRound:
             new.setdefault(event.subject, _SubjectQueue()).events.append(Undelivered(event, self._clock_ms()))
         blocked = await self._blocked_subjects(list(new))
         unblocked = [queue for subject, queue in new.items() if subject not in blocked]
-        encoded = encode([item.event for queue in (*unblocked, *due.values()) for item in queue.events])
-        if SEALED_TEXT in encoded:
-            self._decrypted = {
-                event.id: event for event in msgspec.json.decode(await decrypt_strings(encoded), type=list[Event])
-            }
-        # Interleave new and held subjects, so that a slow receiver starves neither.
-        queues = filter(None, chain.from_iterable(zip_longest(unblocked, due.values())))
-        deadline_s = time.monotonic() + ROUND_S
-        async with asyncio.TaskGroup() as group:
-            for _ in range(CONCURRENCY):
-                group.create_task(self._drain_queues(queues, deadline_s))
+        await self._send_queues(unblocked, list(due.values()), decrypt_strings)
 
         is_down = bool(self._failure) and not self._counts["delivered"]
         cursor = batch.last.sequence if batch.last else self._progress.cursor
@@ -234,12 +221,7 @@ class SubscriptionRound:
             elif subject not in blocked:
                 self._schedule_retry(subject, queue)
         for subject, queue in due.items():
-            # An unresponsive receiver gets only a few attempts per round, so expire the unattempted events too.
-            while is_down and queue.events and not queue.has_failed and self._is_overdue(queue.events[0]):
-                self._give_up(queue, replace(queue.events[0], failure=self._failure))
-            if queue.has_failed:
-                self._write(*self._keys.hold(queue.events[0]))
-            self._schedule_retry(subject, queue)
+            self._reschedule_held(subject, queue, is_down=is_down)
 
         now, retry_ms = self._clock_ms(), min(self._retry_times, default=0)
         has_backlog = batch.has_more or 0 < retry_ms <= now
@@ -286,6 +268,21 @@ class SubscriptionRound:
         )
         return {subject for subject, records in zip(subjects, held, strict=True) if records}
 
+    async def _send_queues(
+        self, new: list[_SubjectQueue], held: list[_SubjectQueue], decrypt_strings: DecryptStrings
+    ) -> None:
+        encoded = encode([item.event for queue in (*new, *held) for item in queue.events])
+        if SEALED_TEXT in encoded:
+            self._decrypted = {
+                event.id: event for event in msgspec.json.decode(await decrypt_strings(encoded), type=list[Event])
+            }
+        # Interleave new and held subjects, so that a slow receiver starves neither.
+        queues = filter(None, chain.from_iterable(zip_longest(new, held)))
+        deadline_s = time.monotonic() + ROUND_S
+        async with asyncio.TaskGroup() as group:
+            for _ in range(CONCURRENCY):
+                group.create_task(self._drain_queues(queues, deadline_s))
+
     async def _drain_queues(self, queues: Iterator[_SubjectQueue], deadline_s: float) -> None:
         """Send events from each queue in turn, removing those that are delivered or dead-lettered."""
         for queue in queues:
@@ -306,6 +303,14 @@ class SubscriptionRound:
                     self._give_up(queue, queue.events[0])
                 else:
                     queue.has_failed = True
+
+    def _reschedule_held(self, subject: str, queue: _SubjectQueue, *, is_down: bool) -> None:
+        # An unresponsive receiver gets only a few attempts per round, so expire the unattempted events too.
+        while is_down and queue.events and not queue.has_failed and self._is_overdue(queue.events[0]):
+            self._give_up(queue, replace(queue.events[0], failure=self._failure))
+        if queue.has_failed:
+            self._write(*self._keys.hold(queue.events[0]))
+        self._schedule_retry(subject, queue)
 
     def _is_overdue(self, undelivered: Undelivered) -> bool:
         return self._clock_ms() >= undelivered.since_ms + RETRY_PERIOD_S * 1000
