@@ -52,7 +52,7 @@ async def test_a_worker_keeps_the_index_without_a_search(paid: PaidShop, monkeyp
     async def has_a_block() -> bool:
         return bool((await paid.shop.store.range(prefix=index.BLOCKS)).records)
 
-    monkeypatch.setattr(index, "_EVERY_S", 0.01)
+    monkeypatch.setattr(index, "_INTERVAL_S", 0.01)
     working = started(paid.shop.store)
     await paid.placed()
     await until(has_a_block, PATIENCE_S, "a block of the index", poll_s=0.01)

@@ -156,7 +156,7 @@ async def test_a_new_process_is_not_ready_before_it_can_list(
         await may_fill.wait()
         return await fill_index(searching)
 
-    monkeypatch.setattr(ProductSearch, "_fill", held)
+    monkeypatch.setattr(ProductSearch, "_load_listings", held)
     monkeypatch.setattr("services.shared.serving.app.READY_CACHE_S", 0)
     async with Shop(store, with_users=False) as shop:
         assert (await shop.orders.get("/readyz?exclude=writes")).status == 503

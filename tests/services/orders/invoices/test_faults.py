@@ -86,7 +86,7 @@ async def test_a_document_that_fails_stops_only_its_own_order(paid: PaidShop, mo
         return (await paid.get(f"/v1/orders/{faulty}/details", paid.staff))["attention_codes"]
 
     with monkeypatch.context() as broken:
-        broken.setattr(issuing, "document_of", with_a_bug)
+        broken.setattr(issuing, "build_document", with_a_bug)
         assert [one["number"] for one in await paid.get(f"/v1/orders/{following}/documents")] == [1]
         await refunded(paid, faulty, 119)
         assert await paid.get(f"/v1/orders/{faulty}/documents") == []

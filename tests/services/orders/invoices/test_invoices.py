@@ -249,11 +249,11 @@ async def test_one_invoice_replaces_the_parts_also_if_two_number_them_at_once(
     summaries_of = issuing.read_summaries
 
     async def overtaken(*arguments: Any) -> Any:
-        monkeypatch.setattr(issuing, "summaries_of", summaries_of)
+        monkeypatch.setattr(issuing, "read_summaries", summaries_of)
         assert await issuing.issue_batch(store)
         return await summaries_of(*arguments)
 
-    monkeypatch.setattr(issuing, "summaries_of", overtaken)
+    monkeypatch.setattr(issuing, "read_summaries", overtaken)
     assert not await issuing.issue_batch(store)
     found = [(row["kind"], row["gross"]) for row in await exported(paid)]
     assert found == [("invoice", "10.00"), ("cancellation", "-10.00"), ("invoice", "28.70")]
