@@ -1,4 +1,4 @@
-"""`python -m services import` and `export`: the catalogue as a CSV file, with the access key of the order service."""
+"""`python -m services import` and `export`: transfer the catalogue as CSV, using the order service's access key."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from services.shared.events.sending import Networks
 from services.shared.private_files import make_private_directory, private_opener
 from services.shared.store.ids import now_ms
 
-_ROWS_PER_LINE: Final = 5000  # of progress, if the output is not a terminal
+_ROWS_PER_LINE: Final = 5000  # when the output is not a terminal
 
 
 async def run_import(
@@ -42,22 +42,22 @@ async def run_import(
     is_dry_run: bool,
     as_json: bool,
 ) -> Counts:
-    """Import a file, and print each remark as soon as it is known. Raises `KvError`, `Problem`, `OSError`, and
-    `ValueError` if the currency does not exist."""
+    """Import a file, printing warnings and rejected rows as they occur.
+
+    Raises `KvError`, `Problem` or `OSError` on failure, and `ValueError` for an unknown currency.
+    """
     report, began_ms, console = Report(), now_ms(), Console(stderr=True)
     columns = (TextColumn("rows"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     async with kvstore.connect(endpoints) as store, image_sources(images, image_networks) as sources:
         await MIGRATIONS.check(store)
         currency = currency.upper() or await _usual_currency(store)
         if currency not in MINOR_DIGITS:
-            raise ValueError(f"There is no currency {currency}. Give three letters, such as EUR")
+            raise ValueError(f"Unknown currency {currency}. Use a three-letter code, such as EUR")
         print(f"Reading {path} …", file=sys.stderr)
         with path.open("rb") as content:
             file = await open_file(content, currency, began_ms, encoding)
         kind = "Shopify" if file.header.is_shopify else "WooCommerce"
-        print(
-            f"{path}: {file.rows} rows in the columns of {kind}, {file.encoding}, prices in {currency}", file=sys.stderr
-        )
+        print(f"{path}: {file.rows} rows in {kind} format, {file.encoding}, prices in {currency}", file=sys.stderr)
         importer = Importer(store, sources, None, began_ms, is_dry_run=is_dry_run)
         bar = Progress(*columns, console=console, transient=True, redirect_stdout=sys.stdout.isatty())
         try:
@@ -71,14 +71,14 @@ async def run_import(
                         _print_changes(batch.changes if is_dry_run else (), as_json)
                         bar.update(shown, completed=done)
                         if not console.is_terminal and done // _ROWS_PER_LINE > before // _ROWS_PER_LINE:
-                            print(f"{done} of {file.rows} rows are done", file=sys.stderr)
-        finally:  # also after Ctrl-C, or if the store is lost
+                            print(f"Processed {done} of {file.rows} rows", file=sys.stderr)
+        finally:  # even after Ctrl-C or a store outage
             _tell(report, is_dry_run, as_json)
     return report.counts
 
 
 async def _usual_currency(store: kvstore.Client) -> str:
-    """Return the currency of the shop's shipping, or else that of its oldest product, or else the euro."""
+    """Return the shop's shipping currency, falling back to its oldest product's currency and then to EUR."""
     tables = await store.get(TABLES_KEY)
     for rate in decode_tables(tables.value).shipping_rates if tables is not None else ():
         return rate.currency
@@ -87,7 +87,7 @@ async def _usual_currency(store: kvstore.Client) -> str:
 
 
 def _worth_a_line(remarks: Sequence[Remark], report: Report) -> list[Remark]:
-    """Return all refusals, and the first warnings of each code."""
+    """Return all rejections, but only the first few warnings of each code."""
     first = set(report.remarks)
     return [one for one in remarks if one.is_refusal or one in first]
 
@@ -112,11 +112,11 @@ def _tell(report: Report, is_dry_run: bool, as_json: bool) -> None:
         return
     warned = {one.code for one in report.remarks if not one.is_refusal}
     for code in sorted(warned.intersection(report.more_remarks)):
-        print(f"… and {report.more_remarks[code]} more warnings [{code}]. --json prints all of them")
+        print(f"… and {report.more_remarks[code]} more warnings [{code}]. Use --json to see them all")
     good = counts.rows_done - counts.rows_refused
     print(
         f"{good} of {counts.rows} rows {'would be' if is_dry_run else 'are'} imported. "
-        f"Refused: {counts.rows_refused}. Warnings: {counts.warnings}.\n"
+        f"Rejected: {counts.rows_refused}. Warnings: {counts.warnings}.\n"
         f"Products: {counts.created} new, {counts.updated} changed, {counts.unchanged} unchanged.\n"
         f"Variants available to buy: {survey.buyable} of {survey.variants}."
     )
@@ -124,14 +124,16 @@ def _tell(report: Report, is_dry_run: bool, as_json: bool) -> None:
         where = ", ".join(filter(None, (one.value, one.country, f"such as {', '.join(one.skus) or one.sku}")))
         print(f"Variants: {one.variants} ({where}). {OBSTACLES[one.code]} [{one.code}]")
     if is_dry_run:
-        print("This was a dry run. It has changed nothing, and fetched no image.")
+        print("This was a dry run. Nothing was changed, and no images were downloaded.")
     elif counts.rows_done < counts.rows:
-        print("The import broke off. Each imported product is whole. Run the same command again: it doubles nothing.")
+        print("The import was interrupted, but no product is incomplete. Run it again: it will not create duplicates.")
 
 
 async def run_export(endpoints: str, path: Path, images: Path | None) -> None:
-    """Write the catalogue into a file, and its images into a folder. The file gets its name when all is complete.
-    Raises `KvError`, `OSError`."""
+    """Export the catalogue to `path`, and its images to the directory `images`.
+
+    The file is renamed into place only once the export is complete. Raises `KvError` or `OSError`.
+    """
     unfinished, hashes = path.with_name(f"{path.name}.part"), set[str]()
 
     def name_image(image_hash: str) -> str:
@@ -146,14 +148,14 @@ async def run_export(endpoints: str, path: Path, images: Path | None) -> None:
             async for part in export(store, name_image):
                 file.write(part)
         for one, size in ((one, size) for one in hashes for size in SIDES):
-            # Staff may have removed the image since.
+            # Staff may have removed the image in the meantime.
             if images is not None and (record := await store.get(image_file_key(one, size))):
                 with _new(images / file_name(one, size)) as file:
                     file.write(record.value)
     unfinished.replace(path)
-    print(f"The catalogue is in {path}." + (f" Its {len(hashes)} images are in {images}." if images else ""))
+    print(f"Exported the catalogue to {path}." + (f" Its {len(hashes)} images are in {images}." if images else ""))
 
 
 def _new(path: Path) -> BinaryIO:
-    """Open a file for writing. Only its owner can read it, because an export has drafts and stock."""
+    """Open a file for writing with owner-only permissions, because exports include drafts and stock levels."""
     return open(path, "wb", opener=private_opener)

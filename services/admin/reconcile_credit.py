@@ -1,10 +1,9 @@
-"""`python -m services reconcile-credit`: makes the ledger of store credit agree with the orders again, after a restore.
+"""`python -m services reconcile-credit`: brings the store credit ledger back in line with the orders after a restore.
 
-The orders decide, whichever store was restored. The ledger gains each operation that an order shows as
-succeeded, and loses each that no order knows. A request that is still open stays as it is: its job finds the result, or
-retries it.
+The orders are authoritative, whichever store was restored. Operations that an order records as successful are added to
+the ledger, and those that no order records are removed. Requests in flight are left for their jobs to resolve or retry.
 
-The ledger is closed while it is corrected. So no request takes effect between the read of an order and its correction.
+The ledger is locked during the corrections, so that no request takes effect between reading and correcting an order.
 """
 
 from __future__ import annotations
@@ -35,24 +34,26 @@ _REFUNDS: Final = b"orders/refund/"
 
 
 async def run_reconciliation(endpoints: str, users_endpoints: str, *, apply: bool) -> None:
-    """Print the corrections, and make them if `apply`. Raises `click.ClickException` and `KvError`."""
+    """Print the corrections, and apply them if `apply` is true. Raises `click.ClickException` or `KvError`."""
     async with (
         connect_service(endpoints, Service.ORDERS, is_command=True) as of_orders,
         kvstore.connect(users_endpoints or endpoints) as of_users,
     ):
         for store, service, option in ((of_orders, Service.ORDERS, ""), (of_users, Service.USERS, "users-")):
             if not (await store.range(prefix=service.prefix, limit=1, keys_only=True)).records:
-                raise click.ClickException(f"--{option}endpoints is not the store of the service {service}")
+                raise click.ClickException(f"--{option}endpoints does not point to the {service} service's store")
         await ORDER_MIGRATIONS.check(of_orders)
         await USER_MIGRATIONS.check(of_users)
         async for line in reconcile_credit(of_orders, of_users, apply=apply):
             click.echo(line)
-    click.echo("Store credit agrees with the orders, and is open." if apply else "Nothing was changed: add --apply.")
+    click.echo("Store credit is reconciled and unlocked." if apply else "Nothing was changed: add --apply.")
 
 
 async def reconcile_credit(of_orders: kvstore.Client, of_users: kvstore.Client, *, apply: bool) -> AsyncIterator[str]:
-    """Yield a line for each balance that an order changes. With `apply`, correct the ledger, and open it. If that is
-    interrupted, the ledger stays closed until the next run. Raises `KvError`."""
+    """Yield a description of each balance correction. Raises `KvError`.
+
+    With `apply`, also correct and unlock the ledger. If that is interrupted, it stays locked until the next run.
+    """
     ledger, orders = CreditLedger(of_users, now_ms), OrderStore(of_orders)
 
     async def correct(order_id: int, *, writes: bool) -> list[str] | None:
@@ -80,7 +81,7 @@ async def reconcile_credit(of_orders: kvstore.Client, of_users: kvstore.Client, 
 
 
 async def _with_credit(of_orders: kvstore.Client, of_users: kvstore.Client) -> set[int]:
-    """Return the ids of the orders that have to do with credit, by either store."""
+    """Return the ids of the orders that involve store credit, according to either store."""
     receipts = of_users.scan(prefix=RECEIPTS, keys_only=True)
     ids = {int(record.key[len(RECEIPTS) :].partition(b":")[0]) async for record in receipts}
     payments = (decode_payment(record.value) async for record in of_orders.scan(prefix=PAYMENTS))
@@ -90,9 +91,9 @@ async def _with_credit(of_orders: kvstore.Client, of_users: kvstore.Client) -> s
 
 
 def _wanted(order: FullOrder | None, present: OrderCredit) -> OrderCredit:
-    """Return what the ledger must have of an order. `present` is what it has."""
+    """Return the holds and receipts that the ledger should contain for an order, given its `current` ones."""
     holds: dict[str, Hold] = {}
-    # A refusal has moved nothing, and neither has the release of a hold that never arrived.
+    # Keep receipts that moved no money: rejections, and releases of holds that never arrived.
     receipts = {
         key: one
         for key, one in present.receipts.items()
@@ -103,7 +104,7 @@ def _wanted(order: FullOrder | None, present: OrderCredit) -> OrderCredit:
     for payment in order.payments.values():
         name, new = f"{payment.order_id}:{payment.attempt}", Hold(payment.user_id, payment.amount, payment.currency)
         hold = present.holds.get(name)
-        if hold is None or Hold(hold.user_id, hold.amount, hold.currency) != new:  # a lost payment had the same key
+        if hold is None or Hold(hold.user_id, hold.amount, hold.currency) != new:  # its key was reused after a restore
             hold = new if payment.authorised else None
         elif payment.state is PaymentState.CREATED or (payment.state is PaymentState.FAILED and not payment.authorised):
             hold = None

@@ -1,22 +1,22 @@
-"""Which records each program of the shop may read and write in the store.
+"""The store permissions of each of the shop's programs.
 
-`python -m services access` gives each program an access key with these rights. The tests of the services also run with
-them. So if a program uses a record of another service, a test fails with `access_denied`.
+`python -m services access` creates access keys with these permissions. The service tests use them too, so a program
+that touches another service's records fails its tests with `access_denied`.
 
-A right is a prefix of keys. Each service has one prefix, and may only append to its audit log. The key `ready` is not a
-record: a read of it shows that the store has a quorum.
+Permissions are granted by key prefix. Each service owns one prefix, within which its audit log is append-only. The
+`ready` key holds no record, and is read only to check that the store has a quorum.
 
-| access key | is for |
+| access key | used by |
 |---|---|
-| `users` | the user service, and the commands that do a part of its work |
+| `users` | the user service and its operator commands |
 | `orders` | the order service |
-| `worker` | the workers of the order service |
-| `pages` | the pages in the browser. It reads and writes no record, and only asks the nodes for their state |
-| `audit` | `python -m services audit`. It reads the records of both services, and has no master key |
+| `worker` | the order service's workers |
+| `pages` | the storefront, which accesses no records and only queries the nodes' status |
+| `audit` | `python -m services audit`, which reads both services' records but has no master key |
 | `backup` | `kvstore backup`, which reads everything |
-| `shop-backup` | the backup process of a shop on one machine. It also writes its own state |
-| `examples` | programs of your own beside the shop of `make run`, such as those of the README |
-| `redis` | `kvstore redis`, if programs use the store as a Redis server. The shop does not |
+| `shop-backup` | the backup process of a single-machine shop, which also writes its status |
+| `examples` | your own programs running alongside `make run`, such as the README examples |
+| `redis` | `kvstore redis`, for applications that use the store as a Redis server. The shop does not |
 """
 
 from __future__ import annotations
@@ -38,21 +38,23 @@ SHOP_BACKUP: Final = "shop-backup"
 
 
 class Rights(Struct, frozen=True):
-    """The prefixes of the records that a program may read, and of those that it may write. Below `append`, it may only
-    create records, and they last for the time of the audit log."""
+    """The key prefixes that a program may read and write.
+
+    Under the `append` prefixes it may only create records, which must be retained for as long as the audit log.
+    """
 
     read: Prefixes
     write: Prefixes
     append: Prefixes = frozenset()
 
     def as_arguments(self) -> dict[str, Any]:
-        """Return the arguments of `access_add` and `access_change` that give these rights."""
+        """Return these permissions as keyword arguments for `access_add` and `access_change`."""
         prefixes = {"read": sorted(self.read), "write": sorted(self.write), "append": sorted(self.append)}
         return {**prefixes, "retention_s": RETENTION_S if self.append else 0}
 
 
 def _owner(*services: Service) -> Rights:
-    """Return the rights of a program that works with all records of these services."""
+    """Return the permissions of a program that owns these services' records."""
     own = {service.prefix for service in services}
     return Rights(own | {READY_KEY}, own, {audit_prefix(service) for service in services})
 
@@ -70,7 +72,7 @@ RIGHTS: Final[dict[str, Rights]] = {
 }
 
 NOT_IN_EVERY_SHOP: Final = frozenset({EXAMPLES_KEY, SHOP_BACKUP, "redis"})
-# The programs that use the cluster of a service, if each service has its own.
+# The programs that connect to each service's cluster, when the services use separate clusters.
 PROGRAMS: Final = {
     Service.USERS: ("users", "audit", "backup"),
     Service.ORDERS: ("orders", "worker", "pages", "audit", "backup"),

@@ -1,8 +1,8 @@
-"""Runs the processes of a shop on this machine, for `make run` and `make shop`.
+"""Supervises a shop's local processes, for `make run` and `make shop`.
 
-The output of one process goes to the terminal. The output of each other process goes to `data/logs/NAME.log`, which
-becomes `NAME.log.1` at the next run, or when it is full. If a process ends by itself, the last lines of its log are
-shown. The stores are stopped last, because running requests and jobs need them, and the backup just before them.
+One process writes to the terminal. The others log to `data/logs/NAME.log`, which is rotated to `NAME.log.1` on the next
+run or when it is full. If a process exits unexpectedly, the tail of its log is printed. On shutdown, the services stop
+first, then the backup, and finally the stores, which in-flight requests and jobs still need.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from services.shared.local_shop import MAIN_STORE
 from services.shared.private_files import create_private_file, make_private_directory, private_opener
 
 LOGS: Final = MAIN_STORE.directory / "logs"
-_LOG_BYTES_MAX: Final = 20 * 2**20  # some 100,000 requests. All logs of a shop stay below 250 MiB
-_LINES_SHOWN: Final = 6  # the last lines of the log of a process that ended by itself
+_LOG_BYTES_MAX: Final = 20 * 2**20  # about 100,000 requests; keeps a shop's logs below 250 MiB in total
+_LINES_SHOWN: Final = 6  # log lines to print when a process exits unexpectedly
 _STOP_S: Final = 30.0  # as in deploy/: a worker takes up to 20 s, and then a store up to 8 s
 _POLL_S: Final = 0.1
-# A start takes a second or two of CPU time, which a crash loop must not take from the others all the time.
+# Each start costs a second or two of CPU time, so an unthrottled crash loop would starve the other processes.
 _BACKOFF_S_MIN, _BACKOFF_S_MAX = 0.5, 30.0
 
 
 class _Process:
-    """A shell command in a process group of its own. Without a `log`, its output goes to the terminal."""
+    """A shell command running in its own process group. If `log` is None, its output goes to the terminal."""
 
     def __init__(self, command: str, environment: Mapping[str, str], log: Path | None) -> None:
         self._command, self._environment, self.log = command, environment, log
@@ -43,11 +43,12 @@ class _Process:
         self.start()
 
     def start(self) -> None:
-        self.child = subprocess.Popen(  # noqa: S602  # our own commands
+        self.child = subprocess.Popen(  # noqa: S602  # trusted commands
             self._command, shell=True, env=self._environment, start_new_session=True,
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         )  # fmt: skip
-        # If the supervisor is killed, this pipe closes. Without a guard, the shop would run on unseen, and unlocked.
+        # If the supervisor is killed, the watchdog's stdin closes and it terminates the group. Otherwise the shop would
+        # keep running unnoticed, without its lock.
         script = ["/bin/sh", "-c", f"read _; kill -s TERM -- -{self.child.pid}"]
         guard = subprocess.Popen(script, stdin=subprocess.PIPE, start_new_session=True)  # noqa: S603
         self._started_s = time.monotonic()
@@ -57,7 +58,7 @@ class _Process:
         self.reader.start()
 
     def back_off(self) -> float:
-        """Kill what is left of a dead process, and schedule its restart. Return the delay in seconds."""
+        """Kill a dead process's remaining children, and schedule its restart. Return the delay in seconds."""
         self.send(signal.SIGKILL)
         self.reader.join(_STOP_S)
         was_stable = time.monotonic() - self._started_s > _BACKOFF_S_MAX
@@ -66,15 +67,15 @@ class _Process:
         return self._backoff_s
 
     def send(self, number: signal.Signals) -> None:
-        if self.reader.is_alive():  # otherwise the group has ended, and another one may have its id
-            with suppress(ProcessLookupError, PermissionError):  # macOS raises the second for a zombie
+        if self.reader.is_alive():  # otherwise the group has exited, and its id may have been reused
+            with suppress(ProcessLookupError, PermissionError):  # macOS raises PermissionError for zombies
                 os.killpg(self.child.pid, number)
 
     def _copy(self, output: IO[bytes], guard: subprocess.Popen[bytes]) -> None:
         with output, guard:
             for line in output:
                 self.last_lines.append(line.decode(errors="replace"))
-                with suppress(OSError):  # if the disk is full, the line is lost, but nothing stops
+                with suppress(OSError):  # if the disk is full, drop the line and keep running
                     self._rotate_log(_LOG_BYTES_MAX)
                     with open(
                         self.log or sys.stdout.fileno(), "ab", opener=private_opener, closefd=bool(self.log)
@@ -92,31 +93,33 @@ def process_environment(variables: Mapping[str, str]) -> dict[str, str]:
     """Return the environment for a process of a local shop, which must never connect to another store."""
     environment = {**variables, "PYTHONUNBUFFERED": "1"}
     for name in ("KVSTORE_URL", "KVSTORE_ENDPOINTS", "KVSTORE_USERS_URL", "KVSTORE_CLUSTER_FILE"):
-        environment.pop(name, None)  # they are meant for another program
+        environment.pop(name, None)  # these are meant for other programs
     return environment
 
 
 def supervise(
     commands: Mapping[str, str], variables: Mapping[str, str], shown: str, home: Path = Path(), restarts: bool = False
 ) -> int:
-    """Run shell commands, which are by name, until Ctrl-C or until one of them ends. Return the exit code: 0 after
-    Ctrl-C. `home` is the working directory as the user would name it.
+    """Run the named shell commands until Ctrl-C or until one exits, and return the exit code (0 after Ctrl-C).
 
-    With `restarts`, the command `shown` exits with 0 when the start has succeeded. From then on, a process that ends is
-    restarted with exponential backoff, and the others go on."""
+    `foreground` names the command that writes to the terminal. `home` is the working directory to show in messages.
+
+    With `restarts`, the foreground command signals a successful startup by exiting with 0. From then on, a process that
+    exits is restarted with exponential backoff while the others keep running.
+    """
     environment = process_environment(variables)
     if sys.stdout.isatty() and not os.environ.get("NO_COLOR"):
         environment["FORCE_COLOR"] = "1"  # the process writes to a pipe, but its output reaches a terminal
     signals: list[int] = []
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # `nohup` keeps the shop open
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # respect `nohup`
             signal.signal(number, lambda number, _: signals.append(number))
     make_private_directory(LOGS)
     processes: dict[str, _Process] = {}
 
     def tell(name: str, consequence: str) -> None:
-        if log := processes[name].log:  # otherwise it has already said why it failed
-            ended = f"The process {name} ended by itself, {consequence}. Last lines of {home / log}:"
+        if log := processes[name].log:  # the foreground process has already printed its error
+            ended = f"The process {name} exited unexpectedly, {consequence}. Last lines of {home / log}:"
             with suppress(OSError):  # the terminal may be gone
                 print(f"\n{ended}\n\n{''.join(processes[name].last_lines)}", file=sys.stderr)
 
@@ -131,7 +134,7 @@ def supervise(
                     tell(name, "so all others were stopped")
                     return ended.child.returncode or 1
                 if name != shown and ended.restart_at_s is None:
-                    tell(name, f"and starts again in {ended.back_off():g} s")
+                    tell(name, f"and will restart in {ended.back_off():g} s")
                 elif ended.restart_at_s is not None and time.monotonic() >= ended.restart_at_s:
                     ended.start()
             time.sleep(_POLL_S)
@@ -149,7 +152,7 @@ def _stop(processes: Mapping[str, _Process]) -> None:
         for one in group:
             one.send(signal.SIGTERM)
         for one in group:
-            one.reader.join(until_s - time.monotonic())  # the shell may end before its command does
+            one.reader.join(until_s - time.monotonic())  # the shell may exit before its command does
             one.send(signal.SIGKILL)
             one.child.kill()
             one.child.wait()

@@ -1,11 +1,10 @@
-"""A postal address as clients send it, for an account or for an order.
+"""Validation and formatting of postal addresses.
 
-Addresses differ between countries. Many countries have no postal codes, and many houses have no number. So only a name,
-one line, a city and a country are required everywhere. `checked_address` checks the rest, and returns the address as it
-is stored: the postal code as the post writes it, the phone number with its country code.
+Many countries have no postal codes and many houses no number, so only the name, first line, city and country are always
+required. `validate_address` applies the country's own rules, and normalises the postal code and phone number.
 
-The rules of each country come from `google-i18n-address`: whether it needs a postal code and a region, and the form of
-the code. Its lists of cities are not used. They have gaps, and a gap would turn a customer away.
+The rules (required fields and postal code formats) come from `google-i18n-address`. Its city lists are not used,
+because they are incomplete and would reject valid addresses.
 """
 
 from __future__ import annotations
@@ -25,8 +24,7 @@ from services.shared.http.bodies import Name, RequestBody
 from services.shared.problems import field_problem, unusable_value
 from services.shared.store.sealing import Personal
 
-# CLDR also has two-letter codes for groups of countries, for parts of a country, and for tests. They are left out here.
-# The remaining codes are those of ISO 3166-1, and XK: ISO has no code for Kosovo, but people there get post.
+# Exclude CLDR's codes for country groups, subdivisions and testing. What remains is ISO 3166-1 plus XK, for Kosovo.
 _NOT_COUNTRIES: Final = frozenset(["AC", "CP", "CQ", "DG", "EA", "EU", "EZ", "IC", "QO", "TA", "UN", "XA", "XB", "ZZ"])
 COUNTRIES: Final = frozenset(filter(re.compile(r"[A-Z]{2}").fullmatch, Locale("en").territories)) - _NOT_COUNTRIES
 EU_COUNTRIES: Final = frozenset(
@@ -34,24 +32,24 @@ EU_COUNTRIES: Final = frozenset(
     | {"IE", "IT", "LT", "LU", "LV", "MT", "NL", "PL", "PT", "RO", "SE", "SI", "SK"}
 )
 
-# The characters that `Name` allows, or an empty text.
+# The characters that `Name` allows, or an empty string.
 _OPTIONAL: Final = r"\A[^\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*\Z"
 _Optional = Annotated[str, Meta(max_length=200, pattern=_OPTIONAL)]
-# These countries have few regions, and their names do not change. Elsewhere people spell them in too many ways.
+# Countries with a short, stable list of regions. Elsewhere, spellings vary too much to validate.
 _REGIONS_CHECKED: Final = frozenset({"US", "CA", "AU"})
-# Here a postal code tells the region. Many codes of Australia reach across a border.
+# Countries where the postal code determines the region. Many Australian codes cross state borders.
 _CODES_BY_REGION: Final = frozenset({"US", "CA"})
-# Here carriers go by the district and call the recipient, and few people know their postal code. The district stays
-# optional, because some cities have none, such as Dongguan.
+# Countries where carriers route by district and phone the recipient, and few people know their postal code. The
+# district is still optional, because some cities, such as Dongguan, have none.
 DELIVERED_BY_PHONE: Final = frozenset({"CN"})
-# Here nearly all houses have a number, which is written in digits. Many in Ireland and Malta have only a name.
+# Countries where nearly all houses have a number in digits. Many in Ireland and Malta have only a name.
 _NUMBERED: Final = (EU_COUNTRIES - {"IE", "MT"}) | {"AU", "BR", "CA", "CH", "GB", "IS", "LI", "MX", "NO", "NZ", "US"}
-# Each of these Chinese cities is also in the list of provinces.
+# Chinese cities that are also province-level regions.
 _MUNICIPALITIES: Final = ("北京", "上海", "天津", "重庆", "香港", "澳门")
 
 
 class PostalAddress(Struct, frozen=True):
-    """A postal address, as services store it and return it. `country` is a code of ISO 3166-1, with two letters."""
+    """A normalised postal address. `country` is a two-letter ISO 3166-1 code."""
 
     name: Personal[str]
     line1: Personal[str]
@@ -83,29 +81,32 @@ class AddressInput(RequestBody, frozen=True):
         Meta(
             max_length=20,
             pattern=_OPTIONAL,
-            description="In any usual form. Required if the country's post needs it.",
+            description="Any common format is accepted. Required in countries whose postal service needs it.",
             examples=["WC2A 2JR"],
         ),
     ] = ""
-    region: Annotated[_Optional, Meta(description="The state or province. Some countries need it.")] = ""
+    region: Annotated[_Optional, Meta(description="The state or province. Required in some countries.")] = ""
     phone: Annotated[
         str,
         Meta(
             max_length=64,
             pattern=_OPTIONAL,
-            description="In any usual form. A number without a country code belongs to the country of the address. "
-            "A delivery address in China needs it.",
+            description="Any common format is accepted. The country code defaults to that of the address. Required "
+            "for delivery in China.",
             examples=["+44 20 7946 0018"],
         ),
     ] = ""
-    district: Annotated[_Optional, Meta(description="The part of the city, or the county, as in China.")] = ""
+    district: Annotated[_Optional, Meta(description="The city district or county, as used in China.")] = ""
 
 
 def checked_address(given: AddressInput, pointer: str = "", *, is_for_invoice: bool = False) -> AddressInput:
-    """Check an address, and return it as it is stored. `pointer` is the JSON pointer to the address in the body, for
-    error messages. An address for invoices needs no phone. Raises `Problem`: `invalid_body`, `unusable_value`."""
+    """Validate an address, and return its normalised form. Invoice addresses never require a phone number.
+
+    `pointer` is the address's JSON pointer in the request body, for error messages. Raises `Problem` (`invalid_body` or
+    `unusable_value`).
+    """
     if given.country not in COUNTRIES:
-        raise field_problem(f"{pointer}/country", "invalid_value", "This is not a country of ISO 3166-1")
+        raise field_problem(f"{pointer}/country", "invalid_value", "This is not an ISO 3166-1 country code")
     country, rules = given.country, _rules_of(given.country)
     phone = given.phone and _phone(given.phone, country, f"{pointer}/phone")
     if country in DELIVERED_BY_PHONE and not (phone or is_for_invoice):
@@ -115,9 +116,9 @@ def checked_address(given: AddressInput, pointer: str = "", *, is_for_invoice: b
         raise unusable_value(f"{pointer}/region", "missing", f"An address in {country} needs a state or province")
     region = given.region.strip().casefold()
     if rules.regions and region not in rules.regions:
-        detail = f"This is not a state or province of {country}: give its name or its short form"
+        detail = f"Unknown state or province in {country}: enter its name or abbreviation"
         raise unusable_value(f"{pointer}/region", "invalid_region", detail)
-    # A code that no region claims may be newer than the library. It must not turn a customer away.
+    # Accept a code that matches no region, because it may be newer than the library's data.
     own = rules.regions.get(region)
     if own and not own.match(code) and any(other and other.match(code) for other in rules.regions.values()):
         detail = "This postal code belongs to another state or province: check both"
@@ -126,13 +127,16 @@ def checked_address(given: AddressInput, pointer: str = "", *, is_for_invoice: b
 
 
 def lacks_house_number(country: str, line1: str, line2: str) -> bool:
-    """Guess whether the house number was forgotten. It may start `line2`, as in "12a", but not "2nd" or "2. OG"."""
+    """Guess whether the house number is missing. It may be at the start of `line2` ("12a", but not "2nd" or "2. OG")."""
     return country in _NUMBERED and bool(re.fullmatch(r"\D+", line1)) and not re.match(r"\d+[A-Za-z]?\b(?!\.)", line2)
 
 
 class _Rules(NamedTuple):
-    """The rules of one country. `codes` is None if it has no postal codes. If `regions` is empty, any region is taken.
-    Otherwise it has each name of a region, with the beginning of its postal codes, or None if any code is taken."""
+    """One country's address rules. `codes` is None if the country has no postal codes.
+
+    `regions` maps each region name to a pattern for its postal code prefixes, or to None if any code is accepted. If it
+    is empty, any region is accepted.
+    """
 
     needs_code: bool
     codes: PostalCodes | None
@@ -140,11 +144,11 @@ class _Rules(NamedTuple):
     regions: dict[str, re.Pattern[str] | None]
 
 
-@cache  # the library reads a file for each call. There are some 250 countries
+@cache  # the library reads a file on every call, and there are only about 250 countries
 def _rules_of(country: str) -> _Rules:
     try:
         rules = i18naddress.get_validation_rules({"country_code": country})
-    except ValueError:  # the library does not know the country
+    except ValueError:  # unknown country
         return _Rules(False, None, False, {})
     forms = rules.postal_code_matchers
     regions = rules.country_area_choices if country in _REGIONS_CHECKED else ()
@@ -173,40 +177,42 @@ def _postal_code(text: str, country: str, pointer: str) -> str:
     if code and rules.codes:
         code = rules.codes.canonical(code)
     if code is None:
-        form = f"of {country} looks like {rules.codes.example}" if rules.codes else "has only letters and digits"
+        form = (
+            f"in {country} looks like {rules.codes.example}" if rules.codes else "may contain only letters and digits"
+        )
         raise field_problem(pointer, "invalid_postal_code", f"A postal code {form}")
     return code
 
 
 def _phone(text: str, country: str, pointer: str) -> str:
-    """Return the number with its country code, in groups: "+1 212-555-0100"."""
+    """Return the number in international format, such as "+1 212-555-0100"."""
     if not text.strip():
         return ""
     try:
         number = phonenumbers.parse(text, country)
     except phonenumbers.NumberParseException:
         number = None
-    # The strict check may refuse a new range of numbers, so it is used only where a parcel depends on the phone.
+    # The strict check may reject newly allocated ranges, so use it only where delivery depends on the phone.
     is_usable = phonenumbers.is_valid_number if country in DELIVERED_BY_PHONE else phonenumbers.is_possible_number
     if number is None or not is_usable(number):
-        detail = f"This is not a phone number of {country}. For another country, begin with + and the country code"
+        detail = f"This is not a valid phone number in {country}. For another country, start with + and its code"
         raise field_problem(pointer, "invalid_phone", detail)
     reason = phonenumbers.is_possible_number_with_reason(number)
-    # Without its area code, the number with a country code would be somebody else's.
+    # Adding a country code to a number without an area code would produce someone else's number.
     if reason == phonenumbers.ValidationResult.IS_POSSIBLE_LOCAL_ONLY:
-        raise field_problem(pointer, "invalid_phone", "This phone number lacks its area code")
+        raise field_problem(pointer, "invalid_phone", "This phone number is missing its area code")
     return phonenumbers.format_number(number, phonenumbers.PhoneNumberFormat.INTERNATIONAL)
 
 
 def address_lines(address: PostalAddress, country: str, *, is_latin: bool) -> list[str]:
-    """Return the lines of an address without its phone, in the order of its country. `country` is the name of that."""
+    """Format an address as lines in its country's layout, omitting the phone. `country` is the country's name."""
     layout = _layout(address.country, is_latin=is_latin)
     street = f"{address.line1}\n{address.line2}"
     parts = {"%N": address.name, "%A": street, "%C": address.city, "%S": address.region, "%Z": address.postal_code}
     if address.region.startswith(_MUNICIPALITIES) and address.city[:2] == address.region[:2]:
         parts["%S"], parts["%C"] = "", max(address.city, address.region, key=len)
     parts["%D"] = "" if address.district in (address.city, parts["%C"]) else address.district
-    # A line of the layout may also have fixed signs, such as 〒. They belong to its fields.
+    # Drop rows whose fields are all empty, together with their literal symbols, such as 〒.
     rows = [row for row in layout.split("%n") if any(parts.get(code) for code in re.findall("%.", row))]
     rows += [code for code in parts if code not in layout]
     filled = re.sub("%.", lambda code: parts.get(code[0], ""), "\n".join(rows))
@@ -216,10 +222,10 @@ def address_lines(address: PostalAddress, country: str, *, is_latin: bool) -> li
 
 @cache
 def _layout(country: str, *, is_latin: bool) -> str:
-    """Return how a country writes addresses: `%N%n%A%n%Z %C`. `%n` begins a line, and the others are fields."""
+    """Return a country's address format, such as `%N%n%A%n%Z %C`, where `%n` is a newline and the rest are fields."""
     try:
         rules = i18naddress.get_validation_rules({"country_code": country})
-    except ValueError:  # the library does not know this country
+    except ValueError:  # unknown country
         rules = i18naddress.get_validation_rules({})
     layout = str(rules.address_latin_format if is_latin else rules.address_format)
     return layout if "%D" in layout else layout.replace("%A", "%A%n%D")

@@ -1,4 +1,4 @@
-"""The API keys of programs, as the order service shows them."""
+"""Response bodies for API keys."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from services.contracts.orders import GUEST_IDS
 from services.shared.auth.tokens import Scope
 from services.shared.store.ids import Timestamp
 
-# If a record names who acted, it has the id of the key in place of a user's. Accounts get such ids only in 2094.
+# API keys share the user id space, so that either can be recorded as an actor. User ids reach this range in 2094.
 API_KEY_IDS: Final = range(GUEST_IDS.start - 2**32, GUEST_IDS.start)
 
 
 class ApiKeyState(StrEnum):
-    """Whether a key works, or why the shop has disabled it. A disabled key never works again."""
+    """Whether a key is active, or why it was disabled. Disabling is permanent."""
 
     ACTIVE = "active"
     RESTORED = "restored"
@@ -24,7 +24,7 @@ class ApiKeyState(StrEnum):
 
 
 class ApiKeyBody(Struct, frozen=True):
-    """An API key. `secret` is its bearer token. Only the response that creates the key has it, and no replay."""
+    """An API key. `secret` is its bearer token, which is returned only on creation, and not in idempotent replays."""
 
     id: int
     name: str

@@ -1,4 +1,4 @@
-"""The responses about carts."""
+"""Response bodies for carts and quotes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class CartState(StrEnum):
 
 
 class LineProblem(StrEnum):
-    """Why a line cannot be ordered now. An order of the cart would be refused with the same code."""
+    """Why a line cannot currently be ordered. Placing the order would fail with the same code."""
 
     PRODUCT_UNAVAILABLE = "product_unavailable"
     PRODUCT_CHANGED = "product_changed"
@@ -28,8 +28,10 @@ class LineProblem(StrEnum):
 
 
 class QuoteProblem(StrEnum):
-    """Why the goods cannot be ordered to this country, or with this coupon. An order would be refused with the same
-    code. With the first four there is no total. With the others, the figures are those without the coupon."""
+    """Why the goods cannot be ordered for this country or with this coupon. An order would fail with the same code.
+
+    For `coupon_*` problems, prices are calculated without the coupon. For the others, there is no total.
+    """
 
     COUNTRY_NOT_SERVED = "country_not_served"
     NO_TAX_RATE = "no_tax_rate"
@@ -44,14 +46,16 @@ class QuoteProblem(StrEnum):
 
 
 class CartLineBody(Struct, frozen=True, omit_defaults=True):
-    """One product in a cart. `name`, `unit_price` and `currency` are those of this moment. `total` is unit price ×
-    quantity, or null if the product has no price in the cart's currency. `available` is the number of units that can
-    be ordered now, or null if the stock is not counted. If the product has an image, `picture` is its hash. If it is
-    not for sale, there is no `product_id`.
+    """A product in a cart, with its current name and price.
 
-    The problems `product_changed` and `mixed_currencies` mean that the shop has changed the product since it was put
-    into the cart. To order the changed product, put it into the cart again. If the cart has other products in the old
-    currency, use another cart."""
+    - `total`: unit price × quantity, or null if the product has no price in the cart's currency.
+    - `available`: the units that can be ordered, or null if stock is not tracked.
+    - `picture`: the hash of the product's image, if any.
+    - `product_id`: omitted if the product is not for sale.
+
+    The problems `product_changed` and `mixed_currencies` mean that the product has changed since it was added. Add it
+    again to accept the change, using a new cart if this one contains other products in the old currency.
+    """
 
     sku: str
     quantity: int
@@ -68,8 +72,10 @@ class CartLineBody(Struct, frozen=True, omit_defaults=True):
 
 
 class QuoteBody(Struct, frozen=True):
-    """The price of some goods at this moment. The fields are those of a cart with these lines. `currency` is that of
-    the first product that is for sale, or null."""
+    """The current price of a list of products, with the same fields as a cart.
+
+    `currency` is taken from the first product that is for sale, or is null if there is none.
+    """
 
     currency: str | None
     lines: tuple[CartLineBody, ...]
@@ -81,9 +87,14 @@ class QuoteBody(Struct, frozen=True):
 
 
 class CartBody(Struct, frozen=True):
-    """A cart. `total` is what an order of it would cost, with tax, shipping and the coupon. `quote` says how that comes
-    about. Both are null if there is no such price. `can_be_ordered` is true if the cart is active and has lines, and
-    there is no problem. `currency` and `quote` are null while there are no lines."""
+    """A cart.
+
+    - `total`, `quote`: the price including tax, shipping and any coupon, and its breakdown. Both are null if the cart
+      cannot be priced.
+    - `can_be_ordered`: true if the cart is active, is not empty and has no problems.
+
+    `currency` and `quote` are null while the cart is empty.
+    """
 
     id: int
     user_id: int

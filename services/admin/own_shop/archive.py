@@ -1,16 +1,17 @@
-"""The backups of a shop's folder, and their keys. `backup.py` writes them, and `restore.py` reads them.
+"""The layout and encryption of a shop's backups, which `backup.py` writes and `restore.py` reads.
 
-    shop-ID/                    the id follows from the keys, so no shop deletes the backups of another one
-      CLUSTER-ID-PLACE/         a generation. A new one begins after a restore, and after a failed check (with .1, .2 …)
-        store/                  the directory of `kvstore backup --follow`
-        files-DATE.zip.age      the files that are not in the store, as they were at the end of that day
+    shop-ID/                    ID is derived from the keys, so that one shop never deletes another's backups
+      CLUSTER-ID-LOCATION/      a generation. A new one starts after a restore, or a failed check (suffix .1, .2 …)
+        store/                  the output of `kvstore backup --follow`
+        files-DATE.zip.age      the files outside the store, as of the end of that day
 
-The file `backup-keys` has two private keys of age, and never changes: all other secrets are in the backups. The first
-key is for the store, whose manifest shows its public key. The second is for the files. Its public key stays secret, so
-that somebody who can write to the backups cannot plant settings or code.
+The `backup-keys` file contains two private keys for the age encryption tool. It never changes, because all other
+secrets are inside the backups. The first key encrypts the store, whose manifest reveals the public key. The second
+encrypts the files. Its public key is kept secret, so that an attacker with write access to the backups cannot plant
+settings or code.
 
-Each archive contains the time at which it was saved, and the store's signed manifest has that of the newest one as its
-label. So an older archive cannot take the place of the newest.
+Each archive records when it was saved, and the store's signed manifest is labelled with the newest archive's timestamp.
+This prevents an older archive from being substituted for the newest.
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ from services.shared.store.master_keys import MASTER_KEY
 from services.shared.untrusted_files import read_inside
 
 ERASURES: Final = "data/erased-accounts"
-SAVED_AT: Final = "saved-at"  # under this name, `unpack` adds the time: milliseconds since 1970, or 0 for 2.0.0
+SAVED_AT: Final = "saved-at"  # a pseudo-file added by `unpack`: Unix time in ms, or 0 for archives from 2.0.0
 MASTER_KEYS: Final = tuple(str(SECRETS / name) for name in MASTER_KEY.values())
 _SAVED: Final = (SETTINGS, "overlay", "*.py", SECRETS, "data/access", ERASURES, FIRST_ADMIN, TOKEN)
 _MANIFEST: Final = "store/MANIFEST"
-_BYTES_MAX: Final = 100 * 2**20  # the files are packed in memory, and again after each erasure
-_READ_BYTES_MAX: Final = 2 * _BYTES_MAX  # leaves room for the headers of zip and age
-_TimeMs = Annotated[int, msgspec.Meta(ge=0, lt=2**47)]  # a later time may not be a valid date
+_BYTES_MAX: Final = 100 * 2**20  # the archive is built in memory, and rebuilt after every erasure
+_READ_BYTES_MAX: Final = 2 * _BYTES_MAX  # leaves room for zip and age headers
+_TimeMs = Annotated[int, msgspec.Meta(ge=0, lt=2**47)]  # larger values may not be valid dates
 
 
 class _Base(msgspec.Struct):
@@ -59,48 +60,55 @@ class _Manifest(msgspec.Struct):
 
 
 def read_untrusted(path: Path) -> bytes:
-    """Return a file of the backups, which anybody may have planted. Raises OSError and `kvstore.StartupError`.
+    """Read a backup file that an attacker may have planted. Raises OSError or `kvstore.StartupError`.
 
-    Unlike `read_inside`, this accepts hard links, because tools such as rsnapshot make them."""
+    Unlike `read_inside`, this accepts hard links, because tools such as rsnapshot create them.
+    """
     with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
         if not stat.S_ISREG((found := os.fstat(file.fileno())).st_mode) or found.st_size > _READ_BYTES_MAX:
-            why = f"{path} is a special file, or too large for a backup: get it from a copy, or move it away"
+            why = f"{path} is a special file or is too large: replace it with a good copy, or move it away"
             raise kvstore.StartupError(why, code="backup_damaged")
         return file.read(found.st_size)
 
 
 def make_keys(folder: Path) -> None:
-    """Make the keys of a shop's backups, unless it has them. Raises OSError, and `kvstore.StartupError` if they were
-    removed: with new ones, the owner's copy would be useless."""
+    """Create the shop's backup keys if they do not exist.
+
+    Raises `kvstore.StartupError` if keys that were in use are missing, because generating new ones would silently
+    invalidate the owner's copy. May also raise OSError.
+    """
     if not (folder / KEYS).exists():
         if (used := folder / "data/backup-cluster-id").exists():
-            why = f"{KEYS} is missing: put your copy back. To get new keys, delete {used}, and later the old backups"
+            why = (
+                f"{KEYS} is missing: restore your copy. To generate new keys instead, delete {used}, and remove the "
+                "old backups later"
+            )
             raise kvstore.StartupError(why, code="key_unusable")
         keys = "".join(f"{pyrage.x25519.Identity.generate()}\n" for _ in range(2))
-        replace_file(folder / KEYS, f"# Keep a copy of these keys, but not beside the backups.\n{keys}".encode())
+        replace_file(folder / KEYS, f"# Keep a copy of these keys, separately from the backups.\n{keys}".encode())
 
 
 class Keys:
     def __init__(self, path: Path) -> None:
-        """Read the file. Raises OSError and `kvstore.StartupError`."""
+        """Load the key file. Raises OSError or `kvstore.StartupError`."""
         words = [word for word in path.read_text(errors="replace").split() if word.startswith("AGE-SECRET-KEY-")]
         try:
             of_store, self._of_files = map(pyrage.x25519.Identity.from_str, words)
         except (ValueError, pyrage.IdentityError):
-            why = f"{path} is damaged, or is not the file {KEYS} of a shop: use your copy of that file"
+            why = f"{path} is damaged or is not a {KEYS} file: use your saved copy"
             raise kvstore.StartupError(why, code="key_unusable") from None
         self.recipient = str(of_store.to_public())
         self.shop = f"shop-{hashlib.sha256(self.recipient.encode()).hexdigest()[:12]}"
 
     def pack(self, folder: Path, files: list[Path], saved_ms: int = 0) -> bytes:
-        """Return an encrypted archive of files of the folder. Raises OSError and `kvstore.StartupError`."""
+        """Return an encrypted archive of `files`. Raises OSError or `kvstore.StartupError`."""
         if sum(path.stat().st_size for path in files) > _BYTES_MAX:
-            raise kvstore.StartupError(f"the shop's files have over {_BYTES_MAX >> 20} MiB: make the overlay smaller")
+            raise kvstore.StartupError(f"the shop's files exceed {_BYTES_MAX >> 20} MiB: shrink the overlay")
         with ZipFile(packed := io.BytesIO(), "w", ZIP_DEFLATED) as archive:
             archive.comment = b"%d" % saved_ms
             for path in files:
                 name = path.relative_to(folder)
-                top, *inner = name.parts  # in the overlay, a link may have replaced the file since it was listed
+                top, *inner = name.parts  # an overlay file may have been replaced by a link since it was listed
                 content = read_inside(folder / top, Path(*inner)) if top == "overlay" else path.read_bytes()
                 try:
                     archive.writestr(str(name), content)
@@ -109,30 +117,31 @@ class Keys:
         return bytes(pyrage.encrypt(packed.getvalue(), [self._of_files.to_public()]))
 
     def unpack(self, path: Path) -> dict[str, bytes]:
-        """Return the files of an archive, by name. Raises OSError and `kvstore.StartupError`."""
+        """Return an archive's contents by file name. Raises OSError or `kvstore.StartupError`."""
         try:
             with ZipFile(io.BytesIO(pyrage.decrypt(read_untrusted(path), [self._of_files]))) as archive:
                 if foreign := [name for name in archive.namelist() if not _is_saved(Path(name))]:
-                    raise pyrage.DecryptError(f"no shop saves a file named {foreign[0]!r}")
+                    raise pyrage.DecryptError(f"unexpected file {foreign[0]!r}")
                 return {name: archive.read(name) for name in archive.namelist()} | {SAVED_AT: archive.comment or b"0"}
         except pyrage.DecryptError as error:
-            why = f"{path} is damaged ({error}): get it from a copy, or move it away to use the files of other days"
+            why = f"{path} is damaged ({error}): replace it, or move it away to use another day's archive"
             raise kvstore.StartupError(why, code="backup_damaged") from None
 
 
 def _is_saved(name: Path) -> bool:
-    """Return whether a backup may contain this path. A restore writes no other."""
+    """Return whether a backup may contain this path. A restore never writes to any other."""
     is_inside = not name.is_absolute() and ".." not in name.parts
     return is_inside and any(("/" / path).match(f"/{one}") for path in (name, *name.parents) for one in _SAVED)
 
 
 def files_to_save(folder: Path) -> list[Path]:
-    """Return the files that a restore needs besides the store, without hidden ones. Raises OSError.
+    """Return the non-hidden files that a restore needs in addition to the store. Raises OSError.
 
-    Links are followed, except within the overlay: a restore would turn a link to a secret into a public file."""
+    Links are followed except within the overlay, where a restore would turn a link to a secret into a public file.
+    """
     overlay = folder / "overlay"
     found = [path for pattern in _SAVED for path in folder.glob(str(pattern)) if path != overlay]
-    for directory in filter(Path.is_dir, found):  # the list grows meanwhile
+    for directory in filter(Path.is_dir, found):  # extending the list during iteration makes this recursive
         found += [one for one in directory.iterdir() if one.name[0] != "."]
     public = [overlay / name for name in overlay_files(overlay)]
     found += [one for one in public if not one.is_symlink() and one.stat().st_nlink == 1]
@@ -140,8 +149,10 @@ def files_to_save(folder: Path) -> list[Path]:
 
 
 class Generation(NamedTuple):
-    """The backups of one cluster, which can restore the times from `first_ms` to `last_ms`. Both are 0 until its first
-    base is complete. `chains` counts those that have a base."""
+    """A set of backups of one cluster, covering the period from `first_ms` to `last_ms`.
+
+    Both are 0 until the first base backup completes. `chains` is the number of chains that have a base.
+    """
 
     last_ms: int
     first_ms: int
@@ -150,36 +161,36 @@ class Generation(NamedTuple):
 
     @classmethod
     def read(cls, path: Path) -> Generation:
-        """Read the times from the manifest (kvstore/backup/directory.py). Raises OSError and `kvstore.StartupError`."""
+        """Parse the manifest (see kvstore/backup/directory.py). Raises OSError or `kvstore.StartupError`."""
         manifest = path / _MANIFEST
         if not any(manifest.parent.glob("*.base")) and not manifest.exists():
             return cls(0, 0, path)
         checksum, _, body = (read_untrusted(manifest) if manifest.exists() else b"").partition(b"\n")
         if checksum.partition(b" ")[0] == hashlib.sha256(body).hexdigest().encode():
-            with suppress(msgspec.DecodeError, RecursionError):  # anybody can compute the checksum
+            with suppress(msgspec.DecodeError, RecursionError):  # a valid checksum does not imply authenticity
                 if whole := [chain for chain in msgspec.json.decode(body, type=_Manifest).chains if chain.bases]:
                     return cls(whole[-1].time_ms, whole[0].bases[0].time_ms, path, len(whole))
                 return cls(0, 0, path)
-        advice = f"Get it from a copy, or restore from the last .base file beside it, or else move {path} away"
+        advice = f"Replace it with a good copy, restore from the last .base file next to it, or move {path} away"
         raise kvstore.StartupError(f"{manifest} is missing or damaged. {advice}", code="backup_damaged")
 
 
 def is_restorable(generation: Path) -> bool:
-    """Return whether a generation that is being written has its first base and its files."""
+    """Return whether a generation contains a complete base backup and a file archive."""
     return bool((generation / _MANIFEST).exists() and Generation.read(generation).last_ms and archives_in(generation))
 
 
 def series_of(generation: Path) -> list[Path]:
-    """Return the generations of the same cluster and place, the newest first."""
+    """Return all generations with the same cluster and location, newest first."""
     name = re.compile(rf"{re.escape(generation.stem)}(\.[0-9]+)?")
     return sorted((one for one in generation.parent.glob("*/") if name.fullmatch(one.name)), key=number_of)[::-1]
 
 
 def number_of(generation: Path) -> int:
-    """Return how many generations of its series came before this one."""
+    """Return a generation's zero-based position in its series."""
     return int(number) if (number := generation.suffix[1:]).isdecimal() else 0
 
 
 def archives_in(generation: Path) -> list[Path]:
-    """Return the archives of files, the newest first."""
+    """Return a generation's file archives, newest first."""
     return sorted(generation.glob("files-*.zip.age"), reverse=True)

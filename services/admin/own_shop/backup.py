@@ -1,7 +1,8 @@
-"""The backup process of a shop on one machine. `archive.py` shows what it writes.
+"""The backup process of a single-machine shop. See `archive.py` for the layout of its output.
 
-It runs `kvstore backup --follow`, saves the other files when they change, checks everything daily, and deletes what has
-expired. It reports to the store, and the order service alerts the owner (`services/orders/records/backups.py`).
+It runs `kvstore backup --follow`, archives the other files when they change, verifies everything daily, and deletes
+expired backups. It writes its status to the store, so that the order service can alert the owner
+(`services/orders/records/backups.py`).
 """
 
 from __future__ import annotations
@@ -47,13 +48,14 @@ from services.shared.telemetry.logs import configure_logs
 from services.shared.untrusted_files import open_inside, read_inside
 
 _DAY_S: Final = 24 * 3600
-# A generation has data of up to 8 days before its end, and stays for 7 more. Erasure is promised in 30.
+# A generation spans up to 8 days and is retained for 7 more, well within the 30 days promised for erasure.
 _KEEP_S: Final = 7 * _DAY_S
-_POLL_S: Final = 1.0  # an erasure is as safe as an order
-_RETRY_S: Final = 10.0  # from the start of one attempt to the next, because each starts processes
-_GENERATIONS_MAX: Final = 4  # of one cluster: a bad disk fails each check, and must not be filled with new ones
-_DAMAGE_SHOWN_S: Final = 180.0  # after the repair, so that the order service sees it twice, and alerts the owner
-_REPAIR: Final = "repair"  # this file is in a new generation until then, so a restart does not hide the damage
+_POLL_S: Final = 1.0  # back up erasures as promptly as orders
+_RETRY_S: Final = 10.0  # minimum interval between attempts, each of which spawns processes
+_GENERATIONS_MAX: Final = 4  # per cluster, so that a faulty disk that fails every check does not fill up
+# Keep reporting damage after a repair, because the order service must see it twice before it alerts the owner.
+_DAMAGE_SHOWN_S: Final = 180.0
+_REPAIR: Final = "repair"  # a file in the new generation, which keeps that report alive across restarts
 _GENERATION: Final = re.compile(r".+-[0-9a-f]{8}(\.[0-9]+)?")
 _FSTAB: Final = Path("/etc/fstab")
 
@@ -66,13 +68,13 @@ class Backup:
     def __init__(self, endpoints: str, folder: Path, target: Path) -> None:
         self._endpoints, self._folder, self._target, self._local = endpoints, folder, target, local_backups(folder)
         self._keys = Keys(folder / KEYS)
-        self._write_key = ""  # the follower gets only this, so it cannot decrypt
-        self._saved: object = None  # what the newest archive was made of
-        self._saved_ms = 0  # and when
+        self._write_key = ""  # the follower's only key, which cannot decrypt
+        self._saved: object = None  # the newest archive's path, and the metadata of its files
+        self._saved_ms = 0
         self._has_check_failed = False
 
     async def run(self) -> None:
-        """Work until the task is cancelled. After a failure, report it, and begin again."""
+        """Run until cancelled, reporting failures and retrying."""
         task = asyncio.current_task()
         assert task is not None
         async with connect_service(self._endpoints, "backup") as store:
@@ -81,19 +83,22 @@ class Backup:
                 try:
                     await self._follow(store, self.generation(await _cluster_id(store)))
                 except* (OSError, kvstore.KvError) as errors:
-                    log.error("the backup has failed, and begins again", error=str(errors.exceptions[0]))
+                    log.error("backup failed, retrying", error=str(errors.exceptions[0]))
                     has_failed = True
                 if has_failed:  # inside `except*`, Python 3.11.2 would wrap a cancellation in an exception group
                     await _report(store, StoredBackup(has_failed=True))
-                if task.cancelling():  # a task group drops a cancellation that comes together with a failure
+                if task.cancelling():  # a task group swallows a cancellation that coincides with a failure
                     raise asyncio.CancelledError
                 await asyncio.sleep(retry_at_s - time.monotonic())
 
     def generation(self, cluster_id: str) -> Path:
-        """Return the directory to write to. Its name depends on the mount point: if the disk is mounted late, the
-        follower of the bare directory must fail, and not overwrite the disk's manifest with its own."""
+        """Return the generation directory to write to.
+
+        Its name depends on the mount point. If the disk is mounted late, a follower that started on the empty mount
+        point then fails instead of overwriting the manifest on the disk.
+        """
         target = self._target.resolve()
-        # The prefix leaves the unsigned generations of 2.0.0 as they are, until they expire.
+        # The "signed" prefix leaves unsigned generations from 2.0.0 untouched until they expire.
         place = hashlib.sha256(b"signed" + bytes(_mount_point(target)) + bytes(target)).hexdigest()[:8]
         first = target / self._keys.shop / f"{cluster_id}-{place}"
         return max(series_of(first), key=number_of, default=first)
@@ -103,7 +108,7 @@ class Backup:
         _refuse_links(generation)
         try:
             Generation.read(generation)
-        except (OSError, kvstore.StartupError):  # the follower would refuse this manifest for ever
+        except (OSError, kvstore.StartupError):  # the follower would never accept this manifest
             _replace(generation)
             raise
         self._write_key = self._write_key or await self._derive_write_key()
@@ -115,11 +120,11 @@ class Backup:
             while follower.returncode is None:
                 require_disk(self._target, self._local)
                 _refuse_links(generation)
-                problem = self.save_files(generation)  # the store is still saved if this fails
+                problem = self.save_files(generation)  # the store backup continues if this fails
                 if label != self._saved_ms:
                     follower.stdin.write(b"%d\n" % (label := self._saved_ms))
                 if problem and problem != last_problem:
-                    log.error("the shop's files cannot be saved now", error=problem)
+                    log.error("failed to back up the shop's files", error=problem)
                 last_problem, disk = problem, shutil.disk_usage(self._target)
                 status = StoredBackup(
                     has_failed=bool(problem) or self._has_check_failed or (generation / _REPAIR).exists(),
@@ -129,7 +134,7 @@ class Backup:
                 )
                 await _report(store, status)
                 await asyncio.sleep(_POLL_S)
-            raise kvstore.StartupError(f"`kvstore backup --follow` has ended with the code {follower.returncode}")
+            raise kvstore.StartupError(f"`kvstore backup --follow` exited with code {follower.returncode}")
 
     async def _derive_write_key(self) -> str:
         async with self._kvstore("--print-write-key", self._folder / KEYS, output=PIPE) as printer:
@@ -139,15 +144,15 @@ class Backup:
         return write_key
 
     def save_files(self, generation: Path) -> str:
-        """Write the archive of the day, if a file has changed. Return why that has failed, or an empty text."""
+        """Write today's archive if any file has changed. Return an error message, or "" on success."""
         archive = generation / time.strftime("files-%Y-%m-%d.zip.age", time.gmtime())
         names = [MASTER_KEY[one] for one in Service if not (os.getenv(MASTER_KEY[one]) or os.getenv(KEY_SERVICE[one]))]
         try:
-            archive = max([archive, *archives_in(generation)])  # it must sort last, also if the clock went back
+            archive = max([archive, *archives_in(generation)])  # must sort last, even if the clock was set back
             files = files_to_save(self._folder)
             for name in (SETTINGS, Path(ERASURES), *(SECRETS / name for name in names)):
-                if self._folder / name not in files:  # a folder that is being deleted must not replace a good archive
-                    return f"{self._folder / name} is missing. A new shop makes it within seconds"
+                if self._folder / name not in files:  # don't overwrite a good archive while the shop is being deleted
+                    return f"{self._folder / name} is missing (normal for a new shop's first few seconds)"
             state = archive, [(path, path.stat().st_ctime_ns, path.stat().st_size) for path in files]
             if state != self._saved or not archive.exists():
                 _write(archive, self._keys.pack(self._folder, files, saved_ms := now_ms()))
@@ -158,21 +163,21 @@ class Backup:
 
     async def _keep_checking(self, generation: Path) -> None:
         while not is_restorable(generation):  # noqa: ASYNC110
-            await asyncio.sleep(_POLL_S)  # the follower is another process
+            await asyncio.sleep(_POLL_S)  # poll, because the follower is a separate process
         while True:
             try:
                 await self.check(generation)
                 self._has_check_failed = False
             except (OSError, kvstore.StartupError) as error:
-                log.error("the check of the backups has failed", error=str(error))
+                log.error("backup verification failed", error=str(error))
                 self._has_check_failed, self._saved = True, None
-                # A check ends at the first damaged file. In this generation, it would miss all later damage.
+                # Verification stops at the first damaged file, so later damage in this generation would go unnoticed.
                 if _replace(generation):
                     raise
             try:
                 await asyncio.to_thread(self.expire, generation)
             except OSError as error:
-                log.error("old backups cannot be deleted", error=str(error))
+                log.error("failed to delete old backups", error=str(error))
                 self._has_check_failed = True
             if (generation / _REPAIR).exists():
                 await asyncio.sleep(_DAMAGE_SHOWN_S)
@@ -181,26 +186,27 @@ class Backup:
             await asyncio.sleep(_DAY_S)
 
     async def check(self, generation: Path) -> None:
-        """Decrypt and read a whole generation. Raises OSError and `kvstore.StartupError`."""
+        """Verify a generation by decrypting and reading all of it. Raises OSError or `kvstore.StartupError`."""
         _refuse_links(generation)
         newest_ms = self._saved_ms
         times = [(await asyncio.to_thread(self._keys.unpack, one))[SAVED_AT] for one in archives_in(generation)]
         options = ("--identity", self._folder / KEYS)
         async with self._kvstore("--check", generation / "store", *options, output=PIPE) as checker:
             result = b"".join(await checker.communicate()).decode(errors="replace")
-        # A gap is reported only if all files are whole. The follower has raised its alarm, and nobody can repair it.
+        # A gap is reported only if all files are intact. It cannot be repaired, and the follower has already raised an
+        # alarm for it.
         if checker.returncode and "[backup_incomplete]" not in result:
             raise kvstore.StartupError(result, code="backup_damaged")
         if not times or int(times[0]) < newest_ms:
             raise kvstore.StartupError(f"the newest archive in {generation} is missing or old", code="backup_damaged")
-        log.info("the backups are checked", result=result)
+        log.info("backups verified", result=result)
 
     def expire(self, current: Path) -> None:
-        """Delete old archives, and the generations that nobody has written for `_KEEP_S`. Raises OSError."""
+        """Delete old archives, and generations not written to for `_RETENTION_S`. Raises OSError."""
         for archive in archives_in(current)[_KEEP_S // _DAY_S + 1 :]:
             _delete(os.unlink, current.parents[1], archive)
         if not any(map(_has_whole_period, series_of(current))):
-            return  # a wrong restore can still be undone, also after a long outage, or with a clock that is ahead
+            return  # keep a mistaken restore reversible, even after a long outage or with a fast clock
         for other in {*current.parent.glob("*/"), *self._local.glob(f"{self._keys.shop}/*/")}:
             if other.is_symlink() or not _GENERATION.fullmatch(other.name):
                 continue
@@ -223,20 +229,23 @@ class Backup:
 
 
 def require_disk(target: Path, local: Path) -> None:
-    """Raise `kvstore.StartupError` if the disk of the backups is missing: files under its bare mount point would
-    be hidden later, and never expire. Mount points are known from /etc/fstab, and from a list in `local`."""
+    """Raise `kvstore.StartupError` if the backup disk is not mounted.
+
+    Files written under an empty mount point would be hidden by a later mount, and never expire. Mount points are taken
+    from /etc/fstab and from a list kept in `local`.
+    """
     if target == local:
         return
     if not target.is_dir():
-        raise kvstore.StartupError(f"BACKUP_DIRECTORY {target} is missing: mount its disk, or make it")
+        raise kvstore.StartupError(f"BACKUP_DIRECTORY {target} is missing: mount its disk, or create it")
     target, seen = target.resolve(), local / "mount-points"
     mount, known = _mount_point(target), []
-    with suppress(OSError):  # root calls this too, and the backup's user may have replaced the list with a link
+    with suppress(OSError):  # this also runs as root, and the backup user may have replaced the list with a link
         known = os.fsdecode(read_inside(local, seen.name)).splitlines()
     for point in map(Path, [*known, *_listed_mount_points()]):
         if target.is_relative_to(point) and mount in point.parents:
             why = f"no disk is mounted at {point}: mount it, or change BACKUP_DIRECTORY"
-            raise kvstore.StartupError(f"{why}. If it is gone, remove it from {_FSTAB} and {seen}, and restart")
+            raise kvstore.StartupError(f"{why}. To retire it, remove it from {_FSTAB} and {seen}, and restart")
     if str(mount) not in known:
         with suppress(OSError):  # a full system disk must not stop the backups
             make_private_directory(local)
@@ -244,14 +253,14 @@ def require_disk(target: Path, local: Path) -> None:
 
 
 def _refuse_links(generation: Path) -> None:
-    """Raise `kvstore.StartupError` if a directory of a generation was replaced, so that writes would go elsewhere."""
+    """Raise `kvstore.StartupError` if a generation's directories have been replaced by links or files."""
     for path in (generation.parent, generation, generation / "store"):
         if path.is_symlink() or (path.exists() and not path.is_dir()):
             raise kvstore.StartupError(f"{path} is a link or a file, not a directory: delete it", code="backup_damaged")
 
 
 def _delete(remove: Callable[..., None], root: Path, path: Path) -> None:
-    """Call `remove` for a path, following no link below `root`, even one that is planted meanwhile. Raises OSError."""
+    """Call `remove` on `path` without following links below `root`, even under a race. Raises OSError."""
     parent = open_inside(root, path.parent.relative_to(root))
     try:
         remove(path.name, dir_fd=parent)
@@ -260,7 +269,7 @@ def _delete(remove: Callable[..., None], root: Path, path: Path) -> None:
 
 
 def _write(path: Path, content: bytes) -> None:
-    """Replace a file of a generation, following no link below the backups' directory. Raises OSError."""
+    """Replace a file in a generation without following links below the backup directory. Raises OSError."""
     make_private_directory(root := path.parents[2])
     generation = open_inside(root, path.parent.relative_to(root), mkdir=True)
     try:
@@ -270,10 +279,12 @@ def _write(path: Path, content: bytes) -> None:
 
 
 def _replace(generation: Path) -> bool:
-    """Make the successor of a damaged generation. Return False if there is no room for it. Raises OSError and
-    `kvstore.StartupError`."""
+    """Create the successor of a damaged generation, or return False if there is no room for one.
+
+    Raises OSError or `kvstore.StartupError`.
+    """
     base_bytes = max((base.stat().st_size for base in generation.glob("store/*.base")), default=0)
-    # Twice the size, because the store has grown since that base, and changes follow.
+    # Require twice the space, to allow for growth since that base and for the changes that follow.
     if len(series_of(generation)) >= _GENERATIONS_MAX or shutil.disk_usage(generation).free < 2 * base_bytes:
         return False
     _refuse_links(successor := generation.with_suffix(f".{number_of(generation) + 1}"))
@@ -285,13 +296,13 @@ def _has_whole_period(generation: Path) -> bool:
     """Return whether the oldest base of a generation is older than `_KEEP_S`. Raises OSError."""
     try:
         first_s = Generation.read(generation).first_ms / 1000
-    except (OSError, kvstore.StartupError):  # its manifest is damaged, which was reported when it was replaced
+    except (OSError, kvstore.StartupError):  # the damaged manifest was reported when its successor was created
         first_s = min((base.stat().st_mtime for base in generation.glob("store/*.base")), default=0)
     return 0 < first_s <= time.time() - _KEEP_S
 
 
 def _listed_mount_points() -> Iterator[str]:
-    """Yield the mount points of /etc/fstab, except bind mounts: within one file system, they look like no mount."""
+    """Yield the mount points in /etc/fstab, except bind mounts, which `ismount` cannot always detect."""
     for device, point, _, options, *_ in ([*line.split(), "", "", "", ""] for line in _lines(_FSTAB)):
         if point.startswith("/") and not device.startswith("#") and not {"bind", "rbind"} & {*options.split(",")}:
             yield os.path.realpath(re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), point))
@@ -306,12 +317,12 @@ def _lines(path: Path) -> list[str]:
 
 
 async def _cluster_id(store: kvstore.Client) -> str:
-    while True:  # at the first start, the access key is not there yet
+    while True:  # on the first run, the access key does not exist yet
         try:
             await store.get(BACKUP_KEY)
             return (await store.status()).cluster_id
         except kvstore.KvError as error:
-            log.warning("the backup waits for the store", error=str(error))
+            log.warning("waiting for the store", error=str(error))
             await asyncio.sleep(_POLL_S)
 
 
@@ -321,12 +332,12 @@ async def _report(store: kvstore.Client, status: StoredBackup) -> None:
         if stored is None or stored.value != encode(status):
             await store.put(BACKUP_KEY, encode(status))
     except kvstore.KvError as error:
-        log.warning("the state of the backup cannot be reported now", code=error.code)
+        log.warning("failed to report the backup status", code=error.code)
 
 
 @click.command(cls=Command)
-@click.option("--endpoints", envvar="KVSTORE_URL", required=True, help="The store, with the access key shop-backup.")
-@click.option("--directory", type=Path, default=".", help="The shop's folder.")
+@click.option("--endpoints", envvar="KVSTORE_URL", required=True, help="The store's URL, with the shop-backup key.")
+@click.option("--directory", type=Path, default=".", help="The shop directory.")
 def main(endpoints: str, directory: Path) -> None:
     """Back up a shop to BACKUP_DIRECTORY, until SIGTERM or Ctrl-C."""
     configure_logs("backup")

@@ -1,11 +1,12 @@
-"""The part of `deploy/server.sh` that knows the shop: runs its folder (`folder.py`) with the units of `deploy/`.
+"""The Python half of `deploy/server.sh`: runs a shop directory (`layout.py`) under the systemd units in `deploy/`.
 
-The folder moves to /srv/shop, which only root can enter, and `my-shop` becomes a link to it. It stays the only source:
-each installation derives /etc/kvstore/*.env and /opt/shop from it again. So every step can be repeated after a kill.
+The directory moves to /srv/shop, which only root can enter, and `my-shop` becomes a symlink to it. It remains the
+single source of truth: every installation regenerates /etc/kvstore/*.env and /opt/shop from it, so an interrupted step
+can always be repeated.
 
-Root only moves files and writes units. Templates, the owner's modules, the reading of backups and all clients of the
-store run as other users (`_start`), and no setting enters root's environment. In a folder that others can write, root
-uses `untrusted_files.py`.
+Root only moves files and writes units. Code that loads templates or the owner's modules, reads backups, or connects to
+the store runs as another user (`_spawn`), and no setting enters root's environment. In directories that other users can
+write to, root uses `untrusted_files.py`.
 """
 
 from __future__ import annotations
@@ -77,17 +78,17 @@ from services.shared.untrusted_files import open_inside, read_inside
 _STORE: Final = LocalStore(ON_SERVER / MAIN_STORE.directory, "127.0.0.1:7421")
 _SYSTEMD: Final = Path("/etc/systemd/system")
 _STATE: Final = Path("/var/lib")
-_PUBLIC: Final = Path("/opt/shop")  # copies of the overlay and of the owner's modules, which all services may read
-_STAGED: Final = Path("/opt/shop.new")  # these copies until they are checked
-_OPERATOR: Final = "shop-admin"  # the user of commands. It may read all files, and replace those in data/secrets
+_PUBLIC: Final = Path("/opt/shop")  # copies of the overlay and the owner's modules, readable by all services
+_STAGED: Final = Path("/opt/shop.new")  # new copies awaiting validation
+_OPERATOR: Final = "shop-admin"  # runs operator commands; can read all files and replace those in data/secrets
 _MODULE: Final = "services.admin.own_shop.server"
-# setpriv starts as root, so a variable such as LD_PRELOAD must not be set until it has changed the user.
+# setpriv starts as root, so variables such as LD_PRELOAD must not be set until it has dropped privileges.
 _SET_VARIABLES: Final = (
     "import json, os, sys; os.execve(sys.argv[1], sys.argv[1:], json.loads(os.environ['VARIABLES']))"
 )
 _SERVICES: Final = ("users", "orders", "worker", "pages")
 _UNITS: Final = (*(f"kvstore-shop-{name}" for name in _SERVICES), "kvstore-node", "kvstore-backup")
-# Which processes get a variable. The first prefix that fits decides. Unknown names are those of payment providers.
+# Variable prefix -> the processes that receive it. The first match wins. Unknown names belong to payment providers.
 _READERS: Final = {
     ("KVSTORE_",): (),
     ("USERS_EVENTS_", "MAIL_", "CORS_"): ("users", "orders"),
@@ -99,10 +100,10 @@ _READERS: Final = {
 }
 _HOST: Final = r"([a-z0-9][a-z0-9-]*\.)+[a-z][a-z0-9-]*"
 _NOT_USABLE: Final = (
-    "the backups cannot go to {}. Type `install --backups` with a full path like /mnt/disk, outside /etc, /home, /root,"
-    " /tmp, /var/lib and /var/log"
+    "backups cannot be written to {}. Run `install --backups` with an absolute path such as /mnt/disk, outside /etc, "
+    "/home, /root, /tmp, /var/lib and /var/log"
 )
-_BACKUP_WITHIN_S: Final = 120.0  # then the store calls a backup late
+_BACKUP_WITHIN_S: Final = 120.0  # the store's threshold for reporting a backup as late
 _RESTORE_OPTIONS: Final = [
     one for one in restoring.main.params if one.name not in ("trial", "directory", "store_port", "draft_only")
 ]
@@ -114,8 +115,8 @@ main.command_class = Command
 
 @main.command()
 @_my_shop
-@click.option("--host", help="The name at which customers reach the shop, such as lamps.example.")
-@click.option("--email", default="", help="The email of the first admin. Only a new shop needs it.")
+@click.option("--host", help="The shop's public host name, such as lamps.example.")
+@click.option("--email", default="", help="The first admin's email address. Required only for a new shop.")
 @click.option("--backups", help="A directory on another disk or machine. '' keeps the backups on this disk.")
 def install(my_shop: Path, host: str | None, email: str, backups: str | None) -> None:
     """Install the shop, or restart it with changed settings. Prompts for missing values."""
@@ -129,7 +130,7 @@ def install(my_shop: Path, host: str | None, email: str, backups: str | None) ->
     refuse_lost_store(folder)
     email = "" if (folder / FIRST_ADMIN).exists() else email or click.prompt("Your email, for the admin account")
     if email and email_or_none(email) is None:
-        raise click.UsageError("--email must be like you@example.com")
+        raise click.UsageError("--email must be a valid address, such as you@example.com")
     settings = read_settings(folder / SETTINGS) if (folder / SETTINGS).exists() else {}
     answers = _ask(settings, host, backups, is_first=folder != ON_SERVER)
     make_private_directory(folder)
@@ -147,7 +148,7 @@ def install(my_shop: Path, host: str | None, email: str, backups: str | None) ->
     urls = "http://127.0.0.1:8000", USERS_URL, ORDERS_URL
     _watch_units(_start(_OPERATOR, settings, "services.admin.own_shop.welcome", _STORE.endpoints, email, "", *urls))
     replace_file(FIRST_ADMIN, b"")
-    _wait(_start(_OPERATOR, {}, _MODULE, "wait-for-backup", "The shop is open meanwhile"))
+    _wait(_start(_OPERATOR, {}, _MODULE, "wait-for-backup", "The shop is still open"))
 
 
 @main.command(params=[*_RESTORE_OPTIONS])
@@ -156,7 +157,7 @@ def install(my_shop: Path, host: str | None, email: str, backups: str | None) ->
 def restore(context: click.Context, /, my_shop: Path, **options: Any) -> None:
     """Restore the shop from its backups, and install it."""
     if my_shop.exists() and my_shop.resolve() != ON_SERVER:
-        raise kvstore.StartupError(f"{my_shop} is not the shop of this server: move it away, or install it first")
+        raise kvstore.StartupError(f"{my_shop} is not this server's shop: move it away, or install it first")
     if is_installed := ON_SERVER.exists():
         _run("systemctl", "stop", *_UNITS)
     try:
@@ -165,18 +166,18 @@ def restore(context: click.Context, /, my_shop: Path, **options: Any) -> None:
         if is_installed:
             _run("systemctl", "start", *_UNITS)
         raise
-    # The restored cluster need not descend from the one that the units know. Unlike a glob, find follows no link.
+    # The restored cluster may not descend from the one that the units remember. Use find, which follows no links.
     for state in (*_STATE.glob("shop/*"), *_STATE.glob("kvstore-backup")):
         _run("find", state, "-maxdepth", "2", "-type", "f", "-path", "*/data/*-cluster-id", "-delete")
     backups = read_settings(ON_SERVER / SETTINGS).get("BACKUP_DIRECTORY")
-    if backups and not _is_usable(backups):  # such as a copy in /home. That must not keep the shop closed
-        click.echo(f"Warning: new backups stay on the shop's own disk, because {_NOT_USABLE.format(backups)}.")
+    if backups and not _is_usable(backups):  # e.g. a copy in /home, which must not block the restart
+        click.echo(f"Warning: new backups will stay on the shop's disk, because {_NOT_USABLE.format(backups)}.")
         set_setting(ON_SERVER / SETTINGS, "BACKUP_DIRECTORY", "")
     context.invoke(install, my_shop=my_shop)
 
 
 def _restore_folder(options: Mapping[str, Any]) -> None:
-    """Let an unprivileged process verify the backups and build the shop's folder, and move that into place."""
+    """Verify and restore the backups in an unprivileged process, then move the result into place."""
     with restoring.replacing(ON_SERVER) as draft:
         _give(_OPERATOR, draft)
         words = restoring.__name__, "--draft-only", f"--directory={ON_SERVER}", *_restore_arguments(options)
@@ -186,7 +187,7 @@ def _restore_folder(options: Mapping[str, Any]) -> None:
 
 
 def _restore_arguments(options: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the parsed options of `restore` as a command line, which does not depend on the working directory."""
+    """Convert the parsed `restore` options back into command-line arguments, with absolute paths."""
     for option in _RESTORE_OPTIONS:
         match value := options[str(option.name)]:
             case bool():
@@ -200,8 +201,7 @@ def _restore_arguments(options: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _check() -> None:
-    """Copy the overlay and the owner's modules to `_STAGED`. Find mistakes in these copies and in the settings, before
-    a restart would close the shop because of them."""
+    """Stage the overlay and the owner's modules, and validate them and the settings before any restart."""
     os.chdir(ON_SERVER)
     check_paths(settings := read_settings(SETTINGS))
     _remove(_STAGED)
@@ -219,7 +219,7 @@ def _check() -> None:
 
 @main.command("check-copies")
 def check_copies() -> None:
-    """Do the unprivileged part of `check`."""
+    """Run the unprivileged part of `check`."""
     variables = checked_variables()
     asyncio.run(providers_for_tests(variables.get("PAYMENT_PROVIDERS", "").split()))
     if url := variables.get("MAIL_URL", "").strip():
@@ -231,65 +231,67 @@ main.command("check")(_check)
 
 @main.command("back-up")
 def back_up() -> None:
-    """Wait until the backups have all changes."""
+    """Wait until the backups are up to date."""
     _wait(_start(_OPERATOR, {}, _MODULE, "wait-for-backup", "Nothing was upgraded. To upgrade anyway, add --no-backup"))
 
 
 @main.command("wait-for-backup")
 @click.argument("otherwise")
 def wait_for_backup(otherwise: str) -> None:
-    """Do the unprivileged part of `back-up`."""
+    """Run the unprivileged part of `back-up`."""
     asyncio.run(_back_up(otherwise))
 
 
 @main.command()
 @click.argument("words", nargs=-1)
 def run(words: tuple[str, ...]) -> None:
-    """Run a command of `python -m services` in the shop's folder, with its settings."""
+    """Run a `python -m services` command in the shop directory, with the shop's settings."""
     _wait(_start(_OPERATOR, os.environ | read_settings(ON_SERVER / SETTINGS), "services", *words))
 
 
 def _ask(settings: dict[str, str], host: str | None, backups: str | None, *, is_first: bool) -> dict[str, str]:
-    """Return SHOP_URL and BACKUP_DIRECTORY: from the options, the settings, or the owner. Raises `click.UsageError`.
+    """Return SHOP_URL and BACKUP_DIRECTORY, from the options, the settings or a prompt. Raises `click.UsageError`.
 
-    The first installation always asks for the directory, because the settings may come from another computer."""
+    The first installation does not trust a saved backup directory, because the settings may come from another machine.
+    """
     known = re.fullmatch(f"https://({_HOST})/?", settings.get("SHOP_URL", ""))
     host = host or (known[1] if known else click.prompt("The shop's host name, such as lamps.example"))
     if not re.fullmatch(_HOST, host):
-        raise click.UsageError("--host must be like lamps.example: lower-case ASCII, without https:// or a port")
+        raise click.UsageError("--host must be a lower-case ASCII name without https:// or a port, e.g. lamps.example")
     if backups is None and (is_first or not known or "BACKUP_DIRECTORY" not in settings):
         earlier = settings.get("BACKUP_DIRECTORY", "")
         default = earlier if os.path.isdir(earlier) and _is_usable(earlier) else ""
         question = f"A directory for the backups, on another disk or machine (Enter: {default or 'none yet'})"
         backups = click.prompt(question, default, show_default=False)
     if backups is None:
-        backups = settings["BACKUP_DIRECTORY"]  # if this disk is missing, the shop opens all the same
+        backups = settings["BACKUP_DIRECTORY"]  # the shop starts even if this disk is missing
     elif backups and not os.path.isdir(backups):
-        raise click.UsageError(f"there is no directory {backups}: mount its disk, or make it")
+        raise click.UsageError(f"directory {backups} does not exist: mount its disk, or create it")
     if backups and not _is_usable(backups):
         raise click.UsageError(_NOT_USABLE.format(backups))
-    # SHOP_URL is saved last, so that an installation that is killed in between asks again.
+    # SHOP_URL is saved last, so that an interrupted installation prompts again.
     return {"BACKUP_DIRECTORY": backups, "SHOP_URL": f"https://{host}"}
 
 
 def _is_usable(backups: str) -> bool:
-    """Return whether the hardened unit can see a directory, and its file can name it."""
+    """Return whether a directory is visible to the sandboxed unit, and its path is safe in a unit file."""
     usable = re.compile(r'/(?!(etc|home|root|tmp|var/(lib|log|tmp))(/|$))[^"%\\\x00-\x1f]+').fullmatch
     return bool(usable(backups) and usable(os.path.realpath(backups)))
 
 
 def move(link: Path, target: Path) -> None:
-    """Move a shop's folder and its local backups, also to another disk, and leave a link. Raises OSError, and
-    `kvstore.StartupError` if the shop runs, or `target` is another shop.
+    """Move a shop directory and its local backups, possibly across file systems, and leave a symlink behind.
 
-    The file `MOVED` keeps `make shop` out, and its random text proves which folder `target` is a copy of."""
+    The `MOVED` marker locks out `make shop`, and its random content identifies the directory that `target` was copied
+    from. Raises `kvstore.StartupError` if the shop is running or `target` is a different shop. May also raise OSError.
+    """
     source = link.resolve()
     if source == target:
         _remove(Path(f"{link}.moved"))
         return
     with locked(source):
         if not target.exists():
-            for name in overlay_files(source / "overlay"):  # refuse a link while nothing has changed
+            for name in overlay_files(source / "overlay"):  # reject links before changing anything
                 os.close(open_inside(source, f"overlay/{name}"))
             replace_file(source / MOVED, secrets.token_hex(16).encode())
             _remove(draft := Path(f"{target}.moving"))
@@ -305,7 +307,7 @@ def move(link: Path, target: Path) -> None:
         if source.exists():
             marks = [(one / MOVED).read_text() if (one / MOVED).exists() else one for one in (source, target)]
             if marks[0] != marks[1]:
-                raise kvstore.StartupError(f"this server has the shop {target}, and {link} is another: move it away")
+                raise kvstore.StartupError(f"{link} is a different shop from the one in {target}: move it away")
             _remove(local_backups(source))
             source.rename(leftover)
         source.symlink_to(target)
@@ -313,10 +315,10 @@ def move(link: Path, target: Path) -> None:
 
 
 def _prepare_folder(backups: str) -> None:
-    """Make the files that the units cannot make themselves, and give each unit those that it writes."""
+    """Create the files that the units cannot create themselves, and make each unit the owner of those it writes."""
     make_private_directory(node := MAIN_STORE.directory / "n1")
     names, settings = ["USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET", "PAGES_SECRET"], read_settings(SETTINGS)
-    if not FIRST_ADMIN.exists():  # later, new files would hide that the right ones are lost
+    if not FIRST_ADMIN.exists():  # only on the first run, because regenerating the keys would mask their loss
         names += [Path(path).name for path in MASTER_KEYS]
     make_private_directory(SECRETS)
     for name in names:
@@ -326,12 +328,13 @@ def _prepare_folder(backups: str) -> None:
         replace_file(TOKEN, secrets.token_hex(16).encode())
     for name in (ADMIN, *DEFAULT_PROGRAMS):
         access_key(_STORE.access, name)
-    shutil.chown(SECRETS, _OPERATOR)  # for rotate-master-key. A link there reveals nothing that this user cannot read
+    # For rotate-master-key. A link planted there exposes nothing that this user cannot already read.
+    shutil.chown(SECRETS, _OPERATOR)
     _give("kvstore", node)
     _give("kvstore", _STORE.access / ADMIN)
     prepare_backups(ON_SERVER, backups)
     _give("shop-users", Path(ERASURES))
-    # By this file, `make_keys` knows that missing keys were in use.
+    # This file lets `ensure_keys` detect that missing keys were in use.
     _run("ln", "-sf", "/var/lib/kvstore-backup/data/backup-cluster-id", MAIN_STORE.directory)
     make_private_directory(local_backups(ON_SERVER))
     _give("shop-backup", local_backups(ON_SERVER))
@@ -339,12 +342,12 @@ def _prepare_folder(backups: str) -> None:
         try:
             make_private_directory(own := Path(backups, Keys(KEYS).shop))
             _give("shop-backup", own)
-        except OSError as error:  # a network share may decide on owners itself
-            click.echo(f"Warning: {error}. See that the user shop-backup may write to {backups}.")
+        except OSError as error:  # a network share may not allow ownership changes
+            click.echo(f"Warning: {error}. Make sure that the shop-backup user can write to {backups}.")
 
 
 def environments(variables: Mapping[str, str]) -> dict[str, dict[str, str]]:
-    """Return the variables of each service, so that none gets the secrets of another. Raises `kvstore.StartupError`."""
+    """Split the variables by service, so that none receives another's secrets. Raises `kvstore.StartupError`."""
     found: dict[str, dict[str, str]] = {service: {} for service in _SERVICES}
     for name, value in variables.items():
         for service in next(readers for prefixes, readers in _READERS.items() if name.startswith(prefixes)):
@@ -369,7 +372,7 @@ def _write_configuration(settings: dict[str, str]) -> None:
         key = SHOP_BACKUP if name == "backup" else name
         of_process["KVSTORE_URL"] = f"kvstore://{key}:{access_key(_STORE.access, key)}@{_STORE.endpoints}"
     files["node"] = {"KVSTORE_CLUSTER_TOKEN": TOKEN.read_text().strip()}
-    # Caddy reads fewer notations of a network than `_check` accepts.
+    # Normalise the networks, because Caddy accepts fewer notations than our validation does.
     proxies = " ".join(str(ip_network(one, strict=False)) for one in settings.get("SHOP_TRUSTED_PROXIES", "").split())
     files["caddy"] = {"SHOP_URL": settings["SHOP_URL"], "SHOP_TRUSTED_PROXIES": proxies}
     for name, of_process in files.items():
@@ -393,10 +396,10 @@ def _write_configuration(settings: dict[str, str]) -> None:
 def _start(
     user: str, variables: Mapping[str, str], *words: str, directory: Path | None = None
 ) -> subprocess.Popen[bytes]:
-    """Start `python -m WORDS` as a user. It imports the owner's modules from `directory`, or the shop's folder."""
+    """Start `python -m ARGS` as `user`, in `directory` or the shop directory, which supplies the owner's modules."""
     ours = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "LANG") if name in os.environ}
     command = [*as_user(user, may_read_all=user == _OPERATOR), sys.executable, "-Ic", _SET_VARIABLES]
-    return subprocess.Popen(  # noqa: S603  # our own command
+    return subprocess.Popen(  # noqa: S603  # trusted command
         [*command, sys.executable, "-m", *words],
         cwd=directory or ON_SERVER,
         env=ours | {"VARIABLES": json.dumps({**variables, **ours})},
@@ -410,26 +413,26 @@ def _wait(process: subprocess.Popen[bytes]) -> None:
 
 
 def _watch_units(process: subprocess.Popen[bytes]) -> None:
-    """Wait for a process. If a unit ends meanwhile, print its log, and raise `click.ClickException`."""
+    """Wait for a process. If a unit stops in the meantime, print its log and raise `click.ClickException`."""
     while process.poll() is None:
         time.sleep(1)
         for unit in _UNITS:
             state = _run("systemctl", "show", "--property=ActiveState,NRestarts", unit)
             if set(state.split()) != {"ActiveState=active", "NRestarts=0"}:
                 click.echo(_run("journalctl", "--output=cat", "--lines=15", f"--unit={unit}"))
-                raise click.ClickException(f"{unit} has ended, and its log is above. Correct that, and install again")
+                raise click.ClickException(f"{unit} stopped (see its log above). Fix the problem, and install again")
     _wait(process)
 
 
 async def _back_up(otherwise: str) -> None:
-    """Wait until the backups reach the present moment, and print it. Raises `click.ClickException`."""
-    moment_s, why = int(time.time()) + 1, "`journalctl -u kvstore-backup` says why"
+    """Wait until the backups cover the current time, and print that time. Raises `click.ClickException`."""
+    moment_s, why = int(time.time()) + 1, "see `journalctl -u kvstore-backup`"
     try:
         async with kvstore.connect(_STORE.url(ADMIN)) as store:
             while (waited_s := time.time() - moment_s) < _BACKUP_WITHIN_S:
                 age_s = (await store.report()).statistics.get("backup_follower_age_seconds", waited_s)
                 if age_s < waited_s and not (await read_backup(store))[0].has_failed:
-                    click.echo(time.strftime("The backups have all changes up to %FT%TZ.", time.gmtime(moment_s)))
+                    click.echo(time.strftime("The backups include all changes up to %FT%TZ.", time.gmtime(moment_s)))
                     return
                 await asyncio.sleep(1)
     except kvstore.KvError as error:
@@ -438,10 +441,10 @@ async def _back_up(otherwise: str) -> None:
 
 
 def _give(user: str, path: Path) -> None:
-    """Make a user the owner of a file or a tree. Raises OSError if that contains a link or a special file."""
+    """Make `user` the owner of a file or directory tree. Raises OSError if it contains a link or special file."""
     account = pwd.getpwnam(user)
     if path.stat().st_uid != account.pw_uid:
-        for one in chain(path.rglob("*"), [path]):  # the top comes last, so that a killed run is repeated
+        for one in chain(path.rglob("*"), [path]):  # the root goes last, so that an interrupted run is redone
             handle = open_inside(path.parent, one.relative_to(path.parent))
             try:
                 os.fchown(handle, account.pw_uid, account.pw_gid)
@@ -455,10 +458,10 @@ def _remove(directory: Path) -> None:
 
 
 def _run(*command: str | Path) -> str:
-    """Return the output of a command, which prints its own errors. Raises `click.ClickException`."""
-    done = subprocess.run(command, stdout=subprocess.PIPE, text=True)  # noqa: S603  # our own commands
+    """Run a command and return its stdout, passing stderr through. Raises `click.ClickException`."""
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True)  # noqa: S603  # trusted commands
     if done.returncode:
-        raise click.ClickException(f"`{' '.join(map(str, command))}` has failed")
+        raise click.ClickException(f"`{' '.join(map(str, command))}` failed")
     return done.stdout
 
 

@@ -1,4 +1,4 @@
-"""Chooses how many processes of the pages and of the order service run on one machine."""
+"""Chooses how many storefront and order service processes to run on a machine."""
 
 from __future__ import annotations
 
@@ -11,23 +11,25 @@ from typing import Final
 import kvstore
 from services.shared.serving.serve import WORKERS_MAX
 
-# The pages need about half of the CPU time of a visit, and the order service up to a third of that of a purchase.
+# The storefront accounts for about half of a visit's CPU time, and the order service for up to a third of a purchase's.
 _CORES_PER_PROCESS: Final = {"pages": 2, "orders": 3}
-# A core counts only if it has this much memory, because each process has its own caches or search index.
+# Count a core only if it comes with this much memory, because each process has its own caches or search index.
 _BYTES_PER_CORE: Final = 2**30
-# The limits of a container, and those of all its services.
+# The cgroups that limit a container, and its systemd services.
 _CGROUPS: Final = (Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/system.slice"))
 _LIMITS: Final = ("cpu.max", "cpuset.cpus.effective", "memory.max")
 
 
 def process_count(service: str, settings: Mapping[str, str]) -> int:
-    """Return the setting PAGES_PROCESSES or ORDERS_PROCESSES, or else the number that suits this machine. Raises
-    `kvstore.StartupError` if the setting is not valid."""
+    """Return PAGES_PROCESSES or ORDERS_PROCESSES, defaulting to a number that suits this machine.
+
+    Raises `kvstore.StartupError` if the setting is invalid.
+    """
     name = f"{service.upper()}_PROCESSES"
     if name not in settings:
         return max(1, min(round(_usable_cores() / _CORES_PER_PROCESS[service]), WORKERS_MAX))
     if settings[name] not in map(str, range(1, WORKERS_MAX + 1)):
-        raise kvstore.StartupError(f"{name} must be a number from 1 to {WORKERS_MAX}: correct it, or remove it")
+        raise kvstore.StartupError(f"{name} must be a number from 1 to {WORKERS_MAX}, or be left unset")
     return int(settings[name])
 
 

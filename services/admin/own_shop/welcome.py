@@ -1,5 +1,4 @@
-"""The process of `make shop` that talks to the owner. It gives each program its access key, makes the first admin's
-account, and says when the shop is ready."""
+"""The foreground process of `make shop`: provisions access keys, creates the first admin, and reports readiness."""
 
 from __future__ import annotations
 
@@ -24,13 +23,16 @@ from services.shared.language import shop_language
 from services.shared.local_shop import MAIN_STORE, LocalStore
 from services.shared.private_files import ADMIN, create_private_file
 
-_READY_WITHIN_S: Final = 300.0  # enough to read some 100,000 products on a busy machine
+_READY_WITHIN_S: Final = 300.0  # enough to load about 100,000 products on a busy machine
 _POLL_S: Final = 0.1
 
 
 async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, *service_urls: str) -> None:
-    """Prepare the shop, and print where it is. With an `email`, make this admin, who also gets the emails to the
-    owner, and write the file `first_admin`, if one is named."""
+    """Set up the shop, and print its URL.
+
+    If `email` is given, create an admin account that also receives the owner's emails, and then the marker file
+    `first_admin`, unless that is empty.
+    """
     store = LocalStore(MAIN_STORE.directory, endpoints)
     await _until(
         "the store", partial(provision_access_keys, store.url(ADMIN), (*DEFAULT_PROGRAMS, SHOP_BACKUP), store.access)
@@ -46,20 +48,20 @@ async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, 
 
         password = secrets.token_urlsafe(12)
         async with kvstore.connect(store.url("users")) as client:
-            # The account may exist: an earlier start may have ended before it showed the password.
+            # The account may already exist if an earlier run exited before printing the password.
             admin = await create_staff(client, email, password, "Owner", 0, Role.ADMIN, replace=True)
         async with kvstore.connect(store.url("orders")) as client:
             owner = StoredOwner(email, shop_language(), grant=Grant(admin.id, now_ms()))
             await client.txn(success=[await owner_write(client, owner)])
         print(f"\nSign in as {email} with the password {password}")
-        print("It is shown only this once. You can change it under Account.", flush=True)
+        print("It will not be shown again. You can change it under Account.", flush=True)
         if first_admin:
             create_private_file(Path(first_admin)).close()
-    print(f"\nYour shop runs. Its back office is at {os.environ.get('SHOP_URL') or pages_url}/staff", flush=True)
+    print(f"\nYour shop is running. Its back office is at {os.environ.get('SHOP_URL') or pages_url}/staff", flush=True)
 
 
 async def _until(what: str, attempt: Callable[[], Awaitable[object]]) -> None:
-    """Call `attempt` until it does not raise. After `_READY_WITHIN_S`, end the process with the last reason."""
+    """Retry `attempt` until it succeeds. Exit with its last error after `_READY_TIMEOUT_S`."""
     until_s = time.monotonic() + _READY_WITHIN_S
     while True:
         try:
@@ -73,5 +75,5 @@ async def _until(what: str, attempt: Callable[[], Awaitable[object]]) -> None:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C is the usual end, and needs no traceback
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # exit on Ctrl-C without a traceback
     asyncio.run(welcome(*sys.argv[1:]))

@@ -1,1 +1,1 @@
-"""The response bodies and limits of products, product lists and imports. Begin with `products.py`."""
+"""Response bodies and limits for products, product lists and imports. Start with `products.py`."""

@@ -1,4 +1,4 @@
-"""What EU law requires of a catalogue: manufacturers, confirmed prior prices, and a list of what is still missing."""
+"""Catalogue data required by EU law: manufacturers, confirmed prior prices, and a summary of what is missing."""
 
 from __future__ import annotations
 
@@ -15,14 +15,13 @@ class Business(Struct, frozen=True):
 
 
 class Manufacturer(Business, frozen=True):
-    """The manufacturer of a brand. One outside the EU has a `responsible_person` inside it."""
+    """A brand's manufacturer. Manufacturers outside the EU need a `responsible_person` within it."""
 
     responsible_person: Business | None = None
 
 
 class BrandBody(Struct, frozen=True):
-    """A brand, and the number of its products that are for sale and need shipping. The empty brand stands for the
-    products that have none."""
+    """A brand, with the number of its shippable products for sale. An empty `brand` covers unbranded products."""
 
     brand: str
     products: int
@@ -30,7 +29,7 @@ class BrandBody(Struct, frozen=True):
 
 
 class UnconfirmedPrice(Struct, frozen=True):
-    """A reduced variant whose `prior_price` is crossed out once staff have confirmed it."""
+    """A discounted variant, whose `prior_price` is shown struck through once staff confirm it."""
 
     product_id: int
     name: str
@@ -40,7 +39,7 @@ class UnconfirmedPrice(Struct, frozen=True):
 
 
 class UnconfirmedPrices(Struct, frozen=True):
-    """The first unconfirmed prices, of `products` products in all, as of the store's `revision`."""
+    """The first unconfirmed prices as of `revision`. `products` is the total number of products affected."""
 
     data: list[UnconfirmedPrice]
     products: int
@@ -55,8 +54,11 @@ class ConfirmedPrices(Struct, frozen=True):
 
 
 class EuDuties(Struct, frozen=True):
-    """What a shop in the EU still lacks. The numbers count products for sale, and are null while the search index of
-    the responding process is being filled. Consumers must not be shown net prices."""
+    """The EU requirements that the shop has yet to meet.
+
+    The counts cover products for sale, and are null while the responding process is building its search index.
+    `has_net_prices` is a violation because consumers must be shown prices including tax.
+    """
 
     without_manufacturer: int | None
     with_unconfirmed_price: int | None

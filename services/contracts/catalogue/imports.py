@@ -1,4 +1,4 @@
-"""The responses about an import of products, and its limits."""
+"""Response bodies and limits for product imports."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from msgspec import Struct
 from services.contracts.catalogue.obstacles import Survey
 from services.shared.store.ids import Timestamp
 
-FILE_BYTES_MAX: Final = 64 * 2**20  # of an upload: about 100,000 rows of a usual export
-VALUE_CHARS_MAX: Final = 200  # enough to find the cell
+FILE_BYTES_MAX: Final = 64 * 2**20  # per upload: about 100,000 rows of a typical export
+VALUE_CHARS_MAX: Final = 200  # enough to identify the cell
 
 RemarkCode = Literal[
     "grouped_product",
@@ -43,7 +43,7 @@ RemarkCode = Literal[
     "sale_kept",
     "currency_kept",
     "summary_kept",
-    "no_tax_rate",  # only in reports of 1.0.0
+    "no_tax_rate",  # only in reports from 1.0.0
     "stock_kept",
     "count_too_low",
     "no_stock",
@@ -66,7 +66,7 @@ RemarkCode = Literal[
     "picture_missing",
     "picture_invalid",
 ]
-# The pages translate these sentences.
+# The storefront translates these messages.
 REASONS: Final[dict[RemarkCode, str]] = {
     "grouped_product": "Grouped products are not supported. Their items are imported individually.",
     "external_product": "External products are not supported.",
@@ -122,8 +122,10 @@ REASONS: Final[dict[RemarkCode, str]] = {
 
 
 class Remark(Struct, frozen=True):
-    """A refusal of a row, or a warning about a row that was imported. `row` is the number that a spreadsheet shows: the
-    header is row 1. `value` is what the remark is about, such as the cell."""
+    """The reason why a row was rejected, or a warning about an imported row.
+
+    `row` is numbered as in a spreadsheet, with the header as row 1. `value` is the cell or other value concerned.
+    """
 
     row: int
     code: RemarkCode
@@ -132,12 +134,12 @@ class Remark(Struct, frozen=True):
 
     @classmethod
     def of(cls, row: int, code: RemarkCode, value: str, *, is_refusal: bool) -> Remark:
-        """Return a remark whose value is short, and safe to print."""
+        """Create a remark, truncating `value` and making it safe to print."""
         return cls(row, code, _shown(value), is_refusal)
 
 
 class FieldChange(Struct, frozen=True):
-    """A field that an import changes. `product` is the name before. `sku` is empty for a field of the product."""
+    """A field changed by an import. `product` is the previous product name. `sku` is empty for product-level fields."""
 
     row: int
     product: str
@@ -148,7 +150,7 @@ class FieldChange(Struct, frozen=True):
 
     @classmethod
     def of(cls, row: int, product: str, sku: str, field: str, old: str, new: str) -> FieldChange:
-        """Return a change whose texts are short, and safe to print. Long ones begin just before they differ."""
+        """Create a change with truncated, printable values. Long values start just before their first difference."""
         same = sum(takewhile(bool, map(str.__eq__, old, new))) - VALUE_CHARS_MAX // 4
         if same > 0 and max(len(old), len(new)) > VALUE_CHARS_MAX:
             old, new = f"…{old[same:]}", f"…{new[same:]}"
@@ -161,8 +163,11 @@ def _shown(value: str) -> str:
 
 
 class Counts(Struct):
-    """The progress of an import. The file has `rows` below its header, and `rows_done` of them are imported or refused.
-    `created`, `updated` and `unchanged` count products."""
+    """The progress of an import.
+
+    `rows` excludes the header, and `rows_done` includes rejected rows. `created`, `updated` and `unchanged` count
+    products.
+    """
 
     rows: int = 0
     rows_done: int = 0
@@ -174,8 +179,11 @@ class Counts(Struct):
 
 
 class ImportState(StrEnum):
-    """An import is `stopped` by staff, by the end of the session that started it, or by a long outage. It has `failed`
-    if the file cannot be read. Then it has changed nothing."""
+    """The state of an import.
+
+    `stopped` means that staff stopped it, its session ended, or there was a long outage. `failed` means that the file
+    could not be read, and nothing was changed.
+    """
 
     RUNNING = "running"
     DONE = "done"
@@ -184,9 +192,13 @@ class ImportState(StrEnum):
 
 
 class ImportBody(Struct, frozen=True):
-    """An import of products. `failure` says why the file cannot be read. `remarks` has the first remarks of each
-    code. `more_remarks` counts the others, by code. `changes` has the first fields that change in products that the
-    shop had already, and `changed_fields` counts all of them. `survey` is about the variants of the file."""
+    """A product import.
+
+    - `failure`: why the file could not be read.
+    - `remarks`: the first remarks of each code. `more_remarks` counts the rest by code.
+    - `changes`: the first changes to existing products. `changed_fields` counts all of them.
+    - `survey`: how many of the file's variants can be bought.
+    """
 
     id: int
     state: ImportState

@@ -1,4 +1,4 @@
-"""The reasons why variants cannot be bought. An import reports them for its file, and Setup for the whole shop."""
+"""Reasons why variants cannot be bought, reported per file by imports and for the whole shop by the Setup page."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ObstacleCode = Literal[
 ]
 OF_SHIPPING: Final = frozenset({"no_shipping_currency", "too_heavy", "below_least_price"})
 OF_TAX: Final = frozenset({"no_tax_rate", "standard_rate"})
-# The pages translate these sentences.
+# The storefront translates these messages.
 OBSTACLES: Final[dict[ObstacleCode, str]] = {
     "not_for_sale": "These are drafts, archived or unpriced. To sell one, tick “For sale” on its product page.",
     "sold_out": "These are sold out. Export your products, fill in the stock and reimport the file.",
@@ -34,9 +34,11 @@ OBSTACLES: Final[dict[ObstacleCode, str]] = {
 
 
 class Obstacle(Struct):
-    """A reason that applies to some `variants`, such as the one with `sku`. `value` is their tax class or their
-    currency, and `country` is where the tables lack something. Both may be empty. `skus` lists the first 50 that are
-    `untaxed`."""
+    """A problem that affects a number of `variants`, of which `sku` is an example.
+
+    `value` is their tax class or currency, and `country` the destination that lacks a rate. Either may be empty. For
+    `untaxed`, `skus` lists the first 50 variants.
+    """
 
     code: ObstacleCode
     value: str
@@ -47,9 +49,11 @@ class Obstacle(Struct):
 
 
 class Survey(Struct):
-    """Of some `variants`, a customer in the shop's own country can order one unit of those that are `buyable`. A
-    variant may have several obstacles. With `standard_rate`, `untaxed`, or `no_tax_rate` of another country, it is
-    buyable. With `is_sample`, the shop has more variants, which were not checked."""
+    """How many of the checked `variants` are `buyable`, meaning that a domestic customer can order one unit.
+
+    A variant may have several obstacles. It remains buyable with `standard_rate`, `untaxed`, or `no_tax_rate` for a
+    foreign country. `is_sample` is true if only some of the shop's variants were checked.
+    """
 
     variants: int = 0
     buyable: int = 0

@@ -1,4 +1,4 @@
-"""The response to a search for products."""
+"""Response bodies for product search."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ SEARCH_CHARS_MAX: Final = 100  # the longest SKU
 
 
 class Sort(StrEnum):
-    """The order of a list. `price` is by the lowest price of each product, and `-price` is the reverse. Without words
-    to look for, `relevance` is the same as `name`."""
+    """The sort order. `price` and `-price` use each product's lowest price.
+
+    Without search terms, `relevance` is equivalent to `name`.
+    """
 
     RELEVANCE = "relevance"
     NAME = "name"
@@ -22,10 +24,14 @@ class Sort(StrEnum):
 
 
 class ProductSummary(Struct, frozen=True):
-    """A product in a list, once for all its variants. `sku`, `price` and `former_price` (0 if there is none) are those
-    of the cheapest variant. `variants` is their number. `available` is the sum of their units that can be sold, or
-    null if the stock of one is not counted. `picture` is the hash of the first image, or empty. `net_quantity` and
-    `prior_price` are those of the cheapest variant too. `is_similar` marks a product that is not an exact match."""
+    """A product in a list, summarising all its variants.
+
+    - `sku`, `price`, `former_price` (0 if none), `prior_price`, `net_quantity`: taken from the cheapest variant.
+    - `variants`: the number of variants.
+    - `available`: their total sellable units, or null if any variant's stock is not tracked.
+    - `picture`: the hash of the first image, or empty.
+    - `is_similar`: true if the product is not an exact match.
+    """
 
     id: int
     handle: str
@@ -45,14 +51,14 @@ class ProductSummary(Struct, frozen=True):
 
 
 class SitemapPart(Struct, frozen=True):
-    """The handles of the products for sale in one part of the catalogue. `parts` is the number of all parts."""
+    """The handles of the products for sale in one part of the sitemap. `parts` is the total number of parts."""
 
     handles: list[str]
     parts: int
 
 
 class CategoryCount(Struct, frozen=True):
-    """A category, and how many products the search finds in it and below it. `depth` is 0 at the top of the tree."""
+    """A category, with the number of matches in it and its descendants. `depth` is 0 for top-level categories."""
 
     id: int
     name: str
@@ -61,11 +67,14 @@ class CategoryCount(Struct, frozen=True):
 
 
 class ProductList(Struct, frozen=True):
-    """One page of products. If `has_more` is true, `next_cursor` leads to the next page. `count` is the number of
-    products on all pages; it is null with `in_stock`, and in a partial list. `categories` is a menu in the order of
-    the tree: the top categories, and those directly below the chosen category and below its ancestors. It leaves out
-    other categories in which the search finds nothing. `is_approximate` is true if no product has the words as they
-    were typed, and these products have similar words. `similar_count` is the part of `count` with `is_similar`."""
+    """One page of products. If `has_more` is true, `next_cursor` fetches the next page.
+
+    - `count`: the total across all pages. Null when filtering by `in_stock`, and for partial results.
+    - `categories`: a menu in tree order, containing the top-level categories and the children of the selected category
+      and its ancestors. Other categories without matches are omitted.
+    - `is_approximate`: true if nothing matches the search terms exactly, so the results match similar words.
+    - `similar_count`: how many of the `count` products have `is_similar` set.
+    """
 
     data: list[ProductSummary]
     has_more: bool
