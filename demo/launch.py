@@ -17,7 +17,7 @@ import click
 
 import kvstore
 from demo.sandbox import PROVIDERS
-from services.admin.own_shop.folder import ON_SERVER
+from services.admin.own_shop.folder import SERVER_DIR
 from services.admin.supervisor import LOGS, process_environment
 from services.shared.local_shop import MAIN_STORE, SEPARATE_USERS_STORE
 from services.shared.private_files import ADMIN, access_key, make_private_directory, private_opener, replace_file
@@ -54,8 +54,8 @@ def launch(stores: int, if_two_stores: bool, command: tuple[str, ...]) -> None:
 
 def claim_data_directory(stores: int) -> None:
     """Record the number of stores in ./data. Exit with an explanation if the demo would conflict with another shop."""
-    if ON_SERVER.exists():
-        sys.exit(f"The demo needs the ports of the shop in {ON_SERVER}, which are public. Run it on another machine.")
+    if SERVER_DIR.exists():
+        sys.exit(f"The demo needs the ports of the shop in {SERVER_DIR}, which are public. Run it on another machine.")
     backup_name = next(name for number in count(1) if not os.path.lexists(name := f"data.old{number}"))
     advice = f"move it aside with `mv data {backup_name}`"
     make_private_directory(MAIN_STORE.directory)

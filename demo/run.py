@@ -20,7 +20,7 @@ def run(stores: int) -> None:
     claim_data_directory(stores)  # before writing logs into it
     click.echo("Starting the demo. Data is in ./data and logs are in ./data/logs. Press Ctrl-C to stop.")
     processes = parse_procfile(Path("Procfile").read_text()).processes
-    if code := supervise(processes, os.environ | {"STORES": str(stores)}, shown="demo"):
+    if code := supervise(processes, os.environ | {"STORES": str(stores)}, foreground="demo"):
         sys.exit(code)
     command = "make run" if stores == 1 else f"make run STORES={stores}"
     click.echo(f"\nStopped. `{command}` continues with the same data. `rm -r data` deletes it.")

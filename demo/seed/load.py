@@ -28,7 +28,7 @@ from demo.seed.drawings import Motif, draw, motif_for
 from demo.seed.people import SeedUser, generate_user
 from demo.seed.products import SeedProduct, generate_product
 from services.contracts import events
-from services.contracts.addresses import checked_address
+from services.contracts.addresses import validate_address
 from services.contracts.shop import TextName
 from services.orders.api.invoices import InvoicingInput, validate_invoicing
 from services.orders.api.prices_and_coupons import CouponInput, PriceTablesInput, validate_coupon, validate_tables
@@ -238,7 +238,7 @@ async def load_users(
             operations += await account_puts(store, account, index_key)
             operations += await audit.puts(Action.REGISTERED, OPERATOR, account.id)
             for address_input in customer.addresses:
-                address = new_address(address_ids.next(), checked_address(address_input), now)
+                address = new_address(address_ids.next(), validate_address(address_input), now)
                 value = await personal_data(store, Service.USERS).encode(address, account.id)
                 operations.append(kvstore.Put(address_key(account.id, address.id), value))
                 operations.append(EVENTS.append(of_address(events.ADDRESS_ADDED, account.id, address.id)))

@@ -13,11 +13,11 @@ from typing import Final
 
 import kvstore
 from kvstore import unstable
-from services.admin.rights import NOT_IN_EVERY_SHOP, RIGHTS, Prefixes, Rights
+from services.admin.rights import OPTIONAL_PROGRAMS, PERMISSIONS, Permissions, Prefixes
 from services.shared.private_files import access_key
 from services.shared.store.audit_log import RETENTION_S
 
-DEFAULT_PROGRAMS: Final = tuple(name for name in RIGHTS if name not in NOT_IN_EVERY_SHOP)
+DEFAULT_PROGRAMS: Final = tuple(name for name in PERMISSIONS if name not in OPTIONAL_PROGRAMS)
 
 
 async def provision_access_keys(
@@ -41,7 +41,7 @@ async def provision_access_keys(
         for name in programs or DEFAULT_PROGRAMS:
             key, secret = existing_keys.get(name), access_key(secrets_dir, name) if secrets_dir is not None else ""
             if key is None:
-                await store.access_add(name, secret=secret, certificate=not secret, **RIGHTS[name].as_arguments())
+                await store.access_add(name, secret=secret, certificate=not secret, **PERMISSIONS[name].as_arguments())
                 credential = (
                     f"its secret is in {secrets_dir / name}" if secrets_dir else "authenticates by certificate name"
                 )
@@ -59,8 +59,8 @@ async def provision_access_keys(
 
 async def _update_permissions(store: kvstore.Client, key: unstable.AccessKey, *, drop_old: bool) -> str:
     """Grant an access key its required permissions, and return a summary of the changes."""
-    required = RIGHTS[key.name]
-    current = Rights({b""}, {b""}) if key.admin else Rights(frozenset(key.read), frozenset(key.write))
+    required = PERMISSIONS[key.name]
+    current = Permissions({b""}, {b""}) if key.admin else Permissions(frozenset(key.read), frozenset(key.write))
     missing, unneeded = _describe_difference(required, current), _describe_difference(current, required)
     # Protect the audit log even without `drop_old`, because no version needs to modify it.
     is_log_unprotected = not required.append <= set(key.append) or (
@@ -69,7 +69,7 @@ async def _update_permissions(store: kvstore.Client, key: unstable.AccessKey, *,
     if drop_old and unneeded:
         await store.access_change(key.name, admin=False, **required.as_arguments())
     elif missing or (is_log_unprotected and not key.admin):
-        combined = Rights(
+        combined = Permissions(
             current.read | required.read, current.write | required.write, required.append | set(key.append)
         )
         await store.access_change(key.name, **combined.as_arguments())
@@ -81,7 +81,7 @@ async def _update_permissions(store: kvstore.Client, key: unstable.AccessKey, *,
     return "; ".join(changes) or "is up to date"
 
 
-def _describe_difference(permissions: Rights, baseline: Rights) -> str:
+def _describe_difference(permissions: Permissions, baseline: Permissions) -> str:
     """Describe the permissions that `baseline` does not cover, e.g. "read a/ and write b/"."""
 
     def describe(verb: str, prefixes: Prefixes, allowed: Iterable[bytes]) -> str:

@@ -156,12 +156,12 @@ def access(
     After the upgrade, run it with --drop-old.
     """
     from services.admin.access_keys import provision_access_keys
-    from services.admin.rights import PROGRAMS, RIGHTS
+    from services.admin.rights import PERMISSIONS, PROGRAMS
 
     programs += PROGRAMS[Service(service)] if service else ()
-    unknown = sorted(set(programs) - set(RIGHTS))
+    unknown = sorted(set(programs) - set(PERMISSIONS))
     if unknown:
-        raise click.UsageError(f"unknown program {unknown[0]}; choose from {', '.join(RIGHTS)}")
+        raise click.UsageError(f"unknown program {unknown[0]}; choose from {', '.join(PERMISSIONS)}")
     if service is not None:
         programs = tuple(dict.fromkeys((*PROGRAMS[Service(service)], *programs)))
     for line in uvloop.run(provision_access_keys(endpoints, programs, directory, drop_old=drop_old)):

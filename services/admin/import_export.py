@@ -28,7 +28,7 @@ from services.shared.events.sending import Networks
 from services.shared.private_files import make_private_directory, private_opener
 from services.shared.store.ids import now_ms
 
-_ROWS_PER_LINE: Final = 5000  # when the output is not a terminal
+_ROWS_PER_PROGRESS_LINE: Final = 5000  # when the output is not a terminal
 
 
 async def run_import(
@@ -46,38 +46,43 @@ async def run_import(
 
     Raises `KvError`, `Problem` or `OSError` on failure, and `ValueError` for an unknown currency.
     """
-    report, began_ms, console = Report(), now_ms(), Console(stderr=True)
+    report, started_ms, console = Report(), now_ms(), Console(stderr=True)
     columns = (TextColumn("rows"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     async with kvstore.connect(endpoints) as store, image_sources(images, image_networks) as sources:
         await MIGRATIONS.check(store)
-        currency = currency.upper() or await _usual_currency(store)
+        currency = currency.upper() or await _default_currency(store)
         if currency not in MINOR_DIGITS:
             raise ValueError(f"Unknown currency {currency}. Use a three-letter code, such as EUR")
         print(f"Reading {path} …", file=sys.stderr)
         with path.open("rb") as content:
-            file = await open_file(content, currency, began_ms, encoding)
-        kind = "Shopify" if file.header.is_shopify else "WooCommerce"
-        print(f"{path}: {file.rows} rows in {kind} format, {file.encoding}, prices in {currency}", file=sys.stderr)
-        importer = Importer(store, sources, None, began_ms, is_dry_run=is_dry_run)
+            file = await open_file(content, currency, started_ms, encoding)
+        format_name = "Shopify" if file.header.is_shopify else "WooCommerce"
+        print(
+            f"{path}: {file.rows} rows in {format_name} format, {file.encoding}, prices in {currency}", file=sys.stderr
+        )
+        importer = Importer(store, sources, None, started_ms, is_dry_run=is_dry_run)
         bar = Progress(*columns, console=console, transient=True, redirect_stdout=sys.stdout.isatty())
         try:
             with closing(file), bar:
-                shown = bar.add_task("", total=file.rows)
+                task_id = bar.add_task("", total=file.rows)
                 async with aclosing(importer.batches(file)) as batches:
                     async for batch in batches:
-                        before, report = report.counts.rows_done, report.with_batch(batch)
+                        done_before, report = report.counts.rows_done, report.with_batch(batch)
                         done = report.counts.rows_done
-                        _print(batch.remarks if as_json else _worth_a_line(batch.remarks, report), as_json)
+                        _print_remarks(batch.remarks if as_json else _remarks_to_print(batch.remarks, report), as_json)
                         _print_changes(batch.changes if is_dry_run else (), as_json)
-                        bar.update(shown, completed=done)
-                        if not console.is_terminal and done // _ROWS_PER_LINE > before // _ROWS_PER_LINE:
+                        bar.update(task_id, completed=done)
+                        if (
+                            not console.is_terminal
+                            and done // _ROWS_PER_PROGRESS_LINE > done_before // _ROWS_PER_PROGRESS_LINE
+                        ):
                             print(f"Processed {done} of {file.rows} rows", file=sys.stderr)
         finally:  # even after Ctrl-C or a store outage
-            _tell(report, is_dry_run, as_json)
+            _print_summary(report, is_dry_run, as_json)
     return report.counts
 
 
-async def _usual_currency(store: kvstore.Client) -> str:
+async def _default_currency(store: kvstore.Client) -> str:
     """Return the shop's shipping currency, falling back to its oldest product's currency and then to EUR."""
     tables = await store.get(TABLES_KEY)
     for rate in decode_tables(tables.value).shipping_rates if tables is not None else ():
@@ -86,43 +91,47 @@ async def _usual_currency(store: kvstore.Client) -> str:
     return decode_product(oldest[0].value).currency if oldest else "EUR"
 
 
-def _worth_a_line(remarks: Sequence[Remark], report: Report) -> list[Remark]:
+def _remarks_to_print(remarks: Sequence[Remark], report: Report) -> list[Remark]:
     """Return all rejections, but only the first few warnings of each code."""
-    first = set(report.remarks)
-    return [one for one in remarks if one.is_refusal or one in first]
+    reported = set(report.remarks)
+    return [remark for remark in remarks if remark.is_refusal or remark in reported]
 
 
-def _print(remarks: Sequence[Remark], as_json: bool) -> None:
-    for one in remarks:
-        said = f"row {one.row}: {'refused' if one.is_refusal else 'warning'}: {REASONS[one.code]}"
-        line = f"{said} {one.value}".rstrip() + f" [{one.code}]"
-        print(msgspec.json.encode(one).decode() if as_json else line, flush=True)
+def _print_remarks(remarks: Sequence[Remark], as_json: bool) -> None:
+    for remark in remarks:
+        message = f"row {remark.row}: {'refused' if remark.is_refusal else 'warning'}: {REASONS[remark.code]}"
+        line = f"{message} {remark.value}".rstrip() + f" [{remark.code}]"
+        print(msgspec.json.encode(remark).decode() if as_json else line, flush=True)
 
 
 def _print_changes(changes: Sequence[FieldChange], as_json: bool) -> None:
-    for one in changes:
-        line = f"row {one.row}: change: {one.sku or one.product}: {one.field}: {one.old!r} → {one.new!r}"
-        print(msgspec.json.encode(one).decode() if as_json else line, flush=True)
+    for change in changes:
+        line = (
+            f"row {change.row}: change: {change.sku or change.product}: {change.field}: {change.old!r} → {change.new!r}"
+        )
+        print(msgspec.json.encode(change).decode() if as_json else line, flush=True)
 
 
-def _tell(report: Report, is_dry_run: bool, as_json: bool) -> None:
+def _print_summary(report: Report, is_dry_run: bool, as_json: bool) -> None:
     counts, survey = report.counts, report.survey
     if as_json:
         print(msgspec.json.encode(asdict(counts) | {"survey": survey}).decode(), flush=True)
         return
-    warned = {one.code for one in report.remarks if not one.is_refusal}
-    for code in sorted(warned.intersection(report.more_remarks)):
+    warning_codes = {remark.code for remark in report.remarks if not remark.is_refusal}
+    for code in sorted(warning_codes.intersection(report.more_remarks)):
         print(f"… and {report.more_remarks[code]} more warnings [{code}]. Use --json to see them all")
-    good = counts.rows_done - counts.rows_refused
+    imported = counts.rows_done - counts.rows_refused
     print(
-        f"{good} of {counts.rows} rows {'would be' if is_dry_run else 'are'} imported. "
+        f"{imported} of {counts.rows} rows {'would be' if is_dry_run else 'are'} imported. "
         f"Rejected: {counts.rows_refused}. Warnings: {counts.warnings}.\n"
         f"Products: {counts.created} new, {counts.updated} changed, {counts.unchanged} unchanged.\n"
         f"Variants available to buy: {survey.buyable} of {survey.variants}."
     )
-    for one in survey.obstacles:
-        where = ", ".join(filter(None, (one.value, one.country, f"such as {', '.join(one.skus) or one.sku}")))
-        print(f"Variants: {one.variants} ({where}). {OBSTACLES[one.code]} [{one.code}]")
+    for obstacle in survey.obstacles:
+        details = ", ".join(
+            filter(None, (obstacle.value, obstacle.country, f"such as {', '.join(obstacle.skus) or obstacle.sku}"))
+        )
+        print(f"Variants: {obstacle.variants} ({details}). {OBSTACLES[obstacle.code]} [{obstacle.code}]")
     if is_dry_run:
         print("This was a dry run. Nothing was changed, and no images were downloaded.")
     elif counts.rows_done < counts.rows:
@@ -134,9 +143,9 @@ async def run_export(endpoints: str, path: Path, images: Path | None) -> None:
 
     The file is renamed into place only once the export is complete. Raises `KvError` or `OSError`.
     """
-    unfinished, hashes = path.with_name(f"{path.name}.part"), set[str]()
+    temp_path, hashes = path.with_name(f"{path.name}.part"), set[str]()
 
-    def name_image(image_hash: str) -> str:
+    def register_image(image_hash: str) -> str:
         hashes.add(image_hash)
         return file_name(image_hash, "large")
 
@@ -144,18 +153,18 @@ async def run_export(endpoints: str, path: Path, images: Path | None) -> None:
         make_private_directory(images)
     async with kvstore.connect(endpoints) as store:
         await MIGRATIONS.check(store)
-        with _new(unfinished) as file:
-            async for part in export(store, name_image):
-                file.write(part)
-        for one, size in ((one, size) for one in hashes for size in SIDES):
+        with _open_private(temp_path) as file:
+            async for chunk in export(store, register_image):
+                file.write(chunk)
+        for digest, size in ((digest, size) for digest in hashes for size in SIDES):
             # Staff may have removed the image in the meantime.
-            if images is not None and (record := await store.get(image_file_key(one, size))):
-                with _new(images / file_name(one, size)) as file:
+            if images is not None and (record := await store.get(image_file_key(digest, size))):
+                with _open_private(images / file_name(digest, size)) as file:
                     file.write(record.value)
-    unfinished.replace(path)
+    temp_path.replace(path)
     print(f"Exported the catalogue to {path}." + (f" Its {len(hashes)} images are in {images}." if images else ""))
 
 
-def _new(path: Path) -> BinaryIO:
+def _open_private(path: Path) -> BinaryIO:
     """Open a file for writing with owner-only permissions, because exports include drafts and stock levels."""
     return open(path, "wb", opener=private_opener)

@@ -36,29 +36,31 @@ _REFUNDS: Final = b"orders/refund/"
 async def run_reconciliation(endpoints: str, users_endpoints: str, *, apply: bool) -> None:
     """Print the corrections, and apply them if `apply` is true. Raises `click.ClickException` or `KvError`."""
     async with (
-        connect_service(endpoints, Service.ORDERS, is_command=True) as of_orders,
-        kvstore.connect(users_endpoints or endpoints) as of_users,
+        connect_service(endpoints, Service.ORDERS, is_command=True) as orders_store,
+        kvstore.connect(users_endpoints or endpoints) as users_store,
     ):
-        for store, service, option in ((of_orders, Service.ORDERS, ""), (of_users, Service.USERS, "users-")):
+        for store, service, option in ((orders_store, Service.ORDERS, ""), (users_store, Service.USERS, "users-")):
             if not (await store.range(prefix=service.prefix, limit=1, keys_only=True)).records:
                 raise click.ClickException(f"--{option}endpoints does not point to the {service} service's store")
-        await ORDER_MIGRATIONS.check(of_orders)
-        await USER_MIGRATIONS.check(of_users)
-        async for line in reconcile_credit(of_orders, of_users, apply=apply):
+        await ORDER_MIGRATIONS.check(orders_store)
+        await USER_MIGRATIONS.check(users_store)
+        async for line in reconcile_credit(orders_store, users_store, apply=apply):
             click.echo(line)
     click.echo("Store credit is reconciled and unlocked." if apply else "Nothing was changed: add --apply.")
 
 
-async def reconcile_credit(of_orders: kvstore.Client, of_users: kvstore.Client, *, apply: bool) -> AsyncIterator[str]:
+async def reconcile_credit(
+    orders_store: kvstore.Client, users_store: kvstore.Client, *, apply: bool
+) -> AsyncIterator[str]:
     """Yield a description of each balance correction. Raises `KvError`.
 
     With `apply`, also correct and unlock the ledger. If that is interrupted, it stays locked until the next run.
     """
-    ledger, orders = CreditLedger(of_users, now_ms), OrderStore(of_orders)
+    ledger, orders = CreditLedger(users_store, now_ms), OrderStore(orders_store)
 
     async def correct(order_id: int, *, writes: bool) -> list[str] | None:
-        wanted = partial(_wanted, await orders.read(order_id))
-        changes = await ledger.correct(order_id, wanted, writes=writes)
+        get_expected = partial(_expected_credit, await orders.read(order_id))
+        changes = await ledger.correct(order_id, get_expected, writes=writes)
         if changes is None:
             return None
         return [
@@ -66,53 +68,58 @@ async def reconcile_credit(of_orders: kvstore.Client, of_users: kvstore.Client, 
             for (user_id, currency), amount in changes.items()
         ]
 
-    differing: list[int] = []
-    for order_id in sorted(await _with_credit(of_orders, of_users)):
+    mismatched: list[int] = []
+    for order_id in sorted(await _find_credit_orders(orders_store, users_store)):
         if (lines := await correct(order_id, writes=False)) is not None:
-            differing.append(order_id)
+            mismatched.append(order_id)
             for line in () if apply else lines:
                 yield line
     if apply:
         await ledger.set_closed(True)
-        for order_id in differing:
+        for order_id in mismatched:
             for line in await correct(order_id, writes=True) or ():
                 yield line
         await ledger.set_closed(False)
 
 
-async def _with_credit(of_orders: kvstore.Client, of_users: kvstore.Client) -> set[int]:
+async def _find_credit_orders(orders_store: kvstore.Client, users_store: kvstore.Client) -> set[int]:
     """Return the ids of the orders that involve store credit, according to either store."""
-    receipts = of_users.scan(prefix=RECEIPTS, keys_only=True)
+    receipts = users_store.scan(prefix=RECEIPTS, keys_only=True)
     ids = {int(record.key[len(RECEIPTS) :].partition(b":")[0]) async for record in receipts}
-    payments = (decode_payment(record.value) async for record in of_orders.scan(prefix=PAYMENTS))
-    ids |= {one.order_id async for one in payments if one.provider == PROVIDER}
-    refunds = (decode_refund(record.value) async for record in of_orders.scan(prefix=_REFUNDS))
-    return ids | {one.order_id async for one in refunds if one.to_credit}
+    payments = (decode_payment(record.value) async for record in orders_store.scan(prefix=PAYMENTS))
+    ids |= {payment.order_id async for payment in payments if payment.provider == PROVIDER}
+    refunds = (decode_refund(record.value) async for record in orders_store.scan(prefix=_REFUNDS))
+    return ids | {refund.order_id async for refund in refunds if refund.to_credit}
 
 
-def _wanted(order: FullOrder | None, present: OrderCredit) -> OrderCredit:
+def _expected_credit(order: FullOrder | None, current: OrderCredit) -> OrderCredit:
     """Return the holds and receipts that the ledger should contain for an order, given its `current` ones."""
     holds: dict[str, Hold] = {}
     # Keep receipts that moved no money: rejections, and releases of holds that never arrived.
     receipts = {
-        key: one
-        for key, one in present.receipts.items()
-        if one.refusal or (":void" in key and key.rpartition(":")[0] not in present.holds)
+        key: receipt
+        for key, receipt in current.receipts.items()
+        if receipt.refusal or (":void" in key and key.rpartition(":")[0] not in current.holds)
     }
     if order is None:
         return OrderCredit(holds, receipts)
     for payment in order.payments.values():
-        name, new = f"{payment.order_id}:{payment.attempt}", Hold(payment.user_id, payment.amount, payment.currency)
-        hold = present.holds.get(name)
-        if hold is None or Hold(hold.user_id, hold.amount, hold.currency) != new:  # its key was reused after a restore
-            hold = new if payment.authorised else None
+        name, new_hold = (
+            f"{payment.order_id}:{payment.attempt}",
+            Hold(payment.user_id, payment.amount, payment.currency),
+        )
+        hold = current.holds.get(name)
+        if (
+            hold is None or Hold(hold.user_id, hold.amount, hold.currency) != new_hold
+        ):  # its key was reused after a restore
+            hold = new_hold if payment.authorised else None
         elif payment.state is PaymentState.CREATED or (payment.state is PaymentState.FAILED and not payment.authorised):
             hold = None
         if hold is None or payment.provider != PROVIDER:
             continue
-        if hold is not new:
-            ended = (f"{name}:capture", f"{name}:void")
-            receipts |= {key: one for key, one in present.receipts.items() if key.startswith(ended)}
+        if hold is not new_hold:
+            prefixes = (f"{name}:capture", f"{name}:void")
+            receipts |= {key: receipt for key, receipt in current.receipts.items() if key.startswith(prefixes)}
         key = f"{name}:authorise"
         receipts[key] = Receipt(CreditRequest(key, CreditOperation.HOLD, hold.amount, hold.currency, hold.user_id))
         if payment.captured:
@@ -125,8 +132,8 @@ def _wanted(order: FullOrder | None, present: OrderCredit) -> OrderCredit:
         request = CreditRequest(key, CreditOperation.REFUND, refund.amount, refund.currency)
         if refund.to_credit:
             request = replace(request, operation=CreditOperation.GRANT, user_id=order.order.user_id)
-        has_arrived = refund.state is RefundState.PENDING and present.receipts.get(key) == Receipt(request)
-        if (refund.state is RefundState.SUCCEEDED or has_arrived) and (refund.to_credit or name in holds):
+        is_applied = refund.state is RefundState.PENDING and current.receipts.get(key) == Receipt(request)
+        if (refund.state is RefundState.SUCCEEDED or is_applied) and (refund.to_credit or name in holds):
             receipts[key] = Receipt(request)
             if not refund.to_credit:
                 holds[name] = replace(holds[name], refunded=holds[name].refunded + refund.amount)

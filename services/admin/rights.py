@@ -37,7 +37,7 @@ EXAMPLES_PREFIX: Final = b"my/"
 SHOP_BACKUP: Final = "shop-backup"
 
 
-class Rights(Struct, frozen=True):
+class Permissions(Struct, frozen=True):
     """The key prefixes that a program may read and write.
 
     Under the `append` prefixes it may only create records, which must be retained for as long as the audit log.
@@ -53,25 +53,25 @@ class Rights(Struct, frozen=True):
         return {**prefixes, "retention_s": RETENTION_S if self.append else 0}
 
 
-def _owner(*services: Service) -> Rights:
+def _owner_permissions(*services: Service) -> Permissions:
     """Return the permissions of a program that owns these services' records."""
-    own = {service.prefix for service in services}
-    return Rights(own | {READY_KEY}, own, {audit_prefix(service) for service in services})
+    prefixes = {service.prefix for service in services}
+    return Permissions(prefixes | {READY_KEY}, prefixes, {audit_prefix(service) for service in services})
 
 
-RIGHTS: Final[dict[str, Rights]] = {
-    "users": _owner(Service.USERS),
-    "orders": _owner(Service.ORDERS),
-    "worker": _owner(Service.ORDERS),
-    "pages": Rights({READY_KEY}, frozenset()),
-    "audit": Rights({service.prefix for service in Service}, frozenset()),
-    "backup": Rights({b""}, frozenset()),
-    SHOP_BACKUP: Rights({b""}, {BACKUP_KEY}),
-    EXAMPLES_KEY: Rights({EXAMPLES_PREFIX}, {EXAMPLES_PREFIX}),
-    "redis": Rights({b"redis/"}, {b"redis/"}),
+PERMISSIONS: Final[dict[str, Permissions]] = {
+    "users": _owner_permissions(Service.USERS),
+    "orders": _owner_permissions(Service.ORDERS),
+    "worker": _owner_permissions(Service.ORDERS),
+    "pages": Permissions({READY_KEY}, frozenset()),
+    "audit": Permissions({service.prefix for service in Service}, frozenset()),
+    "backup": Permissions({b""}, frozenset()),
+    SHOP_BACKUP: Permissions({b""}, {BACKUP_KEY}),
+    EXAMPLES_KEY: Permissions({EXAMPLES_PREFIX}, {EXAMPLES_PREFIX}),
+    "redis": Permissions({b"redis/"}, {b"redis/"}),
 }
 
-NOT_IN_EVERY_SHOP: Final = frozenset({EXAMPLES_KEY, SHOP_BACKUP, "redis"})
+OPTIONAL_PROGRAMS: Final = frozenset({EXAMPLES_KEY, SHOP_BACKUP, "redis"})
 # The programs that connect to each service's cluster, when the services use separate clusters.
 PROGRAMS: Final = {
     Service.USERS: ("users", "audit", "backup"),

@@ -24,8 +24,8 @@ from services.shared.private_files import create_private_file, make_private_dire
 
 LOGS: Final = MAIN_STORE.directory / "logs"
 _LOG_BYTES_MAX: Final = 20 * 2**20  # about 100,000 requests; keeps a shop's logs below 250 MiB in total
-_LINES_SHOWN: Final = 6  # log lines to print when a process exits unexpectedly
-_STOP_S: Final = 30.0  # as in deploy/: a worker takes up to 20 s, and then a store up to 8 s
+_TAIL_LINES: Final = 6  # log lines to print when a process exits unexpectedly
+_STOP_TIMEOUT_S: Final = 30.0  # as in deploy/: a worker takes up to 20 s, and then a store up to 8 s
 _POLL_S: Final = 0.1
 # Each start costs a second or two of CPU time, so an unthrottled crash loop would starve the other processes.
 _BACKOFF_S_MIN, _BACKOFF_S_MAX = 0.5, 30.0
@@ -50,29 +50,29 @@ class _Process:
         # If the supervisor is killed, the watchdog's stdin closes and it terminates the group. Otherwise the shop would
         # keep running unnoticed, without its lock.
         script = ["/bin/sh", "-c", f"read _; kill -s TERM -- -{self.child.pid}"]
-        guard = subprocess.Popen(script, stdin=subprocess.PIPE, start_new_session=True)  # noqa: S603
+        watchdog = subprocess.Popen(script, stdin=subprocess.PIPE, start_new_session=True)  # noqa: S603
         self._started_s = time.monotonic()
         self.restart_at_s: float | None = None
-        self.last_lines: deque[str] = deque(maxlen=_LINES_SHOWN)
-        self.reader = Thread(target=self._copy, args=(self.child.stdout, guard), daemon=True)
+        self.last_lines: deque[str] = deque(maxlen=_TAIL_LINES)
+        self.reader = Thread(target=self._forward_output, args=(self.child.stdout, watchdog), daemon=True)
         self.reader.start()
 
     def back_off(self) -> float:
         """Kill a dead process's remaining children, and schedule its restart. Return the delay in seconds."""
         self.send(signal.SIGKILL)
-        self.reader.join(_STOP_S)
+        self.reader.join(_STOP_TIMEOUT_S)
         was_stable = time.monotonic() - self._started_s > _BACKOFF_S_MAX
         self._backoff_s = max(_BACKOFF_S_MIN, 0 if was_stable else min(2 * self._backoff_s, _BACKOFF_S_MAX))
         self.restart_at_s = time.monotonic() + self._backoff_s
         return self._backoff_s
 
-    def send(self, number: signal.Signals) -> None:
+    def send(self, signum: signal.Signals) -> None:
         if self.reader.is_alive():  # otherwise the group has exited, and its id may have been reused
             with suppress(ProcessLookupError, PermissionError):  # macOS raises PermissionError for zombies
-                os.killpg(self.child.pid, number)
+                os.killpg(self.child.pid, signum)
 
-    def _copy(self, output: IO[bytes], guard: subprocess.Popen[bytes]) -> None:
-        with output, guard:
+    def _forward_output(self, output: IO[bytes], watchdog: subprocess.Popen[bytes]) -> None:
+        with output, watchdog:
             for line in output:
                 self.last_lines.append(line.decode(errors="replace"))
                 with suppress(OSError):  # if the disk is full, drop the line and keep running
@@ -81,10 +81,10 @@ class _Process:
                         self.log or sys.stdout.fileno(), "ab", opener=private_opener, closefd=bool(self.log)
                     ) as file:
                         file.write(line)
-            guard.kill()
+            watchdog.kill()
 
-    def _rotate_log(self, from_bytes: int) -> None:
-        if self.log and self.log.exists() and self.log.stat().st_size >= from_bytes:
+    def _rotate_log(self, threshold_bytes: int) -> None:
+        if self.log and self.log.exists() and self.log.stat().st_size >= threshold_bytes:
             self.log.chmod(0o600)
             self.log.replace(f"{self.log}.1")
 
@@ -98,7 +98,11 @@ def process_environment(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def supervise(
-    commands: Mapping[str, str], variables: Mapping[str, str], shown: str, home: Path = Path(), restarts: bool = False
+    commands: Mapping[str, str],
+    variables: Mapping[str, str],
+    foreground: str,
+    home: Path = Path(),
+    restarts: bool = False,
 ) -> int:
     """Run the named shell commands until Ctrl-C or until one exits, and return the exit code (0 after Ctrl-C).
 
@@ -111,32 +115,32 @@ def supervise(
     if sys.stdout.isatty() and not os.environ.get("NO_COLOR"):
         environment["FORCE_COLOR"] = "1"  # the process writes to a pipe, but its output reaches a terminal
     signals: list[int] = []
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # respect `nohup`
-            signal.signal(number, lambda number, _: signals.append(number))
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if signum != signal.SIGHUP or signal.getsignal(signum) != signal.SIG_IGN:  # respect `nohup`
+            signal.signal(signum, lambda received, _: signals.append(received))
     make_private_directory(LOGS)
     processes: dict[str, _Process] = {}
 
-    def tell(name: str, consequence: str) -> None:
+    def report_exit(name: str, consequence: str) -> None:
         if log := processes[name].log:  # the foreground process has already printed its error
-            ended = f"The process {name} exited unexpectedly, {consequence}. Last lines of {home / log}:"
+            message = f"The process {name} exited unexpectedly, {consequence}. Last lines of {home / log}:"
             with suppress(OSError):  # the terminal may be gone
-                print(f"\n{ended}\n\n{''.join(processes[name].last_lines)}", file=sys.stderr)
+                print(f"\n{message}\n\n{''.join(processes[name].last_lines)}", file=sys.stderr)
 
     try:
         for name, command in commands.items():
-            processes[name] = _Process(command, environment, None if name == shown else LOGS / f"{name}.log")
+            processes[name] = _Process(command, environment, None if name == foreground else LOGS / f"{name}.log")
         while not signals:
-            for name in [name for name, one in processes.items() if one.child.poll() is not None]:
-                ended = processes[name]
-                if not restarts or processes[shown].child.returncode != 0:
+            for name in [name for name, process in processes.items() if process.child.poll() is not None]:
+                exited = processes[name]
+                if not restarts or processes[foreground].child.returncode != 0:
                     _stop(processes)
-                    tell(name, "so all others were stopped")
-                    return ended.child.returncode or 1
-                if name != shown and ended.restart_at_s is None:
-                    tell(name, f"and will restart in {ended.back_off():g} s")
-                elif ended.restart_at_s is not None and time.monotonic() >= ended.restart_at_s:
-                    ended.start()
+                    report_exit(name, "so all others were stopped")
+                    return exited.child.returncode or 1
+                if name != foreground and exited.restart_at_s is None:
+                    report_exit(name, f"and will restart in {exited.back_off():g} s")
+                elif exited.restart_at_s is not None and time.monotonic() >= exited.restart_at_s:
+                    exited.start()
             time.sleep(_POLL_S)
         return 0
     finally:
@@ -144,15 +148,15 @@ def supervise(
 
 
 def _stop(processes: Mapping[str, _Process]) -> None:
-    until_s = time.monotonic() + _STOP_S
+    deadline_s = time.monotonic() + _STOP_TIMEOUT_S
     stores = [process for name, process in processes.items() if name.endswith("store")]
     backups = [process for name, process in processes.items() if name == "backup"]
     services = [process for process in processes.values() if process not in stores + backups]
     for group in (services, backups, stores):
-        for one in group:
-            one.send(signal.SIGTERM)
-        for one in group:
-            one.reader.join(until_s - time.monotonic())  # the shell may exit before its command does
-            one.send(signal.SIGKILL)
-            one.child.kill()
-            one.child.wait()
+        for process in group:
+            process.send(signal.SIGTERM)
+        for process in group:
+            process.reader.join(deadline_s - time.monotonic())  # the shell may exit before its command does
+            process.send(signal.SIGKILL)
+            process.child.kill()
+            process.child.wait()

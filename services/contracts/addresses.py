@@ -41,9 +41,21 @@ _REGIONS_CHECKED: Final = frozenset({"US", "CA", "AU"})
 _CODES_BY_REGION: Final = frozenset({"US", "CA"})
 # Countries where carriers route by district and phone the recipient, and few people know their postal code. The
 # district is still optional, because some cities, such as Dongguan, have none.
-DELIVERED_BY_PHONE: Final = frozenset({"CN"})
+PHONE_REQUIRED_COUNTRIES: Final = frozenset({"CN"})
 # Countries where nearly all houses have a number in digits. Many in Ireland and Malta have only a name.
-_NUMBERED: Final = (EU_COUNTRIES - {"IE", "MT"}) | {"AU", "BR", "CA", "CH", "GB", "IS", "LI", "MX", "NO", "NZ", "US"}
+_HOUSE_NUMBER_COUNTRIES: Final = (EU_COUNTRIES - {"IE", "MT"}) | {
+    "AU",
+    "BR",
+    "CA",
+    "CH",
+    "GB",
+    "IS",
+    "LI",
+    "MX",
+    "NO",
+    "NZ",
+    "US",
+}
 # Chinese cities that are also province-level regions.
 _MUNICIPALITIES: Final = ("北京", "上海", "天津", "重庆", "香港", "澳门")
 
@@ -99,36 +111,40 @@ class AddressInput(RequestBody, frozen=True):
     district: Annotated[_Optional, Meta(description="The city district or county, as used in China.")] = ""
 
 
-def checked_address(given: AddressInput, pointer: str = "", *, is_for_invoice: bool = False) -> AddressInput:
+def validate_address(address: AddressInput, pointer: str = "", *, is_for_invoice: bool = False) -> AddressInput:
     """Validate an address, and return its normalised form. Invoice addresses never require a phone number.
 
     `pointer` is the address's JSON pointer in the request body, for error messages. Raises `Problem` (`invalid_body` or
     `unusable_value`).
     """
-    if given.country not in COUNTRIES:
+    if address.country not in COUNTRIES:
         raise field_problem(f"{pointer}/country", "invalid_value", "This is not an ISO 3166-1 country code")
-    country, rules = given.country, _rules_of(given.country)
-    phone = given.phone and _phone(given.phone, country, f"{pointer}/phone")
-    if country in DELIVERED_BY_PHONE and not (phone or is_for_invoice):
+    country, rules = address.country, _country_rules(address.country)
+    phone = address.phone and _normalise_phone(address.phone, country, f"{pointer}/phone")
+    if country in PHONE_REQUIRED_COUNTRIES and not (phone or is_for_invoice):
         raise unusable_value(f"{pointer}/phone", "missing", f"A delivery address in {country} needs a phone number")
-    code = _postal_code(given.postal_code, country, f"{pointer}/postal_code")
-    if rules.needs_region and not given.region.strip():
+    code = _normalise_postal_code(address.postal_code, country, f"{pointer}/postal_code")
+    if rules.needs_region and not address.region.strip():
         raise unusable_value(f"{pointer}/region", "missing", f"An address in {country} needs a state or province")
-    region = given.region.strip().casefold()
+    region = address.region.strip().casefold()
     if rules.regions and region not in rules.regions:
         detail = f"Unknown state or province in {country}: enter its name or abbreviation"
         raise unusable_value(f"{pointer}/region", "invalid_region", detail)
     # Accept a code that matches no region, because it may be newer than the library's data.
-    own = rules.regions.get(region)
-    if own and not own.match(code) and any(other and other.match(code) for other in rules.regions.values()):
+    pattern = rules.regions.get(region)
+    if pattern and not pattern.match(code) and any(other and other.match(code) for other in rules.regions.values()):
         detail = "This postal code belongs to another state or province: check both"
         raise unusable_value(f"{pointer}/postal_code", "other_region", detail)
-    return msgspec.structs.replace(given, postal_code=code, phone=phone)
+    return msgspec.structs.replace(address, postal_code=code, phone=phone)
 
 
 def lacks_house_number(country: str, line1: str, line2: str) -> bool:
     """Guess whether the house number is missing. It may be at the start of `line2` ("12a", but not "2nd" or "2. OG")."""
-    return country in _NUMBERED and bool(re.fullmatch(r"\D+", line1)) and not re.match(r"\d+[A-Za-z]?\b(?!\.)", line2)
+    return (
+        country in _HOUSE_NUMBER_COUNTRIES
+        and bool(re.fullmatch(r"\D+", line1))
+        and not re.match(r"\d+[A-Za-z]?\b(?!\.)", line2)
+    )
 
 
 class _Rules(NamedTuple):
@@ -145,46 +161,46 @@ class _Rules(NamedTuple):
 
 
 @cache  # the library reads a file on every call, and there are only about 250 countries
-def _rules_of(country: str) -> _Rules:
+def _country_rules(country: str) -> _Rules:
     try:
         rules = i18naddress.get_validation_rules({"country_code": country})
     except ValueError:  # unknown country
         return _Rules(False, None, False, {})
-    forms = rules.postal_code_matchers
+    matchers = rules.postal_code_matchers
     regions = rules.country_area_choices if country in _REGIONS_CHECKED else ()
     return _Rules(
-        "postal_code" in rules.required_fields and country not in DELIVERED_BY_PHONE,
-        PostalCodes(country, forms[0].pattern, rules.postal_code_examples) if forms else None,
+        "postal_code" in rules.required_fields and country not in PHONE_REQUIRED_COUNTRIES,
+        PostalCodes(country, matchers[0].pattern, rules.postal_code_examples) if matchers else None,
         "country_area" in rules.required_fields,
-        {name.casefold(): _codes_of(country, names[0]) for names in regions for name in names},
+        {name.casefold(): _region_code_pattern(country, names[0]) for names in regions for name in names},
     )
 
 
-def _codes_of(country: str, region: str) -> re.Pattern[str] | None:
-    beginnings = _data_of(country)[f"{country}/{region}"].get("zip") if country in _CODES_BY_REGION else None
-    return re.compile(beginnings, re.ASCII | re.IGNORECASE) if beginnings else None
+def _region_code_pattern(country: str, region: str) -> re.Pattern[str] | None:
+    prefixes = _validation_data(country)[f"{country}/{region}"].get("zip") if country in _CODES_BY_REGION else None
+    return re.compile(prefixes, re.ASCII | re.IGNORECASE) if prefixes else None
 
 
 @cache
-def _data_of(country: str) -> dict[str, dict[str, str]]:
+def _validation_data(country: str) -> dict[str, dict[str, str]]:
     return dict(i18naddress.load_validation_data(country.lower()))
 
 
-def _postal_code(text: str, country: str, pointer: str) -> str:
-    rules, code = _rules_of(country), cleaned(text)
+def _normalise_postal_code(text: str, country: str, pointer: str) -> str:
+    rules, code = _country_rules(country), cleaned(text)
     if code == "" and rules.needs_code:
         raise unusable_value(pointer, "missing", f"An address in {country} needs a postal code")
     if code and rules.codes:
         code = rules.codes.canonical(code)
     if code is None:
-        form = (
+        hint = (
             f"in {country} looks like {rules.codes.example}" if rules.codes else "may contain only letters and digits"
         )
-        raise field_problem(pointer, "invalid_postal_code", f"A postal code {form}")
+        raise field_problem(pointer, "invalid_postal_code", f"A postal code {hint}")
     return code
 
 
-def _phone(text: str, country: str, pointer: str) -> str:
+def _normalise_phone(text: str, country: str, pointer: str) -> str:
     """Return the number in international format, such as "+1 212-555-0100"."""
     if not text.strip():
         return ""
@@ -193,7 +209,7 @@ def _phone(text: str, country: str, pointer: str) -> str:
     except phonenumbers.NumberParseException:
         number = None
     # The strict check may reject newly allocated ranges, so use it only where delivery depends on the phone.
-    is_usable = phonenumbers.is_valid_number if country in DELIVERED_BY_PHONE else phonenumbers.is_possible_number
+    is_usable = phonenumbers.is_valid_number if country in PHONE_REQUIRED_COUNTRIES else phonenumbers.is_possible_number
     if number is None or not is_usable(number):
         detail = f"This is not a valid phone number in {country}. For another country, start with + and its code"
         raise field_problem(pointer, "invalid_phone", detail)

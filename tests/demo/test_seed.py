@@ -18,7 +18,7 @@ from demo.seed.load import can_sign_in, load_images, load_products, load_users, 
 from demo.seed.outlines import parse_drawing
 from demo.seed.people import generate_user
 from demo.seed.products import generate_product
-from services.contracts.addresses import checked_address
+from services.contracts.addresses import validate_address
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.resizing import resize_upload
 from services.orders.records.products import decode_adjustment, decode_product
@@ -93,7 +93,7 @@ def test_the_seed_makes_different_people() -> None:
     assert len({address.country for each in people for address in each.addresses}) == 8
     for each in people:
         for address in each.addresses:
-            checked_address(address)
+            validate_address(address)
 
 
 def test_each_thing_has_a_drawing() -> None:

@@ -19,7 +19,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 import kvstore
-from services.admin.rights import RIGHTS
+from services.admin.rights import PERMISSIONS
 from services.contracts.events import ACCOUNT_ERASED, INBOX_PATH
 from services.pages.visitor.cookie import Cookies, Memory, UserSession
 from services.shared.auth.public_keys import COPY_KEY, JWKS_PATH, KeySet
@@ -85,9 +85,9 @@ async def assert_no_account(shop: Shop, victim: Person, tokens: list[str]) -> No
 def test_each_key_has_one_prefix() -> None:
     for program, owner in OWNERS.items():
         own = {owner.prefix} if owner is not None else set()
-        assert (RIGHTS[program].read, RIGHTS[program].write) == (own | {READY_KEY}, own), program
-    assert not RIGHTS["audit"].write | RIGHTS["backup"].write
-    for program, rights in RIGHTS.items():
+        assert (PERMISSIONS[program].read, PERMISSIONS[program].write) == (own | {READY_KEY}, own), program
+    assert not PERMISSIONS["audit"].write | PERMISSIONS["backup"].write
+    for program, rights in PERMISSIONS.items():
         for log in map(audit_prefix, Service):
             assert not log.startswith(tuple(rights.write)) or log in rights.append, program
 

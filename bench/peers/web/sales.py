@@ -29,7 +29,7 @@ from bench.peers.web.batches import Batches
 from bench.peers.web.orders import Orders, Wanted, answer, fingerprint_of, open_pool, problem, readyz, stored_response
 from bench.peers.web.tokens import Refused
 from demo.sandbox.adapter import open_sandbox
-from services.contracts.addresses import AddressInput, checked_address
+from services.contracts.addresses import AddressInput, validate_address
 from services.contracts.orders import LINES_MAX
 from services.orders.providers.provider import InvalidWebhook, News, Provider
 from services.shared.problems import Problem
@@ -84,7 +84,7 @@ class Sales(Orders):
     async def sell(self, request: Request) -> Response:
         try:
             sale = _decode_sale(await request.body())
-            ship_to = self._key.encrypt(_encode(checked_address(sale.ship_to)))
+            ship_to = self._key.encrypt(_encode(validate_address(sale.ship_to)))
         except (msgspec.DecodeError, Problem):
             return problem(422, "invalid_body")
         lines = [(line.sku, line.quantity) for line in sale.lines]

@@ -61,19 +61,19 @@ class AuditTrail:
 
     def __init__(self) -> None:
         self._balance: Counter[object] = Counter()
-        self._ends: set[object] = set()
+        self._new_values: set[object] = set()
         self.unrecorded = 0
 
     def add(self, before: object, after: object, *, is_old: bool) -> None:
         self._balance[before] -= 1
         self._balance[after] += not is_old
-        self._ends.add(after)
+        self._new_values.add(after)
 
     def leads_to(self, current: CurrentValue) -> bool:
         """Return whether the changes form a chain that ends at the current value."""
         gaps = (self._balance - Counter([current.value])).total()
         unrecorded = self.unrecorded + (not current.is_recorded)
-        return gaps <= unrecorded and (unrecorded > 0 or current.value in self._ends)
+        return gaps <= unrecorded and (unrecorded > 0 or current.value in self._new_values)
 
 
 async def check_recorded_changes(orders: View, users: View) -> int:

@@ -18,21 +18,21 @@ import click
 
 import kvstore
 from services.admin.check_overlay import validate_overlay
-from services.admin.own_shop.archive import ERASURES, make_keys
+from services.admin.own_shop.archive import ERASURES, ensure_keys
 from services.admin.own_shop.backup import require_disk
 from services.admin.own_shop.folder import (
-    CLIENT_PORT_ABOVE,
+    CLIENT_PORT_OFFSET,
     FIRST_ADMIN,
     KEYS,
-    ON_SERVER,
+    SERVER_DIR,
     SETTINGS,
     TRIAL,
+    exit_if_installed,
+    exit_if_store_missing,
     local_backups,
-    locked,
+    lock_shop,
     read_settings,
-    refuse_installed,
-    refuse_lost_store,
-    set_aside,
+    replaced_directories,
 )
 from services.admin.rights import SHOP_BACKUP
 from services.admin.supervisor import supervise
@@ -47,7 +47,7 @@ from services.shared.time_zone import shop_zone
 
 _WELCOME: Final = "welcome"
 # These override both the settings file and the environment. SHOP_IS_TRIAL disables webhooks (services/shared/events).
-_OF_TRIAL: Final = {"MAIL_URL": "", "PAYMENT_PROVIDERS": "", "SHOP_IS_TRIAL": "1"}
+_TRIAL_OVERRIDES: Final = {"MAIL_URL": "", "PAYMENT_PROVIDERS": "", "SHOP_IS_TRIAL": "1"}
 
 
 @click.command()
@@ -60,9 +60,9 @@ _OF_TRIAL: Final = {"MAIL_URL": "", "PAYMENT_PROVIDERS": "", "SHOP_IS_TRIAL": "1
 @click.option("--store-port", type=click.IntRange(1024, 65000), default=7411, show_default=True)
 def main(email: str, directory: Path, port: int, store_port: int) -> None:
     """Run your own shop until you press Ctrl-C. The first run creates an empty shop."""
-    refuse_installed(directory)
-    refuse_lost_store(directory)
-    if (directory / TRIAL).exists() and ON_SERVER.exists():
+    exit_if_installed(directory)
+    exit_if_store_missing(directory)
+    if (directory / TRIAL).exists() and SERVER_DIR.exists():
         sys.exit("This server's proxy would expose the trial to your customers. Run it on another machine.")
     if (directory / FIRST_ADMIN).exists():
         email = ""
@@ -72,9 +72,9 @@ def main(email: str, directory: Path, port: int, store_port: int) -> None:
     try:
         make_private_directory(directory)
         os.chdir(directory)
-        click.get_current_context().with_resource(locked(Path.cwd()))
+        click.get_current_context().with_resource(lock_shop(Path.cwd()))
         variables = load_settings()
-        processes = _processes(variables, email, port, store_port)
+        processes = _build_commands(variables, email, port, store_port)
         prepare_backups(directory, variables.get("BACKUP_DIRECTORY", ""))
     except (OSError, ValueError, CannotServe, kvstore.StartupError) as error:
         sys.exit(f"Cannot start the shop in {directory}: {error}")
@@ -90,10 +90,10 @@ def main(email: str, directory: Path, port: int, store_port: int) -> None:
 
 def check_ports(port: int, store_port: int) -> None:
     """Exit if any of the shop's ports is in use."""
-    for one in (*range(port, port + 3), store_port, store_port + CLIENT_PORT_ABOVE):
+    for required_port in (*range(port, port + 3), store_port, store_port + CLIENT_PORT_OFFSET):
         with socket.socket() as probe:
-            if probe.connect_ex(("127.0.0.1", one)) == 0:
-                sys.exit(f"Port {one} is in use. If `make run` or `make shop` is running, stop it first.")
+            if probe.connect_ex(("127.0.0.1", required_port)) == 0:
+                sys.exit(f"Port {required_port} is in use. If `make run` or `make shop` is running, stop it first.")
 
 
 def load_settings() -> dict[str, str]:
@@ -102,10 +102,10 @@ def load_settings() -> dict[str, str]:
     Raises OSError, ValueError, `CannotServe` or `kvstore.StartupError`.
     """
     sys.path.insert(0, os.getcwd())  # import custom providers from here, as the services do
-    os.environ.update(read_settings(SETTINGS) | (_OF_TRIAL if TRIAL.exists() else {}))
+    os.environ.update(read_settings(SETTINGS) | (_TRIAL_OVERRIDES if TRIAL.exists() else {}))
     check_paths(os.environ)
     os.environ["SHOP_OVERLAY"] = "overlay"
-    return checked_variables()
+    return validate_environment()
 
 
 def check_paths(settings: Mapping[str, str]) -> None:
@@ -117,7 +117,7 @@ def check_paths(settings: Mapping[str, str]) -> None:
         raise kvstore.StartupError("BACKUP_DIRECTORY must be outside the shop directory, or both could be lost")
 
 
-def checked_variables() -> dict[str, str]:
+def validate_environment() -> dict[str, str]:
     """Validate the environment and the overlay, and return a copy of the environment. This runs the owner's code."""
     validate_overlay(Path("overlay"))
     shop_zone()  # raises if the time zone is unknown
@@ -136,7 +136,7 @@ def prepare_backups(directory: Path, target: str) -> None:
     if TRIAL.exists():
         click.echo("This is a trial, without emails, webhooks, payments or backups. Delete this clone afterwards.")
         return
-    make_keys(Path())
+    ensure_keys(Path())
     # Backups need this list. Create it only on the first run, because recreating it would mask its loss.
     if not FIRST_ADMIN.exists():
         open(ERASURES, "ab", opener=private_opener).close()
@@ -149,7 +149,7 @@ def prepare_backups(directory: Path, target: str) -> None:
     else:
         if not target or os.stat(target).st_dev == MAIN_STORE.directory.stat().st_dev:
             click.echo("Warning: the backups are on the same disk as the shop. Set BACKUP_DIRECTORY to another disk.")
-    for replaced in set_aside(Path.cwd()):
+    for replaced in replaced_directories(Path.cwd()):
         click.echo(f"Delete {replaced} once you have checked the restore. Erasures do not apply to its personal data.")
 
 
@@ -160,23 +160,25 @@ def check_payments(variables: Mapping[str, str]) -> None:
     """
     host = urlsplit(variables.get("SHOP_URL", "")).hostname
     # Stripe's test mode is allowed, because its webhooks need a public URL. The back office shows a warning.
-    outside = [name for name in variables.get("PAYMENT_PROVIDERS", "").split() if name not in BUILT_IN]
-    if host and not is_loopback(host) and (for_tests := asyncio.run(providers_for_tests(outside))):
+    third_party = [name for name in variables.get("PAYMENT_PROVIDERS", "").split() if name not in BUILT_IN]
+    if host and not is_loopback(host) and (test_providers := asyncio.run(find_test_providers(third_party))):
         raise kvstore.StartupError(
             f"it accepts test cards, so anyone could order from {host} without paying. In {SETTINGS}, remove "
-            f"{for_tests[0]} from PAYMENT_PROVIDERS, or set SHOP_URL='http://127.0.0.1:8000'"
+            f"{test_providers[0]} from PAYMENT_PROVIDERS, or set SHOP_URL='http://127.0.0.1:8000'"
         )
 
 
-async def providers_for_tests(names: list[str]) -> list[str]:
+async def find_test_providers(names: list[str]) -> list[str]:
     """Open the named providers, and return those that accept test cards. Configuration errors propagate."""
     async with aiohttp.ClientSession() as session:
-        return [name for name, one in zip(names, load_providers(names), strict=True) if one(session).method.is_test]
+        return [
+            name for name, factory in zip(names, load_providers(names), strict=True) if factory(session).method.is_test
+        ]
 
 
-def _processes(variables: dict[str, str], email: str, port: int, store_port: int) -> dict[str, str]:
+def _build_commands(variables: dict[str, str], email: str, port: int, store_port: int) -> dict[str, str]:
     """Return the shell command for each process, creating their access key files if necessary."""
-    store = LocalStore(MAIN_STORE.directory, f"127.0.0.1:{store_port + CLIENT_PORT_ABOVE}")
+    store = LocalStore(MAIN_STORE.directory, f"127.0.0.1:{store_port + CLIENT_PORT_OFFSET}")
     access_key(store.access, ADMIN)  # the store is bootstrapped with this key
     pages, users, orders = (f"http://127.0.0.1:{port + offset}" for offset in range(3))
     credit = "--store-credit" if "store_credit" in variables.get("PAYMENT_PROVIDERS", "").split() else ""
@@ -194,8 +196,8 @@ def _processes(variables: dict[str, str], email: str, port: int, store_port: int
         "store": f"kvstore.cli.main dev --nodes 1 --data-dir data --base-port {store_port} --restart-after 1"
         " --admin-key data/access/admin",
         **{
-            name: f"services {name} {more} --endpoints {shlex.quote(store.url(name))}"
-            for name, more in arguments.items()
+            name: f"services {name} {options} --endpoints {shlex.quote(store.url(name))}"
+            for name, options in arguments.items()
         },
         "backup": f"services.admin.own_shop.backup --endpoints {shlex.quote(store.url(SHOP_BACKUP))}",
         _WELCOME: shlex.join(

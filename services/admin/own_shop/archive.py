@@ -39,7 +39,7 @@ from services.shared.untrusted_files import read_inside
 ERASURES: Final = "data/erased-accounts"
 SAVED_AT: Final = "saved-at"  # a pseudo-file added by `unpack`: Unix time in ms, or 0 for archives from 2.0.0
 MASTER_KEYS: Final = tuple(str(SECRETS / name) for name in MASTER_KEY.values())
-_SAVED: Final = (SETTINGS, "overlay", "*.py", SECRETS, "data/access", ERASURES, FIRST_ADMIN, TOKEN)
+_INCLUDE_PATTERNS: Final = (SETTINGS, "overlay", "*.py", SECRETS, "data/access", ERASURES, FIRST_ADMIN, TOKEN)
 _MANIFEST: Final = "store/MANIFEST"
 _BYTES_MAX: Final = 100 * 2**20  # the archive is built in memory, and rebuilt after every erasure
 _READ_BYTES_MAX: Final = 2 * _BYTES_MAX  # leaves room for zip and age headers
@@ -65,27 +65,27 @@ def read_untrusted(path: Path) -> bytes:
     Unlike `read_inside`, this accepts hard links, because tools such as rsnapshot create them.
     """
     with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
-        if not stat.S_ISREG((found := os.fstat(file.fileno())).st_mode) or found.st_size > _READ_BYTES_MAX:
-            why = f"{path} is a special file or is too large: replace it with a good copy, or move it away"
-            raise kvstore.StartupError(why, code="backup_damaged")
-        return file.read(found.st_size)
+        if not stat.S_ISREG((info := os.fstat(file.fileno())).st_mode) or info.st_size > _READ_BYTES_MAX:
+            message = f"{path} is a special file or is too large: replace it with a good copy, or move it away"
+            raise kvstore.StartupError(message, code="backup_damaged")
+        return file.read(info.st_size)
 
 
-def make_keys(folder: Path) -> None:
+def ensure_keys(shop_dir: Path) -> None:
     """Create the shop's backup keys if they do not exist.
 
     Raises `kvstore.StartupError` if keys that were in use are missing, because generating new ones would silently
     invalidate the owner's copy. May also raise OSError.
     """
-    if not (folder / KEYS).exists():
-        if (used := folder / "data/backup-cluster-id").exists():
-            why = (
-                f"{KEYS} is missing: restore your copy. To generate new keys instead, delete {used}, and remove the "
+    if not (shop_dir / KEYS).exists():
+        if (marker := shop_dir / "data/backup-cluster-id").exists():
+            message = (
+                f"{KEYS} is missing: restore your copy. To generate new keys instead, delete {marker}, and remove the "
                 "old backups later"
             )
-            raise kvstore.StartupError(why, code="key_unusable")
+            raise kvstore.StartupError(message, code="key_unusable")
         keys = "".join(f"{pyrage.x25519.Identity.generate()}\n" for _ in range(2))
-        replace_file(folder / KEYS, f"# Keep a copy of these keys, separately from the backups.\n{keys}".encode())
+        replace_file(shop_dir / KEYS, f"# Keep a copy of these keys, separately from the backups.\n{keys}".encode())
 
 
 class Keys:
@@ -93,59 +93,61 @@ class Keys:
         """Load the key file. Raises OSError or `kvstore.StartupError`."""
         words = [word for word in path.read_text(errors="replace").split() if word.startswith("AGE-SECRET-KEY-")]
         try:
-            of_store, self._of_files = map(pyrage.x25519.Identity.from_str, words)
+            store_identity, self._files_identity = map(pyrage.x25519.Identity.from_str, words)
         except (ValueError, pyrage.IdentityError):
-            why = f"{path} is damaged or is not a {KEYS} file: use your saved copy"
-            raise kvstore.StartupError(why, code="key_unusable") from None
-        self.recipient = str(of_store.to_public())
+            message = f"{path} is damaged or is not a {KEYS} file: use your saved copy"
+            raise kvstore.StartupError(message, code="key_unusable") from None
+        self.recipient = str(store_identity.to_public())
         self.shop = f"shop-{hashlib.sha256(self.recipient.encode()).hexdigest()[:12]}"
 
-    def pack(self, folder: Path, files: list[Path], saved_ms: int = 0) -> bytes:
+    def pack(self, shop_dir: Path, files: list[Path], saved_ms: int = 0) -> bytes:
         """Return an encrypted archive of `files`. Raises OSError or `kvstore.StartupError`."""
         if sum(path.stat().st_size for path in files) > _BYTES_MAX:
             raise kvstore.StartupError(f"the shop's files exceed {_BYTES_MAX >> 20} MiB: shrink the overlay")
-        with ZipFile(packed := io.BytesIO(), "w", ZIP_DEFLATED) as archive:
+        with ZipFile(buffer := io.BytesIO(), "w", ZIP_DEFLATED) as archive:
             archive.comment = b"%d" % saved_ms
             for path in files:
-                name = path.relative_to(folder)
-                top, *inner = name.parts  # an overlay file may have been replaced by a link since it was listed
-                content = read_inside(folder / top, Path(*inner)) if top == "overlay" else path.read_bytes()
+                name = path.relative_to(shop_dir)
+                top, *rest = name.parts  # an overlay file may have been replaced by a link since it was listed
+                content = read_inside(shop_dir / top, Path(*rest)) if top == "overlay" else path.read_bytes()
                 try:
                     archive.writestr(str(name), content)
                 except UnicodeEncodeError:
                     raise kvstore.StartupError(f"the name {bytes(path)!r} is not UTF-8: rename that file") from None
-        return bytes(pyrage.encrypt(packed.getvalue(), [self._of_files.to_public()]))
+        return bytes(pyrage.encrypt(buffer.getvalue(), [self._files_identity.to_public()]))
 
     def unpack(self, path: Path) -> dict[str, bytes]:
         """Return an archive's contents by file name. Raises OSError or `kvstore.StartupError`."""
         try:
-            with ZipFile(io.BytesIO(pyrage.decrypt(read_untrusted(path), [self._of_files]))) as archive:
-                if foreign := [name for name in archive.namelist() if not _is_saved(Path(name))]:
-                    raise pyrage.DecryptError(f"unexpected file {foreign[0]!r}")
+            with ZipFile(io.BytesIO(pyrage.decrypt(read_untrusted(path), [self._files_identity]))) as archive:
+                if unexpected := [name for name in archive.namelist() if not _is_allowed_path(Path(name))]:
+                    raise pyrage.DecryptError(f"unexpected file {unexpected[0]!r}")
                 return {name: archive.read(name) for name in archive.namelist()} | {SAVED_AT: archive.comment or b"0"}
         except pyrage.DecryptError as error:
-            why = f"{path} is damaged ({error}): replace it, or move it away to use another day's archive"
-            raise kvstore.StartupError(why, code="backup_damaged") from None
+            message = f"{path} is damaged ({error}): replace it, or move it away to use another day's archive"
+            raise kvstore.StartupError(message, code="backup_damaged") from None
 
 
-def _is_saved(name: Path) -> bool:
+def _is_allowed_path(name: Path) -> bool:
     """Return whether a backup may contain this path. A restore never writes to any other."""
     is_inside = not name.is_absolute() and ".." not in name.parts
-    return is_inside and any(("/" / path).match(f"/{one}") for path in (name, *name.parents) for one in _SAVED)
+    return is_inside and any(
+        ("/" / path).match(f"/{pattern}") for path in (name, *name.parents) for pattern in _INCLUDE_PATTERNS
+    )
 
 
-def files_to_save(folder: Path) -> list[Path]:
+def files_to_save(shop_dir: Path) -> list[Path]:
     """Return the non-hidden files that a restore needs in addition to the store. Raises OSError.
 
     Links are followed except within the overlay, where a restore would turn a link to a secret into a public file.
     """
-    overlay = folder / "overlay"
-    found = [path for pattern in _SAVED for path in folder.glob(str(pattern)) if path != overlay]
-    for directory in filter(Path.is_dir, found):  # extending the list during iteration makes this recursive
-        found += [one for one in directory.iterdir() if one.name[0] != "."]
-    public = [overlay / name for name in overlay_files(overlay)]
-    found += [one for one in public if not one.is_symlink() and one.stat().st_nlink == 1]
-    return sorted(filter(Path.is_file, found))
+    overlay = shop_dir / "overlay"
+    paths = [path for pattern in _INCLUDE_PATTERNS for path in shop_dir.glob(str(pattern)) if path != overlay]
+    for directory in filter(Path.is_dir, paths):  # extending the list during iteration makes this recursive
+        paths += [child for child in directory.iterdir() if child.name[0] != "."]
+    overlay_paths = [overlay / name for name in overlay_files(overlay)]
+    paths += [path for path in overlay_paths if not path.is_symlink() and path.stat().st_nlink == 1]
+    return sorted(filter(Path.is_file, paths))
 
 
 class Generation(NamedTuple):
@@ -168,8 +170,8 @@ class Generation(NamedTuple):
         checksum, _, body = (read_untrusted(manifest) if manifest.exists() else b"").partition(b"\n")
         if checksum.partition(b" ")[0] == hashlib.sha256(body).hexdigest().encode():
             with suppress(msgspec.DecodeError, RecursionError):  # a valid checksum does not imply authenticity
-                if whole := [chain for chain in msgspec.json.decode(body, type=_Manifest).chains if chain.bases]:
-                    return cls(whole[-1].time_ms, whole[0].bases[0].time_ms, path, len(whole))
+                if chains := [chain for chain in msgspec.json.decode(body, type=_Manifest).chains if chain.bases]:
+                    return cls(chains[-1].time_ms, chains[0].bases[0].time_ms, path, len(chains))
                 return cls(0, 0, path)
         advice = f"Replace it with a good copy, restore from the last .base file next to it, or move {path} away"
         raise kvstore.StartupError(f"{manifest} is missing or damaged. {advice}", code="backup_damaged")
@@ -177,20 +179,22 @@ class Generation(NamedTuple):
 
 def is_restorable(generation: Path) -> bool:
     """Return whether a generation contains a complete base backup and a file archive."""
-    return bool((generation / _MANIFEST).exists() and Generation.read(generation).last_ms and archives_in(generation))
+    return bool((generation / _MANIFEST).exists() and Generation.read(generation).last_ms and list_archives(generation))
 
 
-def series_of(generation: Path) -> list[Path]:
+def list_series(generation: Path) -> list[Path]:
     """Return all generations with the same cluster and location, newest first."""
-    name = re.compile(rf"{re.escape(generation.stem)}(\.[0-9]+)?")
-    return sorted((one for one in generation.parent.glob("*/") if name.fullmatch(one.name)), key=number_of)[::-1]
+    pattern = re.compile(rf"{re.escape(generation.stem)}(\.[0-9]+)?")
+    return sorted(
+        (path for path in generation.parent.glob("*/") if pattern.fullmatch(path.name)), key=generation_number
+    )[::-1]
 
 
-def number_of(generation: Path) -> int:
+def generation_number(generation: Path) -> int:
     """Return a generation's zero-based position in its series."""
     return int(number) if (number := generation.suffix[1:]).isdecimal() else 0
 
 
-def archives_in(generation: Path) -> list[Path]:
+def list_archives(generation: Path) -> list[Path]:
     """Return a generation's file archives, newest first."""
     return sorted(generation.glob("files-*.zip.age"), reverse=True)

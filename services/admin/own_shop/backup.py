@@ -29,11 +29,11 @@ from services.admin.own_shop.archive import (
     SAVED_AT,
     Generation,
     Keys,
-    archives_in,
     files_to_save,
+    generation_number,
     is_restorable,
-    number_of,
-    series_of,
+    list_archives,
+    list_series,
 )
 from services.admin.own_shop.folder import KEYS, KVSTORE, SETTINGS, local_backups
 from services.orders.records.backups import BACKUP_KEY, StoredBackup, is_nearly_full
@@ -49,13 +49,13 @@ from services.shared.untrusted_files import open_inside, read_inside
 
 _DAY_S: Final = 24 * 3600
 # A generation spans up to 8 days and is retained for 7 more, well within the 30 days promised for erasure.
-_KEEP_S: Final = 7 * _DAY_S
+_RETENTION_S: Final = 7 * _DAY_S
 _POLL_S: Final = 1.0  # back up erasures as promptly as orders
 _RETRY_S: Final = 10.0  # minimum interval between attempts, each of which spawns processes
 _GENERATIONS_MAX: Final = 4  # per cluster, so that a faulty disk that fails every check does not fill up
 # Keep reporting damage after a repair, because the order service must see it twice before it alerts the owner.
-_DAMAGE_SHOWN_S: Final = 180.0
-_REPAIR: Final = "repair"  # a file in the new generation, which keeps that report alive across restarts
+_DAMAGE_REPORT_S: Final = 180.0
+_REPAIR_MARKER: Final = "repair"  # a file in the new generation, which keeps that report alive across restarts
 _GENERATION: Final = re.compile(r".+-[0-9a-f]{8}(\.[0-9]+)?")
 _FSTAB: Final = Path("/etc/fstab")
 
@@ -63,13 +63,18 @@ log = structlog.get_logger("services.backup")
 
 
 class Backup:
-    """Backs up `folder` and its store to `target`."""
+    """Backs up `shop_dir` and its store to `target`."""
 
-    def __init__(self, endpoints: str, folder: Path, target: Path) -> None:
-        self._endpoints, self._folder, self._target, self._local = endpoints, folder, target, local_backups(folder)
-        self._keys = Keys(folder / KEYS)
+    def __init__(self, endpoints: str, shop_dir: Path, target: Path) -> None:
+        self._endpoints, self._shop_dir, self._target, self._local = (
+            endpoints,
+            shop_dir,
+            target,
+            local_backups(shop_dir),
+        )
+        self._keys = Keys(shop_dir / KEYS)
         self._write_key = ""  # the follower's only key, which cannot decrypt
-        self._saved: object = None  # the newest archive's path, and the metadata of its files
+        self._archived_state: object = None  # the newest archive's path, and the metadata of its files
         self._saved_ms = 0
         self._has_check_failed = False
 
@@ -81,12 +86,12 @@ class Backup:
             while True:
                 retry_at_s, has_failed = time.monotonic() + _RETRY_S, False
                 try:
-                    await self._follow(store, self.generation(await _cluster_id(store)))
+                    await self._follow(store, self.generation(await _wait_for_cluster_id(store)))
                 except* (OSError, kvstore.KvError) as errors:
                     log.error("backup failed, retrying", error=str(errors.exceptions[0]))
                     has_failed = True
                 if has_failed:  # inside `except*`, Python 3.11.2 would wrap a cancellation in an exception group
-                    await _report(store, StoredBackup(has_failed=True))
+                    await _report_status(store, StoredBackup(has_failed=True))
                 if task.cancelling():  # a task group swallows a cancellation that coincides with a failure
                     raise asyncio.CancelledError
                 await asyncio.sleep(retry_at_s - time.monotonic())
@@ -99,69 +104,73 @@ class Backup:
         """
         target = self._target.resolve()
         # The "signed" prefix leaves unsigned generations from 2.0.0 untouched until they expire.
-        place = hashlib.sha256(b"signed" + bytes(_mount_point(target)) + bytes(target)).hexdigest()[:8]
-        first = target / self._keys.shop / f"{cluster_id}-{place}"
-        return max(series_of(first), key=number_of, default=first)
+        location = hashlib.sha256(b"signed" + bytes(_mount_point(target)) + bytes(target)).hexdigest()[:8]
+        first = target / self._keys.shop / f"{cluster_id}-{location}"
+        return max(list_series(first), key=generation_number, default=first)
 
     async def _follow(self, store: kvstore.Client, generation: Path) -> None:
         require_disk(self._target, self._local)
-        _refuse_links(generation)
+        _reject_links(generation)
         try:
             Generation.read(generation)
         except (OSError, kvstore.StartupError):  # the follower would never accept this manifest
-            _replace(generation)
+            _start_next_generation(generation)
             raise
         self._write_key = self._write_key or await self._derive_write_key()
-        options = (generation / "store", "--keep", f"{_KEEP_S}s", "--recipient", self._keys.recipient, "--labels")
-        async with self._kvstore("--follow", *options) as follower, asyncio.TaskGroup() as tasks:
+        options = (generation / "store", "--keep", f"{_RETENTION_S}s", "--recipient", self._keys.recipient, "--labels")
+        async with self._spawn_backup("--follow", *options) as follower, asyncio.TaskGroup() as tasks:
             assert follower.stdin is not None
-            tasks.create_task(self._keep_checking(generation))
-            last_problem, label = "", 0
+            tasks.create_task(self._verify_periodically(generation))
+            last_error, label = "", 0
             while follower.returncode is None:
                 require_disk(self._target, self._local)
-                _refuse_links(generation)
-                problem = self.save_files(generation)  # the store backup continues if this fails
+                _reject_links(generation)
+                error = self.save_files(generation)  # the store backup continues if this fails
                 if label != self._saved_ms:
                     follower.stdin.write(b"%d\n" % (label := self._saved_ms))
-                if problem and problem != last_problem:
-                    log.error("failed to back up the shop's files", error=problem)
-                last_problem, disk = problem, shutil.disk_usage(self._target)
+                if error and error != last_error:
+                    log.error("failed to back up the shop's files", error=error)
+                last_error, disk = error, shutil.disk_usage(self._target)
                 status = StoredBackup(
-                    has_failed=bool(problem) or self._has_check_failed or (generation / _REPAIR).exists(),
-                    is_on_same_disk=self._target.stat().st_dev == (self._folder / "data").stat().st_dev,
+                    has_failed=bool(error) or self._has_check_failed or (generation / _REPAIR_MARKER).exists(),
+                    is_on_same_disk=self._target.stat().st_dev == (self._shop_dir / "data").stat().st_dev,
                     has_directory=self._target != self._local,
                     is_disk_full=is_nearly_full(disk.free, disk.total),
                 )
-                await _report(store, status)
+                await _report_status(store, status)
                 await asyncio.sleep(_POLL_S)
             raise kvstore.StartupError(f"`kvstore backup --follow` exited with code {follower.returncode}")
 
     async def _derive_write_key(self) -> str:
-        async with self._kvstore("--print-write-key", self._folder / KEYS, output=PIPE) as printer:
-            write_key, error = map(os.fsdecode, await printer.communicate())
-        if printer.returncode:
+        async with self._spawn_backup("--print-write-key", self._shop_dir / KEYS, output=PIPE) as process:
+            write_key, error = map(os.fsdecode, await process.communicate())
+        if process.returncode:
             raise kvstore.StartupError(error, code="key_unusable")
         return write_key
 
     def save_files(self, generation: Path) -> str:
         """Write today's archive if any file has changed. Return an error message, or "" on success."""
         archive = generation / time.strftime("files-%Y-%m-%d.zip.age", time.gmtime())
-        names = [MASTER_KEY[one] for one in Service if not (os.getenv(MASTER_KEY[one]) or os.getenv(KEY_SERVICE[one]))]
+        key_names = [
+            MASTER_KEY[service]
+            for service in Service
+            if not (os.getenv(MASTER_KEY[service]) or os.getenv(KEY_SERVICE[service]))
+        ]
         try:
-            archive = max([archive, *archives_in(generation)])  # must sort last, even if the clock was set back
-            files = files_to_save(self._folder)
-            for name in (SETTINGS, Path(ERASURES), *(SECRETS / name for name in names)):
-                if self._folder / name not in files:  # don't overwrite a good archive while the shop is being deleted
-                    return f"{self._folder / name} is missing (normal for a new shop's first few seconds)"
+            archive = max([archive, *list_archives(generation)])  # must sort last, even if the clock was set back
+            files = files_to_save(self._shop_dir)
+            for name in (SETTINGS, Path(ERASURES), *(SECRETS / name for name in key_names)):
+                if self._shop_dir / name not in files:  # don't overwrite a good archive while the shop is being deleted
+                    return f"{self._shop_dir / name} is missing (normal for a new shop's first few seconds)"
             state = archive, [(path, path.stat().st_ctime_ns, path.stat().st_size) for path in files]
-            if state != self._saved or not archive.exists():
-                _write(archive, self._keys.pack(self._folder, files, saved_ms := now_ms()))
-                self._saved, self._saved_ms = state, saved_ms
+            if state != self._archived_state or not archive.exists():
+                _write(archive, self._keys.pack(self._shop_dir, files, saved_ms := now_ms()))
+                self._archived_state, self._saved_ms = state, saved_ms
         except (OSError, kvstore.StartupError) as error:
             return str(error)
         return ""
 
-    async def _keep_checking(self, generation: Path) -> None:
+    async def _verify_periodically(self, generation: Path) -> None:
         while not is_restorable(generation):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)  # poll, because the follower is a separate process
         while True:
@@ -170,28 +179,28 @@ class Backup:
                 self._has_check_failed = False
             except (OSError, kvstore.StartupError) as error:
                 log.error("backup verification failed", error=str(error))
-                self._has_check_failed, self._saved = True, None
+                self._has_check_failed, self._archived_state = True, None
                 # Verification stops at the first damaged file, so later damage in this generation would go unnoticed.
-                if _replace(generation):
+                if _start_next_generation(generation):
                     raise
             try:
                 await asyncio.to_thread(self.expire, generation)
             except OSError as error:
                 log.error("failed to delete old backups", error=str(error))
                 self._has_check_failed = True
-            if (generation / _REPAIR).exists():
-                await asyncio.sleep(_DAMAGE_SHOWN_S)
+            if (generation / _REPAIR_MARKER).exists():
+                await asyncio.sleep(_DAMAGE_REPORT_S)
                 with suppress(FileNotFoundError):
-                    _delete(os.unlink, generation.parents[1], generation / _REPAIR)
+                    _delete(os.unlink, generation.parents[1], generation / _REPAIR_MARKER)
             await asyncio.sleep(_DAY_S)
 
     async def check(self, generation: Path) -> None:
         """Verify a generation by decrypting and reading all of it. Raises OSError or `kvstore.StartupError`."""
-        _refuse_links(generation)
+        _reject_links(generation)
         newest_ms = self._saved_ms
-        times = [(await asyncio.to_thread(self._keys.unpack, one))[SAVED_AT] for one in archives_in(generation)]
-        options = ("--identity", self._folder / KEYS)
-        async with self._kvstore("--check", generation / "store", *options, output=PIPE) as checker:
+        times = [(await asyncio.to_thread(self._keys.unpack, path))[SAVED_AT] for path in list_archives(generation)]
+        options = ("--identity", self._shop_dir / KEYS)
+        async with self._spawn_backup("--check", generation / "store", *options, output=PIPE) as checker:
             result = b"".join(await checker.communicate()).decode(errors="replace")
         # A gap is reported only if all files are intact. It cannot be repaired, and the follower has already raised an
         # alarm for it.
@@ -203,19 +212,19 @@ class Backup:
 
     def expire(self, current: Path) -> None:
         """Delete old archives, and generations not written to for `_RETENTION_S`. Raises OSError."""
-        for archive in archives_in(current)[_KEEP_S // _DAY_S + 1 :]:
+        for archive in list_archives(current)[_RETENTION_S // _DAY_S + 1 :]:
             _delete(os.unlink, current.parents[1], archive)
-        if not any(map(_has_whole_period, series_of(current))):
+        if not any(map(_covers_retention_period, list_series(current))):
             return  # keep a mistaken restore reversible, even after a long outage or with a fast clock
         for other in {*current.parent.glob("*/"), *self._local.glob(f"{self._keys.shop}/*/")}:
             if other.is_symlink() or not _GENERATION.fullmatch(other.name):
                 continue
             written_s = max(path.stat().st_mtime for path in (other, *other.glob("store")))
-            if not other.samefile(current) and written_s < time.time() - _KEEP_S:
+            if not other.samefile(current) and written_s < time.time() - _RETENTION_S:
                 _delete(shutil.rmtree, other.parents[1], other)
 
     @asynccontextmanager
-    async def _kvstore(self, *arguments: str | Path, output: int | None = None) -> AsyncIterator[Process]:
+    async def _spawn_backup(self, *arguments: str | Path, output: int | None = None) -> AsyncIterator[Process]:
         variables = {**os.environ, "KVSTORE_URL": self._endpoints, "KVSTORE_WRITE_KEYS": self._write_key}
         child = await asyncio.create_subprocess_exec(
             *KVSTORE, "backup", *arguments, env=variables, stdin=PIPE, stdout=output, stderr=output
@@ -238,21 +247,23 @@ def require_disk(target: Path, local: Path) -> None:
         return
     if not target.is_dir():
         raise kvstore.StartupError(f"BACKUP_DIRECTORY {target} is missing: mount its disk, or create it")
-    target, seen = target.resolve(), local / "mount-points"
+    target, mount_list = target.resolve(), local / "mount-points"
     mount, known = _mount_point(target), []
     with suppress(OSError):  # this also runs as root, and the backup user may have replaced the list with a link
-        known = os.fsdecode(read_inside(local, seen.name)).splitlines()
-    for point in map(Path, [*known, *_listed_mount_points()]):
+        known = os.fsdecode(read_inside(local, mount_list.name)).splitlines()
+    for point in map(Path, [*known, *_fstab_mount_points()]):
         if target.is_relative_to(point) and mount in point.parents:
-            why = f"no disk is mounted at {point}: mount it, or change BACKUP_DIRECTORY"
-            raise kvstore.StartupError(f"{why}. To retire it, remove it from {_FSTAB} and {seen}, and restart")
+            message = f"no disk is mounted at {point}: mount it, or change BACKUP_DIRECTORY"
+            raise kvstore.StartupError(
+                f"{message}. To retire it, remove it from {_FSTAB} and {mount_list}, and restart"
+            )
     if str(mount) not in known:
         with suppress(OSError):  # a full system disk must not stop the backups
             make_private_directory(local)
-            replace_file(seen, os.fsencode("\n".join([*known, str(mount)])))
+            replace_file(mount_list, os.fsencode("\n".join([*known, str(mount)])))
 
 
-def _refuse_links(generation: Path) -> None:
+def _reject_links(generation: Path) -> None:
     """Raise `kvstore.StartupError` if a generation's directories have been replaced by links or files."""
     for path in (generation.parent, generation, generation / "store"):
         if path.is_symlink() or (path.exists() and not path.is_dir()):
@@ -278,32 +289,32 @@ def _write(path: Path, content: bytes) -> None:
         os.close(generation)
 
 
-def _replace(generation: Path) -> bool:
+def _start_next_generation(generation: Path) -> bool:
     """Create the successor of a damaged generation, or return False if there is no room for one.
 
     Raises OSError or `kvstore.StartupError`.
     """
     base_bytes = max((base.stat().st_size for base in generation.glob("store/*.base")), default=0)
     # Require twice the space, to allow for growth since that base and for the changes that follow.
-    if len(series_of(generation)) >= _GENERATIONS_MAX or shutil.disk_usage(generation).free < 2 * base_bytes:
+    if len(list_series(generation)) >= _GENERATIONS_MAX or shutil.disk_usage(generation).free < 2 * base_bytes:
         return False
-    _refuse_links(successor := generation.with_suffix(f".{number_of(generation) + 1}"))
-    _write(successor / _REPAIR, b"")
+    _reject_links(successor := generation.with_suffix(f".{generation_number(generation) + 1}"))
+    _write(successor / _REPAIR_MARKER, b"")
     return True
 
 
-def _has_whole_period(generation: Path) -> bool:
-    """Return whether the oldest base of a generation is older than `_KEEP_S`. Raises OSError."""
+def _covers_retention_period(generation: Path) -> bool:
+    """Return whether the oldest base of a generation is older than `_RETENTION_S`. Raises OSError."""
     try:
         first_s = Generation.read(generation).first_ms / 1000
     except (OSError, kvstore.StartupError):  # the damaged manifest was reported when its successor was created
         first_s = min((base.stat().st_mtime for base in generation.glob("store/*.base")), default=0)
-    return 0 < first_s <= time.time() - _KEEP_S
+    return 0 < first_s <= time.time() - _RETENTION_S
 
 
-def _listed_mount_points() -> Iterator[str]:
+def _fstab_mount_points() -> Iterator[str]:
     """Yield the mount points in /etc/fstab, except bind mounts, which `ismount` cannot always detect."""
-    for device, point, _, options, *_ in ([*line.split(), "", "", "", ""] for line in _lines(_FSTAB)):
+    for device, point, _, options, *_ in ([*line.split(), "", "", "", ""] for line in _read_lines(_FSTAB)):
         if point.startswith("/") and not device.startswith("#") and not {"bind", "rbind"} & {*options.split(",")}:
             yield os.path.realpath(re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), point))
 
@@ -312,11 +323,11 @@ def _mount_point(path: Path) -> Path:
     return next(filter(os.path.ismount, (path, *path.parents)))
 
 
-def _lines(path: Path) -> list[str]:
+def _read_lines(path: Path) -> list[str]:
     return os.fsdecode(path.read_bytes()).splitlines() if os.access(path, os.R_OK) else []
 
 
-async def _cluster_id(store: kvstore.Client) -> str:
+async def _wait_for_cluster_id(store: kvstore.Client) -> str:
     while True:  # on the first run, the access key does not exist yet
         try:
             await store.get(BACKUP_KEY)
@@ -326,7 +337,7 @@ async def _cluster_id(store: kvstore.Client) -> str:
             await asyncio.sleep(_POLL_S)
 
 
-async def _report(store: kvstore.Client, status: StoredBackup) -> None:
+async def _report_status(store: kvstore.Client, status: StoredBackup) -> None:
     try:
         stored = await store.get(BACKUP_KEY)
         if stored is None or stored.value != encode(status):
@@ -345,10 +356,10 @@ def main(endpoints: str, directory: Path) -> None:
     backup = Backup(endpoints, directory, target)
 
     async def run() -> None:
-        running = asyncio.create_task(backup.run())
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, running.cancel)
+        task = asyncio.create_task(backup.run())
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
         with suppress(asyncio.CancelledError):
-            await running
+            await task
 
     asyncio.run(run())
 

@@ -27,12 +27,12 @@ SETTINGS: Final = Path("settings.env")
 KEYS: Final = Path("backup-keys")
 FIRST_ADMIN: Final = MAIN_STORE.directory / "admin"
 TOKEN: Final = MAIN_STORE.directory / "token"
-ON_SERVER: Final = Path("/srv/shop")
+SERVER_DIR: Final = Path("/srv/shop")
 MOVED: Final = Path("moved-to-server")
 TRIAL: Final = Path("trial")
 KVSTORE: Final = (sys.executable, "-m", "kvstore.cli.main")
-CLIENT_PORT_ABOVE: Final = 10  # `kvstore dev` listens for clients this far above its base port
-_NEW_SETTINGS: Final = """\
+CLIENT_PORT_OFFSET: Final = 10  # `kvstore dev` listens for clients this far above its base port
+_SETTINGS_TEMPLATE: Final = """\
 # Your shop's settings, explained in docs/shop/start.md. This file will contain passwords, so keep it private.
 # To enable a setting, remove its leading # and keep the quotes. Then restart the shop.
 
@@ -75,18 +75,18 @@ def read_settings(path: Path) -> dict[str, str]:
     """
     if not path.exists():
         with create_private_file(path) as file:
-            file.write(_NEW_SETTINGS.encode())
+            file.write(_SETTINGS_TEMPLATE.encode())
     try:
         words = shlex.split(path.read_text(encoding="utf-8-sig"), comments=True)
     except ValueError:
         raise kvstore.StartupError(f"{path} is not valid UTF-8, or contains an unclosed quote") from None
     settings: dict[str, str] = {}
     for word in words:
-        found = re.fullmatch(r"([A-Z][A-Z0-9_]*)=(.*)", word, re.DOTALL)
-        if found is None:
-            place = f"at or after {[*settings][-1]}" if settings else "in its first setting"
-            raise kvstore.StartupError(f"{path} has a syntax error {place}. Write each setting as NAME='value'")
-        settings[found[1]] = found[2]
+        match = re.fullmatch(r"([A-Z][A-Z0-9_]*)=(.*)", word, re.DOTALL)
+        if match is None:
+            location = f"at or after {[*settings][-1]}" if settings else "in its first setting"
+            raise kvstore.StartupError(f"{path} has a syntax error {location}. Write each setting as NAME='value'")
+        settings[match[1]] = match[2]
     return settings
 
 
@@ -97,31 +97,31 @@ def set_setting(path: Path, name: str, value: str) -> None:
         replace_file(path, f"{others.rstrip()}\n{name}={shlex.quote(value)}\n".encode())
 
 
-def local_backups(folder: Path) -> Path:
+def local_backups(shop_dir: Path) -> Path:
     """Return the default backup directory, which is next to the shop directory so that it survives its deletion."""
-    return Path(f"{folder.resolve()}-backups")
+    return Path(f"{shop_dir.resolve()}-backups")
 
 
-def set_aside(folder: Path) -> list[Path]:
+def replaced_directories(shop_dir: Path) -> list[Path]:
     """Return the previous shop directories that restores have set aside."""
-    return sorted(folder.parent.glob(f"{folder.name}.before-restore-*"))
+    return sorted(shop_dir.parent.glob(f"{shop_dir.name}.before-restore-*"))
 
 
-def refuse_installed(folder: Path) -> None:
+def exit_if_installed(shop_dir: Path) -> None:
     """Exit if `server.py` has installed this shop, even partially, so that it cannot run twice."""
-    if folder.resolve() == ON_SERVER or (folder / MOVED).exists() or Path(f"{folder}.moved").exists():
-        sys.exit(f"{folder} is installed on this server. Use `sudo deploy/server.sh install` or `restore`.")
+    if shop_dir.resolve() == SERVER_DIR or (shop_dir / MOVED).exists() or Path(f"{shop_dir}.moved").exists():
+        sys.exit(f"{shop_dir} is installed on this server. Use `sudo deploy/server.sh install` or `restore`.")
 
 
-def refuse_lost_store(folder: Path) -> None:
+def exit_if_store_missing(shop_dir: Path) -> None:
     """Exit if an existing shop's store is missing, because backups of a new, empty one would displace the real ones."""
-    was_used = (folder / FIRST_ADMIN).exists()
+    was_used = (shop_dir / FIRST_ADMIN).exists()
     # The first run creates the access keys before the backup keys.
-    has_old_keys = (folder / KEYS).exists() and not (folder / MAIN_STORE.directory / "access").exists()
-    if (was_used or has_old_keys) and not any((folder / MAIN_STORE.directory).glob("n1/*")):
+    has_old_keys = (shop_dir / KEYS).exists() and not (shop_dir / MAIN_STORE.directory / "access").exists()
+    if (was_used or has_old_keys) and not any((shop_dir / MAIN_STORE.directory).glob("n1/*")):
         sys.exit(
-            f"The shop's data are missing in {folder / MAIN_STORE.directory}. Mount their disk, or restore the shop:"
-            f" see docs/shop/start.md. To begin a new shop, first move {folder} away."
+            f"The shop's data are missing in {shop_dir / MAIN_STORE.directory}. Mount their disk, or restore the shop:"
+            f" see docs/shop/start.md. To begin a new shop, first move {shop_dir} away."
         )
 
 
@@ -131,23 +131,23 @@ def as_user(user: str, *, may_read_all: bool) -> list[str]:
     The program cannot gain privileges or inject input into root's terminal, and is killed when its parent exits.
     `may_read_all` lets it read, but not write, other users' files.
     """
-    rights = "-all,+dac_read_search" if may_read_all else "-all"
+    capabilities = "-all,+dac_read_search" if may_read_all else "-all"
     return [
         "setsid", "setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", "--no-new-privs",
-        "--pdeathsig=KILL", *(f"--{kind}={rights}" for kind in ("bounding-set", "inh-caps", "ambient-caps")),
+        "--pdeathsig=KILL", *(f"--{kind}={capabilities}" for kind in ("bounding-set", "inh-caps", "ambient-caps")),
         "--securebits=+no_setuid_fixup",  # otherwise access(2) ignores the capability
     ]  # fmt: skip
 
 
-def locked(folder: Path) -> BinaryIO:
+def lock_shop(shop_dir: Path) -> BinaryIO:
     """Lock out other runs and restores until the returned file is closed. Raises OSError or `kvstore.StartupError`."""
     # The lock file is outside the directory, which a restore renames.
-    file = open(f"{folder}.lock", "ab", opener=private_opener)  # noqa: SIM115
+    file = open(f"{shop_dir}.lock", "ab", opener=private_opener)  # noqa: SIM115
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         file.close()
         raise kvstore.StartupError(
-            f"a shop or a restore is running in {folder}: stop it", code="data_dir_in_use"
+            f"a shop or a restore is running in {shop_dir}: stop it", code="data_dir_in_use"
         ) from None
     return file

@@ -36,24 +36,24 @@ from services.admin.own_shop import restore as restoring
 from services.admin.own_shop.__main__ import (
     check_paths,
     check_ports,
-    checked_variables,
+    find_test_providers,
     prepare_backups,
-    providers_for_tests,
+    validate_environment,
 )
 from services.admin.own_shop.archive import ERASURES, MASTER_KEYS, Keys
 from services.admin.own_shop.folder import (
     FIRST_ADMIN,
     KEYS,
     MOVED,
-    ON_SERVER,
+    SERVER_DIR,
     SETTINGS,
     TOKEN,
     TRIAL,
     as_user,
+    exit_if_store_missing,
     local_backups,
-    locked,
+    lock_shop,
     read_settings,
-    refuse_lost_store,
     set_setting,
 )
 from services.admin.own_shop.sizing import process_count
@@ -75,7 +75,7 @@ from services.shared.private_files import (
 )
 from services.shared.untrusted_files import open_inside, read_inside
 
-_STORE: Final = LocalStore(ON_SERVER / MAIN_STORE.directory, "127.0.0.1:7421")
+_STORE: Final = LocalStore(SERVER_DIR / MAIN_STORE.directory, "127.0.0.1:7421")
 _SYSTEMD: Final = Path("/etc/systemd/system")
 _STATE: Final = Path("/var/lib")
 _PUBLIC: Final = Path("/opt/shop")  # copies of the overlay and the owner's modules, readable by all services
@@ -89,7 +89,7 @@ _SET_VARIABLES: Final = (
 _SERVICES: Final = ("users", "orders", "worker", "pages")
 _UNITS: Final = (*(f"kvstore-shop-{name}" for name in _SERVICES), "kvstore-node", "kvstore-backup")
 # Variable prefix -> the processes that receive it. The first match wins. Unknown names belong to payment providers.
-_READERS: Final = {
+_RECIPIENTS: Final = {
     ("KVSTORE_",): (),
     ("USERS_EVENTS_", "MAIL_", "CORS_"): ("users", "orders"),
     ("STORE_CREDIT_",): ("users", "orders", "worker"),
@@ -99,69 +99,69 @@ _READERS: Final = {
     ("",): ("orders", "worker"),
 }
 _HOST: Final = r"([a-z0-9][a-z0-9-]*\.)+[a-z][a-z0-9-]*"
-_NOT_USABLE: Final = (
+_BAD_BACKUP_DIR: Final = (
     "backups cannot be written to {}. Run `install --backups` with an absolute path such as /mnt/disk, outside /etc, "
     "/home, /root, /tmp, /var/lib and /var/log"
 )
-_BACKUP_WITHIN_S: Final = 120.0  # the store's threshold for reporting a backup as late
+_BACKUP_TIMEOUT_S: Final = 120.0  # the store's threshold for reporting a backup as late
 _RESTORE_OPTIONS: Final = [
-    one for one in restoring.main.params if one.name not in ("trial", "directory", "store_port", "draft_only")
+    param for param in restoring.main.params if param.name not in ("trial", "directory", "store_port", "draft_only")
 ]
 
-_my_shop = click.option("--my-shop", envvar="MY_SHOP", type=Path, required=True, hidden=True)
+_my_shop_option = click.option("--my-shop", envvar="MY_SHOP", type=Path, required=True, hidden=True)
 main = click.Group()
 main.command_class = Command
 
 
 @main.command()
-@_my_shop
+@_my_shop_option
 @click.option("--host", help="The shop's public host name, such as lamps.example.")
 @click.option("--email", default="", help="The first admin's email address. Required only for a new shop.")
 @click.option("--backups", help="A directory on another disk or machine. '' keeps the backups on this disk.")
 def install(my_shop: Path, host: str | None, email: str, backups: str | None) -> None:
     """Install the shop, or restart it with changed settings. Prompts for missing values."""
-    folder = ON_SERVER
-    if not ON_SERVER.exists():
+    shop_dir = SERVER_DIR
+    if not SERVER_DIR.exists():
         check_ports(8000, 7411)
-        if (folder := my_shop.resolve()) == ON_SERVER:
-            raise kvstore.StartupError(f"{ON_SERVER} is missing: mount its disk, or restore the shop")
-    if (folder / TRIAL).exists():
-        raise kvstore.StartupError(f"{folder} is a trial, and cannot be installed: delete it, and use `restore`")
-    refuse_lost_store(folder)
-    email = "" if (folder / FIRST_ADMIN).exists() else email or click.prompt("Your email, for the admin account")
+        if (shop_dir := my_shop.resolve()) == SERVER_DIR:
+            raise kvstore.StartupError(f"{SERVER_DIR} is missing: mount its disk, or restore the shop")
+    if (shop_dir / TRIAL).exists():
+        raise kvstore.StartupError(f"{shop_dir} is a trial, and cannot be installed: delete it, and use `restore`")
+    exit_if_store_missing(shop_dir)
+    email = "" if (shop_dir / FIRST_ADMIN).exists() else email or click.prompt("Your email, for the admin account")
     if email and email_or_none(email) is None:
         raise click.UsageError("--email must be a valid address, such as you@example.com")
-    settings = read_settings(folder / SETTINGS) if (folder / SETTINGS).exists() else {}
-    answers = _ask(settings, host, backups, is_first=folder != ON_SERVER)
-    make_private_directory(folder)
-    move(my_shop, ON_SERVER)
-    os.chdir(ON_SERVER)
+    settings = read_settings(shop_dir / SETTINGS) if (shop_dir / SETTINGS).exists() else {}
+    answers = _prompt_for_settings(settings, host, backups, is_first=shop_dir != SERVER_DIR)
+    make_private_directory(shop_dir)
+    move_shop(my_shop, SERVER_DIR)
+    os.chdir(SERVER_DIR)
     for name, value in answers.items():
         set_setting(SETTINGS, name, value)
     settings = read_settings(SETTINGS)
-    _prepare_folder(settings["BACKUP_DIRECTORY"])
-    _check()
+    _prepare_shop_dir(settings["BACKUP_DIRECTORY"])
+    _stage_and_validate()
     _write_configuration(settings)
     _run("systemctl", "daemon-reload")
     _run("systemctl", "--quiet", "enable", "caddy", *_UNITS)
     _run("systemctl", "restart", "caddy", *_UNITS)
     urls = "http://127.0.0.1:8000", USERS_URL, ORDERS_URL
-    _watch_units(_start(_OPERATOR, settings, "services.admin.own_shop.welcome", _STORE.endpoints, email, "", *urls))
+    _watch_units(_spawn(_OPERATOR, settings, "services.admin.own_shop.welcome", _STORE.endpoints, email, "", *urls))
     replace_file(FIRST_ADMIN, b"")
-    _wait(_start(_OPERATOR, {}, _MODULE, "wait-for-backup", "The shop is still open"))
+    _wait(_spawn(_OPERATOR, {}, _MODULE, "wait-for-backup", "The shop is still open"))
 
 
 @main.command(params=[*_RESTORE_OPTIONS])
-@_my_shop
+@_my_shop_option
 @click.pass_context
 def restore(context: click.Context, /, my_shop: Path, **options: Any) -> None:
     """Restore the shop from its backups, and install it."""
-    if my_shop.exists() and my_shop.resolve() != ON_SERVER:
+    if my_shop.exists() and my_shop.resolve() != SERVER_DIR:
         raise kvstore.StartupError(f"{my_shop} is not this server's shop: move it away, or install it first")
-    if is_installed := ON_SERVER.exists():
+    if is_installed := SERVER_DIR.exists():
         _run("systemctl", "stop", *_UNITS)
     try:
-        _restore_folder(options)
+        _restore_shop_dir(options)
     except (Exception, SystemExit):
         if is_installed:
             _run("systemctl", "start", *_UNITS)
@@ -169,21 +169,21 @@ def restore(context: click.Context, /, my_shop: Path, **options: Any) -> None:
     # The restored cluster may not descend from the one that the units remember. Use find, which follows no links.
     for state in (*_STATE.glob("shop/*"), *_STATE.glob("kvstore-backup")):
         _run("find", state, "-maxdepth", "2", "-type", "f", "-path", "*/data/*-cluster-id", "-delete")
-    backups = read_settings(ON_SERVER / SETTINGS).get("BACKUP_DIRECTORY")
-    if backups and not _is_usable(backups):  # e.g. a copy in /home, which must not block the restart
-        click.echo(f"Warning: new backups will stay on the shop's disk, because {_NOT_USABLE.format(backups)}.")
-        set_setting(ON_SERVER / SETTINGS, "BACKUP_DIRECTORY", "")
+    backups = read_settings(SERVER_DIR / SETTINGS).get("BACKUP_DIRECTORY")
+    if backups and not _is_valid_backup_dir(backups):  # e.g. a copy in /home, which must not block the restart
+        click.echo(f"Warning: new backups will stay on the shop's disk, because {_BAD_BACKUP_DIR.format(backups)}.")
+        set_setting(SERVER_DIR / SETTINGS, "BACKUP_DIRECTORY", "")
     context.invoke(install, my_shop=my_shop)
 
 
-def _restore_folder(options: Mapping[str, Any]) -> None:
+def _restore_shop_dir(options: Mapping[str, Any]) -> None:
     """Verify and restore the backups in an unprivileged process, then move the result into place."""
-    with restoring.replacing(ON_SERVER) as draft:
-        _give(_OPERATOR, draft)
-        words = restoring.__name__, "--draft-only", f"--directory={ON_SERVER}", *_restore_arguments(options)
-        _wait(_start(_OPERATOR, {}, *words, directory=Path("/")))
-        _give("root", draft)
-        draft.chmod(0o700)
+    with restoring.replace_shop_dir(SERVER_DIR) as staging:
+        _chown_tree(_OPERATOR, staging)
+        args = restoring.__name__, "--draft-only", f"--directory={SERVER_DIR}", *_restore_arguments(options)
+        _wait(_spawn(_OPERATOR, {}, *args, directory=Path("/")))
+        _chown_tree("root", staging)
+        staging.chmod(0o700)
 
 
 def _restore_arguments(options: Mapping[str, Any]) -> Iterator[str]:
@@ -200,86 +200,94 @@ def _restore_arguments(options: Mapping[str, Any]) -> Iterator[str]:
                 yield f"{option.opts[0]}={value}"
 
 
-def _check() -> None:
+def _stage_and_validate() -> None:
     """Stage the overlay and the owner's modules, and validate them and the settings before any restart."""
-    os.chdir(ON_SERVER)
+    os.chdir(SERVER_DIR)
     check_paths(settings := read_settings(SETTINGS))
     _remove(_STAGED)
     make_private_directory(_STAGED / "overlay")
     for name in overlay_files(Path("overlay")):
         make_private_directory((copy := _STAGED / "overlay" / name).parent)
-        replace_file(copy, read_inside(ON_SERVER, f"overlay/{name}"))
+        replace_file(copy, read_inside(SERVER_DIR, f"overlay/{name}"))
     for module in Path().glob("*.py"):
         shutil.copy(module, _STAGED)
     _run("chmod", "-R", "u=rwX,go=rX", _STAGED)
     _wait(
-        _start("shop-orders", environments(_variables(settings))["orders"], _MODULE, "check-copies", directory=_STAGED)
+        _spawn(
+            "shop-orders",
+            build_environments(_collect_variables(settings))["orders"],
+            _MODULE,
+            "check-copies",
+            directory=_STAGED,
+        )
     )
 
 
 @main.command("check-copies")
 def check_copies() -> None:
     """Run the unprivileged part of `check`."""
-    variables = checked_variables()
-    asyncio.run(providers_for_tests(variables.get("PAYMENT_PROVIDERS", "").split()))
+    variables = validate_environment()
+    asyncio.run(find_test_providers(variables.get("PAYMENT_PROVIDERS", "").split()))
     if url := variables.get("MAIL_URL", "").strip():
         SmtpMailer(url)
 
 
-main.command("check")(_check)
+main.command("check")(_stage_and_validate)
 
 
 @main.command("back-up")
 def back_up() -> None:
     """Wait until the backups are up to date."""
-    _wait(_start(_OPERATOR, {}, _MODULE, "wait-for-backup", "Nothing was upgraded. To upgrade anyway, add --no-backup"))
+    _wait(_spawn(_OPERATOR, {}, _MODULE, "wait-for-backup", "Nothing was upgraded. To upgrade anyway, add --no-backup"))
 
 
 @main.command("wait-for-backup")
 @click.argument("otherwise")
 def wait_for_backup(otherwise: str) -> None:
     """Run the unprivileged part of `back-up`."""
-    asyncio.run(_back_up(otherwise))
+    asyncio.run(_wait_until_backed_up(otherwise))
 
 
 @main.command()
 @click.argument("words", nargs=-1)
 def run(words: tuple[str, ...]) -> None:
     """Run a `python -m services` command in the shop directory, with the shop's settings."""
-    _wait(_start(_OPERATOR, os.environ | read_settings(ON_SERVER / SETTINGS), "services", *words))
+    _wait(_spawn(_OPERATOR, os.environ | read_settings(SERVER_DIR / SETTINGS), "services", *words))
 
 
-def _ask(settings: dict[str, str], host: str | None, backups: str | None, *, is_first: bool) -> dict[str, str]:
+def _prompt_for_settings(
+    settings: dict[str, str], host: str | None, backups: str | None, *, is_first: bool
+) -> dict[str, str]:
     """Return SHOP_URL and BACKUP_DIRECTORY, from the options, the settings or a prompt. Raises `click.UsageError`.
 
     The first installation does not trust a saved backup directory, because the settings may come from another machine.
     """
-    known = re.fullmatch(f"https://({_HOST})/?", settings.get("SHOP_URL", ""))
-    host = host or (known[1] if known else click.prompt("The shop's host name, such as lamps.example"))
+    url_match = re.fullmatch(f"https://({_HOST})/?", settings.get("SHOP_URL", ""))
+    host = host or (url_match[1] if url_match else click.prompt("The shop's host name, such as lamps.example"))
     if not re.fullmatch(_HOST, host):
         raise click.UsageError("--host must be a lower-case ASCII name without https:// or a port, e.g. lamps.example")
-    if backups is None and (is_first or not known or "BACKUP_DIRECTORY" not in settings):
-        earlier = settings.get("BACKUP_DIRECTORY", "")
-        default = earlier if os.path.isdir(earlier) and _is_usable(earlier) else ""
+    if backups is None and (is_first or not url_match or "BACKUP_DIRECTORY" not in settings):
+        previous = settings.get("BACKUP_DIRECTORY", "")
+        default = previous if os.path.isdir(previous) and _is_valid_backup_dir(previous) else ""
         question = f"A directory for the backups, on another disk or machine (Enter: {default or 'none yet'})"
         backups = click.prompt(question, default, show_default=False)
     if backups is None:
         backups = settings["BACKUP_DIRECTORY"]  # the shop starts even if this disk is missing
     elif backups and not os.path.isdir(backups):
         raise click.UsageError(f"directory {backups} does not exist: mount its disk, or create it")
-    if backups and not _is_usable(backups):
-        raise click.UsageError(_NOT_USABLE.format(backups))
+    if backups and not _is_valid_backup_dir(backups):
+        raise click.UsageError(_BAD_BACKUP_DIR.format(backups))
     # SHOP_URL is saved last, so that an interrupted installation prompts again.
     return {"BACKUP_DIRECTORY": backups, "SHOP_URL": f"https://{host}"}
 
 
-def _is_usable(backups: str) -> bool:
+def _is_valid_backup_dir(backups: str) -> bool:
     """Return whether a directory is visible to the sandboxed unit, and its path is safe in a unit file."""
-    usable = re.compile(r'/(?!(etc|home|root|tmp|var/(lib|log|tmp))(/|$))[^"%\\\x00-\x1f]+').fullmatch
-    return bool(usable(backups) and usable(os.path.realpath(backups)))
+    is_allowed = re.compile(r'/(?!(etc|home|root|tmp|var/(lib|log|tmp))(/|$))[^"%\\\x00-\x1f]+').fullmatch
+    return bool(is_allowed(backups) and is_allowed(os.path.realpath(backups)))
 
 
-def move(link: Path, target: Path) -> None:
+def move_shop(link: Path, target: Path) -> None:
     """Move a shop directory and its local backups, possibly across file systems, and leave a symlink behind.
 
     The `MOVED` marker locks out `make shop`, and its random content identifies the directory that `target` was copied
@@ -289,24 +297,24 @@ def move(link: Path, target: Path) -> None:
     if source == target:
         _remove(Path(f"{link}.moved"))
         return
-    with locked(source):
+    with lock_shop(source):
         if not target.exists():
             for name in overlay_files(source / "overlay"):  # reject links before changing anything
                 os.close(open_inside(source, f"overlay/{name}"))
             replace_file(source / MOVED, secrets.token_hex(16).encode())
-            _remove(draft := Path(f"{target}.moving"))
-            copy_directory(source, draft, untrusted="overlay")
-            for name in overlay_files(draft / "overlay"):  # a link may have replaced the file during the copy
-                replace_file(draft / "overlay" / name, read_inside(source, f"overlay/{name}"))
+            _remove(staging := Path(f"{target}.moving"))
+            copy_directory(source, staging, untrusted="overlay")
+            for name in overlay_files(staging / "overlay"):  # a link may have replaced the file during the copy
+                replace_file(staging / "overlay" / name, read_inside(source, f"overlay/{name}"))
             if local_backups(source).exists():
                 copy_directory(local_backups(source), local_backups(target))
             os.sync()
-            draft.rename(target)
+            staging.rename(target)
             os.sync()
         leftover = Path(f"{source}.moved")
         if source.exists():
-            marks = [(one / MOVED).read_text() if (one / MOVED).exists() else one for one in (source, target)]
-            if marks[0] != marks[1]:
+            markers = [(path / MOVED).read_text() if (path / MOVED).exists() else path for path in (source, target)]
+            if markers[0] != markers[1]:
                 raise kvstore.StartupError(f"{link} is a different shop from the one in {target}: move it away")
             _remove(local_backups(source))
             source.rename(leftover)
@@ -314,7 +322,7 @@ def move(link: Path, target: Path) -> None:
         _remove(leftover)
 
 
-def _prepare_folder(backups: str) -> None:
+def _prepare_shop_dir(backups: str) -> None:
     """Create the files that the units cannot create themselves, and make each unit the owner of those it writes."""
     make_private_directory(node := MAIN_STORE.directory / "n1")
     names, settings = ["USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET", "PAGES_SECRET"], read_settings(SETTINGS)
@@ -330,36 +338,38 @@ def _prepare_folder(backups: str) -> None:
         access_key(_STORE.access, name)
     # For rotate-master-key. A link planted there exposes nothing that this user cannot already read.
     shutil.chown(SECRETS, _OPERATOR)
-    _give("kvstore", node)
-    _give("kvstore", _STORE.access / ADMIN)
-    prepare_backups(ON_SERVER, backups)
-    _give("shop-users", Path(ERASURES))
+    _chown_tree("kvstore", node)
+    _chown_tree("kvstore", _STORE.access / ADMIN)
+    prepare_backups(SERVER_DIR, backups)
+    _chown_tree("shop-users", Path(ERASURES))
     # This file lets `ensure_keys` detect that missing keys were in use.
     _run("ln", "-sf", "/var/lib/kvstore-backup/data/backup-cluster-id", MAIN_STORE.directory)
-    make_private_directory(local_backups(ON_SERVER))
-    _give("shop-backup", local_backups(ON_SERVER))
+    make_private_directory(local_backups(SERVER_DIR))
+    _chown_tree("shop-backup", local_backups(SERVER_DIR))
     if os.path.isdir(backups):
         try:
-            make_private_directory(own := Path(backups, Keys(KEYS).shop))
-            _give("shop-backup", own)
+            make_private_directory(shop_backups := Path(backups, Keys(KEYS).shop))
+            _chown_tree("shop-backup", shop_backups)
         except OSError as error:  # a network share may not allow ownership changes
             click.echo(f"Warning: {error}. Make sure that the shop-backup user can write to {backups}.")
 
 
-def environments(variables: Mapping[str, str]) -> dict[str, dict[str, str]]:
+def build_environments(variables: Mapping[str, str]) -> dict[str, dict[str, str]]:
     """Split the variables by service, so that none receives another's secrets. Raises `kvstore.StartupError`."""
-    found: dict[str, dict[str, str]] = {service: {} for service in _SERVICES}
+    by_service: dict[str, dict[str, str]] = {service: {} for service in _SERVICES}
     for name, value in variables.items():
-        for service in next(readers for prefixes, readers in _READERS.items() if name.startswith(prefixes)):
-            found[service][name] = value
+        for service in next(services for prefixes, services in _RECIPIENTS.items() if name.startswith(prefixes)):
+            by_service[service][name] = value
     credit = "--store-credit" if "store_credit" in variables.get("PAYMENT_PROVIDERS", "").split() else ""
-    found["users"]["OPTIONS"] = f"--erased-list erased-accounts {credit}"
-    found["pages"]["OPTIONS"] = f"--public-url {variables['SHOP_URL']} --workers {process_count('pages', variables)}"
-    found["orders"]["OPTIONS"] = f"--workers {process_count('orders', variables)} {variables.get('OPTIONS', '')}"
-    return found
+    by_service["users"]["OPTIONS"] = f"--erased-list erased-accounts {credit}"
+    by_service["pages"]["OPTIONS"] = (
+        f"--public-url {variables['SHOP_URL']} --workers {process_count('pages', variables)}"
+    )
+    by_service["orders"]["OPTIONS"] = f"--workers {process_count('orders', variables)} {variables.get('OPTIONS', '')}"
+    return by_service
 
 
-def _variables(settings: dict[str, str]) -> dict[str, str]:
+def _collect_variables(settings: dict[str, str]) -> dict[str, str]:
     """Return the secrets and the settings of all services."""
     variables = {path.name: load_secret(path.name) for path in SECRETS.glob("[A-Z]*")}
     variables |= {name: value for name, value in settings.items() if value}
@@ -367,42 +377,42 @@ def _variables(settings: dict[str, str]) -> dict[str, str]:
 
 
 def _write_configuration(settings: dict[str, str]) -> None:
-    files = environments(_variables(settings)) | {"backup": dict(settings)}
-    for name, of_process in files.items():
+    files = build_environments(_collect_variables(settings)) | {"backup": dict(settings)}
+    for name, environment in files.items():
         key = SHOP_BACKUP if name == "backup" else name
-        of_process["KVSTORE_URL"] = f"kvstore://{key}:{access_key(_STORE.access, key)}@{_STORE.endpoints}"
+        environment["KVSTORE_URL"] = f"kvstore://{key}:{access_key(_STORE.access, key)}@{_STORE.endpoints}"
     files["node"] = {"KVSTORE_CLUSTER_TOKEN": TOKEN.read_text().strip()}
     # Normalise the networks, because Caddy accepts fewer notations than our validation does.
-    proxies = " ".join(str(ip_network(one, strict=False)) for one in settings.get("SHOP_TRUSTED_PROXIES", "").split())
+    proxies = " ".join(str(ip_network(cidr, strict=False)) for cidr in settings.get("SHOP_TRUSTED_PROXIES", "").split())
     files["caddy"] = {"SHOP_URL": settings["SHOP_URL"], "SHOP_TRUSTED_PROXIES": proxies}
-    for name, of_process in files.items():
-        lines = [f"# Each installation replaces this file. Edit {ON_SERVER / SETTINGS} instead.\n"]
-        lines += ['{}="{}"\n'.format(one, re.sub(r'["\\]', r"\\\g<0>", value)) for one, value in of_process.items()]
+    for name, environment in files.items():
+        lines = [f"# Each installation replaces this file. Edit {SERVER_DIR / SETTINGS} instead.\n"]
+        lines += ['{}="{}"\n'.format(var, re.sub(r'["\\]', r"\\\g<0>", value)) for var, value in environment.items()]
         replace_file(Path(f"/etc/kvstore/{name}.env"), "".join(lines).encode())
 
-    ours = list(Path("/opt/kvstore/deploy/one-machine").glob("*.d"))
-    for drop_ins in ours:
+    drop_in_dirs = list(Path("/opt/kvstore/deploy/one-machine").glob("*.d"))
+    for drop_ins in drop_in_dirs:
         copy_directory(drop_ins, _SYSTEMD / drop_ins.name)
     shutil.copy("/opt/kvstore/deploy/one-machine/run-shop-files.mount", _SYSTEMD)
-    backups = settings["BACKUP_DIRECTORY"] or local_backups(ON_SERVER)
+    backups = settings["BACKUP_DIRECTORY"] or local_backups(SERVER_DIR)
     writable = f'[Service]\nReadWritePaths="-{backups}"\n'
     replace_file(_SYSTEMD / "kvstore-backup.service.d/directory.conf", writable.encode())
 
-    _run("chmod", "-R", "u=rwX,go=rX", *(_SYSTEMD / one.name for one in ours))
+    _run("chmod", "-R", "u=rwX,go=rX", *(_SYSTEMD / path.name for path in drop_in_dirs))
     _remove(_PUBLIC)
     _STAGED.rename(_PUBLIC)
 
 
-def _start(
-    user: str, variables: Mapping[str, str], *words: str, directory: Path | None = None
+def _spawn(
+    user: str, variables: Mapping[str, str], *args: str, directory: Path | None = None
 ) -> subprocess.Popen[bytes]:
     """Start `python -m ARGS` as `user`, in `directory` or the shop directory, which supplies the owner's modules."""
-    ours = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "LANG") if name in os.environ}
+    inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "LANG") if name in os.environ}
     command = [*as_user(user, may_read_all=user == _OPERATOR), sys.executable, "-Ic", _SET_VARIABLES]
     return subprocess.Popen(  # noqa: S603  # trusted command
-        [*command, sys.executable, "-m", *words],
-        cwd=directory or ON_SERVER,
-        env=ours | {"VARIABLES": json.dumps({**variables, **ours})},
+        [*command, sys.executable, "-m", *args],
+        cwd=directory or SERVER_DIR,
+        env=inherited | {"VARIABLES": json.dumps({**variables, **inherited})},
     )
 
 
@@ -424,28 +434,28 @@ def _watch_units(process: subprocess.Popen[bytes]) -> None:
     _wait(process)
 
 
-async def _back_up(otherwise: str) -> None:
+async def _wait_until_backed_up(hint: str) -> None:
     """Wait until the backups cover the current time, and print that time. Raises `click.ClickException`."""
-    moment_s, why = int(time.time()) + 1, "see `journalctl -u kvstore-backup`"
+    target_s, reason = int(time.time()) + 1, "see `journalctl -u kvstore-backup`"
     try:
         async with kvstore.connect(_STORE.url(ADMIN)) as store:
-            while (waited_s := time.time() - moment_s) < _BACKUP_WITHIN_S:
+            while (waited_s := time.time() - target_s) < _BACKUP_TIMEOUT_S:
                 age_s = (await store.report()).statistics.get("backup_follower_age_seconds", waited_s)
                 if age_s < waited_s and not (await read_backup(store))[0].has_failed:
-                    click.echo(time.strftime("The backups include all changes up to %FT%TZ.", time.gmtime(moment_s)))
+                    click.echo(time.strftime("The backups include all changes up to %FT%TZ.", time.gmtime(target_s)))
                     return
                 await asyncio.sleep(1)
     except kvstore.KvError as error:
-        why = str(error)
-    raise click.ClickException(f"there is no current backup: {why}. {otherwise}")
+        reason = str(error)
+    raise click.ClickException(f"there is no current backup: {reason}. {hint}")
 
 
-def _give(user: str, path: Path) -> None:
+def _chown_tree(user: str, path: Path) -> None:
     """Make `user` the owner of a file or directory tree. Raises OSError if it contains a link or special file."""
     account = pwd.getpwnam(user)
     if path.stat().st_uid != account.pw_uid:
-        for one in chain(path.rglob("*"), [path]):  # the root goes last, so that an interrupted run is redone
-            handle = open_inside(path.parent, one.relative_to(path.parent))
+        for entry in chain(path.rglob("*"), [path]):  # the root goes last, so that an interrupted run is redone
+            handle = open_inside(path.parent, entry.relative_to(path.parent))
             try:
                 os.fchown(handle, account.pw_uid, account.pw_gid)
             finally:
@@ -459,10 +469,10 @@ def _remove(directory: Path) -> None:
 
 def _run(*command: str | Path) -> str:
     """Run a command and return its stdout, passing stderr through. Raises `click.ClickException`."""
-    done = subprocess.run(command, stdout=subprocess.PIPE, text=True)  # noqa: S603  # trusted commands
-    if done.returncode:
+    result = subprocess.run(command, stdout=subprocess.PIPE, text=True)  # noqa: S603  # trusted commands
+    if result.returncode:
         raise click.ClickException(f"`{' '.join(map(str, command))}` failed")
-    return done.stdout
+    return result.stdout
 
 
 if __name__ == "__main__":

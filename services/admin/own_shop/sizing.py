@@ -35,13 +35,13 @@ def process_count(service: str, settings: Mapping[str, str]) -> int:
 
 def _usable_cores() -> int:
     cores, memory_bytes = os.cpu_count() or 1, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    for file in (one for group in _CGROUPS for name in _LIMITS for one in group.glob(name)):
+    for file in (path for group in _CGROUPS for name in _LIMITS for path in group.glob(name)):
         match file.name, file.read_text().split():
             case "cpu.max", [quota_us, period_us] if quota_us != "max":
                 cores = min(cores, math.ceil(int(quota_us) / int(period_us)))
-            case "cpuset.cpus.effective", [numbers]:  # such as 0-3,8
-                ranges = [one.split("-") for one in numbers.split(",")]
-                cores = min(cores, sum(int(one[-1]) - int(one[0]) + 1 for one in ranges))
+            case "cpuset.cpus.effective", [cpu_list]:  # such as 0-3,8
+                ranges = [part.split("-") for part in cpu_list.split(",")]
+                cores = min(cores, sum(int(bounds[-1]) - int(bounds[0]) + 1 for bounds in ranges))
             case "memory.max", [limit_bytes] if limit_bytes != "max":
                 memory_bytes = min(memory_bytes, int(limit_bytes))
     return min(cores, round(memory_bytes / _BYTES_PER_CORE))

@@ -23,7 +23,7 @@ from services.shared.language import shop_language
 from services.shared.local_shop import MAIN_STORE, LocalStore
 from services.shared.private_files import ADMIN, create_private_file
 
-_READY_WITHIN_S: Final = 300.0  # enough to load about 100,000 products on a busy machine
+_READY_TIMEOUT_S: Final = 300.0  # enough to load about 100,000 products on a busy machine
 _POLL_S: Final = 0.1
 
 
@@ -34,12 +34,12 @@ async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, 
     `first_admin`, unless that is empty.
     """
     store = LocalStore(MAIN_STORE.directory, endpoints)
-    await _until(
+    await _wait_for(
         "the store", partial(provision_access_keys, store.url(ADMIN), (*DEFAULT_PROGRAMS, SHOP_BACKUP), store.access)
     )
     async with aiohttp.ClientSession(raise_for_status=True, timeout=aiohttp.ClientTimeout(2.0)) as session:
         for url in (*service_urls, pages_url):
-            await _until(url, partial(session.head, f"{url}/readyz"))
+            await _wait_for(url, partial(session.head, f"{url}/readyz"))
     if email:
         from services.orders.records.settings import StoredOwner, owner_write
         from services.shared.events.records import Grant
@@ -60,15 +60,15 @@ async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, 
     print(f"\nYour shop is running. Its back office is at {os.environ.get('SHOP_URL') or pages_url}/staff", flush=True)
 
 
-async def _until(what: str, attempt: Callable[[], Awaitable[object]]) -> None:
+async def _wait_for(description: str, attempt: Callable[[], Awaitable[object]]) -> None:
     """Retry `attempt` until it succeeds. Exit with its last error after `_READY_TIMEOUT_S`."""
-    until_s = time.monotonic() + _READY_WITHIN_S
+    deadline_s = time.monotonic() + _READY_TIMEOUT_S
     while True:
         try:
             await attempt()
         except (kvstore.KvError, aiohttp.ClientError, TimeoutError) as error:
-            if time.monotonic() > until_s:
-                sys.exit(f"Waited {_READY_WITHIN_S:g} s for {what}: {error}. See data/logs in your shop.")
+            if time.monotonic() > deadline_s:
+                sys.exit(f"Waited {_READY_TIMEOUT_S:g} s for {description}: {error}. See data/logs in your shop.")
             await asyncio.sleep(_POLL_S)
         else:
             return

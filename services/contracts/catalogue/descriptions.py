@@ -63,11 +63,11 @@ def clean_html(text: str, pointer: str = "/description") -> str:
     return _UNPRINTABLE.sub("", _CLEANER.clean(_REOPENED.sub(r"<\1><span", text))).strip()
 
 
-def with_line_breaks(clean: str) -> str:
+def with_line_breaks(sanitised: str) -> str:
     """Convert newlines to `<br>`, unless the HTML already contains line-breaking tags."""
-    return clean if _LINE_TAG.search(clean) else clean.replace("\n", "<br>")
+    return sanitised if _LINE_TAG.search(sanitised) else sanitised.replace("\n", "<br>")
 
 
-def plain_text(clean: str) -> str:
+def plain_text(sanitised: str) -> str:
     """Strip the tags from sanitised HTML, and collapse whitespace."""
-    return " ".join(html.unescape(_TAG.sub(lambda tag: "" if tag[1] in _INLINE else " ", clean)).split())
+    return " ".join(html.unescape(_TAG.sub(lambda tag: "" if tag[1] in _INLINE else " ", sanitised)).split())

@@ -135,7 +135,7 @@ class Remark(Struct, frozen=True):
     @classmethod
     def of(cls, row: int, code: RemarkCode, value: str, *, is_refusal: bool) -> Remark:
         """Create a remark, truncating `value` and making it safe to print."""
-        return cls(row, code, _shown(value), is_refusal)
+        return cls(row, code, _excerpt(value), is_refusal)
 
 
 class FieldChange(Struct, frozen=True):
@@ -151,15 +151,15 @@ class FieldChange(Struct, frozen=True):
     @classmethod
     def of(cls, row: int, product: str, sku: str, field: str, old: str, new: str) -> FieldChange:
         """Create a change with truncated, printable values. Long values start just before their first difference."""
-        same = sum(takewhile(bool, map(str.__eq__, old, new))) - VALUE_CHARS_MAX // 4
-        if same > 0 and max(len(old), len(new)) > VALUE_CHARS_MAX:
-            old, new = f"…{old[same:]}", f"…{new[same:]}"
-        return cls(row, _shown(product), sku, field, _shown(old), _shown(new))
+        start = sum(takewhile(bool, map(str.__eq__, old, new))) - VALUE_CHARS_MAX // 4
+        if start > 0 and max(len(old), len(new)) > VALUE_CHARS_MAX:
+            old, new = f"…{old[start:]}", f"…{new[start:]}"
+        return cls(row, _excerpt(product), sku, field, _excerpt(old), _excerpt(new))
 
 
-def _shown(value: str) -> str:
-    shown = "".join(one if one.isprintable() else " " for one in value[:VALUE_CHARS_MAX])
-    return shown + "…" * (len(value) > VALUE_CHARS_MAX)
+def _excerpt(value: str) -> str:
+    printable = "".join(char if char.isprintable() else " " for char in value[:VALUE_CHARS_MAX])
+    return printable + "…" * (len(value) > VALUE_CHARS_MAX)
 
 
 class Counts(Struct):

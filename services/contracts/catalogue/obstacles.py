@@ -17,8 +17,8 @@ ObstacleCode = Literal[
     "standard_rate",
     "untaxed",
 ]
-OF_SHIPPING: Final = frozenset({"no_shipping_currency", "too_heavy", "below_least_price"})
-OF_TAX: Final = frozenset({"no_tax_rate", "standard_rate"})
+SHIPPING_OBSTACLES: Final = frozenset({"no_shipping_currency", "too_heavy", "below_least_price"})
+TAX_OBSTACLES: Final = frozenset({"no_tax_rate", "standard_rate"})
 # The storefront translates these messages.
 OBSTACLES: Final[dict[ObstacleCode, str]] = {
     "not_for_sale": "These are drafts, archived or unpriced. To sell one, tick “For sale” on its product page.",
@@ -61,4 +61,4 @@ class Survey(Struct):
     is_sample: bool = False
 
     def has(self, codes: frozenset[str]) -> bool:
-        return any(one.code in codes for one in self.obstacles)
+        return any(obstacle.code in codes for obstacle in self.obstacles)

@@ -13,7 +13,7 @@ from msgspec import Meta
 from msgspec.structs import asdict, astuple
 
 import kvstore
-from services.contracts.addresses import COUNTRIES, AddressInput, PostalAddress, checked_address
+from services.contracts.addresses import COUNTRIES, AddressInput, PostalAddress, validate_address
 from services.contracts.invoices import DocumentBody, Invoicing, Seller, Summary
 from services.contracts.orders import OrderBody
 from services.orders.invoices.buyers import read_buyer
@@ -168,7 +168,7 @@ class InvoiceApi:
         Its credit notes are reissued too. The new documents show the same amounts and the seller's current details.
         Payments and the order's own addresses are unaffected. An invoice can be reissued up to five times.
         """
-        buyer = body_of(Buyer, checked_address(body, is_for_invoice=True), phone="")
+        buyer = body_of(Buyer, validate_address(body, is_for_invoice=True), phone="")
         stored = await personal_data(self._store, Service.ORDERS).encode(buyer, SHOP)
         return await self._orders.change(call.command, call.caller, id, Draft.reissue_invoice, stored)
 
@@ -211,7 +211,7 @@ def validate_invoicing(body: InvoicingInput) -> StoredInvoicing:
         ZoneInfo(body.time_zone)
     except (ZoneInfoNotFoundError, ValueError, OSError):
         raise unusable_value("/time_zone", "invalid_value", "Use a time zone such as Europe/Berlin") from None
-    address = body_of(PostalAddress, checked_address(body.address, "/address", is_for_invoice=True))
+    address = body_of(PostalAddress, validate_address(body.address, "/address", is_for_invoice=True))
     seller = Seller(address, body.vat_id or "", body.tax_number or "", body.exemption or "", body.footer or "")
     return StoredInvoicing(seller, body.is_on, body.time_zone, body.keep_years)
 

@@ -12,7 +12,7 @@ from msgspec.json import Decoder
 from msgspec.structs import asdict, replace
 
 import kvstore
-from services.contracts.addresses import AddressInput, PostalAddress, checked_address
+from services.contracts.addresses import AddressInput, PostalAddress, validate_address
 from services.contracts.carts import QuoteProblem
 from services.contracts.email_addresses import EMAIL_SCHEMA, checked_email, inbox_of, mailbox_of
 from services.contracts.metadata import Metadata
@@ -528,7 +528,7 @@ class OrderEndpoints:
         The address can be changed until something is shipped, or after a parcel is lost or returned to sender. If tax
         and shipping were quoted for a country, the address must be in that country.
         """
-        address = asdict(checked_address(body))
+        address = asdict(validate_address(body))
         await self._retain_buyer(call, id)
         old_value, before = await self._read_contact(id)
         ship_to = ShipTo(**address) if before is None else replace(before, **address)

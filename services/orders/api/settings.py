@@ -18,7 +18,7 @@ import kvstore
 from services.contracts import credit
 from services.contracts.catalogue.compliance import EuDuties
 from services.contracts.catalogue.descriptions import clean_html, is_html, plain_text
-from services.contracts.catalogue.obstacles import OF_SHIPPING, OF_TAX
+from services.contracts.catalogue.obstacles import SHIPPING_OBSTACLES, TAX_OBSTACLES
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX
 from services.contracts.email_addresses import EMAIL_SCHEMA, checked_email
 from services.contracts.shop import (
@@ -324,10 +324,10 @@ class ShopApi:
         invoices = decode_settings(invoicing.value) if invoicing else None
         last_test = decode_test_email(test_record.value) if test_record else None
         providers = self._methods.providers
-        is_taxed = _has_tax_for_all_destinations(tables) and not survey.has(OF_TAX)
+        is_taxed = _has_tax_for_all_destinations(tables) and not survey.has(TAX_OBSTACLES)
         body = SetupBody(
             has_name=bool(shop_from_record(identity).name),
-            has_shipping=bool(tables.shipping_rates) and not survey.has(OF_SHIPPING),
+            has_shipping=bool(tables.shipping_rates) and not survey.has(SHIPPING_OBSTACLES),
             has_delivery_times=bool(tables.shipping_rates) and all(row.days_max for row in tables.shipping_rates),
             has_tax=is_taxed if tables.tax_rates else bool(invoices and invoices.seller.exemption),
             writes_invoices=invoices is not None and invoices.is_on,

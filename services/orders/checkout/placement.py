@@ -39,7 +39,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import asdict, replace
 
 import kvstore
-from services.contracts.addresses import AddressInput, PostalAddress, checked_address
+from services.contracts.addresses import AddressInput, PostalAddress, validate_address
 from services.contracts.catalogue.products import ITEM_NAME_CHARS_MAX
 from services.contracts.currencies import amount_text
 from services.contracts.email_addresses import EMAIL_BYTES_MAX, EMAIL_SCHEMA, checked_email
@@ -496,11 +496,11 @@ def _build_ship_to(body: OrderInput) -> ShipTo | None:
         if contact is not UNSET or body.bill_to is not UNSET or body.note is not UNSET:
             raise field_problem("/ship_to", "missing", "ship_to is required with contact, bill_to or note")
         return None
-    ship_to = asdict(checked_address(body.ship_to, "/ship_to"))
+    ship_to = asdict(validate_address(body.ship_to, "/ship_to"))
     if body.note is not UNSET:
         ship_to["note"] = body.note.strip()
     if body.bill_to is not UNSET:
-        bill_to = PostalAddress(**asdict(checked_address(body.bill_to, "/bill_to", is_for_invoice=True)))
+        bill_to = PostalAddress(**asdict(validate_address(body.bill_to, "/bill_to", is_for_invoice=True)))
     if contact is UNSET:
         return ShipTo(**ship_to, bill_to=bill_to)
     email = checked_email(contact.email, "/contact/email")

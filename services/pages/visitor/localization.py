@@ -18,7 +18,7 @@ from typing import Final, Literal, NamedTuple
 import i18naddress
 from babel import Locale, UnknownLocaleError, dates, localedata, numbers, units
 
-from services.contracts.addresses import COUNTRIES, DELIVERED_BY_PHONE, PostalAddress, address_lines
+from services.contracts.addresses import COUNTRIES, PHONE_REQUIRED_COUNTRIES, PostalAddress, address_lines
 from services.contracts.catalogue.unit_prices import UNITS, net_quantity_of, price_per_base_unit
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import rate_text
@@ -324,13 +324,13 @@ def _address_form(country: str, *, is_latin: bool) -> AddressForm:
     regions = sorted(names.items(), key=lambda region: region[1]) if is_latin else names.items()
     return AddressForm(
         rules.postal_code_type if "postal_code" in rules.allowed_fields else "",
-        "postal_code" in rules.required_fields and country not in DELIVERED_BY_PHONE,
+        "postal_code" in rules.required_fields and country not in PHONE_REQUIRED_COUNTRIES,
         next(iter(rules.postal_code_examples), ""),
         rules.country_area_type if "country_area" in rules.allowed_fields else "",
         needs_region,
         (("", ""), *regions) if names else (),
-        has_district=country in DELIVERED_BY_PHONE,
-        needs_phone=country in DELIVERED_BY_PHONE,
+        has_district=country in PHONE_REQUIRED_COUNTRIES,
+        needs_phone=country in PHONE_REQUIRED_COUNTRIES,
     )
 
 

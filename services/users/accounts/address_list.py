@@ -10,7 +10,7 @@ from msgspec import Struct
 
 import kvstore
 from services.contracts import events
-from services.contracts.addresses import AddressInput, checked_address
+from services.contracts.addresses import AddressInput, validate_address
 from services.contracts.users import AddressBody
 from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.problems import Problem
@@ -54,7 +54,7 @@ class PostalAddresses:
 
     async def add(self, user_id: int, given: AddressInput, origin: Origin) -> Address:
         """Add an address to the list. Raises `Problem`: `too_many_addresses`, `invalid_body`, `unusable_value`."""
-        given = checked_address(given)
+        given = validate_address(given)
 
         async def body(txn: kvstore.Transaction) -> Address:
             await read_user(self._store, txn, user_id)  # so that no address is added while the account is erased
@@ -77,7 +77,7 @@ class PostalAddresses:
     ) -> Address:
         """Replace an address. `check` gets its revision, and may raise. Raises `Problem`: `not_found`,
         `invalid_body`, `unusable_value`."""
-        given = checked_address(given)
+        given = validate_address(given)
 
         async def body(txn: kvstore.Transaction) -> Address:
             stored = await self._stored(await txn.get(address_key(user_id, address_id)))

@@ -19,7 +19,7 @@ import aiohttp
 import pyrage
 
 from services.admin.own_shop.folder import read_settings
-from services.admin.own_shop.server import environments
+from services.admin.own_shop.server import build_environments
 from services.shared.private_files import replace_file
 from services.shared.serving.app import OUTAGE_GRACE_S
 from tests.campaigns.drill.buyers import Buyers, Customer
@@ -94,7 +94,7 @@ class Move:
         variables = {path.name: path.read_text().strip() for path in folder.glob("data/secrets/[A-Z]*")}
         variables |= read_settings(folder / "settings.env")
         variables |= {"SHOP_URL": "https://shop.example", "SHOP_OVERLAY": "/opt/shop/overlay"}
-        for name, own in environments(variables).items():
+        for name, own in build_environments(variables).items():
             own["KVSTORE_URL"] = f"kvstore://{(folder / 'data/access' / name).read_text().strip()}@127.0.0.1:7421"
             lines = [f"{key}={shlex.quote(value)}\n" for key, value in own.items()]
             (first.path / f"etc/kvstore/{name}.env").write_text("".join(lines))

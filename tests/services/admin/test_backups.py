@@ -25,18 +25,26 @@ import kvstore
 from kvstore.backup.directory import Base, DirectoryWriter
 from kvstore.backup.encryption import Identity
 from services.admin.own_shop import backup, restore, server
-from services.admin.own_shop.__main__ import _processes, load_settings, main
+from services.admin.own_shop.__main__ import _build_commands, load_settings, main
 from services.admin.own_shop.archive import (
     ERASURES,
     MASTER_KEYS,
     Generation,
     Keys,
-    archives_in,
+    ensure_keys,
     files_to_save,
     is_restorable,
-    make_keys,
+    list_archives,
 )
-from services.admin.own_shop.folder import KEYS, SETTINGS, TRIAL, local_backups, locked, read_settings, set_aside
+from services.admin.own_shop.folder import (
+    KEYS,
+    SETTINGS,
+    TRIAL,
+    local_backups,
+    lock_shop,
+    read_settings,
+    replaced_directories,
+)
 from services.contracts.shop import Alarm
 from services.orders.records import backups
 from services.orders.records.alerts import recent_alerts
@@ -60,7 +68,7 @@ class Machine:
         for name in (*MASTER_KEYS, ERASURES, "data/token"):
             self.write(name, "first\n")
         read_settings(self.folder / SETTINGS)
-        make_keys(self.folder)
+        ensure_keys(self.folder)
         shutil.copy(self.folder / KEYS, path)
         self.disk.mkdir()
         self.keys = Keys(path / KEYS)
@@ -130,23 +138,23 @@ async def test_a_shop_is_restored_twice_with_the_keys_of_its_first_day(machine: 
     machine.write(ERASURES, "never saved\n")
 
     (other := machine.path / "other").mkdir()
-    make_keys(other)
+    ensure_keys(other)
     assert "has no backups for the keys" in machine.restore("--keys", str(other / KEYS), code=1)
     assert "is not the file backup-keys" in machine.restore("--keys", str(folder / SETTINGS), code=1)
     assert "nothing was changed" in machine.restore("--at", "2001-01-01T00:00:00Z", code=1)
-    with locked(folder):
+    with lock_shop(folder):
         assert "stop it" in machine.restore(code=1)
-    assert set_aside(folder) == []
+    assert replaced_directories(folder) == []
 
     machine.write("../shop.restoring/data/n1/half", "of a restore that was killed")
     machine.restore("--at", moment)
-    assert len(set_aside(folder)) == 1
+    assert len(replaced_directories(folder)) == 1
     async with machine.run() as store:
         assert [one.text for one in (await store.range("order")).records] == ["good"]
         machine.write(MASTER_KEYS[0], "rotated\n")
         moment = await machine.saved()
 
-    for lost in (folder, *set_aside(folder)):
+    for lost in (folder, *replaced_directories(folder)):
         shutil.rmtree(lost)
     assert machine.restore().partition(" was at ")[2][:19] >= moment[:19]
     assert (folder / ERASURES).read_text() == "first\nlater\nnever saved\n"
@@ -213,7 +221,7 @@ async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
     assert read_settings(trial / SETTINGS) == {"SHOP_LANGUAGE": "de"}
     assert sorted(trial.glob("data/secrets/*")) == sorted(trial / name for name in MASTER_KEYS)
 
-    monkeypatch.setattr(server, "ON_SERVER", machine.path / "srv")
+    monkeypatch.setattr(server, "SERVER_DIR", machine.path / "srv")
     monkeypatch.setattr(server, "check_ports", lambda *ports: None)
     assert "is a trial" in CliRunner().invoke(server.install, ["--my-shop", str(trial)]).output
     monkeypatch.chdir(trial)
@@ -222,7 +230,7 @@ async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
     with patch.dict(os.environ):
         variables = await asyncio.to_thread(load_settings)
         assert variables["MAIL_URL"] == variables["PAYMENT_PROVIDERS"] == ""
-        assert not {"worker", "backup"} & set(_processes(variables, "", 8000, 7411))
+        assert not {"worker", "backup"} & set(_build_commands(variables, "", 8000, 7411))
         async with webhook_session(ALL_NETWORKS) as session:
             with pytest.raises(aiohttp.ClientError) as raised:
                 await session.post("http://0.0.0.0:1")
@@ -258,7 +266,7 @@ def test_no_new_shop_begins_in_place_of_a_lost_store(
     shutil.rmtree(machine.folder / "data")
     for name in left:
         machine.write(name, "")
-    monkeypatch.setattr(server, "ON_SERVER", machine.folder)
+    monkeypatch.setattr(server, "SERVER_DIR", machine.folder)
     for command, option in ((main, "--directory"), (server.install, "--my-shop")):
         result = CliRunner().invoke(command, [option, str(machine.folder), "--email", "not an address"])
         assert "or restore the shop" in result.output
@@ -287,14 +295,19 @@ def test_a_server_opens_after_a_restore_from_a_place_that_its_unit_cannot_see(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine.write("settings.env", "BACKUP_DIRECTORY=/home/ada/copy\nSHOP_URL=https://lamps.example")
-    monkeypatch.setattr(server, "ON_SERVER", machine.folder)
+    monkeypatch.setattr(server, "SERVER_DIR", machine.folder)
     monkeypatch.setattr(server, "_STATE", machine.path / "lib")
     monkeypatch.setattr(server, "_run", Mock())
-    monkeypatch.setattr(server, "_restore_folder", Mock())
+    monkeypatch.setattr(server, "_restore_shop_dir", Mock())
     monkeypatch.setattr(server.install, "callback", Mock())
     result = CliRunner().invoke(server.restore, ["--my-shop", str(machine.folder), "--from", "a", "--keys", "b"])
     assert "stay on the shop's own disk" in result.output
-    assert server._ask(read_settings(machine.folder / SETTINGS), None, None, is_first=False)["BACKUP_DIRECTORY"] == ""
+    assert (
+        server._prompt_for_settings(read_settings(machine.folder / SETTINGS), None, None, is_first=False)[
+            "BACKUP_DIRECTORY"
+        ]
+        == ""
+    )
 
 
 @pytest.mark.slow
@@ -305,7 +318,7 @@ async def test_root_does_not_read_the_backups_that_it_restores(
     async with machine.run():
         moment = await machine.saved()
     machine.write("later.py", "")
-    for name, value in {"ON_SERVER": machine.folder, "_STATE": machine.path / "lib", "_OPERATOR": "daemon"}.items():
+    for name, value in {"SERVER_DIR": machine.folder, "_STATE": machine.path / "lib", "_OPERATOR": "daemon"}.items():
         monkeypatch.setattr(server, name, value)
     monkeypatch.setattr(server, "_run", systemctl := Mock())
     monkeypatch.setattr(server.install, "callback", Mock())
@@ -327,7 +340,7 @@ async def test_a_damaged_manifest_stops_neither_backups_nor_a_restore(machine: M
     async with machine.run():
         await machine.saved()
     first = machine.generation
-    for path in (first / "store/MANIFEST", *archives_in(first)):
+    for path in (first / "store/MANIFEST", *list_archives(first)):
         path.write_bytes(b"damaged")
     (first / "files-2000-01-01.zip.age").mkdir()  # reading it raises OSError, as a bad sector does
     async with machine.run():
@@ -353,8 +366,8 @@ async def test_a_restart_does_not_hide_a_failed_check(machine: Machine, monkeypa
     machine.backup = backup.Backup(machine.url, machine.folder, machine.disk)
     async with machine.run() as store:
         assert await reported(store)
-        monkeypatch.setattr(backup, "_DAMAGE_SHOWN_S", 0)
-        async with running(machine.backup._keep_checking(machine.generation)), asyncio.timeout(PATIENCE_S):
+        monkeypatch.setattr(backup, "_DAMAGE_REPORT_S", 0)
+        async with running(machine.backup._verify_periodically(machine.generation)), asyncio.timeout(PATIENCE_S):
             while await reported(store):
                 pass
 
@@ -370,15 +383,15 @@ def write_manifest(generation: Path, days_ago: float) -> None:
 
 async def test_a_bad_disk_is_not_filled_with_generations(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backup, "is_restorable", lambda _: True)
-    monkeypatch.setattr(backup, "_DAMAGE_SHOWN_S", 0)
+    monkeypatch.setattr(backup, "_DAMAGE_REPORT_S", 0)
     monkeypatch.setattr(backup, "_DAY_S", 0.01)
     monkeypatch.setattr(machine.backup, "expire", lambda _: None)
     monkeypatch.setattr(machine.backup, "check", check := AsyncMock(side_effect=OSError))
     machine.backup.generation("cluster").mkdir(parents=True)
     for _ in range(3):
         with pytest.raises(OSError):
-            await machine.backup._keep_checking(machine.backup.generation("cluster"))
-    async with running(machine.backup._keep_checking(machine.backup.generation("cluster"))):
+            await machine.backup._verify_periodically(machine.backup.generation("cluster"))
+    async with running(machine.backup._verify_periodically(machine.backup.generation("cluster"))):
         await until(lambda: check.call_count > 5)
     assert sorted(path.suffix for path in machine.disk.glob("*/*")) == ["", ".1", ".2", ".3"]
 
@@ -396,7 +409,7 @@ async def test_a_generation_is_replaced_only_if_that_helps(
     monkeypatch.setattr(machine.backup, "check", check := AsyncMock())
     monkeypatch.setattr(machine.backup, "expire", Mock())
     getattr(machine.backup, failing).side_effect = OSError
-    async with running(machine.backup._keep_checking(generation)):
+    async with running(machine.backup._verify_periodically(generation)):
         await until(lambda: check.call_count > 1 or generation.with_suffix(".1").exists())
     assert machine.backup.generation("cluster") == generation
 
@@ -447,7 +460,7 @@ def test_a_wrong_clock_does_not_make_old_backups_the_newest(machine: Machine) ->
     assert "a clock is or was wrong" in machine.restore(code=1)
     (new / "files-2999-01-01.zip.age").write_bytes(machine.keys.pack(machine.folder, []))
     assert machine.backup.save_files(new) == ""
-    assert ERASURES in machine.keys.unpack(archives_in(new)[0])
+    assert ERASURES in machine.keys.unpack(list_archives(new)[0])
 
 
 def test_a_disk_that_is_mounted_late_is_not_overwritten(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -473,18 +486,18 @@ def test_only_old_backups_of_this_shop_expire(machine: Machine) -> None:
     write_manifest(current, days_ago=7.1)
     machine.backup.expire(current)
     assert [path for path in stay + expire if path.exists()] == stay
-    assert archives_in(current)[-1].name == "files-2030-01-12.zip.age"
+    assert list_archives(current)[-1].name == "files-2030-01-12.zip.age"
 
 
 def test_a_lost_key_replaces_nothing(machine: Machine) -> None:
     assert machine.backup.save_files(machine.disk) == ""
     (machine.folder / MASTER_KEYS[0]).unlink()
     assert "MASTER_KEY is missing" in machine.backup.save_files(machine.disk)
-    assert MASTER_KEYS[0] in machine.keys.unpack(archives_in(machine.disk)[0])
+    assert MASTER_KEYS[0] in machine.keys.unpack(list_archives(machine.disk)[0])
     machine.write("data/backup-cluster-id", "used")
     (machine.folder / KEYS).unlink()
     with pytest.raises(kvstore.StartupError, match="put your copy back"):
-        make_keys(machine.folder)
+        ensure_keys(machine.folder)
 
 
 async def test_each_problem_becomes_an_alert(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -531,7 +544,7 @@ def test_a_restore_writes_only_files_that_a_backup_saves(machine: Machine, name:
     write_manifest(generation := machine.backup.generation("cluster"), days_ago=1)
     with ZipFile(packed := io.BytesIO(), "w") as archive:
         archive.writestr(name.format(machine.path), "planted")
-    forged = pyrage.encrypt(packed.getvalue(), [machine.keys._of_files.to_public()])
+    forged = pyrage.encrypt(packed.getvalue(), [machine.keys._files_identity.to_public()])
     (generation / "files-2030-01-01.zip.age").write_bytes(forged)
     said = machine.restore(code=1)
     assert not (machine.path / "outside").exists()

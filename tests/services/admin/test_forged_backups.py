@@ -13,8 +13,8 @@ import pytest
 
 import kvstore
 from services.admin.own_shop import backup
-from services.admin.own_shop.archive import ERASURES, Generation, archives_in
-from services.admin.own_shop.folder import SETTINGS, set_aside
+from services.admin.own_shop.archive import ERASURES, Generation, list_archives
+from services.admin.own_shop.folder import SETTINGS, replaced_directories
 from services.shared.store.ids import now_ms
 from tests.services.admin.test_backups import Machine, machine, write_manifest
 from tests.support.forgery import Forger
@@ -29,7 +29,7 @@ async def test_an_appended_step_is_refused(machine: Machine, capfd: pytest.Captu
     Forger(machine.generation / "store").append_admin()
     machine.restore(code=1)
     assert "backup_unauthenticated" in capfd.readouterr().err
-    assert set_aside(machine.folder) == []
+    assert replaced_directories(machine.folder) == []
     with pytest.raises(kvstore.StartupError, match="backup_unauthenticated"):
         await machine.backup.check(machine.generation)
 
@@ -38,7 +38,7 @@ async def test_an_appended_step_is_refused(machine: Machine, capfd: pytest.Captu
 async def test_only_the_newest_archive_is_restored(machine: Machine) -> None:
     async with machine.run():
         await machine.saved()
-        older = archives_in(machine.generation)[0].read_bytes()
+        older = list_archives(machine.generation)[0].read_bytes()
         machine.write(ERASURES, "first\nlater\n")
         await machine.saved()
     planted = machine.generation / "files-2999-01-01.zip.age"
@@ -95,7 +95,7 @@ def test_nothing_expires_through_a_link_that_is_planted_meanwhile(
         generation.parent.symlink_to(victim.parent)
         return True
 
-    monkeypatch.setattr(backup, "_has_whole_period", plant)
+    monkeypatch.setattr(backup, "_covers_retention_period", plant)
     with pytest.raises(OSError, match="is a link"):
         machine.backup.expire(generation)
     assert victim.exists()

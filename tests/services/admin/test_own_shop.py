@@ -16,7 +16,7 @@ from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 import kvstore
 from demo.sandbox import PROVIDERS
-from services.admin.own_shop.__main__ import _processes, check_payments
+from services.admin.own_shop.__main__ import _build_commands, check_payments
 from services.admin.own_shop.folder import read_settings
 from services.shared.serving.serve import CannotServe
 from tests.services.pages.journeys import Person
@@ -259,4 +259,4 @@ def test_a_shop_with_a_public_address_takes_no_test_cards() -> None:
 def test_emails_about_orders_never_become_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A customer would see the bank account only after opening a link in such a file."""
     monkeypatch.chdir(tmp_path)
-    assert "--email-directory" not in _processes({}, OWNER, 8000, 7411)["orders"]
+    assert "--email-directory" not in _build_commands({}, OWNER, 8000, 7411)["orders"]

@@ -27,7 +27,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Return the folder of an installed shop. Commands only record their user, in the file `users` beside it."""
     files = {"settings.env": "SHOP_URL=https://a.example\n", "overlay/static/a.png": "ours", "data/key": "secret"}
     path = write(tmp_path / "shop", files)
-    monkeypatch.setattr(server, "ON_SERVER", path)
+    monkeypatch.setattr(server, "SERVER_DIR", path)
     monkeypatch.setattr(server, "_STAGED", tmp_path / "staged")
     monkeypatch.setattr(
         server,
@@ -61,7 +61,7 @@ def test_a_link_in_the_overlay_is_neither_installed_nor_moved(shop: Path, plant:
     result = CliRunner().invoke(server.main, ["check"])
     assert (result.exit_code, f"static/{name}" in result.output) == (1, True)
     with pytest.raises(OSError, match="link or a special file"):
-        server.move(shop, shop.parent / "moved")
+        server.move_shop(shop, shop.parent / "moved")
     assert not (shop / folder.MOVED).exists()
 
 
@@ -71,14 +71,14 @@ def test_an_overlay_that_is_itself_a_link_is_neither_installed_nor_moved(shop: P
     assert CliRunner().invoke(server.main, ["check"]).exit_code == 1
     assert not (shop.parent / "staged/overlay/key").exists()
     with pytest.raises(OSError, match="link or a special file"):
-        server.move(shop, shop.parent / "moved")
+        server.move_shop(shop, shop.parent / "moved")
 
 
 def test_a_move_follows_only_the_owners_links(shop: Path) -> None:
     folder.local_backups(shop).mkdir()
     for link in (shop / "own", shop / "overlay/.hidden", folder.local_backups(shop) / "planted"):
         link.symlink_to(shop / "data/key")
-    server.move(shop, moved := shop.parent / "moved")
+    server.move_shop(shop, moved := shop.parent / "moved")
     assert (moved / "own").read_text() == "secret"
     assert [*(moved / "overlay").iterdir(), *folder.local_backups(moved).iterdir()] == [moved / "overlay/static"]
 
@@ -97,7 +97,7 @@ def test_a_restore_deletes_nothing_through_a_link(shop: Path, monkeypatch: pytes
     run = server._run
     monkeypatch.setattr(server, "_run", lambda *words: "" if words[0] == "systemctl" else run(*words))
     monkeypatch.setattr(server, "_STATE", state)
-    monkeypatch.setattr(server, "_restore_folder", Mock())
+    monkeypatch.setattr(server, "_restore_shop_dir", Mock())
     monkeypatch.setattr(server.install, "callback", Mock())
     assert CliRunner().invoke(server.restore, ["--my-shop", str(shop), "--from", "a", "--keys", "b"]).exit_code == 0
     assert [*state.glob("shop/users/data/*"), *other.iterdir()] == [other / "own-cluster-id"]
@@ -109,9 +109,9 @@ def test_no_file_is_given_away_through_a_link(tmp_path: Path, plant: Plant) -> N
     write(tmp_path, {"shadow": "", "share/own/store/a": ""})
     plant(tmp_path / "shadow", link := tmp_path / "share/own/store/link")
     with pytest.raises(OSError, match="store/link"):
-        server._give("daemon", tmp_path / "share/own")
+        server._chown_tree("daemon", tmp_path / "share/own")
     link.unlink()
-    server._give("daemon", tmp_path / "share/own")
+    server._chown_tree("daemon", tmp_path / "share/own")
     assert [(tmp_path / name).owner() for name in ("shadow", "share/own/store/a")] == ["root", "daemon"]
 
 

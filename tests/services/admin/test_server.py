@@ -16,8 +16,8 @@ from click.testing import CliRunner
 
 import kvstore
 from demo import run as demo
-from services.admin.own_shop.folder import locked, refuse_installed
-from services.admin.own_shop.server import _ask, environments, move
+from services.admin.own_shop.folder import exit_if_installed, lock_shop
+from services.admin.own_shop.server import _prompt_for_settings, build_environments, move_shop
 from tests.repository.test_deploy import SECRETS
 from tests.support.imports import ROOT
 
@@ -49,7 +49,7 @@ def is_killed(step: int, source: Path, target: Path) -> bool:
         for name in ("mkdir", "chmod", "rename", "unlink", "rmdir", "symlink"):
             patch.setattr(os, name, mortal(getattr(os, name)))
         try:
-            move(source, target)
+            move_shop(source, target)
         except KeyboardInterrupt:
             return True
     return False
@@ -61,8 +61,8 @@ def test_a_move_that_is_killed_at_any_step_loses_nothing_and_leaves_one_shop(tmp
         was_killed = is_killed(step, source, target)
         if target.exists():
             with pytest.raises(SystemExit, match="is installed"):
-                refuse_installed(source)
-        move(source, target)
+                exit_if_installed(source)
+        move_shop(source, target)
         assert source.resolve() == target
         left = {one.parent.resolve().name: one.read_text() for one in path.glob("*/orders")}
         assert left == {"shop": "my-shop", "shop-backups": "my-shop-backups"}
@@ -73,17 +73,17 @@ def test_a_move_that_is_killed_at_any_step_loses_nothing_and_leaves_one_shop(tmp
 
 def test_neither_a_running_shop_nor_a_second_one_is_moved(tmp_path: Path) -> None:
     source, target = folders(tmp_path)
-    with locked(source), pytest.raises(kvstore.StartupError, match="stop it"):
-        move(source, target)
+    with lock_shop(source), pytest.raises(kvstore.StartupError, match="stop it"):
+        move_shop(source, target)
     target.mkdir()
     with pytest.raises(kvstore.StartupError, match="is another"):
-        move(source, target)
+        move_shop(source, target)
     assert (source / "orders").exists()
 
 
 def test_each_service_gets_only_its_own_secrets() -> None:
     more = {"users": {"MAIL_URL"}, "orders": {"MAIL_URL", "STRIPE_API_KEY"}, "worker": {"STRIPE_API_KEY"}}
-    found = environments(dict.fromkeys({"SHOP_URL"}.union(*SECRETS.values(), *more.values()), "x"))
+    found = build_environments(dict.fromkeys({"SHOP_URL"}.union(*SECRETS.values(), *more.values()), "x"))
     for service, own in SECRETS.items():
         assert set(found[service]) - {"OPTIONS"} == {"SHOP_URL", *own, *more.get(service, ())}
 
@@ -94,12 +94,12 @@ def test_each_service_gets_only_its_own_secrets() -> None:
 )
 def test_a_wrong_host_or_directory_is_refused(host: str, backups: str) -> None:
     with pytest.raises(click.UsageError):
-        _ask({}, host, backups, is_first=True)
+        _prompt_for_settings({}, host, backups, is_first=True)
 
 
 def test_a_second_installation_asks_nothing_even_if_the_disk_is_missing() -> None:
     settings = {"SHOP_URL": "https://a.example", "BACKUP_DIRECTORY": "/no/disk"}
-    assert _ask(settings, None, None, is_first=False) == settings
+    assert _prompt_for_settings(settings, None, None, is_first=False) == settings
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,9 @@ def test_a_copied_shop_is_asked_for_its_backup_directory(
     earlier: str, typed: str, chosen: str, url: str, is_first: bool
 ) -> None:
     with CliRunner().isolation(f"{typed}\n"):
-        answers = _ask({"SHOP_URL": url, "BACKUP_DIRECTORY": earlier}, "a.example", None, is_first=is_first)
+        answers = _prompt_for_settings(
+            {"SHOP_URL": url, "BACKUP_DIRECTORY": earlier}, "a.example", None, is_first=is_first
+        )
     assert answers["BACKUP_DIRECTORY"] == chosen
 
 
@@ -127,6 +129,6 @@ def test_an_upgrade_that_was_killed_between_two_links_is_repeated(tmp_path: Path
 
 def test_the_demo_does_not_start_on_a_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("demo.launch.ON_SERVER", tmp_path)
+    monkeypatch.setattr("demo.launch.SERVER_DIR", tmp_path)
     with pytest.raises(SystemExit, match="another machine"):
         demo.run([])

@@ -9,12 +9,12 @@ import pytest
 
 import kvstore
 from services.admin.own_shop import sizing
-from services.admin.own_shop.server import environments
+from services.admin.own_shop.server import build_environments
 from tests.services.pages.test_overlay import write
 
 
 def options(**settings: str) -> tuple[str, str]:
-    found = environments({"SHOP_URL": "https://a.example", **settings})
+    found = build_environments({"SHOP_URL": "https://a.example", **settings})
     return found["pages"]["OPTIONS"].removeprefix("--public-url https://a.example "), found["orders"]["OPTIONS"].strip()
 
 

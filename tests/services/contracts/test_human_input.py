@@ -9,7 +9,7 @@ import i18naddress
 import pytest
 
 import kvstore
-from services.contracts.addresses import COUNTRIES, AddressInput, checked_address
+from services.contracts.addresses import COUNTRIES, AddressInput, validate_address
 from services.contracts.currencies import amount_text
 from services.contracts.email_addresses import checked_email, index_name, normalise_email
 from services.orders.catalogue.writes import product_write
@@ -142,20 +142,20 @@ def address(**fields: str) -> AddressInput:
     ],
 )
 def test_a_phone_number_can_be_written_as_usual_in_its_country(country: str, typed: str, stored: str) -> None:
-    assert checked_address(address(country=country, phone=typed)).phone == stored
+    assert validate_address(address(country=country, phone=typed)).phone == stored
 
 
 @pytest.mark.parametrize("phone", ["call me", "12", "+999 1234567", "555-0100 or 555-0101 or 555-0102"])
 def test_an_invalid_phone_number_is_refused_with_advice(phone: str) -> None:
     with pytest.raises(Problem, match="For another country, begin with") as refused:
-        checked_address(address(country="US", phone=phone), "/ship_to")
+        validate_address(address(country="US", phone=phone), "/ship_to")
     assert refused.value.errors[0].pointer == "/ship_to/phone"
 
 
 @pytest.mark.parametrize(("country", "phone"), [("US", "555-0100"), ("GB", "7946 0018")])
 def test_a_phone_number_without_its_area_code_is_refused(country: str, phone: str) -> None:
     with pytest.raises(Problem, match="lacks its area code"):
-        checked_address(address(country=country, phone=phone))
+        validate_address(address(country=country, phone=phone))
 
 
 @pytest.mark.parametrize(
@@ -171,17 +171,17 @@ def test_a_phone_number_without_its_area_code_is_refused(country: str, phone: st
 )
 def test_an_address_must_follow_the_rules_of_its_country(fields: dict[str, str], pointer: str, code: str) -> None:
     with pytest.raises(Problem) as refused:
-        checked_address(address(**fields))
+        validate_address(address(**fields))
     assert [(one.pointer, one.code) for one in refused.value.errors] == [(pointer, code)]
 
 
 def test_the_long_name_of_a_state_is_taken() -> None:
     given = address(country="US", region="new york")
-    assert checked_address(given) == given
+    assert validate_address(given) == given
 
 
 def stored_code(country: str, typed: str, region: str = "Somewhere") -> str:
-    return checked_address(address(country=country, postal_code=typed, region=region), is_for_invoice=True).postal_code
+    return validate_address(address(country=country, postal_code=typed, region=region), is_for_invoice=True).postal_code
 
 
 @pytest.mark.parametrize(
@@ -237,14 +237,14 @@ def test_the_example_codes_of_all_countries_can_be_typed_in_many_ways() -> None:
 
 
 def test_an_irish_address_needs_no_postcode_and_no_house_number() -> None:
-    assert checked_address(address()) == address()
+    assert validate_address(address()) == address()
     japanese = address(country="JP", postal_code="〒１００-０００１")
-    assert checked_address(japanese).postal_code == "100-0001"
+    assert validate_address(japanese).postal_code == "100-0001"
 
 
 @pytest.mark.parametrize("dash", "\u2010\u2011\u2013\u2212\u30fc\uff70")
 def test_a_postal_code_may_have_any_dash(dash: str) -> None:
-    assert checked_address(address(country="JP", postal_code=f"100{dash}0001")).postal_code == "100-0001"
+    assert validate_address(address(country="JP", postal_code=f"100{dash}0001")).postal_code == "100-0001"
 
 
 # --- currencies -------------------------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 import kvstore
 from kvstore.client.transport.url import Credentials
 from kvstore.embedded import EmbeddedClient, EmbeddedConnector
-from services.admin.rights import RIGHTS
+from services.admin.rights import PERMISSIONS
 
 _SECRET = "a secret that only these tests have".replace(" ", "-")
 _PROGRAMS = ("users", "orders", "worker", "pages")
@@ -28,7 +28,7 @@ async def with_programs(store: kvstore.Client) -> AsyncIterator[kvstore.Client]:
     made = {name: _client(cast(EmbeddedClient, store), name) for name in _PROGRAMS}
     await asyncio.gather(  # these are one log entry
         store.access_add("admin", admin=True),
-        *(store.access_add(name, secret=_SECRET, **RIGHTS[name].as_arguments()) for name in _PROGRAMS),
+        *(store.access_add(name, secret=_SECRET, **PERMISSIONS[name].as_arguments()) for name in _PROGRAMS),
     )
     _clients[store] = made
     try:

@@ -105,7 +105,9 @@ class DocumentPass:
             findings.add(SUMS, WAITING, f"an order {order_id}", "none")
         last_number, last_issued_at, count = 0, "", 0
         async for batch in batched(view.scan(SUMMARIES), PAGE_RECORDS):
-            summaries = [(record, one) for record in batch if (one := view.decode(decode_summary, record)) is not None]
+            summaries = [
+                (record, decoded) for record in batch if (decoded := view.decode(decode_summary, record)) is not None
+            ]
             document_records = await view.get(
                 [b"%b%d/%016d" % (DOCUMENTS, summary.order_id, summary.number) for _, summary in summaries]
             )

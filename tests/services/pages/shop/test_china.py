@@ -60,8 +60,8 @@ async def test_the_district_reaches_each_document_and_is_stored_encrypted(
 async def test_the_checkout_asks_for_the_phone_of_an_old_address(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     customer = await (await pages.customer()).open("/account/addresses")
     with monkeypatch.context() as before_the_rule:
-        before_the_rule.setattr(addresses, "DELIVERED_BY_PHONE", ())
-        before_the_rule.setattr(addresses, "_rules_of", addresses._rules_of.__wrapped__)
+        before_the_rule.setattr(addresses, "PHONE_REQUIRED_COUNTRIES", ())
+        before_the_rule.setattr(addresses, "_country_rules", addresses._country_rules.__wrapped__)
         await customer.submit("add", {**BEIJING, "region": "北京", "postal_code": "100020"})
     await customer.open(str(customer.page.select("li.card a")[0]["href"]))
     assert customer.fields("save")["region"] == "北京"

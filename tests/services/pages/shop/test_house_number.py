@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from services.contracts.addresses import AddressInput, checked_address, lacks_house_number
+from services.contracts.addresses import AddressInput, lacks_house_number, validate_address
 from services.pages.serving.waiting_room import WaitingRoom
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
@@ -15,7 +15,7 @@ def test_which_addresses_get_the_hint() -> None:
         assert lacks_house_number("DE", "Hauptstraße", line2)
     for address in (("DE", "Weg 1", ""), ("DE", "Weg", "12a"), ("DE", "", ""), ("IE", "Mill", ""), ("CN", "一号", "")):
         assert not lacks_house_number(*address)
-    assert checked_address(AddressInput(**ADDRESS | {"line1": "Mill"})).line1 == "Mill"  # the API accepts it
+    assert validate_address(AddressInput(**ADDRESS | {"line1": "Mill"})).line1 == "Mill"  # the API accepts it
 
 
 async def test_a_buyer_overrides_the_hint_without_retyping_or_queuing_again(pages: Pages) -> None:
