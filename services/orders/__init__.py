@@ -7,7 +7,7 @@
 | features | `catalogue/` `prices/` `checkout/` `order/` `payments/` `providers/` `fulfilment/` `invoices/` |
 | | `emails/` `staff/` `privacy/` |
 | rules | `rules/`: pure functions that change an order |
-| records | `records/`, and the interface of payment providers (`providers/provider.py`) |
+| records | `records/`, and the payment provider interface (`providers/provider.py`) |
 
 No layer imports a higher one (`tests/repository/test_layers.py`).
 """

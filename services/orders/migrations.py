@@ -86,7 +86,7 @@ def _is_attended(record: kvstore.Record) -> bool:
 async def _mark_released(store: kvstore.Client, record: kvstore.Record) -> Conversion:
     """Assume that an open order with an `order.attended` event was released from a hold.
 
-    Until 2.0.0, both actions emitted the same event. At worst, a wrong guess causes one unnecessary hold. The order is
+    Until 2.0.0, a release also emitted this event. At worst, a wrong guess causes one unnecessary hold. The order is
     edited as raw JSON, because its other fields may be in any earlier format.
     """
     stored = await store.get(order_key(decode_event(record.value).order_id))

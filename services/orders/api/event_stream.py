@@ -90,7 +90,7 @@ class EventFeed:
                 yield await decrypt_strings(self._store, checked_frame(decode_event(change.record.value)))
 
     async def _wait_for_first_change(self, order_id: int) -> Order:
-        """Wait until the order is no longer `awaits_initial_payment`, and return it.
+        """Wait until the order no longer awaits its initial payment, and return it.
 
         This watches the order itself, because its next events may be derived rather than stored (`first_events`).
         """

@@ -213,7 +213,7 @@ class OrderEndpoints:
         response = await self._place(call, user_id, body, query.wait)
         if response.status != 201:
             return response
-        order = _decode_body(response.body)  # a retry may come from another IP address
+        order = _decode_body(response.body)  # use the stored user id, since a retry may come from another IP address
         token = await signed_token(self._personal, order.id, order.user_id)
         return replace(response, body=encode(GuestOrderBody(order, token)))
 
@@ -322,7 +322,7 @@ class OrderEndpoints:
         if order.withdrawals and order.user_id != call.caller.user_id:  # withdrawals contain personal data
             await self._audit.record_view(call.staff, order.user_id)
         is_unpaid = order.state is OrderState.PENDING_PAYMENT and not order.awaits_initial_payment
-        # Saves a read in a typical sale.
+        # Read the restore state only when it matters, which saves a read in a typical sale.
         restore = await read_restore(self._store) if is_staff or is_unpaid else Restore()
         return build_overview(full_order, now_ms(), restore, is_staff=is_staff, needs_colleague=needs_colleague)
 

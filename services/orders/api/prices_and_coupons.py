@@ -69,7 +69,7 @@ _Count = Annotated[int, Meta(ge=0, le=1_000_000_000)]
 
 
 class TaxRateInput(RequestBody, frozen=True):
-    """A `TaxRate`. 19 % is 19000."""
+    """A `TaxRate`. `rate` is in thousandths of a percent, so 19 % is 19000."""
 
     countries: _Countries
     rate: Annotated[int, Meta(ge=0, le=100 * PERCENT, examples=[19000])]

@@ -1,6 +1,6 @@
 """Endpoints for shop settings: name, logo, legal texts, emails and the setup checklist.
 
-Customers take this content as the owner's word, so only admins can change it, and every change is audited.
+This content speaks for the owner, so only admins can change it, and every change is audited.
 """
 
 from __future__ import annotations
@@ -351,7 +351,7 @@ class ShopApi:
 
     @get("/v1/shop/alarms", {200: list[AlarmBody]}, access=Access.STAFF)
     async def list_alarms(self, call: Call) -> web.Response:
-        """List the alerts of the last three days"""
+        """List alerts from the last three days"""
         alerts = await recent_alerts(self._store)
         return json_response(encode([AlarmBody(alarm, timestamp(at_ms)) for alarm, at_ms in alerts.items()]))
 

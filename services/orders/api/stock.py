@@ -27,7 +27,7 @@ SKUS_MAX: Final = 100  # matches the maximum page size for products
 
 
 class AdjustmentInput(RequestBody, frozen=True):
-    """A change of the stock on hand: a positive `delta` adds units, a negative one removes them."""
+    """A change to the stock on hand: a positive `delta` adds units, a negative one removes them."""
 
     delta: Annotated[int, Meta(ge=-UNITS_MAX, le=UNITS_MAX, extra_json_schema={"not": {"const": 0}}, examples=[10])]
     reason: Annotated[Text, Meta(examples=["delivery"])]

@@ -4,7 +4,7 @@ Each customer and each IP address is allowed a number of declines per hour, afte
 temporarily rejected. Guests are identified by IP address (`order/contacts.py`).
 
 - An attempt counts as soon as it is submitted, so concurrent attempts cannot bypass the limit.
-- A successful payment forgives one decline, so frequent buyers can mistype more often. This can at most double the
+- A successful payment forgives one decline, so frequent buyers can mistype more often. This is capped at double the
   limit, because a fraudster could follow each test with a good card and then cancel those orders.
 - The shop cannot see attempts on a provider's hosted page, which the provider limits itself. Each page counts as one
   attempt, which is declined if the page closes without a payment.

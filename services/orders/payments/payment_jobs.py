@@ -2,7 +2,7 @@
 
 They follow the rules for callers in `services/orders/providers/provider.py`:
 
-- A request's idempotency key and content are stored in the payment before it is sent, and never change. The exception
+- A request's idempotency key and content are stored in the payment before sending, and never change. The exception
   is the buyer's email address, which is read from the order's contact details.
 - If a request may have been sent before, look up its result first, and retry with the same key if there is none. A
   crashed worker leaves no trace, so this applies to any request that is not brand new (`_find_or_send`).
@@ -457,7 +457,7 @@ class PaymentJobs:
     ) -> Result | ProviderRefused:
         """Look up a request's result, and send the request if there is none. Raises `Again`.
 
-        Unless `force_lookup` is set, the first attempt at a new request skips the lookup and relies on the idempotency
+        Unless `force_lookup` is set, the first attempt at a new request may skip the lookup and rely on the idempotency
         key.
         """
         is_new = abs(now_ms() - lookup.sent_ms) < _NEW_REQUEST_MS and not (

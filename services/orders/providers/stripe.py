@@ -65,7 +65,7 @@ from services.orders.providers.provider import (
 from services.shared.private_files import Reloadable, current_value, read_env, reloading_secret, secret_file
 
 API_VERSION: Final = "2026-08-26.dahlia"  # `make verify` validates against this version's OpenAPI specification
-TIMEOUT_S: Final = 10.0  # API calls never wait for a bank, which only happens on the Checkout page
+TIMEOUT_S: Final = 10.0  # API calls are fast, because bank authorisation happens on the Checkout page
 RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024  # a page of 100 intents with their charges is under 1 MiB
 KEY_FIELD: Final = "shop_request"  # the metadata field that holds our request key
 # All other event types are ignored.

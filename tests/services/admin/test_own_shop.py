@@ -249,7 +249,7 @@ def test_a_shop_with_a_public_address_takes_no_test_cards() -> None:
     for provider in PROVIDERS:
         with pytest.raises(kvstore.StartupError, match="for nothing"):
             check_payments({**public, "PAYMENT_PROVIDERS": f"bank_transfer {provider}"})
-    with pytest.raises(CannotServe, match="There is no provider sandbox"):
+    with pytest.raises(CannotServe, match="Unknown provider sandbox"):
         check_payments({**public, "PAYMENT_PROVIDERS": "sandbox"})
     local = {"SHOP_URL": "http://localhost:8000", "PAYMENT_PROVIDERS": PROVIDERS[0]}
     for variables in ({}, local, public, {**public, "PAYMENT_PROVIDERS": "bank_transfer"}):

@@ -75,9 +75,9 @@ def test_invalid_requests_to_the_provider_are_refused(wrong: dict[str, Any]) -> 
 
 def test_a_charge_with_impossible_amounts_is_refused() -> None:
     Charge("ch_1", "EUR", 100, 100, 100)
-    with pytest.raises(ValueError, match="contradict"):
+    with pytest.raises(ValueError, match="inconsistent amounts"):
         Charge("ch_1", "EUR", 100, 50, 51)
-    with pytest.raises(ValueError, match="contradict"):
+    with pytest.raises(ValueError, match="inconsistent amounts"):
         Charge("ch_1", "EUR", 100, 101, 0)
 
 
