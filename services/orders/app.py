@@ -176,7 +176,7 @@ def create_app(
     shop_cache, survey = KnownShop(partial(read_shop, store)), ShopSurvey(store, pricing, search.extreme_items)
     api.add(WithdrawalEndpoints(store, orders, shop_cache), tag="Shipments and returns")
     compliance = ComplianceApi(store, catalogue, search)
-    shop = ShopApi(store, shop_cache, methods, survey, settings.mailer, settings.templates, compliance.duties)
+    shop = ShopApi(store, shop_cache, methods, survey, settings.mailer, settings.templates, compliance.read_status)
     api.add(shop, tag="Shop settings")
     api.add(HomeApi(store, search, images), tag="Shop settings")
     api.add(compliance, tag="EU consumer law")

@@ -96,7 +96,7 @@ class ComplianceApi:
         self._audit = AuditLog(store, Service.ORDERS)
         self._resize_lock = asyncio.Lock()  # resizing one image can take several hundred MB
 
-    async def duties(self) -> EuDuties | None:
+    async def read_status(self) -> EuDuties | None:
         """Return the shop's compliance status, or None if it is outside the EU. Raises `KvError`."""
         shop = await read_shop(self._store)
         if not shop.is_in_eu:

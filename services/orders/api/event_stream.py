@@ -38,7 +38,7 @@ from services.shared.http.streams import Frames, Streams, event_frame
 from services.shared.problems import Problem
 from services.shared.store.records import encode
 
-_SEQ_DIGITS: Final = 6
+_SEQ_DIGITS_MAX: Final = 6
 _PAGE_SIZE: Final = 500
 
 
@@ -111,6 +111,6 @@ def _last_event_id(request: web.Request) -> int:
     text = request.headers.get("Last-Event-ID", "").strip()
     if not text:
         return 0
-    if not (text.isascii() and text.isdigit() and len(text) <= _SEQ_DIGITS):
+    if not (text.isascii() and text.isdigit() and len(text) <= _SEQ_DIGITS_MAX):
         raise Problem("malformed_request", "Last-Event-ID must be the id of an event of this order")
     return int(text)

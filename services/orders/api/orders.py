@@ -219,7 +219,7 @@ class OrderEndpoints:
 
     async def _place(self, call: Call, user_id: int, body: OrderInput, wait_s: int) -> Response:
         payment = body.payment
-        flow = None if payment is UNSET else self._methods.flow_of(payment.provider)
+        flow = None if payment is UNSET else self._methods.get_flow(payment.provider)
         has_card = flow is not None and flow.takes_cards
         # Parsing the IP address is expensive, so skip it unless a limit needs it.
         address = client_address(call.request) if has_card or body.coupon is not UNSET else ""

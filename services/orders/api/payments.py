@@ -233,7 +233,7 @@ class PaymentEndpoints:
         Staff can set `capture` to `manual` to authorise now and capture later. Only the customer can spend their store
         credit.
         """
-        flow = self._methods.flow_of(body.provider)
+        flow = self._methods.get_flow(body.provider)
         has_card = flow is not None and flow.takes_cards
         reservation = reservation_for(flow)
         is_long_reservation = reservation is Reservation.LONG

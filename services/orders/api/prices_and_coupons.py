@@ -255,8 +255,8 @@ def validate_tables(body: PriceTablesInput) -> PriceTables:
         seen |= rate_keys
         tax_rates.append(TaxRate(countries, tax.tax_class, tax.rate, start))
     shipping_rates: list[ShippingRate] = []
-    for place, row in enumerate(body.shipping_rates):
-        pointer = f"/shipping_rates/{place}"
+    for index, row in enumerate(body.shipping_rates):
+        pointer = f"/shipping_rates/{index}"
         _check_currency(row.currency, f"{pointer}/currency")
         countries = _validate_countries(row.countries, f"{pointer}/countries")
         if row.days_min > row.days_max:

@@ -486,13 +486,13 @@ class PaymentJobs:
                 return await send(request, traceparent=traceparent() or None)
         except ProviderUnknown as error:
             raise await self._mark_unknown(payment) from error
-        except ProviderRefused as refused:
+        except ProviderRefused as rejection:
             log.warning(
-                "provider refused a request", order_id=payment.order_id, code=refused.code, detail=refused.detail
+                "provider refused a request", order_id=payment.order_id, code=rejection.code, detail=rejection.detail
             )
-            if refused.is_retryable:
-                raise Again(PROVIDER_BUSY) from refused
-            return refused
+            if rejection.is_retryable:
+                raise Again(PROVIDER_BUSY) from rejection
+            return rejection
 
     async def _find(self, payment: Payment, lookup: Lookup) -> Result | None:
         """Return the current result of a request, or None if the provider has none. Raises `Again`."""

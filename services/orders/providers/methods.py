@@ -59,7 +59,7 @@ class PaymentMethods:
             if amount is None or amount in method.amounts(currency)
         ]
 
-    def flow_of(self, name: str) -> PaymentFlow | None:
+    def get_flow(self, name: str) -> PaymentFlow | None:
         """Return the named provider's flow, or None if there is no such provider. An empty name selects the first."""
         provider = self.providers.get(name) if name else next(iter(self.providers.values()), None)
         return None if provider is None else provider.method.flow

@@ -267,11 +267,11 @@ class _Event(_Object, frozen=True, kw_only=True):
 
 
 T = TypeVar("T")
-Listed = TypeVar("Listed", bound=_Object)
+ItemT = TypeVar("Listed", bound=_Object)
 
 
-class _Page(Struct, Generic[Listed], frozen=True):
-    data: list[Listed]
+class _Page(Struct, Generic[ItemT], frozen=True):
+    data: list[ItemT]
     has_more: bool
 
     @property
@@ -366,16 +366,16 @@ async def _write(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
 
 
 async def _fetch_page(
-    list_method: _ListMethod, kind: type[_Page[Listed]], after: str, **filters: object
-) -> _Page[Listed]:
+    list_method: _ListMethod, kind: type[_Page[ItemT]], after: str, **filters: object
+) -> _Page[ItemT]:
     return await _read(
         list_method({"limit": LIST_MAX, **filters, **({"starting_after": after} if after else {})}), kind
     )
 
 
 async def _iter_pages(
-    list_method: _ListMethod, kind: type[_Page[Listed]], after: str = "", **filters: object
-) -> AsyncGenerator[list[Listed], None]:
+    list_method: _ListMethod, kind: type[_Page[ItemT]], after: str = "", **filters: object
+) -> AsyncGenerator[list[ItemT], None]:
     """Yield the pages of a list, newest first. Raises `ProviderUnknown`."""
     for _ in range(_PAGES_MAX):
         page = await _fetch_page(list_method, kind, after, **filters)
