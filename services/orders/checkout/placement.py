@@ -1,32 +1,29 @@
 """Places an order in one transaction, which is one round trip to the store.
 
 The transaction commits only if these conditions hold (its *comparisons*):
-- there is no record for the idempotency key, and no order with the same id;
-- the customer's account is not erased. This process may not know yet that the session is revoked;
-- the customer's email address is not blocked. Otherwise the order is placed on hold
-  (`fulfilment/blocked_customers.py`);
-- the record of each SKU (its `Item`) is unchanged since its price was read. The cache may be stale: then the
-  transaction fails, and the products are read and priced again;
-- the tax tables, shipping tables and coupons are unchanged. They are cached in the same way;
+
+- the idempotency key and the order id are unused;
+- the customer's account is not erased, since this process may not know yet that the session is revoked;
+- the customer's email address is not blocked. If it is, the order is placed on hold (`blocked_customers.py`);
+- each SKU's `Item`, the price tables and the coupons are unchanged. These are cached, and if the cache was stale they
+  are reloaded and the order is priced again;
 - the cart is unchanged, if the order is placed from one.
 
-It writes
-- the stock of each product: `Add(on_hand, -quantity, min=0)`. The quantities of one product are summed first. If there
-  is too little stock, the store rejects the whole transaction. Products without stock tracking are skipped;
-- `Add(reserved, +quantity)` for each product, unless the order is paid immediately (`records/stock.py`);
-- the long-reservation counters. If they exceed their limits, the order is placed again without a reservation: it
-  only checks the stock, and takes neither goods nor coupon (`unpaid_budget.py`);
-- the coupon's usage counter, if there is a coupon: `Add(uses, 1, max=limit)`;
-- the order with its prices, its delivery address, its index entries, and its expiry job. If the request
-  includes a payment, the payment and its job replace the expiry job;
-- the buyer for its invoices, if invoicing is enabled;
-- the cart as ordered, and the idempotency record. For a retry, the response is rebuilt from the order.
+It writes:
+
+- `Add(on_hand, -quantity, min=0)` for each stock-tracked product, so insufficient stock aborts the transaction;
+- `Add(reserved, +quantity)` for each of them, unless the order is paid immediately (`records/stock.py`);
+- the long-reservation counters. If one would exceed its limit, the order is retried without a reservation, which checks
+  the stock but claims neither stock nor coupon (`unpaid_budget.py`);
+- `Add(uses, 1, max=limit)` for the coupon, if any;
+- the order, its address and index entries, and either its expiry job or its payment and payment job;
+- the cart's new state and the idempotency record. On a retry, the response is rebuilt from the order.
 
 A free order is confirmed immediately, and its stock is allocated.
 
-Stock and coupon uses change by atomic `Add`, and are never compared. Example: two customers order one mug each at the
-same moment. If two mugs are on hand, both transactions commit without a conflict. If one is on hand, the second
-customer gets `insufficient_stock`.
+Stock and coupon counters are updated with atomic `Add` and never compared. If two customers concurrently order one mug
+each and two are on hand, both transactions commit without a conflict. If only one is on hand, the second customer gets
+`insufficient_stock`.
 """
 
 from __future__ import annotations
@@ -318,8 +315,7 @@ class OrderPlacement:
         stored = await read_cart(self._store, user_id, body.cart_id)
         cart = stored.cart
         check_active(cart)
-        # Ordering the cart incremented its version. If that order expired or was cancelled, accept the previous version
-        # too.
+        # Ordering incremented the version. If that order expired or was cancelled, accept the previous version too.
         if body.cart_version not in (UNSET, cart.version, cart.version - stored.was_ordered):
             detail = f"The cart has changed and is now at version {cart.version}"
             raise field_problem("/cart_version", "cart_changed", detail, problem="cart_changed")

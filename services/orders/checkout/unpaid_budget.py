@@ -1,4 +1,4 @@
-"""Limits the stock reserved by unpaid orders. Limits are per product, because new accounts and addresses are free.
+"""Limits the stock reserved by unpaid orders. Per-customer limits alone would be easy to evade with new accounts.
 
 An order with an online payment, or no payment yet, always gets a reservation that lasts minutes (`paying`). Bank
 transfers and cash on delivery get one that lasts days (`long`), up to `Budget.stock_percent` of each product's stock.

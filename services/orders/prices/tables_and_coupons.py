@@ -99,7 +99,7 @@ class Tables:
         return replace(priced, quote=quote, shipping_options=options)
 
     def tax_rate(self, country: str, tax_class: str, at_ms: int) -> int | None:
-        """Return the rate for a country and tax class, or None if none is configured.
+        """Return the rate for a country and tax class, or None if the tax table does not cover it.
 
         For exports, this is the domestic rate included in gross prices.
         """

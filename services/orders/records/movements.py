@@ -1,6 +1,6 @@
 """A time-ordered log of order outcomes and cash flow, used to compute statistics.
 
-An update that confirms or ends an order, or moves money, writes a `Movement` at `orders/movement/{ms}/{order}/{n}`.
+An update that changes an order's outcome or moves money writes a `Movement` at `orders/movement/{ms}/{order}/{n}`.
 Records are immutable, so a refund never alters the figures for the day of the sale. A typical sale needs no record,
 because its movement can be derived from the order (see `first_movement`).
 """

@@ -6,7 +6,7 @@ payment references.
     "reason": "\\u0001{order}:{the encrypted text in base64}"
 
 Encryption is therefore transparent to rules, and extends to copies in the order's history, jobs and stored responses.
-`decrypt_texts` decrypts the values in outgoing responses. User input cannot contain the marker character.
+`decrypt_strings` decrypts the values in outgoing responses. User input cannot contain the marker character.
 
 Metadata is encrypted as a whole, because its keys may also identify a person. The field remains an object:
 

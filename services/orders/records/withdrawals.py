@@ -15,7 +15,7 @@ from services.shared.store.sealing import Personal
 
 DECLARATIONS: Final = b"orders/withdrawal/"
 MATCH_JOB: Final = "match-withdrawal"
-# Erasure cannot find these records, because they belong to no customer. A refund is due within 14 days.
+# Erasure cannot find these records, so they expire instead, well after the 14-day refund deadline.
 DECLARATION_TTL_S: Final = 90 * 24 * 3600.0
 
 

@@ -643,7 +643,7 @@ class Draft:
         return writes
 
     def _staff_message(self) -> str | None:
-        """Return the reason that staff gave for a cancellation in this draft, if any. A customer's is never emailed."""
+        """Return the reason that staff gave for a cancellation in this draft, if any, to include in the email."""
         if self._actor in (0, self.order.user_id):
             return None
         return next((event.data["reason"] for event in self._events if event.type in _CANCELLATIONS), None)

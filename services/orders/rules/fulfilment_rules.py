@@ -269,8 +269,7 @@ def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason
 
 
 def _fail_shipment(draft: Draft, shipment: Shipment, event: ShipmentEvent) -> ShipmentState:
-    """Return a failed shipment's next state, flagging the order for a replacement parcel. Raises `Problem`
-    `order_state`."""
+    """Return a failed shipment's next state. Raises `Problem` `order_state`."""
     if shipment.state is ShipmentState.DELIVERED:
         detail = "This shipment was already delivered: refund missing items, or use a return for items sent back"
         raise Problem("order_state", detail)

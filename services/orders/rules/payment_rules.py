@@ -12,7 +12,7 @@ needed is *voided*, and captured money is *refunded* (`refund_rules.py`).
 - A request's idempotency key is stored before the provider is called. The rule writes the key and a job; the job's
   handler calls the provider (`payments/payment_jobs.py`).
 - Once a payment has a job, the shop must assume that its request was sent. Example: a worker stalls just before it
-  calls the provider, the customer cancels, and then the worker sends the charge. For that reason only a response of the
+  calls the provider, the customer cancels, and then the worker sends the charge. Therefore only a response from the
   provider can end a payment. After that response, a delayed duplicate has no effect.
 - Bank transfer and cash on delivery have no provider that reports payments. Staff record them: `mark_paid`.
 """
@@ -260,7 +260,7 @@ def mark_paid(
     if amount is not None and amount != due:
         advice = "send {} back" if amount > due else "wait for the missing {}"
         advice = advice.format(amount_text(abs(amount - due), payment.currency))
-        detail = f"The amount due is {amount_text(due, payment.currency)}: {advice}, then mark that amount as paid"
+        detail = f"The amount due is {amount_text(due, payment.currency)}: {advice}, then record the amount due"
         raise field_problem("/amount", "amount_not_due", detail, problem="amount_not_due")
     if draft.is_sold_out and if_sold_out == "reject":
         raise Problem("insufficient_stock", "The stock or coupon has run out: set if_sold_out to wait or refund")

@@ -141,7 +141,7 @@ class GrantTotals:
         return Purpose(tuple(lines), self.shipping_due() if self._no_units_remain else 0)
 
     def shortfall(self, line: OrderLine) -> int:
-        """Return the value of cancelled and returned units that has been neither granted nor deducted."""
+        """Return the value of cancelled and returned units, minus deductions and non-manual grants."""
         price = line.total - line.uncharged if self._has_ended else _cancelled_or_returned_value(line)
         return price - (self._amounts[line.sku] - self.manual[line.sku]) - line.deducted
 

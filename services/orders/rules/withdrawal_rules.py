@@ -3,7 +3,7 @@
 Example: a customer withdraws from an order of two cups, one of which has shipped. The unshipped cup is cancelled and
 refunded. A return is approved for the other, which is refunded on arrival along with shipping (`refund_parts.py`).
 
-1. A withdrawal is a legal declaration, so it is recorded whatever the order's state. Only its effect is decided.
+1. A withdrawal is a legal declaration, so it is recorded whatever the order's state.
 2. An authenticated withdrawal is applied immediately. It is referred to staff instead, and unshipped goods are held, if
    the withdrawal period may have ended, the order is with the warehouse, or a cancellation or return rule rejects it.
 3. A withdrawal submitted without the order link or a sign-in could come from anyone. It has no effect, not even a hold,

@@ -41,7 +41,7 @@ async def test_limits_of_a_product_and_of_an_order(store: kvstore.Client) -> Non
         refused = await problem(await shop.order(ada, {"mug": 51}), 422, "too_many_pieces")
         assert (refused["errors"][0]["pointer"], refused["detail"]) == (
             "/lines/0/quantity",
-            "An order may have at most 50 units of mug",
+            "An order can contain at most 50 units of mug",
         )
         assert (await shop.order(ada, {"mug": 50})).status == 201
         rare = {"name": "A mug", "price": 100, "currency": "EUR", "customer_limit": 2}

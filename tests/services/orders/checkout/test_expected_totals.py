@@ -89,7 +89,7 @@ async def test_an_order_without_a_cart_has_the_total_that_the_customer_saw(shop:
     line = {"sku": "mug", "quantity": 1}
     shown = {"expected_total": 1500, "expected_currency": "EUR"}
     refused = await problem(await place(shop, ada, lines=[line], **shown), 409, "total_changed")
-    assert (refused["detail"], refused["errors"][0]["pointer"]) == ("The total is 1.500 KWD now", "/expected_currency")
+    assert (refused["detail"], refused["errors"][0]["pointer"]) == ("The total is now 1.500 KWD", "/expected_currency")
     refused = await problem(await place(shop, ada, lines=[{**line, "name": "A vase"}]), 409, "product_changed")
     assert refused["errors"][0]["pointer"] == "/lines/0/sku"
     shown["expected_currency"] = "KWD"
