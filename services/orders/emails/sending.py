@@ -42,7 +42,7 @@ from services.orders.records.public_events import DueEmail
 from services.orders.records.restores import RESTORE_RETRY_MS, Restore, read_restore
 from services.orders.records.settings import read_owner
 from services.orders.records.texts import decrypt_text
-from services.orders.rules.draft import full_order
+from services.orders.rules.draft import build_full_order
 from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail, is_outdated
 from services.orders.rules.refund_rules import SYSTEM_REASONS
 from services.shared.emails.mailers import Attachment, Mailer, NotSent, job_failure
@@ -150,7 +150,7 @@ class OrderEmails:
             ]
         order = replace(order, withdrawn_links=link_number(order, restore))
         full = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
-        full = full or full_order(order, record.mod_revision, {}, address.value)
+        full = full or build_full_order(order, record.mod_revision, {}, address.value)
         notice = Notice(kind, job.arguments["number"], job.arguments.get("detail", ""))
         has_ended = "waited" in job.arguments and is_rate_limited(full, kind) and not order.is_unpaid
         if has_ended or is_outdated(full, notice):

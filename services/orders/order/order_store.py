@@ -41,7 +41,7 @@ from services.orders.records.stock import alert_if_reserved
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules import staff_permissions
 from services.orders.rules.bodies import encode_order_body, part_body, redact_part
-from services.orders.rules.draft import Draft, FullOrder, base_reads, extra_part_prefixes, full_order, parts_of
+from services.orders.rules.draft import Draft, FullOrder, base_reads, build_full_order, extra_part_prefixes, parts_of
 from services.shared.api.etags import etag
 from services.shared.auth.tokens import Caller, Scope
 from services.shared.problems import Problem
@@ -92,7 +92,7 @@ class OrderStore:
         parts: dict[type[Part], Sequence[kvstore.Record]] = {Payment: payment}
         if prefixes := extra_part_prefixes(order):
             parts.update(zip(prefixes, await self._read_all(list(prefixes.values()), result.revision), strict=True))
-        snapshot = full_order(order, records[0].mod_revision, parts, address[0].value if address else b"")
+        snapshot = build_full_order(order, records[0].mod_revision, parts, address[0].value if address else b"")
         return await self._with_availability(snapshot) if order.is_waiting_unreserved else snapshot
 
     async def _with_availability(self, snapshot: FullOrder) -> FullOrder:

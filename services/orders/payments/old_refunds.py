@@ -30,7 +30,7 @@ from services.orders.records.orders import (
     part_prefix,
 )
 from services.orders.rules import refund_rules
-from services.orders.rules.draft import Draft, full_order, reconcile_soon, settle
+from services.orders.rules.draft import Draft, build_full_order, reconcile_soon, settle
 from services.orders.rules.reconciliation_rules import reverse, set_disputes
 from services.orders.rules.refund_parts import Purpose
 from services.shared.store.ids import now_ms
@@ -102,7 +102,7 @@ async def record_debts(store: kvstore.Client, record: kvstore.Record) -> Convers
     if len(parts[Grant]) != order.refunds:
         raise LookupError("one of the order's refunds has no grant")
     address = await store.get(address_key(order.id))
-    draft = Draft(full_order(order, record.mod_revision, parts, address.value if address else b""), now_ms())
+    draft = Draft(build_full_order(order, record.mod_revision, parts, address.value if address else b""), now_ms())
     refunds = [msgspec.json.decode(part.value, type=_OldRefund) for part in parts[Refund]]
     withheld = dict(msgspec.json.decode(record.value, type=_OldOrder).withheld)
     draft.set_lines(replace(line, deducted=withheld.get(index, 0)) for index, line in enumerate(order.lines))
@@ -192,10 +192,10 @@ def _grant_unpaid(draft: Draft) -> None:
     the order ended without a sale, the grant covers the whole remaining amount.
     """
     order, granted = draft.order, refund_rules.grant_totals(draft)
-    purpose, amount = granted.everything(is_cancelled=True), granted.ungranted
+    purpose, amount = granted.all_remaining(is_cancelled=True), granted.ungranted
     is_paused = order.has_open_dispute
     if order.state in _SOLD_STATES:
-        external = refund_rules.unassigned(order, list(draft.grants.values())) + order.disputes.open
+        external = refund_rules.unassigned_amount(order, list(draft.grants.values())) + order.disputes.open
         purpose, is_paused = granted.unpaid(), False
         purpose = replace(purpose, lines=tuple(line for line in purpose.lines if not granted.manual[line.sku]))
         if external + order.disputes.won:

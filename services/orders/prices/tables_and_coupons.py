@@ -143,7 +143,7 @@ class Offer(Struct, frozen=True):
     """A coupon with its dates parsed. `ends_ms` is 0 if it never expires."""
 
     coupon: Coupon
-    off: Discount
+    discount: Discount
     starts_ms: int
     ends_ms: int
 
@@ -198,7 +198,7 @@ class Terms(Struct, frozen=True):
             raise coupon_problem("coupon_needs_account", "This coupon has a per-customer limit: sign in to use it")
         if coupon.currency not in (None, currency):
             raise coupon_problem("coupon_not_applicable", f"This coupon is for orders in {coupon.currency}")
-        priced = self.tables.price(goods, country, offer.off, at_ms, method_id)
+        priced = self.tables.price(goods, country, offer.discount, at_ms, method_id)
         if priced.quote.subtotal < coupon.goods_min:
             detail = f"This coupon requires a subtotal of at least {amount_text(coupon.goods_min, currency)}"
             raise coupon_problem("coupon_not_applicable", detail)

@@ -76,7 +76,7 @@ def with_metadata(shop_key: DataKey, order: Order, metadata: dict[str, str]) -> 
     return replace(order, text_key=text_key, metadata={sealed: ""})
 
 
-def metadata_of(shop_key: DataKey, order: Order) -> dict[str, str]:
+def decrypt_metadata(shop_key: DataKey, order: Order) -> dict[str, str]:
     """Return the metadata of a stored order, decrypted. Raises `Unreadable`."""
     if not order.metadata:
         return {}

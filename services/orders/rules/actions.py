@@ -98,7 +98,7 @@ def _build_balance(snapshot: FullOrder) -> Balance:
         order.refunds_pending,
         order.outstanding,
     )
-    unassigned = refund_rules.unassigned(order, grants)
+    unassigned = refund_rules.unassigned_amount(order, grants)
     return Balance(order.captured, granted, granted - pending - owed, pending, owed, unassigned)
 
 
@@ -193,7 +193,7 @@ def _refund_actions(dry_run: _DryRun) -> Iterator[ActionBody]:
         units = tuple(
             LineItem(line.sku, 0 if line.missed else line.shipped - granted.shipped_units(line))
             for line in order.lines
-            if granted.left(line)
+            if granted.remaining(line)
         )
         is_fully_paid = order.captured >= order.owed
         yield ActionBody(

@@ -111,7 +111,7 @@ def cancel_lines(
         raise Problem("order_state", "This would cancel every line: cancel the order instead")
     draft.set(is_handed_over=draft.order.is_handed_over and any(line.open for line in draft.order.lines))
     draft.add_event("order.lines_cancelled", lines=[msgspec.to_builtins(item) for item in items], reason=reason)
-    due = refund_rules.grant_totals(draft).due(granted)
+    due = refund_rules.grant_totals(draft).due_since(granted)
     needs_decision = draft.before.has_lost_goods and any(granted.needs_decision(line) for line, _ in goods)
     amount = refund_rules.resolve_refund_amount(draft, due, refund_amount, needs_decision=needs_decision)
     if amount > granted.ungranted or (amount and any(line.open for line in changed)):

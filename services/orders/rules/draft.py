@@ -91,8 +91,8 @@ from services.orders.records.public_events import (
 )
 from services.orders.records.stock import stock_writes, units_in_flight
 from services.orders.records.texts import (
+    decrypt_metadata,
     is_same_text,
-    metadata_of,
     new_text_key,
     plaintext_fields,
     seal_text,
@@ -181,7 +181,7 @@ def extra_part_prefixes(order: Order) -> dict[type[Part], bytes]:
     return {kind: part_prefix(kind.machine.noun, order.id) for kind, count in counts.items() if count > 0}
 
 
-def full_order(
+def build_full_order(
     order: Order, revision: int, parts: Mapping[type[Part], Sequence[kvstore.Record]], address: bytes
 ) -> FullOrder:
     """Build a snapshot from an order, its revision and the records of its parts."""
@@ -305,7 +305,7 @@ class Draft:
         assert self._shop_key is not None, "only commands change metadata"
         if self.order.forget_by_ms:
             raise Problem("customer_erased", "Metadata cannot be changed because the customer's data has been erased")
-        before = metadata_of(self._shop_key, self.order)
+        before = decrypt_metadata(self._shop_key, self.order)
         if (merged := merged_metadata(before, changes)) != before:
             self.order = with_metadata(self._shop_key, self.order, merged)
 

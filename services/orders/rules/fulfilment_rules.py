@@ -296,7 +296,7 @@ def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
             raise Problem("order_state", f"The customer wants to return {line.sku}: reject or close that return first")
         if withdrawn[line.sku] > line.cancelled + line.returning + line.returned:
             draft.hold(HoldReason.WITHDRAWN)  # otherwise the packing list asks for a replacement
-        if granted.manual[line.sku] and granted.left(line):
+        if granted.manual[line.sku] and granted.remaining(line):
             draft.hold(HoldReason.LOST_AFTER_REFUND)
         shipped, unheld, missed = line.shipped - quantity, line.unheld + quantity, line.missed + quantity
         changed.append(replace(line, shipped=shipped, unheld=unheld, missed=missed))
@@ -399,7 +399,7 @@ def receive_return(
     _infer_deliveries(draft, received)
     before = grant_totals(draft)
     _remove_from_return(draft, received, are_returned=True)
-    due, grant_number = grant_totals(draft).due(before), approved.grant_number
+    due, grant_number = grant_totals(draft).due_since(before), approved.grant_number
     needs_decision = any(before.needs_decision(line) for line, _ in _match_lines(draft, received))
     if amount := resolve_refund_amount(draft, due, refund_amount, needs_decision=needs_decision):
         check_grant(draft, amount)

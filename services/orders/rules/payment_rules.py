@@ -315,7 +315,7 @@ def abandon(draft: Draft, payment: Payment) -> None:
             draft.unschedule(PAYMENT_JOB, payment_subject(payment.order_id, payment.attempt), payment.created_ms)
         _send(draft, payment, is_unwanted=True)
     else:
-        grant_cancelled(draft, grant_totals(draft).everything(is_cancelled=True), payment.captured)
+        grant_cancelled(draft, grant_totals(draft).all_remaining(is_cancelled=True), payment.captured)
 
 
 def void_pending(draft: Draft, attempt: int, charge: str) -> None:

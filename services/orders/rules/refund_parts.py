@@ -83,7 +83,7 @@ class GrantTotals:
         self._has_ended = order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED)
         self._no_units_remain = all(line.cancelled_or_returned == line.quantity for line in order.lines)
 
-    def left(self, line: OrderLine) -> int:
+    def remaining(self, line: OrderLine) -> int:
         """Return the part of a line's total that can still be granted."""
         return line.total - line.uncharged - self._amounts[line.sku]
 
@@ -93,42 +93,38 @@ class GrantTotals:
 
     def needs_decision(self, line: OrderLine) -> bool:
         """Return whether an earlier manual grant may already cover units being returned or cancelled as lost."""
-        return bool(self.manual[line.sku] and self.left(line) and self.ungranted)
+        return bool(self.manual[line.sku] and self.remaining(line) and self.ungranted)
 
     def price_of(self, line: OrderLine, count: int) -> int:
         """Return the amount to grant for `count` more shipped units of a line."""
         before = self.manual_units[line.sku]
-        return min(first_units(line, before + count) - first_units(line, before), self.left(line))
+        return min(first_units(line, before + count) - first_units(line, before), self.remaining(line))
 
     def shippable(self, line: OrderLine) -> int:
         """Return the line's open units, or 0 if the line is fully refunded or the whole payment was reversed."""
         if not line.total:
             return line.open
         is_reversed = self.ungranted and not self._order.refundable
-        is_fully_granted = self._amounts[line.sku] and not self.left(line)
+        is_fully_granted = self._amounts[line.sku] and not self.remaining(line)
         is_refunded = (
             self.manual_units[line.sku] + (0 if self.ungranted else line.cancelled_or_returned) >= line.quantity
         )
         return 0 if is_reversed or is_fully_granted or is_refunded else line.open
 
-    def everything(self, *, is_cancelled: bool) -> Purpose:
+    def all_remaining(self, *, is_cancelled: bool) -> Purpose:
         """Return everything that can still be granted."""
         lines = []
         for line in self._order.lines:
-            if remaining := self.left(line):
+            if remaining := self.remaining(line):
                 count = line.quantity - line.cancelled - self.shipped_units(line)
                 lines.append(RefundLine(line.sku, count, remaining, is_cancelled))
         return Purpose(tuple(lines), self.shipping_left)
 
-    def due(self, before: GrantTotals) -> Purpose:
+    def due_since(self, before: GrantTotals) -> Purpose:
         """Return the refund due for units cancelled or returned since `before`."""
         lines = []
         for previous, line in zip(before._order.lines, self._order.lines, strict=True):
-            if (
-                price := min(
-                    _cancelled_or_returned_value(line) - _cancelled_or_returned_value(previous), self.left(line)
-                )
-            ) > 0:
+            if (price := min(_refund_value(line) - _refund_value(previous), self.remaining(line))) > 0:
                 lines.append(
                     RefundLine(
                         line.sku,
@@ -142,13 +138,13 @@ class GrantTotals:
 
     def shortfall(self, line: OrderLine) -> int:
         """Return the value of cancelled and returned units, minus deductions and non-manual grants."""
-        price = line.total - line.uncharged if self._has_ended else _cancelled_or_returned_value(line)
+        price = line.total - line.uncharged if self._has_ended else _refund_value(line)
         return price - (self._amounts[line.sku] - self.manual[line.sku]) - line.deducted
 
     def unpaid(self) -> Purpose:
         """Return the shortfall for each line and for shipping, capped at what can still be granted."""
         order = self._order
-        lines = (RefundLine(line.sku, 0, min(self.shortfall(line), self.left(line))) for line in order.lines)
+        lines = (RefundLine(line.sku, 0, min(self.shortfall(line), self.remaining(line))) for line in order.lines)
         shipping = self.shipping_left if self._has_ended else self.shipping_due() if self._no_units_remain else 0
         return Purpose(tuple(line for line in lines if line.amount > 0), max(0, shipping - order.shipping_deducted))
 
@@ -184,11 +180,11 @@ class GrantTotals:
         itemised = list(shipping)
         for refund_line in purpose.lines:
             line = lines[refund_line.sku]
-            itemised.append(part_of(whole_line(line), line.total - self.left(line), refund_line.amount))
+            itemised.append(part_of(whole_line(line), line.total - self.remaining(line), refund_line.amount))
         return shipping, allocate_by_rate(remaining, amount, itemised if order.captured >= order.owed else ())
 
 
-def _cancelled_or_returned_value(line: OrderLine) -> int:
+def _refund_value(line: OrderLine) -> int:
     return first_units(line, line.cancelled_or_returned) - line.uncharged
 
 

@@ -88,7 +88,7 @@ def refund(
         is_explicit = shipping or any(line.amount for line in lines)
         amount = purpose.amount if is_explicit else min(purpose.amount, granted.ungranted)
     elif amount is None:
-        amount, purpose = granted.ungranted, granted.everything(is_cancelled=False)
+        amount, purpose = granted.ungranted, granted.all_remaining(is_cancelled=False)
     check_grant(draft, amount)
     return pay_new_grant(
         draft, add_grant(draft, GrantOrigin.STAFF, amount, reason, purpose).number, to_credit=to_credit
@@ -131,7 +131,7 @@ def _build_purpose(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> 
             raise field_problem(f"{path}/quantity", "quantity_too_large", detail, problem="not_in_order")
         amount = item.amount or granted.price_of(line, item.quantity)
         if item.amount:
-            check(f"{path}/amount", amount, granted.left(line), line.sku)
+            check(f"{path}/amount", amount, granted.remaining(line), line.sku)
         priced[line.sku] = RefundLine(line.sku, item.quantity, amount)
     if shipping:
         check("/shipping", shipping, granted.shipping_left, "shipping")
@@ -175,7 +175,7 @@ def deduct(draft: Draft, due: Purpose, granted: int = 0) -> None:
     withheld = Counter({line.sku: line.amount for line in due.lines})
     # A decision on a line's entire remaining balance also covers the part already consumed by manual grants.
     withheld |= Counter(
-        {line.sku: totals.shortfall(line) for line in order.lines if 0 < totals.left(line) == withheld[line.sku]}
+        {line.sku: totals.shortfall(line) for line in order.lines if 0 < totals.remaining(line) == withheld[line.sku]}
     )
     withheld.subtract({line.sku: line.amount for line in paid.lines})
     draft.set_lines(replace(line, deducted=line.deducted + withheld[line.sku]) for line in order.lines)
@@ -251,7 +251,7 @@ def has_open_grant(draft: Draft) -> bool:
     return any(grant.state is GrantState.OPEN for grant in draft.grants.values())
 
 
-def unassigned(order: Order, grants: Sequence[Grant]) -> int:
+def unassigned_amount(order: Order, grants: Sequence[Grant]) -> int:
     """Return the amount from lost disputes and dashboard refunds that no regular grant has absorbed."""
     settled = sum(grant.paid_out + grant.set_off for grant in grants if grant.origin is not GrantOrigin.PROVIDER)
     return order.refunded + order.disputes.lost - settled
@@ -260,7 +260,7 @@ def unassigned(order: Order, grants: Sequence[Grant]) -> int:
 def apply_offsets(draft: Draft) -> None:
     """Apply rule 4. If offset money has returned to the shop, reopen the grants that it settled, newest first."""
     grants = [grant for grant in draft.grants.values() if grant.origin is not GrantOrigin.PROVIDER]
-    surplus = unassigned(draft.order, grants)
+    surplus = unassigned_amount(draft.order, grants)
     for grant in grants if surplus > 0 else reversed(grants):
         if change := max(-grant.set_off, min(surplus, grant.outstanding)):
             _update_grant(draft, grant, set_off=grant.set_off + change)

@@ -119,8 +119,8 @@ def test_refunds_of_all_parts_in_any_order_give_back_exactly_what_was_paid(
         if kinds is NAMED:
             left = GrantTotals(rules.order, rules.full_order().grants.values())
             for line in data.draw(st.permutations(rules.order.lines)):
-                if left.left(line):
-                    refund(RefundLine(line.sku, 0, left.left(line)))
+                if left.remaining(line):
+                    refund(RefundLine(line.sku, 0, left.remaining(line)))
             if left.shipping_left:
                 refund(shipping=left.shipping_left)
         else:

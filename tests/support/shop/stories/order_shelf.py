@@ -15,7 +15,7 @@ import kvstore
 from kvstore import unstable
 from services.orders.providers.provider import Charge
 from services.orders.records.orders import Part, Payment, decode_order
-from services.orders.rules.draft import FullOrder, base_reads, extra_part_prefixes, full_order
+from services.orders.rules.draft import FullOrder, base_reads, build_full_order, extra_part_prefixes
 
 
 class Shelf:
@@ -76,7 +76,7 @@ class Shelf:
         order = decode_order(record.value)
         parts: dict[type[Part], tuple[kvstore.Record, ...]] = {Payment: payment}
         parts |= {kind: self.prefixed(prefix) for kind, prefix in extra_part_prefixes(order).items()}
-        return full_order(order, record.mod_revision, parts, address[0].value if address else b"")
+        return build_full_order(order, record.mod_revision, parts, address[0].value if address else b"")
 
 
 @dataclass
