@@ -173,7 +173,7 @@ class UserEventEndpoints:
             period = range(data.known_until_ms, sys.maxsize if is_new else data.ended_ms)
             await self._revoke(txn, ApiKeyState.RESTORED, lambda grant: grant.at_ms in period)
             if is_new:
-                lost = LostInterval(data.known_until_ms, data.ended_ms).after(restore.accounts)
+                lost = LostInterval(data.known_until_ms, data.ended_ms).merge(restore.accounts)
                 txn.put(RESTORE_KEY, encode(replace(restore, accounts=lost)))
         elif isinstance(data, events.AccountErased):
             marker = erased_key(Service.ORDERS, data.user_id)

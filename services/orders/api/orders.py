@@ -532,7 +532,9 @@ class OrderEndpoints:
         await self._retain_buyer(call, id)
         old_value, before = await self._read_contact(id)
         ship_to = ShipTo(**address) if before is None else replace(before, **address)
-        new_value, buyer = [await self._personal.encode(details, SHOP) for details in (ship_to, Buyer.of(ship_to))]
+        new_value, buyer = [
+            await self._personal.encode(details, SHOP) for details in (ship_to, Buyer.from_ship_to(ship_to))
+        ]
 
         def change(draft: Draft) -> Response:
             draft.check_contact(old_value)

@@ -119,7 +119,7 @@ def mark_ordered(stored: StoredCart, order_id: int) -> Cart:
 
     Reordering does not increment `version`, so the version that the customer saw before the first order stays valid.
     """
-    version = stored.cart.version + (not stored.was_ordered)
+    version = stored.cart.version if stored.was_ordered else stored.cart.version + 1
     return msgspec.structs.replace(
         stored.cart, state=CartState.ORDERED, order_id=order_id, version=version, updated_ms=now_ms()
     )

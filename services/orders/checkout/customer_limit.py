@@ -40,9 +40,8 @@ class CustomerLimits:
         Raises `Problem` `unpaid_limit`.
         """
         prefix = user_orders_prefix(new_order.user_id)
-        since_ms = new_order.created_ms - max(
-            _DAY_MS, new_order.expires_ms - new_order.created_ms, self._methods.longest_pay_within_ms
-        )
+        window_ms = max(_DAY_MS, new_order.expires_ms - new_order.created_ms, self._methods.longest_pay_within_ms)
+        since_ms = new_order.created_ms - window_ms
         end = prefix + inverted(max(0, since_ms)) + b"0"  # after all ids of that millisecond
         if new_order.user_id not in self._seen_users:
             self._seen_users[new_order.user_id] = None

@@ -32,7 +32,7 @@ async def read_buyer(store: kvstore.Client, order_id: int, edition: int) -> Post
     if preserved is not None:
         buyer = await personal.decode(Buyer, preserved.value)
         return None if buyer == _NO_BUYER else body_of(PostalAddress, buyer)
-    return body_of(PostalAddress, Buyer.of(await personal.decode(ShipTo, address.value))) if address else None
+    return body_of(PostalAddress, Buyer.from_ship_to(await personal.decode(ShipTo, address.value))) if address else None
 
 
 async def preserve_buyer(store: kvstore.Client, order_id: int) -> None:
@@ -41,7 +41,7 @@ async def preserve_buyer(store: kvstore.Client, order_id: int) -> None:
     address = await store.get(address_key(order_id))
     if address is not None:
         try:
-            buyer = Buyer.of(await personal.decode(ShipTo, address.value))
+            buyer = Buyer.from_ship_to(await personal.decode(ShipTo, address.value))
         except (Unreadable, msgspec.DecodeError):  # must not block an erasure or address change
             log.error("order address is damaged, its documents will show no buyer", order_id=order_id)
     unchanged = kvstore.unchanged(address_key(order_id), revision_of(address))

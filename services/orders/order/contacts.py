@@ -117,9 +117,8 @@ async def verify_guest(
     ):
         raise token_problem("invalid_token", "Invalid order token: check that the link is complete")
     # The signature is checked first, so that forged tokens put no load on the store.
-    order_read, restore_read = (
-        await store.txn(success=list(map(kvstore.Range, (order_key(order_id), RESTORE_KEY))))
-    ).ranges
+    reads = [kvstore.Range(order_key(order_id)), kvstore.Range(RESTORE_KEY)]
+    order_read, restore_read = (await store.txn(success=reads)).ranges
     restore = restore_from_record(record_of(restore_read))
     if restore_read.is_from_backup(record_of(restore_read)):
         restore = await read_restore(store)

@@ -165,7 +165,7 @@ def _migrate_failed(draft: Draft, failed: _OldRefund, refunds: list[_OldRefund],
     if is_attended or may_be_repeated or is_lost or failed.amount > granted.ungranted:
         draft.flag_for_review(REFUND_UNCLEAR)
     else:
-        shipping, by_rate = granted.split(grant.amount, Purpose.of(grant))
+        shipping, by_rate = granted.split(grant.amount, Purpose.from_grant(grant))
         draft.put(grant, state=GrantState.OPEN, shipping=shipping, by_rate=by_rate)
         draft.flag_for_review(refund_rules.REFUND_FAILED)
         if draft.order.disputes.taken or any(refund.origin is not RefundOrigin.SHOP for refund in refunds):

@@ -86,9 +86,8 @@ def calculate(
 
     rates = sorted(groups, reverse=True)
     shipping_price = shipping_for(subtotal - discount)
-    shares = (
-        [shipping_price] if len(rates) == 1 else spread(shipping_price, _shipping_weights(items, lines, rates))
-    )  # rule 3
+    # rule 3
+    shares = [shipping_price] if len(rates) == 1 else spread(shipping_price, _shipping_weights(items, lines, rates))
 
     shipping: list[Taxed] = []
     by_rate: list[Taxed] = []

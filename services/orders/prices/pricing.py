@@ -116,9 +116,8 @@ class Pricing:
         version, *records = await self._reads.get_many(keys, may_be_stale=may_be_stale)
         if revision_of(version) != self._base_terms.tables.version:
             stored, invoicing, version, *records = await self._store.get_many([TABLES_KEY, SETTINGS_KEY, *keys])
-            if (
-                revision_of(version) != self._base_terms.tables.version
-            ):  # unless a concurrent request refreshed the cache
+            # A concurrent request may have refreshed the cache in the meantime.
+            if revision_of(version) != self._base_terms.tables.version:
                 config = PriceTables() if stored is None else decode_tables(stored.value)
                 is_invoicing = invoicing is not None and decode_settings(invoicing.value).is_on
                 self._base_terms = Terms(Tables(config, revision_of(version), is_invoicing=is_invoicing))

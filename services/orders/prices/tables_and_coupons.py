@@ -215,10 +215,8 @@ def coupon_exhausted(*, by_customer: bool) -> Problem:
 
 
 def _method_unavailable() -> Problem:
-    code, detail = (
-        "shipping_method_unavailable",
-        "This shipping method has changed or does not apply to this order: request a new quote",
-    )
+    code = "shipping_method_unavailable"
+    detail = "This shipping method has changed or does not apply to this order: request a new quote"
     return field_problem("/shipping_method", code, detail, problem=code)
 
 

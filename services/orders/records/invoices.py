@@ -70,7 +70,7 @@ class Buyer(PostalAddress, frozen=True, tag_field="v", tag=1):
     """
 
     @classmethod
-    def of(cls, ship_to: ShipTo) -> Buyer:
+    def from_ship_to(cls, ship_to: ShipTo) -> Buyer:
         return body_of(cls, ship_to.bill_to or ship_to, phone="")
 
 
@@ -192,12 +192,10 @@ def _movement_documents(old: Books, new: Books) -> Iterator[Cause]:
             )
     if new.grants:
         before, after = ({number for number, grant in books.grants.items() if grant.is_valid} for books in (old, new))
-        yield from (
-            _grant_document(DocumentKind.CORRECTION, new.grants[number], new) for number in sorted(before - after)
-        )
-        yield from (
-            _grant_document(DocumentKind.CREDIT_NOTE, new.grants[number], new) for number in sorted(after - before)
-        )
+        for number in sorted(before - after):
+            yield _grant_document(DocumentKind.CORRECTION, new.grants[number], new)
+        for number in sorted(after - before):
+            yield _grant_document(DocumentKind.CREDIT_NOTE, new.grants[number], new)
         old_totals, new_totals = _adjustments(old), _adjustments(new)
         for account in new_totals | old_totals:
             if change := new_totals[account] - old_totals[account]:

@@ -53,7 +53,7 @@ class LostInterval(Struct, frozen=True):
     from_ms: int
     until_ms: int
 
-    def after(self, earlier: LostInterval | None) -> LostInterval:
+    def merge(self, earlier: LostInterval | None) -> LostInterval:
         """Return this period, extended to cover an earlier unconfirmed one."""
         return self if earlier is None else LostInterval(min(self.from_ms, earlier.from_ms), self.until_ms)
 
@@ -113,7 +113,7 @@ async def read_stored_restore(store: kvstore.Client) -> tuple[Restore, kvstore.C
         marker = record or record_of(keys)
         writes: list[kvstore.Operation] = [use_reserve(Service.ORDERS)]
         if marker is not None and result.is_from_backup(marker):
-            lost = LostInterval(await EVENT_LOG.last_before_restore(store, marker), now_ms()).after(restore.orders)
+            lost = LostInterval(await EVENT_LOG.last_before_restore(store, marker), now_ms()).merge(restore.orders)
             restore = replace(restore, orders=lost, orders_ms=lost.until_ms, are_payments_listed=False)
             subject = str(lost.until_ms)
             writes.append(jobs.put(Service.ORDERS, LIST_PAYMENTS_JOB, subject, traceparent="", from_ms=lost.from_ms))

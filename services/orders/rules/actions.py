@@ -93,11 +93,8 @@ def build_overview(
 
 def _build_balance(snapshot: FullOrder) -> Balance:
     order, grants = snapshot.order, list(snapshot.grants.values())
-    granted, pending, owed = (
-        sum(grant.amount for grant in grants if grant.is_valid),
-        order.refunds_pending,
-        order.outstanding,
-    )
+    granted = sum(grant.amount for grant in grants if grant.is_valid)
+    pending, owed = order.refunds_pending, order.outstanding
     unassigned = refund_rules.unassigned_amount(order, grants)
     return Balance(order.captured, granted, granted - pending - owed, pending, owed, unassigned)
 
@@ -266,7 +263,8 @@ def _shipping_hold(dry_run: _DryRun, *, is_staff: bool) -> ShippingHold | None:
     if is_staff and order.holds:
         return ShippingHold.HELD
     is_unpaid = order.state is OrderState.PENDING_PAYMENT
-    if dry_run.restore.is_in_doubt(order.id) if is_unpaid else is_staff and dry_run.restore.is_open:
+    awaits_confirmation = dry_run.restore.is_in_doubt(order.id) if is_unpaid else (is_staff and dry_run.restore.is_open)
+    if awaits_confirmation:
         return ShippingHold.RESTORED
     if not any(line.open and not dry_run.granted.shippable(line) for line in order.lines):
         return None

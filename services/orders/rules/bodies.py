@@ -211,11 +211,9 @@ def withdrawal_body(withdrawal: Withdrawal, order: Order, *, is_staff: bool = Fa
     body = body_of(
         WithdrawalBody, withdrawal, lines=tuple(lines), is_partial=bool(withdrawal.items or withdrawal.quantities)
     )
-    return (
-        body
-        if is_staff or withdrawal.source is WithdrawalSource.CUSTOMER
-        else replace(body, name="", email=None, items=None)
-    )
+    if is_staff or withdrawal.source is WithdrawalSource.CUSTOMER:
+        return body
+    return replace(body, name="", email=None, items=None)
 
 
 def contact_body(order_id: int, contact: ShipTo) -> ContactBody:

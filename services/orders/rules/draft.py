@@ -588,12 +588,7 @@ class Draft:
             raise Problem("contended", "This order's refunds have not been migrated yet: try again in a minute")
         if self.order.forget_by_ms and not self.needs_contact:
             self.forget_contact()
-        reservation = self.order.reservation if self.order.is_unpaid and not self.order.shipments else None
-        order, before = replace(self.order, updated_ms=self.now_ms, reservation=reservation), self.before.order
-        refunds_changed = (order.refunded, order.outstanding) != (before.refunded, before.outstanding)
-        refunds_changed |= order.disputes is not before.disputes
-        if self._actor or refunds_changed or order.needs_attention != before.needs_attention:
-            order = replace(order, changes=order.changes + 1)
+        order, before = self._next_record(), self.before.order
         stock = {sku: changes for sku, changes in sorted(self._stock.items()) if any(changes)}
         for line in order.lines:
             if not line.is_counted:
@@ -616,31 +611,34 @@ class Draft:
         is_waiting = order.state is OrderState.PENDING_PAYMENT and order.live_payment  # otherwise `settle` scheduled it
         if before.awaits_initial_payment and not order.awaits_initial_payment and is_waiting:
             self.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
-        status_changed = order.state is not before.state or order.is_unreserved != before.is_unreserved
-        if order.quote.coupon and status_changed and _holds_coupon(order) != _holds_coupon(before):
-            writes += redeem_coupon(order, order.coupon_max) if _holds_coupon(order) else release_coupon(order)
-        if order.state is not before.state:
-            writes.append(kvstore.Delete(order_state_key(before.state, order.id)))
-        if order.state is not before.state or no_longer_in_flight:
-            writes.append(kvstore.Put(order_state_key(order.state, order.id), b""))
-        if order.email_changed_ms != before.email_changed_ms:
-            writes.append(kvstore.Put(unreported_key(order.id, order.email_changed_ms), b""))
-        if order.needs_attention != before.needs_attention:
-            key = attention_key(order.id)
-            codes = order.needs_attention.encode()
-            writes.append(kvstore.Put(key, codes) if codes else kvstore.Delete(key))
+        writes += _coupon_writes(before, order)
+        writes += _index_writes(before, order, clear_in_flight=bool(no_longer_in_flight))
         writes += reservation_writes(before, order, self.limits)
+        writes += self._outbox_writes(stock)
+        writes += self._writes.values()
+        return writes
+
+    def _next_record(self) -> Order:
+        """Return the order with its timestamp, reservation and change counter brought up to date."""
+        reservation = self.order.reservation if self.order.is_unpaid and not self.order.shipments else None
+        order, before = replace(self.order, updated_ms=self.now_ms, reservation=reservation), self.before.order
+        refunds_changed = (order.refunded, order.outstanding) != (before.refunded, before.outstanding)
+        refunds_changed |= order.disputes is not before.disputes
+        if self._actor or refunds_changed or order.needs_attention != before.needs_attention:
+            order = replace(order, changes=order.changes + 1)
+        return order
+
+    def _outbox_writes(self, stock: dict[str, list[int]]) -> list[kvstore.Operation]:
+        """Return the write that publishes this draft's events and notifications, if there are any."""
+        order = self.order
         notices = new_customer_notices(self.before, self) if order.is_mailed else ()
-        emails = [due_email(self.order, notice, self._staff_message()) for notice in notices]
+        emails = [due_email(order, notice, self._staff_message()) for notice in notices]
         entries = self._order_events(has_emails=bool(emails)) + email_entries(emails)
         if stock:
             entries.append(order_stock_entry(order.id, stock))
-        if entries:
-            writes.append(
-                EVENT_LOG.append(*entries, *shop_notice_entries(order.id, new_shop_notices(self.before, self)))
-            )
-        writes += self._writes.values()
-        return writes
+        if not entries:
+            return []
+        return [EVENT_LOG.append(*entries, *shop_notice_entries(order.id, new_shop_notices(self.before, self)))]
 
     def _staff_message(self) -> str | None:
         """Return the reason that staff gave for a cancellation in this draft, if any, to include in the email."""
@@ -664,9 +662,8 @@ class Draft:
         """Return the change in the amount refunded twice."""
         if not self.refunds:
             return 0
-        after, before = (
-            sum(payment.given_twice for payment in state.payments.values()) for state in (self, self.before)
-        )
+        before = sum(payment.given_twice for payment in self.before.payments.values())
+        after = sum(payment.given_twice for payment in self.payments.values())
         return after - before
 
     def _order_events(self, *, has_emails: bool) -> list[RawEvent]:
@@ -697,6 +694,29 @@ class Draft:
         return events
 
 
+def _index_writes(before: Order, order: Order, *, clear_in_flight: bool) -> list[kvstore.Operation]:
+    """Return the updates to the state and attention indexes, and the report of a corrected email address."""
+    writes: list[kvstore.Operation] = []
+    if order.state is not before.state:
+        writes.append(kvstore.Delete(order_state_key(before.state, order.id)))
+    if order.state is not before.state or clear_in_flight:
+        writes.append(kvstore.Put(order_state_key(order.state, order.id), b""))
+    if order.email_changed_ms != before.email_changed_ms:
+        writes.append(kvstore.Put(unreported_key(order.id, order.email_changed_ms), b""))
+    if order.needs_attention != before.needs_attention:
+        key = attention_key(order.id)
+        codes = order.needs_attention.encode()
+        writes.append(kvstore.Put(key, codes) if codes else kvstore.Delete(key))
+    return writes
+
+
+def _coupon_writes(before: Order, order: Order) -> list[kvstore.Operation]:
+    status_changed = order.state is not before.state or order.is_unreserved != before.is_unreserved
+    if order.quote.coupon and status_changed and _holds_coupon(order) != _holds_coupon(before):
+        return redeem_coupon(order, order.coupon_max) if _holds_coupon(order) else release_coupon(order)
+    return []
+
+
 def _holds_coupon(order: Order) -> bool:
     """Return whether an order counts as a use of its coupon. Only meaningful at a state transition."""
     if order.is_unreserved:
@@ -720,11 +740,8 @@ def new_order_writes(
     # With a payment, the provider has to act next, so nobody is notified yet.
     snapshot = FullOrder(order, 0, {}, {}, {}, {}, bool(ship_to)) if payment is None else None
     notices = new_shop_notices(None, snapshot) if snapshot else order.needs_attention.split()
-    emails = (
-        [due_email(order, notice) for notice in new_customer_notices(None, snapshot)]
-        if snapshot and order.is_mailed
-        else []
-    )
+    customer_notices = new_customer_notices(None, snapshot) if snapshot and order.is_mailed else ()
+    emails = [due_email(order, notice) for notice in customer_notices]
     writes: list[kvstore.Operation] = [
         kvstore.Put(order_key(order.id), stored),
         kvstore.Put(user_order_key(order.user_id, order.id, order.created_ms), b""),

@@ -192,9 +192,8 @@ def change_address(draft: Draft, ship_to: bytes, *, is_staff: bool = True) -> No
     if order.may_have_left and not is_staff:
         raise Problem("order_state", "The order may already be packed: ask the shop to change its address")
     is_sent = draft.has_address and any(line.shipped for line in order.lines)
-    needs_reshipping = any(parcel.has_failed for parcel in draft.shipments.values()) and any(
-        line.open for line in order.lines
-    )
+    has_failed_parcel = any(parcel.has_failed for parcel in draft.shipments.values())
+    needs_reshipping = has_failed_parcel and any(line.open for line in order.lines)
     if not order.is_in_progress or (is_sent and not needs_reshipping):
         raise Problem("order_state", "Cannot change the address because part of the order has shipped")
     if _erasure_deadline_passed(draft):

@@ -35,7 +35,7 @@ class Purpose(Struct, frozen=True):
     shipping: int = 0
 
     @classmethod
-    def of(cls, grant: Grant) -> Purpose:
+    def from_grant(cls, grant: Grant) -> Purpose:
         return cls(grant.lines, sum(part.gross for part in grant.shipping))
 
     @property
@@ -124,15 +124,10 @@ class GrantTotals:
         """Return the refund due for units cancelled or returned since `before`."""
         lines = []
         for previous, line in zip(before._order.lines, self._order.lines, strict=True):
-            if (price := min(_refund_value(line) - _refund_value(previous), self.remaining(line))) > 0:
-                lines.append(
-                    RefundLine(
-                        line.sku,
-                        line.cancelled_or_returned - previous.cancelled_or_returned,
-                        price,
-                        line.cancelled > previous.cancelled,
-                    )
-                )
+            price = min(_refund_value(line) - _refund_value(previous), self.remaining(line))
+            if price > 0:
+                quantity = line.cancelled_or_returned - previous.cancelled_or_returned
+                lines.append(RefundLine(line.sku, quantity, price, line.cancelled > previous.cancelled))
         lines.sort(key=lambda line: self.manual[line.sku])  # a reduced refund cuts previously refunded lines first
         return Purpose(tuple(lines), self.shipping_due() if self._no_units_remain else 0)
 
@@ -160,7 +155,7 @@ class GrantTotals:
         """
         order, withdrawn = self._order, self._order.withdrawn_units
         is_withdrawal = all(max(line.cancelled, withdrawn[line.sku]) >= line.quantity for line in order.lines)
-        manual = sum(Purpose.of(grant).shipping for grant in self._grants if grant.origin is GrantOrigin.STAFF)
+        manual = sum(Purpose.from_grant(grant).shipping for grant in self._grants if grant.origin is GrantOrigin.STAFF)
         return max(0, self.shipping_left - (max(0, order.quote.shipping_surcharge - manual) if is_withdrawal else 0))
 
     def split(self, amount: int, purpose: Purpose, provisional: Iterable[Grant] = ()) -> tuple[tuple[Taxed, ...], ...]:

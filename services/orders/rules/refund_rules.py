@@ -90,9 +90,8 @@ def refund(
     elif amount is None:
         amount, purpose = granted.ungranted, granted.all_remaining(is_cancelled=False)
     check_grant(draft, amount)
-    return pay_new_grant(
-        draft, add_grant(draft, GrantOrigin.STAFF, amount, reason, purpose).number, to_credit=to_credit
-    )
+    grant = add_grant(draft, GrantOrigin.STAFF, amount, reason, purpose)
+    return pay_new_grant(draft, grant.number, to_credit=to_credit)
 
 
 def pay_new_grant(draft: Draft, number: int, *, to_credit: bool) -> Grant:
@@ -219,11 +218,11 @@ def withdraw_grant(draft: Draft, number: int, note: str) -> Grant:
         draft.set_lines(replace(line, deducted=0) for line in draft.order.lines)
         draft.set(shipping_deducted=0)
     else:
-        deduct(draft, Purpose.of(grant), grant.paid_out + grant.set_off)
+        deduct(draft, Purpose.from_grant(grant), grant.paid_out + grant.set_off)
     if settled := grant.paid_out + grant.set_off:
         for payout in [payout for payout in draft.refunds.values() if payout.grant == number]:
             draft.put(payout, grant=draft.order.grants + 1)
-        purpose = replace(Purpose.of(grant), lines=tuple(replace(line, quantity=0) for line in grant.lines))
+        purpose = replace(Purpose.from_grant(grant), lines=tuple(replace(line, quantity=0) for line in grant.lines))
         carried_over = {"paid_out": grant.paid_out, "set_off": grant.set_off, "return_number": grant.return_number}
         add_grant(draft, grant.origin, settled, grant.reason, purpose, **carried_over)
     flag_if_underpaid(draft)

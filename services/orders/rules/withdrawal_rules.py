@@ -161,9 +161,8 @@ def _cancel_and_return(draft: Draft, withdrawal: Withdrawal) -> None:
         for return_ in draft.returns.values()
         if return_.state is ReturnState.REQUESTED and not withdrawal.quantities
     ]
-    if (
-        len(unshipped) + len(to_return) + sum(len(return_.lines) for return_ in requested) > LINES_MAX
-    ):  # must fit in one transaction
+    line_count = len(unshipped) + len(to_return) + sum(len(return_.lines) for return_ in requested)
+    if line_count > LINES_MAX:  # must fit in one transaction
         raise Problem("order_state", "Too many lines for one update: cancel unshipped units and approve returns first")
     for return_ in requested:
         fulfilment_rules.approve_return(draft, return_.number, "")

@@ -70,7 +70,7 @@ def test_a_partial_withdrawal_takes_unshipped_units_first_and_the_rest_can_follo
     declare(sale, (LineItem("cup", 2),))
     [line] = sale.found.order.lines
     assert (line.cancelled, line.returning, line.written_off, sale.balance.granted) == (1, 1, 0, 1000)
-    with pytest.raises(Problem, match="can be withdrawn is 1"):
+    with pytest.raises(Problem, match=r"Only 1 unit.* can be withdrawn"):
         declare(sale, (LineItem("cup", 3),))
     sale.do(fulfilment_rules.request_return, ONE_CUP, "too blue")
     declare(sale)
