@@ -242,9 +242,8 @@ class OrderEndpoints:
             current_body = paid_body(placed, result[0]) if result is not None and not response.is_repeated else None
             if current_body is None and (record := await self._store.get(order_key(placed.id))) is not None:
                 order = decode_order(record.value)
-                current_body = (
-                    None if order.withdrawn_links else encode_order_body(order)
-                )  # a replay must not bypass a revocation
+                # A replay must not bypass a revocation.
+                current_body = None if order.withdrawn_links else encode_order_body(order)
         except kvstore.KvError:  # an error would suggest that no order was placed, and the client might pay twice
             return response
         return replace(response, body=current_body or response.body)

@@ -259,9 +259,8 @@ class PaymentEndpoints:
             return draft.put(payment, network=network)
 
         async def start_payment() -> Response:
-            with suppress(
-                ReservationLimitExceeded
-            ):  # try without reading the limits, since cards rarely change the reservation
+            # Try without reading the limits, since cards rarely change the reservation.
+            with suppress(ReservationLimitExceeded):
                 return await self._orders.change(call.command, call.caller, id, pay, UNSET)
             order = (await self._orders.read_for(call.caller, id)).order
             with suppress(ReservationLimitExceeded):

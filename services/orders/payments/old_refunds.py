@@ -158,9 +158,8 @@ def _migrate_failed(draft: Draft, failed: _OldRefund, refunds: list[_OldRefund],
     ):
         return
     may_be_repeated = any(refund.number > failed.number and _may_repeat(refund, failed) for refund in refunds)
-    is_lost = any(
-        shipment.missing or shipment.reason for shipment in draft.shipments.values()
-    )  # its units may have been replaced
+    # The units of a lost shipment may have been replaced.
+    is_lost = any(shipment.missing or shipment.reason for shipment in draft.shipments.values())
     grant, granted = draft.grants[failed.number], refund_rules.grant_totals(draft)
     if is_attended or may_be_repeated or is_lost or failed.amount > granted.ungranted:
         draft.flag_for_review(REFUND_UNCLEAR)
