@@ -201,7 +201,7 @@ assert not [name for name in sys.modules if name.startswith(("opentelemetry", "g
 os.environ.update(OTEL_EXPORTER_OTLP_ENDPOINT=sys.argv[1], OTEL_EXPORTER_OTLP_TIMEOUT="3600")
 logs.configure_logs("orders")
 for _ in range(5000):
-    with tracing.work("request", "SERVER", None, {}) as span:
+    with tracing.work_span("request", "SERVER", None, {}) as span:
         assert span is not None
 """
 
