@@ -1,30 +1,30 @@
-// Keeps a page up to date. The server sends the whole page again whenever it changes (live_updates.py).
-// `update` of page.js applies only the differences, so the focus, a click in progress, and typed text survive.
-// The response to a form has this script too, also if it is not live: see the last lines.
+// Live updates. The server resends the whole page whenever it changes (live_updates.py).
+// `update` in page.js applies only the differences, which preserves focus, clicks in progress and user input.
+// Form responses include this script even if they are not live, for the `replaceState` call below.
 
 const RETRY_MS = [500, 1000, 2000, 5000];
-const NOTICE_MS = 8000; // time to read what a form has done. After that, the next change removes the sentence
+const NOTICE_MS = 8000; // minimum time before an update may remove a flash message
 
-const address = location.pathname + location.search;
+const pageUrl = location.pathname + location.search;
 let source = null;
 let timer = 0;
 let failures = 0;
 
-// If the visitor may no longer see the page, load it again: the server then asks for a sign-in.
-// That would lose what was typed. So a page with a form in use stays, and the server holds the form when it is sent.
-async function findOutWhy() {
-  const response = await fetch(address, { method: "HEAD" }).catch(() => null);
-  const isRefused = response && ([403, 404].includes(response.status) || new URL(response.url).pathname === "/sign-in");
-  if (isRefused && !document.querySelector("[data-keep]")) location.replace(address);
+// If the visitor has lost access, reload the page so that the server can ask them to sign in.
+// Skip this while a form is being edited, to keep its input. The server will hold the form when it is submitted.
+async function checkAccess() {
+  const response = await fetch(pageUrl, { method: "HEAD" }).catch(() => null);
+  const isDenied = response && ([403, 404].includes(response.status) || new URL(response.url).pathname === "/sign-in");
+  if (isDenied && !document.querySelector("[data-keep]")) location.replace(pageUrl);
   else if (failures > 0) document.body.dataset.stream = "lost";
 }
 
 // Only a page that has just loaded passes `shownEvent`. Later streams start with the whole page, because some changes
 // have no event, such as a deadline that has passed.
-function follow(shownEvent = "") {
+function connect(shownEvent = "") {
   clearTimeout(timer);
   source?.close();
-  // A browser has only six connections to a site, so hidden tabs give theirs back.
+  // Browsers allow only six connections per host, so hidden tabs release theirs.
   if (document.hidden) return;
   const url = new URL(location.href);
   url.searchParams.set("shown_event", shownEvent);
@@ -33,31 +33,31 @@ function follow(shownEvent = "") {
   source.onmessage = (event) => {
     failures = 0;
     if (performance.now() > NOTICE_MS && !document.querySelector("[data-keep]")) {
-      for (const sentence of document.querySelectorAll("#notice, #refusal")) sentence.remove();
+      for (const message of document.querySelectorAll("#notice, #refusal")) message.remove();
     }
     const page = new DOMParser().parseFromString(event.data, "text/html");
     const fields = [...document.querySelectorAll("[data-keep] .field :is(textarea, [type=text])")];
     update(document.getElementById("content"), page.getElementById("content"));
-    // If a change has taken a form away, what was typed into it stays below the page, to be copied.
-    for (const field of fields.filter((one) => !one.isConnected && one.value !== one.defaultValue)) {
+    // If the update removed a form, move its edited fields to the end of the page so that they can be copied.
+    for (const field of fields.filter((input) => !input.isConnected && input.value !== input.defaultValue)) {
       field.readOnly = true;
       document.getElementById("main").append(field.closest(".field"));
     }
   };
   source.onerror = () => {
     source.close();
-    if (failures > 0) findOutWhy();
-    timer = setTimeout(follow, RETRY_MS[Math.min(failures++, RETRY_MS.length - 1)]);
+    if (failures > 0) checkAccess();
+    timer = setTimeout(connect, RETRY_MS[Math.min(failures++, RETRY_MS.length - 1)]);
   };
 }
 
-// A form that somebody uses keeps its text, and also its idempotency key.
+// Exclude forms in use from updates, so that they keep their input and idempotency key.
 for (const type of ["input", "submit"]) {
   document.addEventListener(type, (event) => event.target.closest("form")?.setAttribute("data-keep", ""));
 }
-// This page may be the response to a form. Then Back would lead to the browser's question whether to send it again.
+// If this page is a POST response, stop the browser from offering to resubmit it on Back.
 history.replaceState(null, "", location.href);
 if (document.querySelector(".stream-lost")) {
-  document.addEventListener("visibilitychange", () => follow());
-  follow(document.querySelector("[data-shown-event]")?.dataset.shownEvent);
+  document.addEventListener("visibilitychange", () => connect());
+  connect(document.querySelector("[data-shown-event]")?.dataset.shownEvent);
 }

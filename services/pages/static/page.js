@@ -1,46 +1,46 @@
-// Enhances every page. All that it does also works without it, with one more button or a page load.
+// Progressive enhancement. Everything here also works without JavaScript, with an extra click or page load.
 
 document.documentElement.classList.add("scripted");
 
-// Changes the element `old` to match `fresh`, and touches only what differs. live.js uses it too.
-function update(old, fresh) {
-  if (old.nodeType !== Node.ELEMENT_NODE) {
-    if (old.nodeValue !== fresh.nodeValue) old.nodeValue = fresh.nodeValue;
+// Patch the node `current` to match `incoming`, changing only what differs. Also used by live.js.
+function update(current, incoming) {
+  if (current.nodeType !== Node.ELEMENT_NODE) {
+    if (current.nodeValue !== incoming.nodeValue) current.nodeValue = incoming.nodeValue;
     return;
   }
-  // `data-fixed` is the version of an order that a form is for. Staff may not be looking while the page changes.
-  if (old.hasAttribute("data-keep") || old.hasAttribute("data-fixed")) return;
-  for (const name of new Set([...old.getAttributeNames(), ...fresh.getAttributeNames()])) {
-    const value = fresh.getAttribute(name);
-    if (name === "open" || value === old.getAttribute(name)) continue;
-    if (value === null) old.removeAttribute(name);
-    else old.setAttribute(name, value);
+  // `data-fixed` pins the order version in a form, because staff may not have noticed the update.
+  if (current.hasAttribute("data-keep") || current.hasAttribute("data-fixed")) return;
+  for (const name of new Set([...current.getAttributeNames(), ...incoming.getAttributeNames()])) {
+    const value = incoming.getAttribute(name);
+    if (name === "open" || value === current.getAttribute(name)) continue;
+    if (value === null) current.removeAttribute(name);
+    else current.setAttribute(name, value);
   }
-  // Children are the same if they have the same tag and id.
-  const kind = (node) => `${node.nodeName}#${node.id ?? ""}`;
-  const unused = [...old.childNodes];
-  const wanted = [...fresh.childNodes].map((child) => {
-    const at = unused.findIndex((node) => kind(node) === kind(child));
-    if (at < 0) return child;
-    const [node] = unused.splice(at, 1);
+  // Match children by tag and id.
+  const keyOf = (node) => `${node.nodeName}#${node.id ?? ""}`;
+  const unused = [...current.childNodes];
+  const children = [...incoming.childNodes].map((child) => {
+    const index = unused.findIndex((node) => keyOf(node) === keyOf(child));
+    if (index < 0) return child;
+    const [node] = unused.splice(index, 1);
     update(node, child);
     return node;
   });
   for (const node of unused) node.remove();
-  // Elements stay where they are: one that is moved loses the focus.
+  // Avoid moving elements, because a moved element loses focus.
   let next = null;
-  for (const node of wanted.reverse()) {
-    const staysPut = node.parentNode === old && node.nodeType === Node.ELEMENT_NODE &&
+  for (const node of children.reverse()) {
+    const isInPlace = node.parentNode === current && node.nodeType === Node.ELEMENT_NODE &&
       (!next || node.compareDocumentPosition(next) & Node.DOCUMENT_POSITION_FOLLOWING);
-    if (!staysPut && (node.parentNode !== old || node.nextSibling !== next)) old.insertBefore(node, next);
+    if (!isInPlace && (node.parentNode !== current || node.nextSibling !== next)) current.insertBefore(node, next);
     next = node;
   }
 }
 
-// A button with `data-for` shows its form again with new figures. A change of the field that it names does the same
-// in the background. Only the newest request counts, and submitting the form cancels it.
+// A button with `data-for` recalculates its form. Changing the field that it names does the same
+// in the background. A newer request, or submitting the form, aborts the pending one.
 let refreshing = null;
-const edited = new Set(); // the controls that were changed since that request was sent
+const edited = new Set(); // names of the controls edited since that request was sent
 
 async function refresh(form, button) {
   refreshing?.abort();
@@ -56,30 +56,30 @@ async function refresh(form, button) {
     if (signal.aborted) return;
   }
   if (!page?.getElementById(form.getAttribute("id"))) {
-    // The cart is empty now, or the shop is busy or unreachable. An ordinary request shows the right page.
-    // Renewing the session redirects to the same address, and loading that would lose what was typed.
+    // The cart is now empty, or the shop is busy or unreachable. Fall back to a full page load.
+    // A token refresh redirects to the same URL, and navigating there would lose the input.
     const hasMoved = response?.redirected && new URL(response.url).pathname !== location.pathname;
     return hasMoved ? location.assign(response.url) : form.requestSubmit(button);
   }
-  // An order may be on its way with this idempotency key. With a new one, the next click would place a second order.
+  // Keep the idempotency key. An order may be in flight, and a new key would let the next click place another.
   page.getElementById(form.getAttribute("id")).elements.key.value = body.get("key");
-  for (const one of [document, page]) one.getElementById(form.getAttribute("id")).removeAttribute("data-keep");
+  for (const root of [document, page]) root.getElementById(form.getAttribute("id")).removeAttribute("data-keep");
   page.getElementById("notice")?.classList.add("toast");
   document.getElementById("notice")?.remove();
   for (const id of ["main", "visitor"]) {
     if (document.getElementById(id)) update(document.getElementById(id), page.getElementById(id));
   }
-  for (const control of [...form.elements].filter((one) => !edited.has(one.name))) {
+  for (const control of [...form.elements].filter((field) => !edited.has(field.name))) {
     if (control.options) for (const option of control.options) option.selected = option.defaultSelected;
     else if (control.type === "radio") control.checked = control.defaultChecked;
   }
   document.getElementById("refusal")?.focus();
 }
 
-// Turns the choice in the list of a `forms.several` field into checkboxes, so that the list is free for the next one.
+// Convert the selection in a `forms.several` dropdown to checkboxes, and reset the dropdown.
 function addChoices(list) {
   const row = list.closest("[data-several]").querySelector(".row");
-  for (const option of [...list.options].filter((one) => one.value && list.value.split(" ").includes(one.value))) {
+  for (const option of [...list.options].filter(({ value }) => value && list.value.split(" ").includes(value))) {
     const name = `${list.name}:${option.value}`;
     if (!list.form.elements[name]) {
       const label = Object.assign(document.createElement("label"), { className: "check" });
@@ -91,7 +91,7 @@ function addChoices(list) {
   list.value = "";
 }
 
-// In a closed list, arrows and letters fire `change` for each entry on the way. Such a choice counts only on leaving.
+// Keyboard navigation in a closed dropdown fires `change` for every entry, so wait until it loses focus.
 let isTyping = false;
 document.addEventListener("pointerdown", () => (isTyping = false));
 document.addEventListener("keydown", () => (isTyping = true));
@@ -100,7 +100,7 @@ document.addEventListener("input", ({ target }) => edited.add(target.name));
 document.addEventListener("submit", () => refreshing?.abort());
 document.addEventListener("change", ({ target }) => {
   if (target.matches("[data-several] select") && !isTyping) addChoices(target);
-  const button = [...(target.form?.elements ?? [])].find((one) => one.dataset.for === target.name);
+  const button = [...(target.form?.elements ?? [])].find((field) => field.dataset.for === target.name);
   if (button && target.reportValidity()) refresh(target.form, button);
 });
 
@@ -122,7 +122,7 @@ document.addEventListener("click", (event) => {
     field.stepUp(Number(stepper.dataset.step));
     field.dispatchEvent(new Event("change", { bubbles: true }));
   }
-  // Following this link would leave a fragment in the address, which takes the focus from the next summary of errors.
+  // Following the link would add a URL fragment, which would steal focus from the next error summary.
   const link = event.target.closest("#refusal a[href^='#']");
   if (link) {
     event.preventDefault();
@@ -130,5 +130,5 @@ document.addEventListener("click", (event) => {
   }
 });
 
-// `autofocus` does nothing if the address has a fragment.
+// `autofocus` is ignored if the URL has a fragment.
 document.addEventListener("DOMContentLoaded", () => document.getElementById("refusal")?.focus());

@@ -36,7 +36,7 @@ async def test_full_carts_leave_room_for_the_double_clicks_of_others(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sent_forms, "_FORMS_MAX", 12)
-    monkeypatch.setattr(sent_forms, "_KEPT_S", 600)
+    monkeypatch.setattr(sent_forms, "_TTL_S", 600)
     stranger = await (await pages.guest()).put_into_cart("cup")
     fields = stranger.fields("update")
     cookies = {"shop-cart-0": "|".join(f"{sku}:1" for sku in COOKIE_SKUS[:50])}

@@ -167,7 +167,7 @@ def test_a_stranger_who_names_this_machine_gets_secure_cookies_and_a_public_url_
     request = make_mocked_request("GET", "/", {"Host": "localhost"})
     assert not needs_secure(request.clone(remote="127.0.0.1"), "")
     assert needs_secure(request.clone(remote="192.168.1.7"), "")
-    with pytest.raises(CannotServe, match="must begin with https"):
+    with pytest.raises(CannotServe, match="must start with https"):
         load_site("http://127.0.0.1:1", "http://127.0.0.1:2", "http://192.168.1.5:8000", "", "")
 
 
