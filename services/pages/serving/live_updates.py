@@ -41,7 +41,7 @@ class Streams:
     """Serves live update streams. Create one per process."""
 
     def __init__(self) -> None:
-        self._open: Counter[int | str] = Counter()  # by user id or IP address
+        self._open_counts: Counter[int | str] = Counter()  # by user id or IP address
         self._streams_max = min(STREAMS_MAX, connections_max() // 4)
 
     async def serve(
@@ -57,7 +57,7 @@ class Streams:
         """
         request, visit.is_stream = visit.request, True
         visitor = visit.user.user_id if visit.user is not None else client_bucket(request)
-        if self._open.total() >= self._streams_max or self._open[visitor] >= STREAMS_PER_VISITOR_MAX:
+        if self._open_counts.total() >= self._streams_max or self._open_counts[visitor] >= STREAMS_PER_VISITOR_MAX:
             raise Refusal("too_many_streams", 429)
 
         async def render_event() -> bytes:
@@ -69,7 +69,7 @@ class Streams:
 
         if re.fullmatch(r"[0-9]{1,6}", event_id := visit.parameter(SHOWN_EVENT_PARAMETER)):
             visit.shown_event = int(event_id)
-        self._open[visitor] += 1
+        self._open_counts[visitor] += 1
         try:
             first_event = b":\n\n" if visit.shown_event else await render_event()
             response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
@@ -85,7 +85,7 @@ class Streams:
                 response.force_close()
             return response
         finally:
-            self._open -= Counter([visitor])
+            self._open_counts -= Counter([visitor])
 
 
 async def _stream_changes(

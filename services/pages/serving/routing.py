@@ -102,7 +102,7 @@ class Page(Struct, frozen=True):
 
     path: str
     show: PageHandler
-    who: Access = Access.ANYONE
+    access: Access = Access.ANYONE
     actions: Mapping[str, Action] = {}
     changes: Callable[[Visit], AsyncGenerator[None, None]] | None = None
     shared: tuple[str, ...] | None = None
@@ -112,7 +112,7 @@ class Page(Struct, frozen=True):
 
     def __post_init__(self) -> None:
         is_shared = self.shared is not None or self.is_file
-        if is_shared and (self.who is not Access.ANYONE or self.changes is not None):
+        if is_shared and (self.access is not Access.ANYONE or self.changes is not None):
             raise ValueError(f"{self.path} is the same for all visitors, so it cannot set `access` or `changes`")
 
 
@@ -266,7 +266,7 @@ class Router:
             return await self._page_cache.personal_response(page.show, page.shared or (), visit)
         # Accept `token` only on the pages that emails link to, because a provider may add its own to the return URL.
         path = visit.request.path.removesuffix("/documents")
-        is_email_link = page.who is Access.BUYER and path == f"/orders/{visit.path_param('id')}"
+        is_email_link = page.access is Access.BUYER and path == f"/orders/{visit.path_param('id')}"
         if visit.request.method != "POST" and is_email_link and visit.parameter("token"):
             await _accept_order_link(visit)
             return redirect(visit.link(token=None))
@@ -283,7 +283,9 @@ class Router:
         if request.headers.get("Sec-Fetch-Site", "same-origin") not in ("same-origin", "none"):
             raise Refusal("foreign_form", 403)
         try:
-            if page.who is Access.STAFF and request.headers.get("Content-Type", "").startswith("multipart/form-data"):
+            if page.access is Access.STAFF and request.headers.get("Content-Type", "").startswith(
+                "multipart/form-data"
+            ):
                 if not visit.memory.was_staff:
                     _check_access(page, visit)
                 # If the session has expired, discard the files but keep the other fields.
@@ -381,7 +383,7 @@ def _admission_stage(page: Page, visit: Visit, room: WaitingRoom) -> Stage | Non
         if visit.user is None and not visit.order_token(visit.path_param("id")):
             return Stage.PAGE
         return Stage.ORDER if is_form else page.stage
-    if page.stage is Stage.PAGE and page.who is Access.SIGNED_IN:
+    if page.stage is Stage.PAGE and page.access is Access.SIGNED_IN:
         return Stage.ACCOUNT
     if page.stage not in (Stage.ORDER, Stage.CART) or _is_shared(page, visit.request):
         return Stage.PAGE if page.shared is not None else page.stage
@@ -401,10 +403,10 @@ def _wants_stream(request: web.Request) -> bool:
 
 
 def _check_access(page: Page, visit: Visit) -> None:
-    has_order_token = page.who is Access.BUYER and visit.order_token(visit.path_param("id"))
-    if page.who is not Access.ANYONE and visit.user is None and not has_order_token:
+    has_order_token = page.access is Access.BUYER and visit.order_token(visit.path_param("id"))
+    if page.access is not Access.ANYONE and visit.user is None and not has_order_token:
         raise Refusal("authentication_required", 401)
-    if page.who is Access.STAFF and not visit.is_staff:
+    if page.access is Access.STAFF and not visit.is_staff:
         raise Refusal("needs_second_factor" if visit.user and visit.user.needs_second_factor else "forbidden", 403)
 
 

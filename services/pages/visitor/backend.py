@@ -183,7 +183,7 @@ class Service:
                     timeout=_LARGE_TIMEOUT if is_large else _TIMEOUT,
                     allow_redirects=False,
                 ) as response:
-                    await self._check(response)
+                    await self._raise_for_status(response)
                     return Reply(response.status, response.headers, await response.read())
         except (aiohttp.ClientError, TimeoutError) as error:
             raise self._report_unavailable(error) from None
@@ -210,7 +210,7 @@ class Service:
             async with self._backend.session.get(
                 url, params=query, headers=headers, timeout=_STREAM_TIMEOUT, allow_redirects=False
             ) as response:
-                await self._check(response)
+                await self._raise_for_status(response)
                 yield b""
                 async for chunk in response.content.iter_any():
                     yield chunk
@@ -221,7 +221,7 @@ class Service:
         log.warning("a service is unavailable", url=self._backend.url, error=str(error) or type(error).__name__)
         return self._backend.unavailable_error()
 
-    async def _check(self, response: aiohttp.ClientResponse) -> None:
+    async def _raise_for_status(self, response: aiohttp.ClientResponse) -> None:
         if response.status < 400:
             return
         try:
