@@ -181,11 +181,9 @@ def _personal_fragment(visit: Visit, *call: str) -> Markup:
 
     `call` is the name of a macro in `personal.html`, followed by at most one argument.
     """
-    return (
-        Markup(_FRAGMENT_DELIMITER + " ".join(call) + _FRAGMENT_DELIMITER)
-        if visit.is_shared
-        else _render_fragment(visit, *call)
-    )  # noqa: S704
+    if visit.is_shared:
+        return Markup(_FRAGMENT_DELIMITER + " ".join(call) + _FRAGMENT_DELIMITER)  # noqa: S704
+    return _render_fragment(visit, *call)
 
 
 def _render_fragment(visit: Visit, name: str, *arguments: str) -> Markup:

@@ -186,13 +186,7 @@ class Router:
         reservation = ExitStack()
         try:
             await self._receive(page, request, visit)
-            stage = _admission_stage(page, visit, self._room)
-            if stage is Stage.NEW_CART:
-                await self._room.enter_new_cart(visit)
-            if page.stage is Stage.ORDER and request.method == "POST" and visit.text("then") != "update":
-                reservation.enter_context(self._room.reserve_pass(visit))
-            if visit.token_expires_soon or not _uses_cache(page, visit):
-                await self._room.enter(request, stage, request[NOTES].caller_id)
+            stage = await self._admit(page, visit, reservation)
             if "held" in visit.form and (restored_form := unseal_form(visit)) is not None:
                 visit.form, visit.refusal = restored_form, Refusal("held_form", 200)
             elif visit.form.pop(WAITED_FIELD, ""):
@@ -221,6 +215,21 @@ class Router:
         self._room.leave(request, response)
         set_cookies(response)
         return response
+
+    async def _admit(self, page: Page, visit: Visit, reservation: ExitStack) -> Stage | None:
+        """Apply admission control, and return the visit's stage. Raises `MustWait`.
+
+        An order's checkout pass stays reserved until `reservation` is closed.
+        """
+        request = visit.request
+        stage = _admission_stage(page, visit, self._room)
+        if stage is Stage.NEW_CART:
+            await self._room.enter_new_cart(visit)
+        if page.stage is Stage.ORDER and request.method == "POST" and visit.text("then") != "update":
+            reservation.enter_context(self._room.reserve_pass(visit))
+        if visit.token_expires_soon or not _uses_cache(page, visit):
+            await self._room.enter(request, stage, request[NOTES].caller_id)
+        return stage
 
     async def _receive(self, page: Page, request: web.Request, visit: Visit | None) -> None:
         """Validate a request and parse its form into `visit`.
@@ -302,6 +311,10 @@ class Router:
                 visit.form = dict(parse_qsl(text, keep_blank_values=True, max_num_fields=_FIELDS_MAX))
         except (ValueError, HttpProcessingError, ConnectionError, TimeoutError):
             raise Refusal("malformed_request", 400) from None
+        self._check_csrf_token(page, visit)
+
+    def _check_csrf_token(self, page: Page, visit: Visit) -> None:
+        """Raise `Refusal` if the form may be forged. If its token is merely stale, set `visit.refusal`."""
         has_token = hmac.compare_digest(visit.text("form_token").encode(), visit.memory.form_token.encode())
         is_token_optional = page.shared is not None and "form_token" not in visit.form and not visit.is_plain_http
         if not (
@@ -312,7 +325,7 @@ class Router:
                 visit.form = {}
                 raise Refusal("foreign_form", 403)
             no_cookie_code = "needs_https" if visit.is_plain_http else "no_cookie"
-            visit.refusal = Refusal("stale_form" if request_cookies(request) else no_cookie_code, 403)
+            visit.refusal = Refusal("stale_form" if request_cookies(visit.request) else no_cookie_code, 403)
 
     async def _read_upload(self, visit: Visit, bytes_max: int) -> None:
         """Parse a multipart form.

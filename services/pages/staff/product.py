@@ -156,17 +156,7 @@ async def save(visit: Visit) -> str:
         if row.delta < 0:
             raise invalid_field(f"delta{row.key}", "invalid_value")
     stock_key = visit.header_value("stock_key")
-    next_key = hashlib.sha256(stock_key.encode()).hexdigest()[:32]  # deterministic, so duplicate submissions agree
-    try:
-        for row in adjusted_rows:
-            if row not in new_rows:
-                await _adjust_stock(visit, row, stock_key)
-                visit.flash(N_("Inventory adjustment saved. Do not enter it again."))
-    except Refusal as refusal:
-        if refusal.code in ("insufficient_stock", "stock_too_large", "idempotency_key_reused"):
-            visit.form["stock_key"] = next_key
-        raise
-    visit.form["stock_key"] = next_key
+    await _adjust_existing_stock(visit, [row for row in adjusted_rows if row not in new_rows], stock_key)
     try:
         if is_new:
             reply = await visit.command("/v1/catalogue/products", form.body())
@@ -190,10 +180,28 @@ async def save(visit: Visit) -> str:
         else:
             visit.form = {}  # the other fields are already saved
             raise
+    return _url_after_save(visit, product_id)
+
+
+def _url_after_save(visit: Visit, product_id: int) -> str:
     button, _, target = visit.text("then").partition(":")
     sku = target if button in ("variants", "stock") else visit.parameter("sku")
     anchor = "" if not button else f"#{button}" if button in ("variants", "stock") else "#images"
     return f"/staff/products/{product_id}{'?' + urlencode({'sku': sku}) if sku else ''}{anchor}"
+
+
+async def _adjust_existing_stock(visit: Visit, rows: list[Row], stock_key: str) -> None:
+    """Adjust the stock of existing variants, and rotate the form's `stock_key` once the outcome is known."""
+    next_key = hashlib.sha256(stock_key.encode()).hexdigest()[:32]  # deterministic, so duplicate submissions agree
+    try:
+        for row in rows:
+            await _adjust_stock(visit, row, stock_key)
+            visit.flash(N_("Inventory adjustment saved. Do not enter it again."))
+    except Refusal as refusal:
+        if refusal.code in ("insufficient_stock", "stock_too_large", "idempotency_key_reused"):
+            visit.form["stock_key"] = next_key
+        raise
+    visit.form["stock_key"] = next_key
 
 
 async def _adjust_stock(visit: Visit, row: Row, stock_key: str) -> None:
