@@ -76,7 +76,7 @@ class StoredItem(Struct, frozen=True):
 class StockLevel(Struct, frozen=True):
     """An item's stock.
 
-    `version` changes whenever the item or any quantity does. `reserved` and `allocated` are read only for staff.
+    `version` changes whenever the item or any quantity does. `reserved` and `allocated` are loaded only for staff.
     """
 
     item: Item
@@ -242,7 +242,7 @@ class Catalogue:
         numbers = () if is_explicit else (*range(2, _HANDLE_SUFFIX_MAX + 1), product.id)
         handles = [product.handle, *(f"{product.handle}-{number}" for number in numbers)]
         for handle, record in zip(handles, await self._store.get_many(map(handle_key, handles)), strict=True):
-            if record is None or int(record.value) == product.id:  # it matches only if our read was stale
+            if record is None or int(record.value) == product.id:  # after a stale read, we may already own it
                 return handle
         detail = f"Another product already uses the handle {product.handle}"
         raise field_problem("/handle", "handle_taken", detail, problem="handle_taken")

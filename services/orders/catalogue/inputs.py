@@ -97,8 +97,7 @@ class VariantInput(RequestBody, frozen=True):
 
 
 class PictureInput(RequestBody, frozen=True):
-    """A previously uploaded image and its alt text. `source` is where it was imported from, and is unchanged if
-    omitted."""
+    """A previously uploaded image. `source` is where it was imported from, and is unchanged if omitted."""
 
     hash: ImageHash
     alt: Annotated[str, Meta(max_length=512, pattern=LINE_PATTERN)] = ""  # as in Shopify
@@ -113,7 +112,7 @@ class ProductInput(RequestBody, frozen=True):
     its name.
     """
 
-    bytes_max: ClassVar[int] = 1024 * 1024  # fits the largest record, even with every character escaped as \uXXXX
+    bytes_max: ClassVar[int] = 1024 * 1024  # fits the largest record, allowing for \uXXXX escapes
 
     name: Annotated[Label, Meta(examples=["A blue mug"])]
     currency: KnownCurrency

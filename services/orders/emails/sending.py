@@ -85,7 +85,8 @@ class OrderEmails:
 
     async def _handle_batch(self, run: JobRun) -> None:
         emails = [email_job(email) for email in convert(run.job.arguments["emails"], list[DueEmail])]
-        # Split the batch, so that one email that crashes the process cannot keep resending the rest.
+        # On a retry, split the batch. Otherwise one email that crashes the process would get the others resent for
+        # days.
         if run.job.attempt:
             await run.finish(success=[_QUEUE.write(job) for job in emails])
             return

@@ -99,7 +99,10 @@ def _local_date(at_ms: int, settings: Invoicing) -> date:
 
 
 def _invoice_lines(cause: Cause, order: Order, invoices: Sequence[Summary]) -> list[DocumentLine]:
-    """Return an invoice's lines: the goods for a full payment, or else the amount split over the uninvoiced rates."""
+    """Return an invoice's lines.
+
+    A full payment lists the goods. Any other amount is split across tax rates according to what is not yet invoiced.
+    """
     lines = _charged_lines(cause, order)
     charged = by_rate(line.amount for line in lines)
     if sum(part.gross for part in charged) == cause.amount:

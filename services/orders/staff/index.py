@@ -12,7 +12,7 @@ Rules:
 2. Blocks and the position are written in one compare-and-set, so any number of processes can compete.
 3. Workers catch up every second. Each search also catches up first, so it sees all earlier changes.
 4. The text is encrypted with the shop's key. Erasing an order's address removes all personal data from its entry.
-5. Processes that search cache the blocks and reload only the changed ones. They do so at least every `KEPT_S`, so that
+5. Each searching process caches the blocks and reloads only the changed ones. They do so every `CACHE_TTL_S`, so that
    erased data also disappears from memory.
 6. If the position is missing or events were lost, all entries are rebuilt. Searches use the old ones in the meantime.
 7. A damaged record affects only its own order, whose entry is emptied so that it retains no personal data. The order is

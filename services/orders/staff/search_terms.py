@@ -189,7 +189,7 @@ class Terms:
         self._needles = min(choices, key=lambda needles: sum(scan_cost + count(needle) for needle in needles))
 
     def _needles_for(self, index: int) -> list[bytes]:
-        """Return substrings of which a line must contain one to match term `index`, alone or joined to others."""
+        """Return the prefilter substrings for every span that includes term `index`."""
         needles = {
             needle
             for terms in self._spans[: index + 1]

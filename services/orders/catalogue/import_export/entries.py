@@ -38,7 +38,7 @@ _THOUSANDS: Final = re.compile(r"(?<!\d)(?<![.,])([1-9]\d{0,2})[.,](\d{3})(?![\d
 class Row(Struct):
     """A row of an import file.
 
-    - `parse_number`: the spreadsheet row number, where the header is row 1.
+    - `number`: the spreadsheet row number, where the header is row 1.
     - `cells`: values by internal column name. Blank cells are omitted, and an empty string clears the field.
     - `decimal_mark`: the decimal separator of the file's prices, or empty if it is ambiguous.
     - `columns`: the original title of each recognised column.
@@ -255,7 +255,7 @@ def parse_stock(entry: Entry, row: Row, column: str = "stock") -> int | None:
 
 
 def parse_net_quantity(entry: Entry, row: Row, unit: str) -> dict[str, str]:
-    """Return the `parse_net_quantity` field if the row gives a valid one. `1,000` is skipped as ambiguous."""
+    """Return the `net_quantity` field if the row gives a valid one. `1,000` is skipped as ambiguous."""
     cell = row["net_amount"]
     if not cell:
         return {"net_quantity": ""} if "net_amount" in row.cells else {}

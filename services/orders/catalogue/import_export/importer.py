@@ -169,7 +169,7 @@ class Importer:
     async def batches(
         self, file: ProductFile, after: int = 0, survey: Survey | None = None
     ) -> AsyncGenerator[Batch, None]:
-        """Import the products that follow position `with_batch`, yielding each batch once it is written.
+        """Import the products that follow position `after`, yielding each batch once it is written.
 
         `survey` covers the products already imported. Raises `KvError`, or `Problem` `invalid_token` if the staff
         session has ended.
@@ -376,7 +376,8 @@ class Importer:
         levels = await self._store.get_many(map(on_hand_key, product.variants))
         records = dict(zip(product.variants, levels, strict=True))
         current = {sku: int(record.value) if record else 0 for sku, record in records.items()}
-        target = {sku: count for sku, count in target.items() if count or current[sku] >= 0}  # 0 keeps a shortfall
+        # A quantity of 0 does not clear a shortfall.
+        target = {sku: count for sku, count in target.items() if count or current[sku] >= 0}
         counts = {sku: variant.on_shelf for sku, variant in product.variants.items() if variant.on_shelf is not None}
         counters = zip(counts, await self._store.get_many(map(total_key, counts)), strict=True)
         totals = {sku: int(counter.value) if counter else 0 for sku, counter in counters}

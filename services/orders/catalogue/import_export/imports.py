@@ -63,7 +63,7 @@ class Import(Struct, frozen=True, tag_field="v", tag=1):
     """The stored state of an import.
 
     - `starter`: the request that started it, cleared when it ends.
-    - `looked_ms`: the heartbeat, or when that request's session was last known to be valid.
+    - `looked_ms`: when that request's session was last known to be valid.
     - `place`: the file position of the last product included in `report`.
     """
 

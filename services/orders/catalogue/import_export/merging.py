@@ -194,7 +194,7 @@ def _merge_product_fields(entry: Entry, old: ProductInput | None, overrides: dic
 def _option_names(entry: Entry, old: tuple[str, ...]) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the entry's option names, and the product's after any renaming.
 
-    An unnamed option takes the product's name at the same position, and a new name renames the option at that position.
+    An unnamed option keeps the existing name at the same position, and a new name renames the option at that position.
     Multiple variants without options get a "SKU" option.
     """
     if not entry.options and len(entry.variants) > 1 and entry.fields.get("name") and old in ((), ("SKU",)):

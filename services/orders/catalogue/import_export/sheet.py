@@ -51,7 +51,7 @@ def unescape_formula(cell: str) -> str:
 
 @contextmanager
 def open_csv(file: BinaryIO) -> Iterator[BinaryIO]:
-    """Open the single CSV file in a ZIP archive, or yield `file` if it is not one. Raises `Problem` `invalid_file`."""
+    """Open the single CSV file in a ZIP archive, or yield a non-ZIP `file` as is. Raises `Problem` `invalid_file`."""
     file.seek(0)
     if file.read(4) != b"PK\x03\x04":
         file.seek(0)

@@ -1,4 +1,4 @@
-"""Parses Shopify's product CSV, with either its old or new column titles. Our own export is a superset of this format.
+"""Parses Shopify's product CSV, with either its old or new column titles. Our own export extends this format.
 
 A product's rows share a handle, and the first row holds the product-level fields. Each row may describe a variant, an
 image or both. In a file without handles, variants are identified by SKU.

@@ -198,7 +198,7 @@ class NameTerms(Terms):
         self._reversed.discard(key[::-1])
 
     def with_suffix(self, suffix: str) -> BitMap:
-        """Return the slots with a compound ending in `suffix`. `ring` matches "Ohrring", but not "Hering"."""
+        """Return the slots with a compound ending in `suffix`. `ring` finds "Ohrring", but "Hering" is too short."""
         terms = islice(self._reversed.irange(suffix[::-1], suffix[::-1] + _MAX_CHAR), EXPANSIONS_MAX)
         return self.lookup(term[::-1] for term in terms if PART_CHARS_MIN <= len(suffix) <= len(term) - PART_CHARS_MIN)
 

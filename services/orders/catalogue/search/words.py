@@ -116,8 +116,8 @@ class Analyser:
     def parse_query(self, text: str, *, single_characters: bool = False) -> list[QueryWord]:
         """Parse a query into the words to match.
 
-        Adjacent words also match when joined, so `t shirt` finds "Tshirt". A character in an unspaced script must match
-        together with a neighbour, unless it is Chinese and `single_characters` is set.
+        Adjacent words also match when joined, so `t shirt` finds "Tshirt". In unspaced scripts, a character that has
+        neighbours must match together with one of them, unless it is Chinese and `single_characters` is set.
         """
         words = tokenise(text)
         parts = [part for word in words for run in _script_runs(word) for part in (run if _is_unspaced(run) else [run])]

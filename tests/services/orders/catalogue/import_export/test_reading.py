@@ -158,5 +158,5 @@ def test_an_archive_needs_one_csv_file_of_a_bounded_size(monkeypatch: pytest.Mon
 def test_a_row_cannot_grow_without_bound_over_many_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sheet, "_ROW_CHARS_MAX", 100)
     assert len([*sheet.read_rows(io.BytesIO(b"a,b\n" * 100), "utf-8")]) == 100
-    with pytest.raises(Problem, match="Row 2 has no end"):
+    with pytest.raises(Problem, match="Row 2 is too long"):
         list(sheet.read_rows(io.BytesIO(b"a,b\n" + b'a,"\n",' * 100), "utf-8"))
