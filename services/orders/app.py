@@ -200,13 +200,13 @@ def create_app(
     app.cleanup_ctx.append(background_task(partial(keep_unlocked, store, Service.ORDERS, read_restore)))
     app.cleanup_ctx.append(background_task(keys.run))
     app.cleanup_ctx.append(background_task(reports.run))
-    app.cleanup_ctx.append(background_task(index.keep_reading))
+    app.cleanup_ctx.append(background_task(index.run_cache_refresh))
     app.cleanup_ctx.append(background_task(search.run))
     app.cleanup_ctx.append(methods.running)
     app.cleanup_ctx.append(background_task(partial(delivery.run, app[METRICS].registry), drains_with=app))
     if settings.mailer is not None:
         emails = OrderEmails(store, settings.mailer, settings.templates, shop_cache)
         app.cleanup_ctx.append(background_task(emails.worker.keep_running, drains_with=app))
-        app.cleanup_ctx.append(background_task(follower.keep_following))
+        app.cleanup_ctx.append(background_task(follower.run))
     app.on_shutdown.extend((results.close, cards.close))
     return app

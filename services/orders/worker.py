@@ -121,7 +121,7 @@ async def _run(store: kvstore.Client, worker: Worker, migrated: asyncio.Event) -
     await _check_master_key(store)
     async with MIGRATIONS.running(store, migrated):
         await migrated.wait()
-        index_task = asyncio.create_task(OrderIndex(store).keep_writing())
+        index_task = asyncio.create_task(OrderIndex(store).run_indexer())
         index_task.add_done_callback(log_failure)
         try:
             await worker.run()

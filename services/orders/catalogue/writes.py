@@ -163,12 +163,12 @@ def _write_images(write: ProductWrite, old: Product | None, files: Sequence[Resi
         else:
             key = image_file_key(image_hash, "small")
             write.compare.append(kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.GREATER, 0))
-    for name in sorted(old_hashes - new_hashes):
-        refs, records = image_users_prefix(name), image_prefix(name)
+    for image_hash in sorted(old_hashes - new_hashes):
+        refs, records = image_users_prefix(image_hash), image_prefix(image_hash)
         is_last = kvstore.Compare(refs, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 1, kvstore.prefix_end(refs))
         delete_all = kvstore.Delete(records, kvstore.prefix_end(records))
         write.operations.append(
-            kvstore.Txn((is_last,), (delete_all,), (kvstore.Delete(image_user_key(name, product.id)),))
+            kvstore.Txn((is_last,), (delete_all,), (kvstore.Delete(image_user_key(image_hash, product.id)),))
         )
 
 

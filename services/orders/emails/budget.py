@@ -33,11 +33,11 @@ _DAY_MS: Final = 24 * HOUR_MS
 _LIMITED_KINDS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.CANCELLED, OrderEmail.EXPIRED)
 
 
-def is_rate_limited(full: FullOrder, kind: OrderEmail) -> bool:
+def is_rate_limited(full_order: FullOrder, kind: OrderEmail) -> bool:
     """Return whether an attacker could have triggered this email at no cost."""
     if kind is OrderEmail.WITHDRAWAL:  # a withdrawal voids an authorised payment before its email is sent
-        return not (full.was_authorised or full.shipments)  # a free order has no payment
-    return kind in _LIMITED_KINDS and not full.order.captured
+        return not (full_order.was_authorised or full_order.shipments)  # a free order has no payment
+    return kind in _LIMITED_KINDS and not full_order.order.captured
 
 
 class EmailBudget:

@@ -50,7 +50,7 @@ class NotificationFollower:
         self._last_digest_s = float("-inf")
         self._delay_s = _LINGER_S
 
-    async def keep_following(self) -> None:
+    async def run(self) -> None:
         """Follow the log until the task is cancelled."""
         while True:
             try:

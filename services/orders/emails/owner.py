@@ -124,15 +124,17 @@ async def summary_values(store: kvstore.Client, job: unstable.Job, language: str
         count, orders = news[name].count, []
         for order_id in news[name].ids:
             try:
-                full = await OrderStore(store).read(order_id)
+                full_order = await OrderStore(store).read(order_id)
             except DECODE_ERRORS:
                 await report_damage(store, order_key(order_id))
                 continue
-            if full is None or name not in map(_heading, new_shop_notices(None, full)):
+            if full_order is None or name not in map(_heading, new_shop_notices(None, full_order)):
                 count -= 1
                 continue
-            total = money_text(full.order.total, full.order.currency, language)
-            orders.append({"number": full.order.number, "total": total, "link": f"{shop_url}/staff/orders/{order_id}"})
+            total = money_text(full_order.order.total, full_order.order.currency, language)
+            orders.append(
+                {"number": full_order.order.number, "total": total, "link": f"{shop_url}/staff/orders/{order_id}"}
+            )
         if count:
             topics.append({"name": str(name), "count": count, "orders": orders})
     return {"alarms": job.arguments["alarms"], "topics": topics}

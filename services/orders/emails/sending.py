@@ -150,27 +150,29 @@ class OrderEmails:
                 jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + RESTORE_RETRY_MS, **job.arguments)
             ]
         order = replace(order, withdrawn_links=link_number(order, restore))
-        full = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
-        full = full or build_full_order(order, record.mod_revision, {}, address.value)
+        snapshot = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
+        snapshot = snapshot or build_full_order(order, record.mod_revision, {}, address.value)
         notice = Notice(kind, job.arguments["number"], job.arguments.get("detail", ""))
-        has_ended = "waited" in job.arguments and is_rate_limited(full, kind) and not order.is_unpaid
-        if has_ended or is_outdated(full, notice):
+        is_obsolete = "waited" in job.arguments and is_rate_limited(snapshot, kind) and not order.is_unpaid
+        if is_obsolete or is_outdated(snapshot, notice):
             return []
         # Retries are exempt, or a mail server outage would exhaust the budget. Staff messages to a verified address are
         # exempt because an attacker cannot trigger them.
-        is_exempt = job.attempt or ("message" in job.arguments and order.is_proved) or not is_rate_limited(full, kind)
+        is_exempt = (
+            job.attempt or ("message" in job.arguments and order.is_proved) or not is_rate_limited(snapshot, kind)
+        )
         if not (is_exempt or await self._budget.take(order, contact.email)):
             due_ms = (now_ms() // HOUR_MS + 1) * HOUR_MS
             retry = jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=due_ms, **{**job.arguments, "waited": True})
             return [retry] if order.is_unpaid else []
         language, link = contact.language.replace("_", "-"), await self._link(order)
         if kind is OrderEmail.SHIPPED:
-            parcel = full.shipments[notice.number]
+            parcel = snapshot.shipments[notice.number]
             carrier, tracking = [await decrypt_text(self._store, text) for text in (parcel.carrier, parcel.tracking)]
-            full = replace(full, shipments={parcel.number: replace(parcel, carrier=carrier, tracking=tracking)})
+            snapshot = replace(snapshot, shipments={parcel.number: replace(parcel, carrier=carrier, tracking=tracking)})
         legal = await self._legal.recent(email_language := self._templates.language_of(language))
         language = language if language.partition("-")[0] == email_language else email_language
-        values = email_values(full, notice, language, link, contact, legal, job.arguments.get("message", ""))
+        values = email_values(snapshot, notice, language, link, contact, legal, job.arguments.get("message", ""))
         if values.get("message"):
             message = await decrypt_text(self._store, values["message"])
             values["message"] = "" if message in SYSTEM_REASONS else message

@@ -96,14 +96,20 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
 
 
 def email_values(
-    full: FullOrder, notice: Notice, language: str, link: str, ship_to: PostalAddress, legal: LegalInfo, message: str
+    full_order: FullOrder,
+    notice: Notice,
+    language: str,
+    link: str,
+    ship_to: PostalAddress,
+    legal: LegalInfo,
+    message: str,
 ) -> dict[str, Any]:
     """Return the template values for an email (see `EXAMPLES`).
 
     `link` is the order's URL, and `message` comes from the job. The returned `message` and withdrawal fields are still
     encrypted.
     """
-    order, quote, (kind, number, _) = full.order, full.order.quote, notice
+    order, quote, (kind, number, _) = full_order.order, full_order.order.quote, notice
 
     def money(amount: int) -> str:
         return money_text(amount, order.currency, language)
@@ -151,7 +157,9 @@ def email_values(
     if kind in (OrderEmail.PAID, OrderEmail.INVOICE_REISSUED, OrderEmail.REFUNDED):
         # The document is numbered asynchronously, so link to a page that looks it up on demand.
         page, _, token = link.partition("?")
-        grant = number and (full.refunds[number].grant or full.order.grants)  # the newest, for a dashboard refund
+        grant = number and (
+            full_order.refunds[number].grant or full_order.order.grants
+        )  # the newest, for a dashboard refund
         query = "&".join(filter(None, [f"refund={grant}" if grant else "", token]))
         values["document_link"] = f"{page}/documents?{query}".removesuffix("?") if order.is_invoiced else ""
     match kind:
@@ -160,10 +168,10 @@ def email_values(
             values["is_unreserved"] = order.is_unreserved
             values["needs_confirmation"] = False  # still used by templates written for 2.0.0
         case OrderEmail.PAYMENT_DUE:
-            values["instructions"] = full.payments[number].instructions
+            values["instructions"] = full_order.payments[number].instructions
             values["is_unreserved"] = order.is_unreserved
         case OrderEmail.SHIPPED:
-            parcel = full.shipments[number]
+            parcel = full_order.shipments[number]
             values |= {
                 "parcel": goods(parcel.lines or parcel.replacements),
                 "carrier": parcel.carrier,
@@ -171,7 +179,7 @@ def email_values(
             }
             values["tracking_link"] = tracking_link(parcel.carrier, parcel.tracking)
         case OrderEmail.PARCEL_FAILED:
-            parcel = full.shipments[number]
+            parcel = full_order.shipments[number]
             values["goods"] = goods(parcel.missing if notice.detail else parcel.goods or parcel.replacements)
             values["came_back"] = parcel.state is ShipmentState.RETURNED_TO_SENDER
         case OrderEmail.LINES_CANCELLED:
@@ -180,13 +188,14 @@ def email_values(
         case OrderEmail.CANCELLED:
             values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
             was_authorised = any(
-                payment.authorised and payment.flow is not PaymentFlow.ON_DELIVERY for payment in full.payments.values()
+                payment.authorised and payment.flow is not PaymentFlow.ON_DELIVERY
+                for payment in full_order.payments.values()
             )
             values["is_sold_out"] = order.is_unreserved and order.is_cancelled_by_shop and was_authorised
         case OrderEmail.EXPIRED:
             values["has_paid"] = order.captured > 0
         case OrderEmail.RETURN:
-            return_ = full.returns[number]
+            return_ = full_order.returns[number]
             is_received = return_.state in (ReturnState.PARTIALLY_RECEIVED, ReturnState.RECEIVED)
             values["goods"] = goods(return_.received if is_received else return_.awaited_lines)
             values |= {"state": return_.state.value, "message": return_.note}
@@ -205,13 +214,13 @@ def email_values(
             }
             values["message"] = withdrawal.note if notice.detail else ""
         case OrderEmail.REFUND_WITHDRAWN:
-            values |= {"amount": money(full.grants[number].amount), "message": full.grants[number].note}
+            values |= {"amount": money(full_order.grants[number].amount), "message": full_order.grants[number].note}
         case OrderEmail.REFUNDED | OrderEmail.REFUND_FAILED:
-            refund = full.refunds[number]
+            refund = full_order.refunds[number]
             values["amount"] = money(refund.amount)
-            values["is_credit"] = refund.to_credit or full.payments[refund.attempt].flow is PaymentFlow.ACCOUNT
+            values["is_credit"] = refund.to_credit or full_order.payments[refund.attempt].flow is PaymentFlow.ACCOUNT
             if kind is OrderEmail.REFUNDED:
-                is_from_staff = refund.grant and full.grants[refund.grant].origin is GrantOrigin.STAFF
+                is_from_staff = refund.grant and full_order.grants[refund.grant].origin is GrantOrigin.STAFF
                 values["message"] = refund.reason if is_from_staff else ""
             else:  # a refund issued in the provider's dashboard may not correspond to a debt
                 values["is_owed"] = order.outstanding >= refund.amount

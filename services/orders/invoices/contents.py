@@ -135,10 +135,8 @@ def _charged_lines(cause: Cause, order: Order) -> list[DocumentLine]:
 
 def _balance(documents: Sequence[Summary]) -> tuple[Taxed, ...]:
     """Return the documents' combined effect on sales, by tax rate."""
-    debits, credits_ = (
-        [part for doc in documents if doc.kind.sign == sign for part in doc.by_rate] for sign in (1, -1)
-    )
-    return subtract_by_rate(debits, credits_)
+    sales, refunds = ([part for doc in documents if doc.kind.sign == sign for part in doc.by_rate] for sign in (1, -1))
+    return subtract_by_rate(sales, refunds)
 
 
 def _amount_lines(parts: Sequence[Taxed]) -> list[DocumentLine]:

@@ -222,7 +222,7 @@ class OrderIndex:
             await self._load()
             return Snapshot(list(self._cache), list(self._cache.values()), is_complete)
 
-    async def keep_writing(self) -> None:
+    async def run_indexer(self) -> None:
         """Catch up every second until cancelled, backing off if another process is already indexing."""
 
         async def write() -> bool:
@@ -231,7 +231,7 @@ class OrderIndex:
 
         await _repeat(write, _INTERVAL_S)
 
-    async def keep_reading(self) -> None:
+    async def run_cache_refresh(self) -> None:
         """Refresh the cached blocks periodically until cancelled."""
 
         async def load() -> bool:

@@ -27,8 +27,10 @@ COLUMNS: Final = ("order", *_ADDRESS, "phone", "email", "shipping_method", "weig
 
 async def parcel_rows(store: kvstore.Client, orders: Sequence[FullOrder], restore: Restore) -> list[list[str]]:
     """Return a row for each order that is ready for a carrier, using current catalogue weights."""
-    contacts = await read_contacts(store, [full.order.id for full in orders])
-    parcels = [(full.order, lines) for full in orders if (lines := exportable_lines(full, now_ms(), restore))]
+    contacts = await read_contacts(store, [full_order.order.id for full_order in orders])
+    parcels = [
+        (full_order.order, lines) for full_order in orders if (lines := exportable_lines(full_order, now_ms(), restore))
+    ]
     records = await store.get_many(map(item_key, {line.sku for _, lines in parcels for line in lines}))
     weights_g = {item.sku: item.weight_g for item in await decode_intact(store, records, decode_item)}
     rows = []
@@ -49,15 +51,17 @@ async def parcel_rows(store: kvstore.Client, orders: Sequence[FullOrder], restor
     return rows
 
 
-def exportable_lines(full: FullOrder, at_ms: int, restore: Restore) -> list[LineItem]:
+def exportable_lines(full_order: FullOrder, at_ms: int, restore: Restore) -> list[LineItem]:
     """Return the units to export. Unconfirmed withdrawals are ignored, because anyone can submit one."""
-    if full.order.quote.is_pickup or set(full.order.attention_codes) - {withdrawal_rules.PENDING}:
+    if full_order.order.quote.is_pickup or set(full_order.order.attention_codes) - {withdrawal_rules.PENDING}:
         return []
     # The cash collected for an earlier parcel is not recorded, so the amount due for this one is unknown.
-    if full.order.is_due_on_delivery and any(line.shipped and line.needs_shipping for line in full.order.lines):
+    if full_order.order.is_due_on_delivery and any(
+        line.shipped and line.needs_shipping for line in full_order.order.lines
+    ):
         return []
-    physical = {line.sku for line in full.order.lines if line.needs_shipping}
-    return [line for line in lines_to_pack(full, at_ms, restore) if line.sku in physical]
+    physical = {line.sku for line in full_order.order.lines if line.needs_shipping}
+    return [line for line in lines_to_pack(full_order, at_ms, restore) if line.sku in physical]
 
 
 def csv_file(rows: Sequence[Sequence[str]]) -> bytes:
