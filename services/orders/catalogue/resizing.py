@@ -113,10 +113,8 @@ def _normalise(image: Image.Image, keep_alpha: bool) -> Image.Image:
     side = max(SIDES.values())
     image.draft(None, (side, side))  # a JPEG can be decoded at a fraction of its size
     image.load()
-    transposition, profile = (
-        _TRANSPOSITIONS.get(image.getexif().get(Base.Orientation, 1)),
-        image.info.get("icc_profile"),
-    )
+    transposition = _TRANSPOSITIONS.get(image.getexif().get(Base.Orientation, 1))
+    profile = image.info.get("icc_profile")
     if image.mode == "I;16":  # `convert` alone would clip values above 255 to white
         image = image.point(lambda value: value / 257).convert("L")
         image.info.pop("transparency", None)  # this 16-bit grey value would now match the wrong pixels

@@ -152,10 +152,8 @@ def _items(product: Product | None) -> dict[str, Item]:
 
 def _write_images(write: ProductWrite, old: Product | None, files: Sequence[ResizedImage]) -> None:
     product, uploads = write.product, {image.hash: image for image in files}
-    old_hashes, new_hashes = (
-        {image.hash for image in old.pictures} if old else set(),
-        {image.hash for image in product.pictures},
-    )
+    old_hashes = {image.hash for image in old.pictures} if old else set()
+    new_hashes = {image.hash for image in product.pictures}
     for image_hash in sorted(new_hashes - old_hashes):
         write.operations.append(kvstore.Put(image_user_key(image_hash, product.id), b""))
         if image_hash in uploads:

@@ -42,7 +42,7 @@ from services.orders.records.public_events import DueEmail
 from services.orders.records.restores import RESTORE_RETRY_MS, Restore, read_restore
 from services.orders.records.settings import read_owner
 from services.orders.records.texts import decrypt_text
-from services.orders.rules.draft import build_full_order
+from services.orders.rules.draft import FullOrder, build_full_order
 from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail, is_outdated
 from services.orders.rules.refund_rules import SYSTEM_REASONS
 from services.shared.emails.mailers import Attachment, Mailer, NotSent, job_failure
@@ -165,12 +165,19 @@ class OrderEmails:
             due_ms = (now_ms() // HOUR_MS + 1) * HOUR_MS
             retry = jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=due_ms, **{**job.arguments, "waited": True})
             return [retry] if order.is_unpaid else []
-        language, link = contact.language.replace("_", "-"), await self._link(order)
+        await self._render_and_send(job, snapshot, notice, contact, await self._link(order))
+        return []
+
+    async def _render_and_send(
+        self, job: unstable.Job, snapshot: FullOrder, notice: Notice, contact: ShipTo, link: str
+    ) -> None:
+        kind, language = notice.kind, contact.language.replace("_", "-")
         if kind is OrderEmail.SHIPPED:
             parcel = snapshot.shipments[notice.number]
             carrier, tracking = [await decrypt_text(self._store, text) for text in (parcel.carrier, parcel.tracking)]
             snapshot = replace(snapshot, shipments={parcel.number: replace(parcel, carrier=carrier, tracking=tracking)})
         legal = await self._legal.recent(email_language := self._templates.language_of(language))
+        # Month and country names must be in the same language as the template.
         language = language if language.partition("-")[0] == email_language else email_language
         values = email_values(snapshot, notice, language, link, contact, legal, job.arguments.get("message", ""))
         if values.get("message"):
@@ -181,7 +188,6 @@ class OrderEmails:
             values["email"] = values["email"] or contact.email
         files = legal.attachments if kind in CONFIRMATIONS else ()
         await self._deliver(job.subject, kind, contact.email, language, values, files)
-        return []
 
     async def _send_summary(self, job: unstable.Job) -> list[kvstore.Operation]:
         """Send a digest, unless the owner's address was removed or nothing is left to report. Raises `NotSent`."""

@@ -207,8 +207,6 @@ def email_values(
             values |= {
                 "goods": goods(withdrawal_body(withdrawal, order).lines),
                 "received_at": local_time(withdrawal.received_ms),
-            }
-            values |= {
                 "is_partial": bool(withdrawal.items),
                 "is_unconfirmed": withdrawal.state is WithdrawalState.UNCONFIRMED,
             }

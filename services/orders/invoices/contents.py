@@ -38,10 +38,8 @@ def build_document(
     if cause.kind is DocumentKind.INVOICE:
         lines = _invoice_lines(cause, order, invoices)
         if cause.edition:  # a reissue
-            references, sold_on = (
-                [doc for doc in earlier if doc.kind is DocumentKind.INVOICE][-1:],
-                earlier[0].issued_on,
-            )
+            references = [doc for doc in earlier if doc.kind is DocumentKind.INVOICE][-1:]
+            sold_on = earlier[0].issued_on
     elif cause.kind is DocumentKind.CANCELLATION:
         lines, references = _charged_lines(cause, order), invoices
         if by_rate(line.amount for line in lines) != _balance(invoices):  # the invoices covered partial payments

@@ -12,7 +12,7 @@ Rules:
 2. Blocks and the position are written in one compare-and-set, so any number of processes can compete.
 3. Workers catch up every second. Each search also catches up first, so it sees all earlier changes.
 4. The text is encrypted with the shop's key. Erasing an order's address removes all personal data from its entry.
-5. Each searching process caches the blocks and reloads only the changed ones. They do so every `CACHE_TTL_S`, so that
+5. Each searching process caches the blocks and reloads only the changed ones. It does so every `CACHE_TTL_S`, so that
    erased data also disappears from memory.
 6. If the position is missing or events were lost, all entries are rebuilt. Searches use the old ones in the meantime.
 7. A damaged record affects only its own order, whose entry is emptied so that it retains no personal data. The order is
@@ -368,6 +368,25 @@ class OrderIndex:
         """Build the entries for these orders. A concurrent change is picked up through its own event."""
         orders = await read_values(self._store, map(order_key, ids), decode_order)
         addresses = await self._store.get_many([address_key(order.id) for order in orders])
+        marks = await self._action_flags(orders)
+
+        tracking: defaultdict[int, list[str]] = defaultdict(list)
+        keys = [part_key("shipment", order.id, number + 1) for order in orders for number in range(order.shipments)]
+        for start in range(0, len(keys), _SHIPMENTS_PER_READ):
+            shipments = await read_values(self._store, keys[start : start + _SHIPMENTS_PER_READ], decode_shipment)
+            decrypted = await decrypt_strings(self._store, encode([shipment.tracking for shipment in shipments]))
+            for shipment, number in zip(shipments, msgspec.json.decode(decrypted, type=list[str]), strict=True):
+                tracking[shipment.order_id].append(number)
+
+        entries = {}
+        for order, address in zip(orders, addresses, strict=True):
+            ship_to = None if address is None else await self._personal.decode(ShipTo, address.value)
+            mark = marks[order.id] | (0 if ship_to is None else HAS_PERSONAL_DATA)
+            entries[order.id] = mark, index_line(order, ship_to, tracking.get(order.id, ()))
+        return entries
+
+    async def _action_flags(self, orders: Sequence[Order]) -> dict[int, int]:
+        """Return the `BITS` of each order's pending actions, by order id."""
         marks = {order.id: sum(BITS[action] for action in _pending_actions(order)) for order in orders}
 
         for order in orders:
@@ -392,21 +411,7 @@ class OrderIndex:
         for (wait, order_id), record in zip(waits, records, strict=True):
             if record is not None:
                 marks[order_id] |= BITS[_RETURN_ACTIONS[wait]]
-
-        tracking: defaultdict[int, list[str]] = defaultdict(list)
-        keys = [part_key("shipment", order.id, number + 1) for order in orders for number in range(order.shipments)]
-        for start in range(0, len(keys), _SHIPMENTS_PER_READ):
-            shipments = await read_values(self._store, keys[start : start + _SHIPMENTS_PER_READ], decode_shipment)
-            decrypted = await decrypt_strings(self._store, encode([shipment.tracking for shipment in shipments]))
-            for shipment, number in zip(shipments, msgspec.json.decode(decrypted, type=list[str]), strict=True):
-                tracking[shipment.order_id].append(number)
-
-        entries = {}
-        for order, address in zip(orders, addresses, strict=True):
-            ship_to = None if address is None else await self._personal.decode(ShipTo, address.value)
-            mark = marks[order.id] | (0 if ship_to is None else HAS_PERSONAL_DATA)
-            entries[order.id] = mark, index_line(order, ship_to, tracking.get(order.id, ()))
-        return entries
+        return marks
 
 
 def _pending_actions(order: Order) -> Iterable[WaitsFor]:

@@ -81,7 +81,11 @@ _REMARKS_SHOWN_MAX: Final = 10  # per remark code in a `Report`
 _CHANGES_SHOWN_MAX: Final = 100  # a `Report` is rewritten after each batch, so it must stay small
 _STRIPPED_TAGS: Final = re.compile(r"<(script|iframe|object|embed|img|video)\b", re.IGNORECASE)
 _CONFLICT_CODES: Final = frozenset({"contended", "sku_taken", "handle_taken", "insufficient_stock"})
-_REJECTIONS: Final[dict[str, RemarkCode]] = {"product_too_large": "too_large", "invalid_body": "invalid_value"}
+_REJECTIONS: Final[dict[str, RemarkCode]] = {
+    "product_too_large": "too_large",
+    "invalid_body": "invalid_value",
+    "stock_too_large": "invalid_value",
+}
 
 
 class Batch(Struct, frozen=True):
@@ -115,11 +119,9 @@ class Report(Struct, frozen=True):
 
     def with_batch(self, batch: Batch) -> Report:
         counts = Counts(*map(sum, zip(astuple(self.counts), astuple(batch.counts), strict=True)))
-        remarks, omitted, seen = (
-            list(self.remarks),
-            Counter(self.more_remarks),
-            Counter(remark.code for remark in self.remarks),
-        )
+        remarks = list(self.remarks)
+        omitted = Counter(self.more_remarks)
+        seen = Counter(remark.code for remark in self.remarks)
         for remark in batch.remarks:
             seen[remark.code] += 1
             if seen[remark.code] <= _REMARKS_SHOWN_MAX:
@@ -246,10 +248,8 @@ class Importer:
                         await self._catalogue.commit(result.write, self._by)
                     return result
             except Problem as problem:
-                if problem.code in _REJECTIONS or problem.code == "stock_too_large":
-                    raise Refused(
-                        _REJECTIONS.get(problem.code, "invalid_value"), entry.fields.get("name", "")
-                    ) from None
+                if problem.code in _REJECTIONS:
+                    raise Refused(_REJECTIONS[problem.code], entry.fields.get("name", "")) from None
                 if problem.code not in _CONFLICT_CODES:
                     raise
         raise Refused("contended")

@@ -158,10 +158,11 @@ class Imports:
         """Stop an import, if it is running. Raises `Problem`: `not_found`, `contended`, `invalid_token`."""
         for _ in range(_ATTEMPTS_MAX):
             current, revision = await self.read(import_id)
-            if not current.is_running or await self._write(
-                current := _as_ended(current, ImportState.STOPPED), revision, by
-            ):
+            if not current.is_running:
                 return current
+            stopped = _as_ended(current, ImportState.STOPPED)
+            if await self._write(stopped, revision, by):
+                return stopped
         raise Problem("contended", "The import was modified concurrently: try again")
 
     async def remarks(self, import_id: int) -> AsyncIterator[list[Remark] | list[FieldChange]]:
@@ -201,10 +202,12 @@ class Imports:
             except _Stopped:
                 await run.end(ImportState.STOPPED)
             except Problem as problem:
-                if problem.code not in ("invalid_file", "invalid_token"):
+                if problem.code == "invalid_file":
+                    await run.end(ImportState.FAILED, problem.detail)
+                elif problem.code == "invalid_token":
+                    await run.end(ImportState.STOPPED)
+                else:
                     raise
-                is_invalid = problem.code == "invalid_file"
-                await run.end(*((ImportState.FAILED, problem.detail) if is_invalid else (ImportState.STOPPED, "")))
             else:
                 await run.end(ImportState.DONE)
         latest, revision = await self.latest()

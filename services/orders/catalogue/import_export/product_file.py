@@ -105,11 +105,9 @@ def _match_titles(cells: list[str], columns: Mapping[str, str]) -> dict[int, str
     best: dict[str, tuple[int, int]] = {}
     for index, cell in enumerate(cells):
         text = "GTIN" if cell.startswith("GTIN") else cell[:200]
-        text = (
-            _normalise(text)
-            if _normalise(re.sub(r"\d{1,2}", "#", text)) in names
-            else _normalise(re.split(r"[(（]", text)[0])
-        )
+        if _normalise(re.sub(r"\d{1,2}", "#", text)) not in names:
+            text = _UNIT.split(text)[0]
+        text = _normalise(text)
         name, rank = names.get(re.sub(r"\d{1,2}", "#", text), ("", 0))
         if name and ".metafields." not in cell and ("#" not in name or re.search(r"\d", text)):
             name = name.replace("#", str(int(re.sub(r"\D", "", text) or 0)))
@@ -123,7 +121,8 @@ def _match_positions(cells: list[str], known: dict[int, str]) -> dict[int, str]:
     if known.get(3) == "barcode":
         order.insert(3, "barcode")
     # The titles of the weight and the three dimensions include a unit. Older versions put them one column earlier.
-    if [bool(_UNIT.search(cell)) for cell in cells[order.index("weight") - 1 :][:5:4]] == [True, False]:
+    weight = order.index("weight")
+    if len(cells) > weight + 3 and _UNIT.search(cells[weight - 1]) and not _UNIT.search(cells[weight + 3]):
         del order[woocommerce.LOW_STOCK_INDEX + ("barcode" in order)]
     if len(cells) < len(order) or not _UNIT.search(cells[order.index("weight")]):
         return known

@@ -93,25 +93,8 @@ def parse_entry(rows: list[Row], currency: str) -> Entry:
     entry = Entry([row.number for row in rows], "" if first["sku"] and not first["handle"] else parse_handle(first))
     file_currency = next(filter(None, map(entries.parse_currency, (first, *rows))), "")
     entry.currency, entry.has_explicit_currency = file_currency or currency, bool(file_currency)
-    entry.fields = parse_cells(
-        first,
-        name=clean_line,
-        description=str,
-        brand=clean_line,
-        tags=entries.parse_names,
-        safety_information=entries.clean_lines,
-    )
-    if "published" in first.cells or "status" in first.cells:
-        entry.fields["is_active"] = is_yes(first["published"]) and first["status"].lower() in ("", "active", "unlisted")
-    if first["gift_card"] and is_yes(first["gift_card"]):
-        entry.fields["is_active"] = False
-        entry.warn(first.number, "gift_card", first["name"])
-    entry.categories = _categories(first)
-    image_rows = [row for row in rows if row["picture"]]
-    if all(row["position"].isdecimal() for row in image_rows):
-        image_rows.sort(key=lambda row: int(row["position"][:9]))
-    entry.pictures = {row["picture"]: row.number for row in image_rows}
-    entry.alt_texts = {row["picture"]: clean_line(row["alt"])[:_ALT_CHARS_MAX] for row in rows if "alt" in row.cells}
+    _read_product_fields(entry, first)
+    _read_images(entry, rows)
     numbers = sorted({int(name[6:]) for row in rows for name in row.cells if name.startswith("value ") and row[name]})
     if "currency" in first.columns:  # our own exports may include an option that no variant uses
         option_columns = (name for name, cell in first.cells.items() if cell and name.startswith("option "))
@@ -123,7 +106,7 @@ def parse_entry(rows: list[Row], currency: str) -> Entry:
         and first["option 1"].lower() in ("title", "")
         and variant_rows[0]["value 1"].lower() in _DEFAULT_VALUES
     ):
-        numbers = numbers[1:]
+        numbers = numbers[1:]  # drop Shopify's placeholder option
     entry.options = tuple(clean_line(first[f"option {number}"]) for number in numbers)
     entry.option_indexes = tuple(number - 1 for number in numbers)
     for row in variant_rows:
@@ -133,6 +116,31 @@ def parse_entry(rows: list[Row], currency: str) -> Entry:
         except Refused as error:
             entry.reject(row.number, error)
     return entry
+
+
+def _read_product_fields(entry: Entry, row: Row) -> None:
+    entry.fields = parse_cells(
+        row,
+        name=clean_line,
+        description=str,
+        brand=clean_line,
+        tags=entries.parse_names,
+        safety_information=entries.clean_lines,
+    )
+    if "published" in row.cells or "status" in row.cells:
+        entry.fields["is_active"] = is_yes(row["published"]) and row["status"].lower() in ("", "active", "unlisted")
+    if row["gift_card"] and is_yes(row["gift_card"]):
+        entry.fields["is_active"] = False
+        entry.warn(row.number, "gift_card", row["name"])
+    entry.categories = _categories(row)
+
+
+def _read_images(entry: Entry, rows: list[Row]) -> None:
+    image_rows = [row for row in rows if row["picture"]]
+    if all(row["position"].isdecimal() for row in image_rows):
+        image_rows.sort(key=lambda row: int(row["position"][:9]))
+    entry.pictures = {row["picture"]: row.number for row in image_rows}
+    entry.alt_texts = {row["picture"]: clean_line(row["alt"])[:_ALT_CHARS_MAX] for row in rows if "alt" in row.cells}
 
 
 def _variant_rows(rows: list[Row], option_numbers: list[int]) -> list[Row]:

@@ -90,6 +90,7 @@ _UNSUPPORTED_TYPES: Final[dict[str, RemarkCode]] = {
     "subscription": "subscription",
 }
 _PLAIN_PRICE: Final = ("price", "价格", "價格")  # these titles mean the effective price, even during a sale
+_BLOCK_TAG: Final = re.compile(r"</?(p|div|ul|ol|li|table|tr|td|h[1-6]|blockquote|script|style)\b", re.IGNORECASE)
 _BACKORDERS: Final = ("1", "notify")
 _COMBINATIONS_MAX: Final = 100  # per product when expanding "any value"; more would be unusable
 
@@ -180,11 +181,8 @@ def _to_html(cell: str) -> str:
     """Add the paragraph tags that WordPress would add at render time."""
     text = re.sub(r"(?:\r?\n)?(?<!\\)\\n|\r\n", "\n", cell).replace("\\\\n", "\\n")
     blocks = [block.strip() for block in text.split("\n\n") if block.strip()]
-    has_block_tag = re.compile(
-        r"</?(p|div|ul|ol|li|table|tr|td|h[1-6]|blockquote|script|style)\b", re.IGNORECASE
-    ).search
     return "\n".join(
-        block if has_block_tag(block) else "<p>" + block.replace("\n", "<br>") + "</p>" for block in blocks
+        block if _BLOCK_TAG.search(block) else "<p>" + block.replace("\n", "<br>") + "</p>" for block in blocks
     )
 
 

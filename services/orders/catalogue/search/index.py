@@ -334,13 +334,7 @@ class SearchIndex:
         words = [word for word in query if word.is_required]
         if not 0 < len(words) <= _SIMILAR_WORDS_MAX:
             return {}
-        matches = {word: list(self._match_word(word)) for word in words}
-        unknown = [word for word in words if not any(slots for _, slots in matches[word])]
-        suspects = [] if has_exact else unknown or words  # a typo may have produced another word
-        alphabetic = [word for word in words if word.text.isalpha() and not word.is_ideograph]
-        for word in sorted(alphabetic, key=lambda word: (word not in unknown, -len(word.text)))[:_CORRECTED_WORDS_MAX]:
-            matches[word] += self._match_typos(word, is_suspect=word in suspects)
-            matches[word] += self._match_compounds(word, is_suspect=word in suspects) if is_loose else ()
+        matches = self._match_fuzzy(words, has_exact=has_exact, is_loose=is_loose)
         needed = len(words) / (2 if is_loose and not has_exact and len(text.split()) > 1 else 1)
         levels = {0: scope}
         for word in words:
@@ -358,6 +352,19 @@ class SearchIndex:
             if count == len(words) or (is_close and sum(map(len, closest.values())) < _SIMILAR_RESULTS_TARGET):
                 closest[level - _WORD_WEIGHT * (len(words) + 1)] = levels[level]
         return closest
+
+    def _match_fuzzy(
+        self, words: list[QueryWord], *, has_exact: bool, is_loose: bool
+    ) -> dict[QueryWord, list[tuple[int, BitMap]]]:
+        """Return each word's matches, with corrections for the words most likely to be misspelt."""
+        matches = {word: list(self._match_word(word)) for word in words}
+        unknown = [word for word in words if not any(slots for _, slots in matches[word])]
+        suspects = [] if has_exact else unknown or words  # a typo may have produced another word
+        alphabetic = [word for word in words if word.text.isalpha() and not word.is_ideograph]
+        for word in sorted(alphabetic, key=lambda word: (word not in unknown, -len(word.text)))[:_CORRECTED_WORDS_MAX]:
+            matches[word] += self._match_typos(word, is_suspect=word in suspects)
+            matches[word] += self._match_compounds(word, is_suspect=word in suspects) if is_loose else ()
+        return matches
 
     def _match_typos(self, word: QueryWord, *, is_suspect: bool) -> Matches:
         """Match similar name terms with the same first two letters and, if `is_suspect`, any term one typo away."""

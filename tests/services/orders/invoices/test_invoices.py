@@ -172,7 +172,7 @@ async def test_a_sale_and_its_refund_get_documents_whose_sum_is_that_of_the_prov
 
 async def test_many_who_number_at_once_leave_no_gap(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     store = paid.shop.store
-    monkeypatch.setattr(issuing, "BATCH", 3)
+    monkeypatch.setattr(issuing, "BATCH_SIZE", 3)
     ids = [await sold(paid) for _ in range(10)]
     assert not (await audit(store)).violations
     await asyncio.gather(*(issuing.issue_all(store) for _ in range(4)))
@@ -194,7 +194,7 @@ async def test_no_number_is_given_again_after_a_restore(
     await issuing.issue_all(paid.shop.store)
     await sold(paid), await sold(paid)
     await paid.shop.store.backup(tmp_path / "backup")
-    monkeypatch.setattr(issuing, "BATCH", 1)
+    monkeypatch.setattr(issuing, "BATCH_SIZE", 1)
     for second in (1_900_000_000, 1_900_000_060):  # the same backup twice
         monkeypatch.setattr(issuing, "now_ms", partial(int, second * 1000))
         async with embedded_store(await restored(tmp_path / "backup")) as store:
@@ -217,7 +217,7 @@ async def test_money_that_comes_back_or_goes_twice_has_its_document(
     for refunded, charged_back in ((1000, 0), (0, 0), (2870, 0), (2870, 500)):
         await provider_says(refunded, charged_back)
     with monkeypatch.context() as slow:
-        slow.setattr(issuing, "BATCH", 1)
+        slow.setattr(issuing, "BATCH_SIZE", 1)
         slow.setattr(issuing, "_BATCHES_MAX", 1)
         response = await paid.shop.orders.get(f"/v1/document-export?{ALWAYS}", headers=paid.staff.headers)
         await problem(response, 409, "documents_waiting")
