@@ -370,7 +370,7 @@ async def _read_part(part: BodyPartReader, bytes_max: int) -> bytes:
 def _is_shared(page: Page, request: web.Request) -> bool:
     """Return whether the request can be served with a shared page.
 
-    It cannot with `lang`, which sets the cookie, or over plain HTTP, where the page shows a warning.
+    The exceptions are requests with `lang`, which set the cookie, and plain HTTP requests, which get a warning.
     """
     is_read = page.shared is not None and request.method in _READ_METHODS
     return is_read and "lang" not in request.query and not is_plain_http(request)

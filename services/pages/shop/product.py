@@ -29,7 +29,7 @@ from services.shared.api import paging
 from services.shared.http.admission import Stage
 
 _SUMMARY_CHARS_MAX: Final = 300  # more than search engines display
-_SUMMARY_HTML_CHARS: Final = 2000  # HTML parsed for the summary; parsing all of it can cost more than the page
+_SUMMARY_HTML_CHARS: Final = 2000  # parsing a whole description can take longer than rendering the page
 _RELATED_MAX: Final = 4  # one row
 
 

@@ -134,7 +134,7 @@ class Cookies:
 
 
 def needs_secure(request: web.Request, public_url: str) -> bool:
-    """Return whether to mark cookies `Secure`, which is always unless the browser is clearly on this machine.
+    """Return whether to mark cookies `Secure`. The flag is omitted only if the browser is clearly on this machine.
 
     Headers alone cannot disable it, because anyone can send `Host: 127.0.0.1` and a proxy may forward it.
     """

@@ -1,4 +1,4 @@
-"""Refresh tokens in the background, so that a slow user service does not block pages.
+"""Renew tokens in the background, so that a slow user service does not block pages.
 
 Refresh tokens are single-use. If a page abandoned its refresh request, the user service might still rotate the token,
 and would treat the next attempt as token theft and revoke the session. The request therefore outlives the page, and the
