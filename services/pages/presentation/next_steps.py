@@ -76,17 +76,17 @@ def pending_steps(view: OrderView, reader: Reader) -> list[PendingStep]:
 
 
 def _step_messages(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[str, object]]]:
-    for turn in view.turns:
-        if view.shipping_hold is ShippingHold.RESTORED and turn.step in (Step.TRANSFER, Step.PAY):
+    for pending in view.turns:
+        if view.shipping_hold is ShippingHold.RESTORED and pending.step in (Step.TRANSFER, Step.PAY):
             yield (
                 Party.SHOP,
                 N_("We are checking payments after a technical problem. If you have already paid, do not pay again."),
                 {},
             )
-        elif turn.step.party is Party.CARRIER and view.order.quote.is_pickup:
-            yield Party.CUSTOMER, *_step_message(view, reader, turn)
+        elif pending.step.party is Party.CARRIER and view.order.quote.is_pickup:
+            yield Party.CUSTOMER, *_step_message(view, reader, pending)
         else:
-            yield turn.step.party, *_step_message(view, reader, turn)
+            yield pending.step.party, *_step_message(view, reader, pending)
     if view.disputes and view.disputes.open:
         disputed: dict[str, object] = {"amount": reader.money(view.disputes.open, view.order.currency)}
         yield Party.PROVIDER, N_("The bank is still reviewing the dispute over %(amount)s."), disputed
@@ -95,11 +95,11 @@ def _step_messages(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str
         yield Party.PROVIDER, N_("A refund of %(amount)s is on hold until the dispute is resolved."), amount
 
 
-def _step_message(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, object]]:
+def _step_message(view: OrderView, reader: Reader, pending: Turn) -> tuple[str, dict[str, object]]:
     """Return the message for a step and the values of its placeholders."""
     order, state = view.order, view.payment.state if view.payment else None
     deadline: dict[str, object] = {"time": reader.deadline(order.expires_at) if order.expires_at else ""}
-    match turn.step:
+    match pending.step:
         case Step.PROCESS_PAYMENT if state is PaymentState.UNKNOWN:
             return N_("We are still waiting for the payment provider. The order will not be charged twice."), {}
         case Step.PROCESS_PAYMENT if state is PaymentState.VOIDING:
@@ -151,18 +151,18 @@ def _step_message(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dic
             cash: dict[str, object] = {"amount": reader.money(owed(order), order.currency)}
             return N_("The carrier will collect %(amount)s on delivery."), cash
         case Step.DELIVER:
-            parcel = next(shipment for shipment in view.shipments if shipment.number == turn.number)
+            parcel = next(shipment for shipment in view.shipments if shipment.number == pending.number)
             values: dict[str, object] = {"carrier": parcel.carrier, "tracking": parcel.tracking}
             return _IN_TRANSIT_MESSAGES[bool(parcel.carrier), bool(parcel.tracking)], values
         case Step.DECIDE_RETURN:
-            return N_("Return %(number)s is awaiting approval."), {"number": turn.number}
+            return N_("Return %(number)s is awaiting approval."), {"number": pending.number}
         case Step.SEND_GOODS_BACK:
-            return N_("The items in return %(number)s need to be sent back."), {"number": turn.number}
+            return N_("The items in return %(number)s need to be sent back."), {"number": pending.number}
         case Step.SEND_REFUND:
-            due = next(grant.outstanding for grant in view.grants if grant.number == turn.number)
+            due = next(grant.outstanding for grant in view.grants if grant.number == pending.number)
             return N_("A refund of %(amount)s is pending."), {"amount": reader.money(due, order.currency)}
         case Step.PROCESS_REFUND:
             amount = reader.money(
-                next(refund.amount for refund in view.refunds if refund.number == turn.number), order.currency
+                next(refund.amount for refund in view.refunds if refund.number == pending.number), order.currency
             )
             return N_("%(amount)s is being refunded to the original payment method."), {"amount": amount}

@@ -14,7 +14,7 @@ from services.pages.presentation.wording import N_
 from services.pages.visitor.visit import Visit
 
 PRODUCTS_PER_PAGE: Final = 24  # full rows with two, three, four or six columns
-PARAMETERS: Final = ("q", "category", "currency", "min_price", "max_price", "sort", "starting_after")
+LISTING_PARAMETERS: Final = ("q", "category", "currency", "min_price", "max_price", "sort", "starting_after")
 _REQUESTS_MAX: Final = 4  # per page; only a stock filter or huge variant counts need more than one
 _SORT_LABELS: Final = {
     Sort.RELEVANCE: N_("Best match"),

@@ -493,7 +493,7 @@ def field_text(refusal: Refusal, name: str, value: str) -> str:
     return _FIELD_ERRORS.get(error.code, N_("Enter a valid value."))
 
 
-def is_refused(refusal: Refusal | None, name: str) -> bool:
+def has_field_error(refusal: Refusal | None, name: str) -> bool:
     """Return whether the refusal includes an error for this field."""
     return refusal is not None and any(field_name(error) == name for error in refusal.errors)
 

@@ -42,8 +42,8 @@ _TICKET_COOKIE: Final = re.compile(r"(?:^|; ?)queue=([-.0-9]{1,99})_([0-9a-f]{24
 _USED_MAX: Final = 100_000  # more tickets or passes than a process can redeem during their lifetime
 _STOCK_TTL_S: Final = 1.0  # short, because expired reservations put units back in stock
 _CLOCK_SKEW_S: Final = 0.25  # between the machines that issue and check a ticket
-_REDIRECT_S: Final = 0.1  # a typical round trip to a browser
-_PROMPT_RELOADS: Final = 5, 1.0  # (count, seconds): early reloads served without delay, about 1% of a process's time
+_REDIRECT_HOLD_S: Final = 0.1  # a typical round trip to a browser
+_FAST_RELOAD_LIMIT: Final = 5, 1.0  # (count, seconds): early reloads served without delay, about 1% of a process's time
 _PROXY_DELAYS_S: Final = (2, 4, 8, 16, 30)  # the delays that our proxy configurations support
 _DELAYED_BEHIND_PROXY_MAX: Final = 32  # the proxy has a limited number of upstream connections
 _DELAYED_MAX: Final = 4096  # a delayed request holds only its connection and its form
@@ -53,7 +53,7 @@ class _Ticket(NamedTuple):
     arrived_s: float
     stage: float
     due_s: float = 0.0  # 0 for a visitor who has just arrived
-    turn_s: float = 0.0
+    expected_entry_s: float = 0.0
     ahead: float = 0
 
 
@@ -83,7 +83,7 @@ class WaitingRoom:
         # For each pass, the hashed idempotency keys of the placed and in-flight orders that use it.
         self._order_keys: TTLCache[float, list[int]] = TTLCache(_USED_MAX, PASS_TTL_S)
         self._flood_limit = Limit("unadmitted", *FAIR_REQUESTS)
-        self._prompt_reloads = Limit("prompt reloads", *_PROMPT_RELOADS)
+        self._fast_reloads = Limit("prompt reloads", *_FAST_RELOAD_LIMIT)
 
     def has_pass(self, visit: Visit, *, is_order: bool) -> bool:
         """Return whether the visitor holds a usable checkout pass. A retried order may reuse its pass."""
@@ -159,10 +159,10 @@ class WaitingRoom:
         if request[NOTES].release_slot is not None:
             return ticket.arrived_s
         if now_s < ticket.due_s - _CLOCK_SKEW_S:
-            if self._prompt_reloads.wait_s("all") or self._is_flooding(request):
+            if self._fast_reloads.wait_s("all") or self._is_flooding(request):
                 await self._delay(request, min(ticket.due_s - now_s, _PROXY_DELAYS_S[-1]))
             else:  # respond promptly to a manual reload, so that the shop does not appear to be down
-                self._prompt_reloads.add("all", 1)
+                self._fast_reloads.add("all", 1)
             raise MustWait(503, Overloaded(ticket.due_s - time.time()).retry_s, ticket)
         client = rate_limit_key(request, user_id) if stage is None or stage.is_rate_limited else None
         limit = self._limit if client is not None else None
@@ -179,7 +179,7 @@ class WaitingRoom:
                 raise MustWait(503, min(overload.retry_s, RETRY_GRACE_S // 4), None, is_flood=True) from None
             now_s = time.time()
             renewed = ticket._replace(
-                due_s=now_s + overload.retry_s, turn_s=now_s + overload.wait_s, ahead=overload.ahead
+                due_s=now_s + overload.retry_s, expected_entry_s=now_s + overload.wait_s, ahead=overload.ahead
             )
             is_other_tab = client_ticket is not None and client_ticket.stage == Stage.NEW_CART != stage
             raise MustWait(503, overload.retry_s, None if stage is Stage.FILE or is_other_tab else renewed) from None
@@ -202,7 +202,7 @@ class WaitingRoom:
             response.del_cookie("queue")
         notes = request[NOTES]
         if response.status == 303 and notes.release_slot is not None and request.app[GATE].backlog_s:
-            asyncio.get_running_loop().call_later(_REDIRECT_S, notes.release_slot)
+            asyncio.get_running_loop().call_later(_REDIRECT_HOLD_S, notes.release_slot)
             notes.release_slot = None
 
     def render_page(self, visit: Visit, wait: MustWait) -> web.Response:
@@ -218,7 +218,7 @@ class WaitingRoom:
             return View("waiting.html", status=wait.status).response(visit, wait.status)
         form = {name: value for name, value in visit.form.items() if not visit.is_secret(name)}
         form = {WAITED_FIELD: "1", **form} if visit.has_secret else form
-        wait_s, ahead = (wait.ticket.turn_s - time.time(), wait.ticket.ahead) if wait.ticket else (0, 0)
+        wait_s, ahead = (wait.ticket.expected_entry_s - time.time(), wait.ticket.ahead) if wait.ticket else (0, 0)
         units, _ = visit.stock.get(visit.text("sku"), (None, 0))
         context = {"wait_s": wait_s, "is_scarce": units is not None and ahead > units, "is_flood": wait.is_flood}
         response = waiting_response(visit, wait.status, wait.retry_s, form, context)

@@ -15,7 +15,7 @@ from services.contracts.catalogue.unit_prices import unit_price_data
 from services.contracts.currencies import decimal_text
 from services.contracts.home import HomeBody
 from services.contracts.shop import logo_hash
-from services.pages.presentation.product_list import PARAMETERS, read_listing
+from services.pages.presentation.product_list import LISTING_PARAMETERS, read_listing
 from services.pages.serving.rendering import IMAGE_CACHE_CONTROL, View
 from services.pages.serving.routing import Page
 from services.pages.shop import cart
@@ -25,7 +25,7 @@ from services.pages.visitor.visit import Visit
 
 async def show_home(visit: Visit) -> View:
     """Show the home page, or a listing if the URL contains search or filter parameters."""
-    if any(map(visit.parameter, PARAMETERS)):
+    if any(map(visit.parameter, LISTING_PARAMETERS)):
         return await show_products(visit)
     is_active = "true" if visit.is_staff else None
     listing = await read_listing(visit, is_active=is_active, sort=Sort.NEWEST, sold_out_last="true")
@@ -80,7 +80,7 @@ async def serve_banner(visit: Visit) -> web.Response:
 
 
 PAGES: Final = [
-    Page("/", show_home, shared=PARAMETERS),
-    Page("/products", show_products, shared=PARAMETERS),
+    Page("/", show_home, shared=LISTING_PARAMETERS),
+    Page("/products", show_products, shared=LISTING_PARAMETERS),
     Page("/banner", serve_banner, shared=("v",), is_file=True),
 ]
