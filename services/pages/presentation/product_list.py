@@ -41,11 +41,9 @@ class Listing(Struct, frozen=True):
 
 async def read_listing(visit: Visit, **filters: str | None) -> Listing:
     """Search for products using the request's query string and any extra `filters`. Raises `Refusal`."""
-    query, sort, currency = (
-        visit.parameter("q")[:SEARCH_CHARS_MAX],
-        visit.parameter("sort"),
-        visit.parameter("currency"),
-    )
+    query = visit.parameter("q")[:SEARCH_CHARS_MAX]
+    sort = visit.parameter("sort")
+    currency = visit.parameter("currency")
     currency = currency if currency in MINOR_DIGITS else ""
     raw_prices = {name: text for name in ("min_price", "max_price") if currency and (text := visit.parameter(name))}
     prices = {name: visit.reader.parse_amount(text, currency) for name, text in raw_prices.items()}

@@ -63,7 +63,7 @@ async def add_address(visit: Visit) -> str | web.Response:
 
 
 async def delete_address(visit: Visit) -> None:
-    await visit.users.send("DELETE", f"{_ACCOUNT_PATH}/addresses/{visit.name('address')}")
+    await visit.users.send("DELETE", f"{_ACCOUNT_PATH}/addresses/{visit.path_segment('address')}")
     visit.flash(N_("Address deleted."))
 
 
@@ -131,7 +131,7 @@ async def confirm_email(visit: Visit) -> str:
 
 
 async def revoke_session(visit: Visit) -> None:
-    await visit.users.send("DELETE", f"/v1/sessions/{visit.name('session')}")
+    await visit.users.send("DELETE", f"/v1/sessions/{visit.path_segment('session')}")
     visit.flash(N_("The device has been signed out."))
 
 

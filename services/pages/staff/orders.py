@@ -106,10 +106,8 @@ def _is_unpaid(order: OrderBody) -> bool:
 
 async def cancel_unpaid(visit: Visit) -> None:
     """Cancel the selected orders, skipping any that were paid, shipped or closed since the list was rendered."""
-    ids, cancelled = (
-        [match[1] for name in visit.form if (match := _ORDER_CHECKBOX.fullmatch(name))][:_UNPAID_PER_PAGE],
-        0,
-    )
+    ids = [match[1] for name in visit.form if (match := _ORDER_CHECKBOX.fullmatch(name))][:_UNPAID_PER_PAGE]
+    cancelled = 0
     for order_id in ids:
         try:
             await visit.command(f"/v1/orders/{order_id}/cancel", {"if_unpaid": True})
@@ -167,7 +165,7 @@ def _refund_amount(visit: Visit) -> dict[str, Any]:
 
 
 def _action_path(visit: Visit, collection: str, verb: str) -> str:
-    return order_path(visit, f"/{collection}/{visit.name('number')}/{verb}")
+    return order_path(visit, f"/{collection}/{visit.path_segment('number')}/{verb}")
 
 
 async def capture(visit: Visit) -> None:
@@ -327,7 +325,7 @@ def _note_action(collection: str, verb: str, notice: str, **extra_fields: str) -
 
 
 async def mark_handled(visit: Visit) -> None:
-    await visit.command(order_path(visit, f"/attended/{visit.name('code')}"))
+    await visit.command(order_path(visit, f"/attended/{visit.path_segment('code')}"))
     visit.flash(N_("Marked as done."))
 
 

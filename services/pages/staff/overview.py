@@ -124,7 +124,7 @@ async def _trigger_job(visit: Visit, state: str, verb: str) -> None:
     subject = quote(visit.text("subject").replace(".", ""), safe="")  # the subject of an email job contains slashes
     service = visit.users if visit.text("service") == "users" else visit.orders
     headers = {"Idempotency-Key": visit.header_value("key")}
-    await service.send("POST", f"/v1/{state}-jobs/{visit.name('kind')}/{subject}/{verb}", headers=headers)
+    await service.send("POST", f"/v1/{state}-jobs/{visit.path_segment('kind')}/{subject}/{verb}", headers=headers)
     visit.flash(N_("The job is being retried."))
 
 

@@ -146,10 +146,8 @@ async def save(visit: Visit) -> str:
     stored = (
         _empty_product("") if is_new else await visit.orders.get(_product_path(visit.path_param("id")), ProductBody)
     )
-    form, existing = (
-        ProductForm(visit, stored),
-        {(variant_key(stored, variant), variant.sku) for variant in stored.variants},
-    )
+    form = ProductForm(visit, stored)
+    existing = {(variant_key(stored, variant), variant.sku) for variant in stored.variants}
     adjusted_rows = [row for row in form.rows if row.delta or row.on_shelf is not None]
     new_rows = [row for row in adjusted_rows if (row.key, row.variant.sku) not in existing]
     for row in new_rows:

@@ -49,13 +49,8 @@ _PATH_SEGMENT: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # SKUs, i
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,16}")  # ids have 16 digits
 _ORDER_PATH: Final = re.compile(r"/v1/orders/([0-9]+)")
 _ORDER_TOKENS_MAX: Final = 5  # each takes 120 of the cookie's 4,096 bytes
-_CHOICE_FIELDS: Final = (
-    "address",
-    "way",
-    "then",
-    "shipping_method",
-    "quoted_shipping",
-)  # fields whose values are not human-readable
+# Fields whose values are not human-readable.
+_CHOICE_FIELDS: Final = ("address", "way", "then", "shipping_method", "quoted_shipping")
 _UNPROCESSED_FORM_CODES: Final = ("stale_form", "no_cookie", "needs_https", "held_form", "waited_form")
 SHOWN_EVENT_PARAMETER: Final = "shown_event"  # a stream's query parameter, which links must not inherit
 ADDRESS_FIELDS: Final = ("name", "line1", "line2", "postal_code", "district", "city", "region", "country", "phone")
@@ -435,7 +430,7 @@ class Visit:
         """Return a form field's raw value."""
         return self.form.get(name, "")
 
-    def name(self, name: str) -> str:
+    def path_segment(self, name: str) -> str:
         """Return a form field, validated for use in a URL path. Raises `Refusal`."""
         if not _PATH_SEGMENT.fullmatch(self.text(name)):
             raise invalid_field(name, "invalid_name")

@@ -104,7 +104,7 @@ async def test_only_an_extension_brings_test_cards_and_only_to_this_machine(page
     await pages.serve(test_cards={})
     assert "tok_ok" not in (await (await (await pages.customer()).put_into_cart("cup")).open("/checkout")).html
     code, output = await command("pages", "--extension=demo.page.page:open_demo", "--host=0.0.0.0", "--insecure")
-    assert (code, "needs --host 127.0.0.1" in output) == (2, True)
+    assert (code, "requires --host 127.0.0.1" in output) == (2, True)
 
 
 async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
