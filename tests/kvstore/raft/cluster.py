@@ -41,7 +41,7 @@ class _Image(msgspec.Struct, array_like=True):
 
 
 class PayloadList:
-    """Stores the applied data payloads and their indexes. Its disk has the state of the last flush."""
+    """A state machine that records each applied data payload with its index. Only a flush persists the state."""
 
     damage = ""
 
@@ -75,7 +75,7 @@ class PayloadList:
     def apply(self, index: int, term: int, kind: EntryKind, payload: bytes | memoryview) -> Any:
         assert index == self._image.index + 1
         if self.raises_at(index, bytes(payload)):
-            raise ValueError("this machine does not like the payload")
+            raise ValueError("injected failure while applying the payload")
         image = self._image
         image.index, image.term = index, term
         if kind == EntryKind.DATA:
@@ -120,7 +120,7 @@ def _read(files: FaultyFiles, path: str) -> _Image:
 
 
 def image_of(index: int, term: int, members: Configuration, payloads: Iterable[tuple[int, bytes]] = ()) -> bytes:
-    """Return the content of the disk of a `PayloadList` that has applied entries up to `index`."""
+    """Return the on-disk image of a `PayloadList` that has applied entries up to `index`."""
     return msgspec.msgpack.encode(_Image(index, term, members.encode(), list(payloads)))
 
 
@@ -128,9 +128,9 @@ def image_of(index: int, term: int, members: Configuration, payloads: Iterable[t
 
 
 class Cluster:
-    """Nodes by name on one simulated network. `files[name]` is a node's disk. Times are virtual seconds.
+    """Named nodes on one simulated network. `files[name]` is a node's disk. Times are in virtual seconds.
 
-    `voters` is the first configuration of each node. It may name members that are only scripted, or that do not exist.
+    `voters` is each node's initial configuration. It may include scripted or nonexistent members.
     """
 
     def __init__(
@@ -161,8 +161,11 @@ class Cluster:
         called: str = "",
         addresses: Mapping[str, str] | None = None,
     ) -> list[RaftNode]:
-        """`called`: the member name, if it differs from the host's name, as for a replacement. `addresses`: where the
-        nodes listen, if not at their usual addresses."""
+        """Start a node on each named host.
+
+        Pass `member_name` if it differs from the host name, as for a replacement. `addresses` overrides the default
+        listen addresses.
+        """
         for name in names:
             files = self.disk(name)
             config = RaftConfig(
@@ -194,10 +197,9 @@ class Cluster:
         return self.nodes[name]._wal
 
     def crash(self, name: str, keep: Keep = keep_nothing) -> None:
-        """Lose the node's power: the process is gone, its connections break, and `keep` decides what is
-        left of unsynced data."""
+        """Simulate a power loss. `keep` decides which unsynced data survives."""
         node = self.nodes.pop(name)
-        node._running = False  # its scheduled callbacks do nothing any more
+        node._running = False  # turns its scheduled callbacks into no-ops
         for stream in [stream for stream in self.network.streams if name in (stream.host, stream.other.host)]:
             stream.lose_soon(ConnectionResetError("the host crashed"))
         node._transport.stop()
@@ -221,12 +223,12 @@ class Cluster:
 
     @property
     def leader(self) -> RaftNode | None:
-        """The node that leads in the highest term."""
+        """The leader with the highest term, if any."""
         leaders = [node for node in self.nodes.values() if node.is_leader]
         return max(leaders, key=lambda node: node.term) if leaders else None
 
     def elect(self, within_s: float = 10.0) -> RaftNode:
-        """Wait until a leader has committed an entry of its term, and all nodes know it."""
+        """Wait until all healthy nodes know the leader and have applied an entry of its term."""
 
         def settled() -> bool:
             leader = self.leader
@@ -241,7 +243,7 @@ class Cluster:
         return self.leader
 
     def lead(self, name: str) -> RaftNode:
-        """Make this node the leader."""
+        """Transfer leadership to the named node, unless it is already the leader."""
         leader = self.elect()
         if leader.config.name != name:
             leader.transfer(name, Answer())
@@ -258,7 +260,7 @@ class Cluster:
         return response
 
     def commit(self, *texts: str | int) -> None:
-        """Let the leader commit these texts, and wait until all nodes have applied them."""
+        """Propose `texts` and wait until all nodes have applied them."""
         leader = self.elect()
         responses = [self.propose(leader, text) for text in texts]
         self.wait(*responses)
@@ -268,7 +270,7 @@ class Cluster:
         )
 
     def make_lag(self, name: str) -> None:
-        """Crash this node. Let the others go on until their logs begin after its last entry."""
+        """Crash the node, then advance and compact the other logs so that it will need a snapshot."""
         self.crash(name)
         self.commit(*range(20))
         self.time.advance(0.5)
@@ -280,7 +282,7 @@ class Cluster:
         return any(line == event for line, _ in self.logs[name].lines)
 
     def count_turns(self, name: str, monkeypatch: pytest.MonkeyPatch, for_s: float) -> int:
-        """Return how often a node wakes up in this time."""
+        """Advance time by `for_s` and return the number of loop iterations that the node ran."""
         guard, count = self.nodes[name]._guard, 0
         tick = guard.tick
 
@@ -299,7 +301,6 @@ class Cluster:
                 self.network.cut(name, other)
 
     def wait(self, *answers: Answer) -> None:
-        """Wait until these are there."""
         self.until(lambda: all(response.is_done for response in answers))
 
     def until(self, condition: Callable[[], object], within_s: float = 10.0) -> float:
@@ -307,7 +308,7 @@ class Cluster:
 
 
 class ScriptedPeer:
-    """A member that is only its messages: it sends what the test tells it, and lists what it receives."""
+    """A fake member that sends the messages that the test gives it and records those that it receives."""
 
     def __init__(self, cluster: Cluster, name: str, *partners: str) -> None:
         self.cluster = cluster
@@ -327,7 +328,7 @@ class ScriptedPeer:
         assert self.transport.send(to, messages.encode(message))
 
     def ask(self, to: str, message: Message, reply: type[M]) -> M:
-        """Send a message, and wait for the next response of this kind."""
+        """Send a message and wait for the next reply of the given type."""
         before = len(self.heard(reply))
         self.say(to, message)
         self.cluster.until(lambda: len(self.heard(reply)) > before, within_s=1.0)

@@ -1,12 +1,11 @@
-"""Shared helpers for the tests of consensus: fakes to test the guard alone, and a single member without a network.
+"""Shared helpers for the consensus tests.
 
-- `FakeEngine`, `FakeLog`: what the guard reads of the engine and the log, as plain values.
-- `Lone`: one node's real engine, guard and write-ahead log on `FaultyFiles`. The test passes it one message at a
-  time. Its own messages are listed once its disk holds what they promise. It handles a message as `RaftNode` does,
-  and does nothing else.
-- `Answer`, `Lines`: the outcome of a request, and the lines of a log.
+- `FakeEngine`, `FakeLog`: the engine and log attributes that the guard reads, as plain values.
+- `Lone`: one node's real engine, guard and write-ahead log, without a network. The test feeds it one message at a time,
+  which it handles as `RaftNode` does. Outgoing messages are recorded once the state that they depend on is durable.
+- `Answer`, `Lines`: recorders for a request's outcome and for log lines.
 
-Whole nodes and clusters are in `cluster.py`.
+For complete nodes and clusters, see `cluster.py`.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ M = TypeVar("M")
 
 ELECTION_MIN_S, ELECTION_MAX_S = 0.5, 1.0
 NOOP = bytes([EntryKind.NOOP])
-# Small, because fake disks keep every zero of a segment in memory.
+# Small, because fake disks hold each preallocated segment in memory.
 SEGMENT_BYTES = 64 * 1024
 
 
 def data(text: str | int) -> bytes:
-    """Return a log entry with this text."""
+    """Return a data entry that contains `text`."""
     return bytes([EntryKind.DATA]) + str(text).encode()
 
 
@@ -62,7 +61,7 @@ class Draws:
 
 
 class HandClock:
-    """A `Clock` that moves only when a test moves it."""
+    """A `Clock` that the test advances manually."""
 
     def __init__(self, now_s: float = 100.0) -> None:
         self.now_s = now_s
@@ -121,7 +120,7 @@ class FakeLog:
 
 
 class Lone:
-    """One member: `b` of a, b and c by default. `sent` lists its messages as (peer, message)."""
+    """A single member, by default b in a cluster of a, b and c. `sent` records (peer, message) pairs."""
 
     def __init__(
         self,
@@ -156,7 +155,7 @@ class Lone:
             emit=self._emit,
             members_changed=lambda: None,
         )
-        # It has been running for long enough that leader stickiness after a start is over.
+        # Backdate the start, so that the initial period of leader stickiness has passed.
         started_at = self.clock.now_s - 10 * ELECTION_MAX_S
         self.elections = Elections(Draws(), ELECTION_MIN_S, ELECTION_MAX_S, started_at)
         self.guard = Guard(name, self.engine, self.wal, self.elections)
@@ -171,7 +170,7 @@ class Lone:
             self.engine.set_connected(peer, True)
 
     def receive(self, peer: str, message: Message, *, sync: bool = True) -> list[Message]:
-        """Handle a message from the network. Return the messages that the member sent because of it."""
+        """Handle an incoming message and return the messages sent in response."""
         before = len(self.sent)
         self.act(self.guard.receive(peer, messages.decode(messages.encode(message)), self.clock.now_s))
         if sync:
@@ -196,7 +195,7 @@ class Lone:
                 self._outbox.drop_other_terms(self.engine.term)
 
     def tick(self, *, sync: bool = True) -> None:
-        """Do a turn without an incoming message."""
+        """Run one loop iteration with no incoming message."""
         self.act(self.guard.tick(self.clock.now_s))
         self.engine.tick()
         if sync:
@@ -209,12 +208,12 @@ class Lone:
         self.flush()
 
     def flush(self) -> None:
-        """Send the messages that are allowed by now."""
+        """Send the messages that are not waiting for a sync."""
         self._outbox.send_ready(self.wal.synced_position)
         self._outbox.end_iteration()
 
     def lead(self, voters: Iterable[str] | None = None) -> None:
-        """Become leader. The other voters, or `voters`, vote for it."""
+        """Win an election with votes from `voters`, which defaults to the other voters."""
         self.act([actions.Campaign()])
         for voter in sorted(voters if voters is not None else self.guard.members.voters - {self.guard.name}):
             if not self.engine.is_leader:
@@ -230,7 +229,7 @@ class Lone:
             self.sync()
 
     def heard(self, kind: type[M], peer: str | None = None) -> list[M]:
-        """Return the sent messages of this kind, to this peer if one is named."""
+        """Return the sent messages of type `kind`, optionally only those to `peer`."""
         return [said for to, said in self.sent if isinstance(said, kind) and peer in (None, to)]
 
     def log_terms(self) -> list[int]:
@@ -248,7 +247,8 @@ class Lone:
                 self._outbox.add_append(peer, m, 0)
             else:
                 self.wanted_snapshots.append(peer)
-                self.engine.set_connected(peer, False)  # otherwise it would ask again until its clock moves
+                # Or the engine would repeat the request until its clock advances.
+                self.engine.set_connected(peer, False)
         elif kind == "request_vote":
             vote = messages.RequestVote(m["term"], m["last_log_index"], m["last_log_term"])
             self._outbox.add(peer, vote, self.wal.position)
@@ -256,7 +256,7 @@ class Lone:
             self._outbox.add(peer, messages.VoteReply(m["term"]), self.wal.position)
 
 
-# --- answers ----------------------------------------------------------------------------------------------------------
+# --- recorders --------------------------------------------------------------------------------------------------------
 
 
 class Lines:
@@ -272,7 +272,7 @@ class Lines:
 
 
 class Answer:
-    """The outcome of a request: `result` and `error`, when `is_done`."""
+    """A callback that records the outcome of a request. `result` and `error` are valid once `is_done` is set."""
 
     def __init__(self) -> None:
         self.is_done = False
@@ -280,7 +280,7 @@ class Answer:
         self.error: KvError | None = None
 
     def with_result(self, result: Any, error: KvError | None) -> None:
-        assert not self.is_done, "answered twice"
+        assert not self.is_done, "callback invoked twice"
         self.is_done, self.result, self.error = True, result, error
 
     def __call__(self, error: KvError | None) -> None:
@@ -300,7 +300,7 @@ def append(term: int, previous: tuple[int, int], *entries: tuple[int, bytes], co
 
 
 def acked(replies: Iterable[Message]) -> int:
-    """Return the index that the only reply acknowledges."""
+    """Assert that `replies` is a single successful reply, and return the index that it acknowledges."""
     (reply,) = replies
     assert isinstance(reply, AppendReply), reply
     assert reply.success, reply

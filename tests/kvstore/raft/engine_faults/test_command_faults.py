@@ -1,5 +1,7 @@
-"""Faults 8, 9 and 10 of pysyncobj 0.3.17: commands that raise, reads, and pickle from the network. The stock
-engine fails, ours holds."""
+"""Faults 8, 9 and 10 of pysyncobj 0.3.17: commands that raise, stale reads, and unpickling network data.
+
+The `stock` tests reproduce each fault in the unmodified engine, and the `ours` tests verify the fix.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,7 @@ def test_fault_08_ours_stops_only_the_node_whose_command_raises() -> None:
     assert f"entry {index} " in leader.failure.message
     (line,) = [fields for event, fields in cluster.logs["a"].lines if event == "node is leaving consensus"]
     assert f"entry {index} " in line["reason"]
-    # The node stopped before the entry, so its state has not diverged. The others agree and go on.
+    # The node stopped before applying the entry, so its state has not diverged. The other nodes continue.
     cluster.until(lambda: cluster.leader is not None)
     response = cluster.propose(cluster.elect(), "the rest goes on")
     cluster.wait(response)
@@ -115,7 +117,7 @@ def test_fault_09_stock_serves_a_value_that_was_overwritten() -> None:
         nodes["a"].heartbeat()
         deliver(nodes, *everywhere)
     assert nodes["a"].stored == ["old"]
-    # a is cut off. b is elected, and commits a newer value with c.
+    # a is partitioned. b is elected and commits a newer value with c.
     nodes["b"].campaign()
     deliver(nodes, ("b", "c"))
     assert nodes["b"]._isLeader()
@@ -125,7 +127,7 @@ def test_fault_09_stock_serves_a_value_that_was_overwritten() -> None:
         deliver(nodes, ("b", "c"))
     assert nodes["b"].stored == ["old", "new"]
     nodes["a"].tick()
-    assert nodes["a"]._isLeader()  # so it goes on serving reads
+    assert nodes["a"]._isLeader()  # it would still serve reads
     assert nodes["a"].stored == ["old"]
 
 
@@ -135,7 +137,7 @@ def test_fault_09_ours_serves_no_read_at_a_leader_that_is_cut_off() -> None:
     old = cluster.lead("a")
     cluster.commit("old")
     cluster.isolate("a")
-    # Reads arrive all the time, until long after it has stepped down.
+    # Keep sending reads until long after the old leader has stepped down.
     responses: list[Answer] = []
     while cluster.time.now_s < 20.0:
         responses.append(Answer())
@@ -205,7 +207,7 @@ def test_fault_10_stock_runs_code_that_a_stranger_sends() -> None:
         theirs.sendall(struct.pack("i", len(body)) + body)
         poller.callback(ours.fileno(), POLL_EVENT_TYPE.READ)
         assert ran == ["code of a stranger"]
-        # It also reserves memory for any announced size, here two gigabytes.
+        # It also buffers a message of any announced size, here 2 GiB.
         theirs.sendall(struct.pack("i", 2**31 - 1))
         for _ in range(20):
             theirs.sendall(bytes(64 * 1024))
@@ -221,7 +223,7 @@ def test_fault_10_stock_runs_code_in_a_log_entry() -> None:
     try:
         stock.append("a", 1, (1, 0), (entry, 2, 1))
     except Exception:
-        logging.getLogger(__name__).debug("the code ran before anything was noticed", exc_info=True)
+        logging.getLogger(__name__).debug("the engine raised after unpickling the entry", exc_info=True)
     assert ran == ["code of a stranger"]
 
 
@@ -269,7 +271,7 @@ def test_fault_10_ours_unpickles_no_message() -> None:
 
 @pytest.mark.parametrize("kind", [0, 2, 3])
 def test_fault_10_ours_unpickles_no_entry(kind: int) -> None:
-    """A hostile member sends entries of the engine's own kinds, and commits them."""
+    """A malicious member sends and commits entries of pysyncobj's internal kinds."""
     cluster = Cluster()
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")

@@ -1,4 +1,7 @@
-"""Faults 12, 13 and 19 of pysyncobj 0.3.17: elections and leadership transfers. The stock engine fails, ours holds."""
+"""Faults 12, 13 and 19 of pysyncobj 0.3.17: elections and leadership transfers.
+
+The `stock` tests reproduce each fault in the unmodified engine, and the `ours` tests verify the fix.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +17,20 @@ from tests.support.fakes.stock_engine import Stock
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> HandClock:
-    """Replaces the clock of the stock engine."""
+    """Replace the stock engine's clock."""
     clock = HandClock(1000.0)
     monkeypatch.setattr(pysyncobj.syncobj, "monotonicTime", clock.monotonic)
     return clock
 
 
-# --- 12: a node that returns deposes a healthy leader -----------------------------------------------------------------
+# --- 12: a rejoining node deposes a healthy leader --------------------------------------------------------------------
 
 
 def test_fault_12_stock_leader_is_deposed_by_a_node_that_returns(clock: HandClock) -> None:
     returning, leader = Stock("c", "ab"), Stock("a", "bc")
     leader.lead(1)
     leader.fill(20, 1)
-    returning.connect()  # it does not know that its messages do not arrive
+    returning.connect()  # it is unaware that its messages are being dropped
     for _ in range(10):
         clock.now_s += 10.0
         returning.tick()
@@ -36,7 +39,7 @@ def test_fault_12_stock_leader_is_deposed_by_a_node_that_returns(clock: HandCloc
     leader.receive("c", **request)
     assert not leader._isLeader()
     assert leader.raftCurrentTerm == 10
-    assert leader.said("response_vote") == []  # and the returning node cannot even win
+    assert leader.said("response_vote") == []  # the rejoining node cannot even win
 
 
 def test_fault_12_ours_keeps_its_leader_and_its_term() -> None:
@@ -57,7 +60,7 @@ def test_fault_12_ours_keeps_its_leader_and_its_term() -> None:
 
 
 def test_fault_12_ours_returning_node_only_asks_for_pre_votes() -> None:
-    """Nodes that hear from a leader refuse, so the asking node never raises its term."""
+    """A node never increments its term without a majority of pre-votes."""
     lone = Lone("c")
     for _ in range(10):
         lone.clock.now_s += 2 * ELECTION_MAX_S
@@ -75,7 +78,7 @@ def test_fault_13_stock_is_elected_by_one_vote_that_comes_twice() -> None:
     stock.campaign()
     stock.receive("b", type="response_vote", term=1)
     stock.receive("b", type="response_vote", term=1)
-    assert stock._isLeader()  # with two votes of five
+    assert stock._isLeader()  # with only two votes out of five
 
 
 def test_fault_13_ours_counts_each_voter_once() -> None:
@@ -129,7 +132,7 @@ def test_fault_19_ours_transfers_leadership_under_load() -> None:
     cluster.until(lambda: len(responses) >= 200 and all(response.is_done for response in responses))
     assert handed.is_ok
     assert cluster.nodes["b"].term == term + 1
-    # Requests during the leadership transfer were refused. No outcome is unknown, and everything acknowledged is there.
+    # Requests during the transfer were rejected. No outcome is unknown, and every acknowledged write is stored.
     assert {response.error.code for response in responses if response.error} <= {"not_leader"}
     stored = {int(payload) for payload in cluster.machine("b").payloads}
     assert stored == {number for number, response in enumerate(responses) if response.is_ok}

@@ -1,7 +1,7 @@
-"""Faults 1 to 6 and 16 of pysyncobj 0.3.17: the log on the disk, and entries that it must not lose. The stock
-engine fails, ours holds.
+"""Faults 1 to 6 and 16 of pysyncobj 0.3.17: log durability and lost entries.
 
-The faults' numbers are those of `docs/develop/raft.md`.
+The `stock` tests reproduce each fault in the unmodified engine, and the `ours` tests verify the fix. The faults are
+numbered as in `docs/develop/raft.md`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.support.fakes.files import FaultyFile, FaultyFiles, Stopped, keep_ran
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
 from tests.support.fakes.stock_engine import Stock
 
-# The stock engine leaves its metadata file to the garbage collector.
+# The stock engine never closes its metadata file.
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
 
 
@@ -59,7 +59,7 @@ def test_fault_01_stock_acknowledges_and_votes_without_a_sync(monkeypatch: pytes
     assert (tmp_path / "dump").exists()
     assert syncs == []
     stock.destroy()
-    assert syncs == ["msync"]  # the only sync is that of a clean stop
+    assert syncs == ["msync"]  # it syncs only on a clean shutdown
 
 
 def test_fault_01_ours_promises_nothing_that_a_power_loss_could_undo() -> None:
@@ -146,7 +146,7 @@ def test_fault_03_stock_counts_an_acknowledgement_from_an_earlier_leadership() -
     stock = Stock("a", "bc")
     stock.lead(5)
     stock.fill(10, 5)
-    stock.acknowledge("b", 11)  # b answered the leader of term 3; nothing in the message says so
+    stock.acknowledge("b", 11)  # b's reply dates from term 3, but the message carries no term
     stock.tick()
     assert stock.raftCommitIndex == 10
 
@@ -187,14 +187,14 @@ def test_fault_03_ours_answers_a_deposed_leader_and_it_steps_down() -> None:
 @pytest.mark.parametrize("serialized", [(b"x", True, False), None])
 def test_fault_04_stock_commits_unverified_entries(serialized: Any) -> None:
     stock = Stock("b", "ac")
-    stock.fill(5, 1)  # entries of a leader that never committed them
+    stock.fill(5, 1)  # uncommitted entries from an earlier leader
     stock.receive("a", type="append_entries", term=3, commit_index=100, serialized=serialized)
     assert stock.raftCommitIndex == 5
 
 
 def test_fault_04_ours_commits_only_entries_that_the_message_proved() -> None:
     lone = Lone("b", entries=[(NOOP, 1, 0), *[(data(index), index, 1) for index in range(2, 6)]])
-    # The messages to a peer that is receiving a snapshot, and a heartbeat that proves only entry 1.
+    # Send what a peer sees during a snapshot transfer, then a heartbeat that verifies only entry 1.
     lone.receive("a", ReadProbe(3, 0))
     lone.receive("a", append(3, (100, 3), commit=100))
     lone.receive("a", append(3, (5, 3), commit=100))
@@ -240,7 +240,7 @@ def test_fault_05_ours_starts_where_the_state_ends_even_if_the_log_lost_more() -
     node = cluster.nodes["b"]
     applied = node.machine.applied_index
     node.machine.flush()
-    # The end of the log is lost, which a correct disk would not do. So the state is ahead of the log.
+    # Drop the tail of the log, as only a faulty disk would, so that the state is ahead of it.
     cluster.crash("b")
     wal = Wal.open(cluster.files["b"], "/data/wal", node_id="")
     wal.truncate_from(applied - 3)
@@ -304,7 +304,7 @@ def test_fault_06_ours_loses_nothing_wherever_it_is_stopped() -> None:
     assert stopped > 3
 
 
-# --- 16: a sole voter answers before its disk -------------------------------------------------------------------------
+# --- 16: a sole voter replies before syncing --------------------------------------------------------------------------
 
 
 def test_fault_16_stock_sole_voter_answers_before_anything_is_written(tmp_path: Path) -> None:
@@ -337,8 +337,7 @@ def test_fault_16_ours_answers_when_the_entry_is_durable() -> None:
 
 
 def slow_disk(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make every sync take twice the limit for a very slow disk. On the loop the clock moves; in a thread
-    the response comes late."""
+    """Make every sync take twice `VERY_SLOW_S`, whether it runs on the event loop or in a thread."""
     real = FaultyFile.sync
 
     def slow(file: FaultyFile) -> None:
@@ -354,7 +353,7 @@ def test_fault_16_ours_waits_for_a_slow_disk(monkeypatch: pytest.MonkeyPatch) ->
     (node,) = cluster.start("a")
     cluster.elect()
     slow_disk(cluster, monkeypatch)
-    for _ in range(2):  # after the first slow sync, nobody knows yet whether it waited for the disk
+    for _ in range(2):  # the first slow sync could have been waiting for a CPU
         cluster.propose(node, "makes it slow")
         cluster.time.advance(1.0)
     wal = cluster.wal("a")
@@ -369,12 +368,11 @@ def test_fault_16_ours_waits_for_a_slow_disk(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_fault_16_ours_takes_proposals_while_a_slow_disk_is_at_work(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The proposals wait for the disk. The node does not claim to have lost its leadership."""
     cluster = Cluster("a", listens=False)
     (node,) = cluster.start("a")
     cluster.elect()
     slow_disk(cluster, monkeypatch)
-    for _ in range(2):  # after the first slow sync, nobody knows yet whether it waited for the disk
+    for _ in range(2):  # the first slow sync could have been waiting for a CPU
         cluster.propose(node, "makes it slow")
         cluster.time.advance(1.0)
     responses = [cluster.propose(node, 0)]

@@ -1,4 +1,7 @@
-"""Faults 7, 17 and 18 of pysyncobj 0.3.17: the members of a cluster. The stock engine fails, ours holds."""
+"""Faults 7, 17 and 18 of pysyncobj 0.3.17: cluster membership.
+
+The `stock` tests reproduce each fault in the unmodified engine, and the `ours` tests verify the fix.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ def newcomer(name: str) -> Member:
     return Member(name, f"{name}:1", "", f"id-{name}", False)
 
 
-# --- 7: several changes at once ---------------------------------------------------------------------------------------
+# --- 7: concurrent changes --------------------------------------------------------------------------------------------
 
 
 def test_fault_07_stock_accepts_three_changes_at_once() -> None:
@@ -33,7 +36,7 @@ def test_fault_07_ours_accepts_one_change_at_a_time() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.elect()
-    cluster.time.advance(1.0)  # first the node ids are recorded
+    cluster.time.advance(1.0)  # wait for the node ids to be recorded
     responses = [Answer(), Answer(), Answer()]
     for name, response in zip("def", responses, strict=True):
         leader.add_learner(newcomer(name), response)
@@ -75,7 +78,7 @@ def test_fault_07_ours_leader_transfers_leadership_and_leaves() -> None:
     cluster.wait(removed)
     assert removed.is_ok
     assert [member.name for member in leader.members] == ["b", "c"]
-    # It learns of its removal when it asks for votes, and stops asking.
+    # The node learns of its removal when it next campaigns.
     cluster.until(lambda: leaving.failure is not None)
     assert leaving.failure is not None
     assert leaving.failure.code == "removed_from_cluster"
@@ -87,7 +90,7 @@ def test_fault_07_ours_leader_transfers_leadership_and_leaves() -> None:
 
 
 def test_fault_17_stock_forgets_the_members_in_its_log_and_is_elected_by_two_of_five() -> None:
-    stock = Stock("b", "ac")  # the members from the constructor; entries in its log added d and e
+    stock = Stock("b", "ac")  # the initial members; the log entries below add d and e
     for index, entry in enumerate([membership_change("add", "d"), membership_change("add", "e"), STOCK_NOOP], 2):
         stock.log.add(entry, index, 1)
     stock.poke("raftCurrentTerm", 1)
@@ -110,7 +113,7 @@ def test_fault_17_ours_needs_the_votes_of_three_of_five() -> None:
     assert [member.name for member in node.members] == list("abcde")
     peers = [ScriptedPeer(cluster, name, "b") for name in "cd"]
     c, d = peers
-    assert node.machine.applied_index == 1  # this node does not know that any of it is committed
+    assert node.machine.applied_index == 1  # the node does not know whether these entries are committed
     cluster.until(lambda: all(peer.heard(PreVote) for peer in peers))
     c.say("b", PreVoteReply(1, 2, True))
     cluster.time.advance(0.01)
@@ -131,7 +134,7 @@ def test_fault_17_stock_undoes_a_removal_by_applying_an_older_addition() -> None
     assert {node.id for node in stock.otherNodes} == set("ac")
     stock.tick()
     assert stock.raftLastApplied == 2
-    assert {node.id for node in stock.otherNodes} == set("acd")  # the removal is in its log
+    assert {node.id for node in stock.otherNodes} == set("acd")  # although the removal is in its log
 
 
 def test_fault_17_ours_uses_the_newest_configuration_in_the_log() -> None:
@@ -142,7 +145,7 @@ def test_fault_17_ours_uses_the_newest_configuration_in_the_log() -> None:
     leader.ask("b", append(1, (1, 0), *entries, commit=2), AppendReply)
     assert node.machine.applied_index == 2
     assert [member.name for member in node.members] == list("abc")
-    # If the newest configuration is truncated, the one before it counts.
+    # Truncating the newest configuration restores the previous one.
     leader.ask("b", append(2, (2, 1), (2, data("x")), commit=2), AppendReply)
     assert [member.name for member in node.members] == list("abcd")
 
@@ -166,7 +169,7 @@ def test_fault_17_ours_finds_the_members_in_the_state_when_the_log_holds_none() 
     assert [member.name for member in node.members] == list("abcd")
 
 
-# --- 18: strangers and names ------------------------------------------------------------------------------------------
+# --- 18: non-members and names ----------------------------------------------------------------------------------------
 
 
 def test_fault_18_stock_raises_at_an_acknowledgement_from_a_member_that_left() -> None:
@@ -188,7 +191,7 @@ def test_fault_18_stock_raises_at_every_tick_once_a_learner_has_become_a_voter()
     stock.poke("raftLastApplied", stock.peek("noopIDx"))
     assert stock.peek("changeCluster")(["add", "d", Node("d")])
     stock.fill(3, 1)
-    stock.peek("onReadonlyNodeDisconnected")(joining)  # it returns as a voter
+    stock.peek("onReadonlyNodeDisconnected")(joining)  # to reconnect as a voter
     for _ in range(2):
         with pytest.raises(KeyError):
             stock.tick()

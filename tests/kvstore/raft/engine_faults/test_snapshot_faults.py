@@ -1,5 +1,7 @@
-"""Faults 14, 15 and 20 of pysyncobj 0.3.17: snapshots, peers that lag, and leftovers. The stock
-engine fails, ours holds."""
+"""Faults 14, 15 and 20 of pysyncobj 0.3.17: snapshots, lagging peers and miscellaneous faults.
+
+The `stock` tests reproduce each fault in the unmodified engine, and the `ours` tests verify the fix.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,7 @@ def dumping(path: Path, index: int, **conf: Any) -> dict[str, Any]:
 
 
 def install(stock: Stock, term: int, commit_index: int) -> None:
-    """Let the leader's snapshot arrive in two pieces."""
+    """Deliver the leader's snapshot in two chunks."""
     for piece in ((b"x", True, False), (b"", False, True)):
         stock.receive("a", type="append_entries", term=term, commit_index=commit_index, serialized=piece)
 
@@ -83,7 +85,7 @@ def test_fault_14_stock_swallows_a_damaged_dump_and_acknowledges_its_whole_log(t
         raise OSError("bad checksum")
 
     stock = Stock("b", "ac", **dumping(tmp_path, 100, deserializer=damaged))
-    stock.fill(50, 1)  # nobody has verified these entries
+    stock.fill(50, 1)  # unverified entries
     install(stock, 3, 100)
     assert stock.said("next_node_idx")[-1]["next_node_idx"] == 51
     assert stock.said("next_node_idx")[-1]["success"]
@@ -132,7 +134,7 @@ def test_fault_15_ours_installs_no_snapshot_that_its_log_covers() -> None:
     assert leader.ask("b", append(1, (1, 0), *entries), AppendReply) == AppendReply(1, 201, True)
     offered = Checkpoint(150, 1, configuration("abc").encode())
     assert node.is_snapshot_redundant(offered)
-    # The log may also have caught up while the snapshot was on its way.
+    # The log may also catch up while the snapshot is in transit.
     ended: list[Any] = []
     node.snapshot_received("a", offered, "/data/state/state-7", ended.append)
     assert ended == [None]
@@ -168,7 +170,7 @@ def test_fault_15_ours_replaces_a_conflicting_log() -> None:
     cluster.commit("and on it goes")
 
 
-# --- 20: leftovers ----------------------------------------------------------------------------------------------------
+# --- 20: miscellaneous ------------------------------------------------------------------------------------------------
 
 
 def test_fault_20_stock_forgets_callbacks_below_an_installed_snapshot(tmp_path: Path) -> None:
@@ -255,7 +257,7 @@ def test_fault_20_stock_queues_the_whole_log_for_a_peer_that_lags() -> None:
     stock.wire.sent.clear()
     stock.peek("sendAppendEntries")()
     queued = sum(len(entry[0]) for to, message in stock.wire.sent if to == "b" for entry in message["entries"])
-    assert queued >= 400 * size  # 25 MiB here; with a log of 25 GiB it would be all of that
+    assert queued >= 400 * size  # 25 MiB here, but there is no upper bound
 
 
 def test_fault_20_ours_sends_a_lagging_peer_a_bounded_part_per_turn(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -284,13 +286,13 @@ def test_fault_20_ours_sends_a_lagging_peer_a_bounded_part_per_turn(monkeypatch:
     cluster.start("c")
     cluster.until(lambda: cluster.machine("c").applied_index == leader.machine.applied_index)
     assert sum(map(sum, sent)) > 50 * size
-    # The last append of a turn may exceed the limit.
+    # The last append of an iteration may exceed the limit.
     assert max(map(sum, sent)) < PEER_ITERATION_BYTES_MAX + 5 * 1024 * 1024
     assert [message for turn in sent if len(turn) > 4 for message in turn] == []
 
 
 def test_a_lagging_peer_does_not_wait_for_a_heartbeat_after_each_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the majority needs this peer, nothing is committed meanwhile. So no new entry takes the next part along."""
+    """If the quorum depends on this peer, nothing commits, so no new entry triggers the next append."""
     monkeypatch.setattr("kvstore.raft.engine.APPEND_BYTES_MAX", 4096)
     monkeypatch.setattr("kvstore.raft.wire.outbox.PEER_ITERATION_BYTES_MAX", 4096)
     cluster = Cluster()

@@ -1,4 +1,4 @@
-"""When the log is synced on the loop, and when in a thread."""
+"""How `LogSync` chooses between syncing on the event loop and in a thread."""
 
 from __future__ import annotations
 
@@ -23,8 +23,10 @@ from tests.support.fakes.network import FakeNetwork, VirtualTime
 
 
 class Bench:
-    """A log on a disk whose syncs take `sync_s`. After that the thread waits `processor_s` for a CPU. Work in
-    threads ends only with `finish_thread`."""
+    """A log whose syncs spend `sync_s` on the disk and `cpu_delay_s` waiting for a CPU.
+
+    Work submitted to a thread runs only when the test calls `finish_thread`.
+    """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s = 10.0
@@ -85,7 +87,7 @@ class Bench:
         self.wal.append(data(index), index, 1)
 
     def become_slow(self) -> None:
-        """Do two very slow syncs. After the first one, nobody knows yet whether it waited for the disk."""
+        """Run two very slow syncs. One is not enough, because it could have been waiting for a CPU."""
         self.sync_s = 2 * VERY_SLOW_S
         for _ in range(2):
             self.append()
@@ -211,16 +213,16 @@ def test_syncs_return_to_the_loop_if_their_thread_waits_for_a_processor(bench: B
 
 
 def test_fast_syncs_do_not_ask_for_the_processor_time(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench, "cpu_wait_s", lambda: pytest.fail("it was asked for"))
+    monkeypatch.setattr(bench, "cpu_wait_s", lambda: pytest.fail("cpu_wait_s() was called"))
     for _ in range(3):
         bench.append()
         bench.sync.run()
 
 
 def test_the_time_that_a_thread_waited_for_a_processor_is_known() -> None:
-    """Two threads share one CPU, so each waits about half of the time."""
+    """Two processes share one CPU, so each waits about half of the time."""
     if not os.path.exists("/proc/thread-self/schedstat"):
-        pytest.skip("only Linux tells")
+        pytest.skip("requires Linux scheduler statistics")
     before = SystemClock.cpu_wait_s()
     mine = os.sched_getaffinity(0)
     rival = subprocess.Popen([sys.executable, "-c", "while True: pass"])

@@ -1,4 +1,4 @@
-"""The write-ahead log: its content, when that is durable, and what it does when the disk fails."""
+"""The write-ahead log: contents, durability and disk failures."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def open_wal(
 
 
 def reopen(files: FaultyFiles, segment_bytes: int = 4096) -> Wal:
-    """Open the log again after a power loss that keeps only synced data."""
+    """Reopen the log after a power loss that discards all unsynced data."""
     files.crash()
     return open_wal(files, segment_bytes, node_id="ignored")
 
@@ -85,7 +85,7 @@ def test_unsynced_entries_survive_a_kill_but_not_a_power_loss() -> None:
     with pytest.raises(OSError, match="Input/output"):
         work()
     files.kill()
-    assert open_wal(files).last_index == 6  # the kernel has the data, and opening makes it durable
+    assert open_wal(files).last_index == 6  # the data is in the page cache, and opening syncs it
     assert reopen(files).last_index == 6
 
 
@@ -147,7 +147,7 @@ def test_appends_go_on_while_a_sync_is_under_way() -> None:
     add(wal, 4, 5)
     wal.set_term(2, "n1")
     work()
-    assert (wal.durable_index, wal.synced_position) == (0, 0)  # not before the loop has been told
+    assert (wal.durable_index, wal.synced_position) == (0, 0)  # unchanged until finish_sync()
     wal.finish_sync()
     assert (wal.durable_index, wal.synced_position) == (3, covered)
     wal.sync()
@@ -164,7 +164,7 @@ def test_entries_truncated_during_a_sync_do_not_count_as_durable() -> None:
     add(wal, 5, 8, term=2)
     work()
     wal.finish_sync()
-    assert wal.durable_index == 4  # entries 5 to 8 on the disk are other ones
+    assert wal.durable_index == 4  # the disk still holds the old entries 5 to 8
     wal.sync()
     assert wal.durable_index == 8
 
@@ -240,7 +240,7 @@ def test_removing_segments_keeps_term_and_vote() -> None:
     before = segments(files)
     wal.drop_before(35, 0)
     assert (wal.first_index, wal.last_index, wal.size_bytes) == (35, 40, 6 * 20)
-    assert segments(files) == before  # first it must be durable that they are not needed
+    assert segments(files) == before  # segments are deleted only once the drop is durable
     wal.sync()
     assert len(segments(files)) < len(before)
     wal = reopen(files, segment_bytes=600)
@@ -288,7 +288,7 @@ def test_the_end_of_the_log_is_kept_for_peers() -> None:
     wal.drop_before(90, 500)
     assert (wal.first_index, wal.size_bytes) == (51, 500)
     wal.drop_before(90, 499)
-    assert wal.first_index == 51  # with one entry less there would be 490 bytes
+    assert wal.first_index == 51  # dropping another entry would leave only 490 bytes
     wal.drop_before(60, 0)
     assert wal.first_index == 60
     wal.drop_before(60, 0)
@@ -306,7 +306,7 @@ def test_a_log_emptied_by_a_truncation_stays_empty_after_opening() -> None:
     wal.truncate_from(4)
     assert (wal.entries, wal.size_bytes, wal.durable_index) == ([], 0, 0)
     wal.sync()
-    assert reopen(files).entries == []  # without the entries 1 to 9, which are still in the segment
+    assert reopen(files).entries == []  # although entries 1 to 9 are still in the segment
     wal = open_wal(files)
     add(wal, 30, 31)
     wal.sync()
@@ -361,7 +361,7 @@ def test_opening_makes_the_name_of_the_last_segment_durable() -> None:
     add(wal, 1, 2)
     wal.sync()
     add(wal, 3, 6)
-    # create, allocate, write, sync, rename, but not the sync of the directory
+    # Allow create, allocate, write, sync and rename, but stop before the directory sync.
     files.stop_after = files.operation_count + 5
     with pytest.raises(Stopped):
         wal.sync()
@@ -381,7 +381,7 @@ def test_a_segment_whose_removal_was_interrupted_is_removed_on_opening() -> None
     wal.drop_before(40, 0)
     wal.sync()
     newest = files.image()
-    # The removed segments have come back, and one of them is damaged. Nobody needs it.
+    # The removed segments reappear. One is damaged, which is harmless because it is obsolete.
     files = FaultyFiles.of_image(everything | {sorted(everything)[1]: b"junk"} | newest)
     assert len(segments(files)) > 2
     assert open_wal(files, segment_bytes=600).last_index == 40
@@ -517,7 +517,7 @@ def test_a_removal_that_fails_fails_the_log_but_loses_nothing(monkeypatch: pytes
     assert len(segments(files)) == 1
 
 
-# --- refusing to open -------------------------------------------------------------------------------------------------
+# --- errors on open ---------------------------------------------------------------------------------------------------
 
 
 def test_a_newer_format_is_refused_by_name() -> None:
