@@ -119,7 +119,7 @@ def _read(files: FaultyFiles, path: str) -> _Image:
     return msgspec.msgpack.decode(files.read(f"{path}/image"), type=_Image)
 
 
-def image_of(index: int, term: int, members: Configuration, payloads: Iterable[tuple[int, bytes]] = ()) -> bytes:
+def encode_image(index: int, term: int, members: Configuration, payloads: Iterable[tuple[int, bytes]] = ()) -> bytes:
     """Return the on-disk image of a `PayloadList` that has applied entries up to `index`."""
     return msgspec.msgpack.encode(_Image(index, term, members.encode(), list(payloads)))
 
@@ -158,7 +158,7 @@ class Cluster:
         self,
         *names: str,
         members: Configuration | None = None,
-        called: str = "",
+        member_name: str = "",
         addresses: Mapping[str, str] | None = None,
     ) -> list[RaftNode]:
         """Start a node on each named host.
@@ -169,7 +169,7 @@ class Cluster:
         for name in names:
             files = self.disk(name)
             config = RaftConfig(
-                name=called or name,
+                name=member_name or name,
                 cluster_id=self.cluster_id,
                 listen_address=(addresses or {}).get(name, f"{name}:1") if self.listens else "",
                 members=(members or self.members).members,
@@ -286,12 +286,12 @@ class Cluster:
         guard, count = self.nodes[name]._guard, 0
         tick = guard.tick
 
-        def counted(now: float) -> list[Action]:
+        def counting_tick(now: float) -> list[Action]:
             nonlocal count
             count += 1
             return tick(now)
 
-        monkeypatch.setattr(guard, "tick", counted)
+        monkeypatch.setattr(guard, "tick", counting_tick)
         self.time.advance(for_s)
         return count
 
@@ -300,8 +300,8 @@ class Cluster:
             if other != name:
                 self.network.cut(name, other)
 
-    def wait(self, *answers: Answer) -> None:
-        self.until(lambda: all(response.is_done for response in answers))
+    def wait(self, *responses: Answer) -> None:
+        self.until(lambda: all(response.is_done for response in responses))
 
     def until(self, condition: Callable[[], object], within_s: float = 10.0) -> float:
         return self.time.run_until(condition, within_s)
@@ -327,12 +327,12 @@ class ScriptedPeer:
     def say(self, to: str, message: Message) -> None:
         assert self.transport.send(to, messages.encode(message))
 
-    def ask(self, to: str, message: Message, reply: type[M]) -> M:
+    def ask(self, to: str, message: Message, reply_type: type[M]) -> M:
         """Send a message and wait for the next reply of the given type."""
-        before = len(self.heard(reply))
+        before = len(self.heard(reply_type))
         self.say(to, message)
-        self.cluster.until(lambda: len(self.heard(reply)) > before, within_s=1.0)
-        return self.heard(reply)[-1]
+        self.cluster.until(lambda: len(self.heard(reply_type)) > before, within_s=1.0)
+        return self.heard(reply_type)[-1]
 
     def heard(self, kind: type[M]) -> list[M]:
         return [message for message in self.inbox if isinstance(message, kind)]

@@ -112,8 +112,8 @@ class FakeLog:
         return self.last_index if self.durable is None else self.durable
 
     def term_at(self, index: int) -> int | None:
-        at = index - self.first_index
-        return self.terms[at] if 0 <= at < len(self.terms) else None
+        offset = index - self.first_index
+        return self.terms[offset] if 0 <= offset < len(self.terms) else None
 
 
 # --- one member without a network -------------------------------------------------------------------------------------
@@ -175,10 +175,10 @@ class Lone:
         self.act(self.guard.receive(peer, messages.decode(messages.encode(message)), self.clock.now_s))
         if sync:
             self.sync()
-        return [said for _, said in self.sent[before:]]
+        return [reply for _, reply in self.sent[before:]]
 
-    def act(self, todo: Iterable[actions.Action]) -> None:
-        for action in todo:
+    def act(self, pending: Iterable[actions.Action]) -> None:
+        for action in pending:
             if isinstance(action, actions.DeliverAck):
                 self.engine.deliver_ack(action.peer, action.next_index, action.success, action.is_news)
             elif isinstance(action, actions.Deliver):
@@ -230,7 +230,7 @@ class Lone:
 
     def heard(self, kind: type[M], peer: str | None = None) -> list[M]:
         """Return the sent messages of type `kind`, optionally only those to `peer`."""
-        return [said for to, said in self.sent if isinstance(said, kind) and peer in (None, to)]
+        return [message for to, message in self.sent if isinstance(message, kind) and peer in (None, to)]
 
     def log_terms(self) -> list[int]:
         return [term for _, _, term in self.wal.entries]
@@ -239,21 +239,21 @@ class Lone:
         self.sent.append((peer, messages.decode(body)))
         return True
 
-    def _emit(self, peer: str, m: dict[str, Any]) -> None:
-        self.engine_said.append((peer, m))
-        kind = m["type"]
+    def _emit(self, peer: str, message: dict[str, Any]) -> None:
+        self.engine_said.append((peer, message))
+        kind = message["type"]
         if kind == "append_entries":
-            if "prevLogIdx" in m:
-                self._outbox.add_append(peer, m, 0)
+            if "prevLogIdx" in message:
+                self._outbox.add_append(peer, message, 0)
             else:
                 self.wanted_snapshots.append(peer)
                 # Or the engine would repeat the request until its clock advances.
                 self.engine.set_connected(peer, False)
         elif kind == "request_vote":
-            vote = messages.RequestVote(m["term"], m["last_log_index"], m["last_log_term"])
+            vote = messages.RequestVote(message["term"], message["last_log_index"], message["last_log_term"])
             self._outbox.add(peer, vote, self.wal.position)
         elif kind == "response_vote":
-            self._outbox.add(peer, messages.VoteReply(m["term"]), self.wal.position)
+            self._outbox.add(peer, messages.VoteReply(message["term"]), self.wal.position)
 
 
 # --- recorders --------------------------------------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from kvstore.raft.wire.messages import (
     ReadRequest,
     TermNotice,
 )
-from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, image_of
+from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, encode_image
 from tests.kvstore.raft.fixtures import ELECTION_MAX_S, ELECTION_MIN_S, Answer, append, configuration, data
 
 
@@ -96,7 +96,7 @@ def install(cluster: Cluster, index: int) -> None:
     files, ended = cluster.files["b"], Answer()
     path = f"/data/state/state-{index}"
     files.make_dirs(path)
-    files.replace(f"{path}/image", image_of(index, 1, configuration("abc"), [(index, b"from the snapshot")]))
+    files.replace(f"{path}/image", encode_image(index, 1, configuration("abc"), [(index, b"from the snapshot")]))
     cluster.nodes["b"].snapshot_received("a", Checkpoint(index, 1, configuration("abc").encode()), path, ended)
     cluster.wait(ended)
     assert ended.is_ok

@@ -28,7 +28,7 @@ from tests.support.fakes.stock_engine import Stock
 # --- 8: a command that raises -----------------------------------------------------------------------------------------
 
 
-def test_fault_08_stock_stalls_for_good() -> None:
+def test_fault_08_stock_stalls_permanently() -> None:
     stock = Stock("a", "")
     stock.campaign()
     stock.tick()
@@ -75,7 +75,7 @@ def test_fault_08_ours_stops_only_the_node_whose_command_raises() -> None:
     assert cluster.machine("a").payloads == []
 
 
-def test_fault_08_ours_reports_an_entry_of_a_newer_version_as_such() -> None:
+def test_fault_08_ours_reports_newer_entry_as_data_format_newer() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     cluster.lead("a")
@@ -105,17 +105,17 @@ def deliver(nodes: dict[str, Stock], *links: tuple[str, str]) -> None:
                     nodes[to].receive(name, **message)
 
 
-def test_fault_09_stock_serves_a_value_that_was_overwritten() -> None:
+def test_fault_09_stock_serves_stale_read() -> None:
     nodes = {name: Stock(name, set("abc") - {name}) for name in "abc"}
     for node in nodes.values():
         node.connect()
-    everywhere = [("a", "b"), ("a", "c"), ("b", "c")]
+    all_links = [("a", "b"), ("a", "c"), ("b", "c")]
     nodes["a"].campaign()
-    deliver(nodes, *everywhere)
+    deliver(nodes, *all_links)
     nodes["a"].store("old")
     for _ in range(3):
         nodes["a"].heartbeat()
-        deliver(nodes, *everywhere)
+        deliver(nodes, *all_links)
     assert nodes["a"].stored == ["old"]
     # a is partitioned. b is elected and commits a newer value with c.
     nodes["b"].campaign()
@@ -131,22 +131,26 @@ def test_fault_09_stock_serves_a_value_that_was_overwritten() -> None:
     assert nodes["a"].stored == ["old"]
 
 
-def test_fault_09_ours_serves_no_read_at_a_leader_that_is_cut_off() -> None:
+def test_fault_09_ours_partitioned_leader_serves_no_reads() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    old = cluster.lead("a")
+    old_leader = cluster.lead("a")
     cluster.commit("old")
     cluster.isolate("a")
     # Keep sending reads until long after the old leader has stepped down.
     responses: list[Answer] = []
     while cluster.time.now_s < 20.0:
         responses.append(Answer())
-        old.read_index(responses[-1])
+        old_leader.read_index(responses[-1])
         cluster.time.advance(ELECTION_MIN_S / 10)
-        new = cluster.leader
-        if new is not None and new is not old and len(cluster.machine(new.config.name).payloads) == 1:
-            cluster.propose(new, "new")
-    assert cluster.leader is not old
+        new_leader = cluster.leader
+        if (
+            new_leader is not None
+            and new_leader is not old_leader
+            and len(cluster.machine(new_leader.config.name).payloads) == 1
+        ):
+            cluster.propose(new_leader, "new")
+    assert cluster.leader is not old_leader
     assert [response.is_ok for response in responses] == [False] * len(responses)
     assert all(response.error and response.error.code == "no_leader" for response in responses[:-50])
     assert cluster.machine("a").payloads == [b"old"]
@@ -168,12 +172,12 @@ def test_fault_09_ours_sees_every_acknowledged_write_at_every_node(reader: str) 
 
 # --- 10: pickle from the network --------------------------------------------------------------------------------------
 
-ran: list[str] = []
+executed: list[str] = []
 
 
-def run_by_pickle(what: str) -> str:
-    ran.append(what)
-    return what
+def run_by_pickle(marker: str) -> str:
+    executed.append(marker)
+    return marker
 
 
 class Evil:
@@ -194,10 +198,10 @@ class FakePoller:
 
 @pytest.fixture(autouse=True)
 def nothing_ran() -> None:
-    ran.clear()
+    executed.clear()
 
 
-def test_fault_10_stock_runs_code_that_a_stranger_sends() -> None:
+def test_fault_10_stock_executes_code_from_unauthenticated_peer() -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         ours.setblocking(False)
@@ -206,7 +210,7 @@ def test_fault_10_stock_runs_code_that_a_stranger_sends() -> None:
         body = zlib.compress(pickle.dumps(Evil()))
         theirs.sendall(struct.pack("i", len(body)) + body)
         poller.callback(ours.fileno(), POLL_EVENT_TYPE.READ)
-        assert ran == ["code of a stranger"]
+        assert executed == ["code of a stranger"]
         # It also buffers a message of any announced size, here 2 GiB.
         theirs.sendall(struct.pack("i", 2**31 - 1))
         for _ in range(20):
@@ -224,10 +228,10 @@ def test_fault_10_stock_runs_code_in_a_log_entry() -> None:
         stock.append("a", 1, (1, 0), (entry, 2, 1))
     except Exception:
         logging.getLogger(__name__).debug("the engine raised after unpickling the entry", exc_info=True)
-    assert ran == ["code of a stranger"]
+    assert executed == ["code of a stranger"]
 
 
-class Stranger(asyncio.Protocol):
+class Attacker(asyncio.Protocol):
     def __init__(self) -> None:
         self.is_lost = False
         self.transport: asyncio.Transport
@@ -249,28 +253,28 @@ class Stranger(asyncio.Protocol):
         bytes(range(256)),
     ],
 )
-def test_fault_10_ours_closes_the_connection_of_a_stranger(sent: bytes) -> None:
+def test_fault_10_ours_disconnects_unauthenticated_peer(sent: bytes) -> None:
     cluster = Cluster()
     (node,) = cluster.start("b")
-    stranger = Stranger()
-    cluster.network.host("x").connect("b:1", lambda: stranger, lambda error: None, 1.0)
+    attacker = Attacker()
+    cluster.network.host("x").connect("b:1", lambda: attacker, lambda error: None, 1.0)
     cluster.time.advance(0.01)
-    stranger.transport.write(sent)
+    attacker.transport.write(sent)
     cluster.time.advance(0.01)
-    assert stranger.is_lost
-    assert ran == []
+    assert attacker.is_lost
+    assert executed == []
     assert sum(node._transport.refused.values()) == 1
     assert node.failure is None
 
 
-def test_fault_10_ours_unpickles_no_message() -> None:
+def test_fault_10_ours_never_unpickles_messages() -> None:
     with pytest.raises(MalformedMessage):
         messages.decode(pickle.dumps(Evil()))
-    assert ran == []
+    assert executed == []
 
 
 @pytest.mark.parametrize("kind", [0, 2, 3])
-def test_fault_10_ours_unpickles_no_entry(kind: int) -> None:
+def test_fault_10_ours_never_unpickles_entries(kind: int) -> None:
     """A malicious member sends and commits entries of pysyncobj's internal kinds."""
     cluster = Cluster()
     (node,) = cluster.start("b")
@@ -280,6 +284,6 @@ def test_fault_10_ours_unpickles_no_entry(kind: int) -> None:
     cluster.time.advance(0.1)
     leader.say("b", append(1, (1, 0), (1, data("x")), (1, entry), commit=3))
     cluster.time.advance(0.1)
-    assert ran == []
+    assert executed == []
     assert leader.heard(AppendReply) == []
     assert node.failure is None

@@ -26,16 +26,16 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> HandClock:
 # --- 12: a rejoining node deposes a healthy leader --------------------------------------------------------------------
 
 
-def test_fault_12_stock_leader_is_deposed_by_a_node_that_returns(clock: HandClock) -> None:
-    returning, leader = Stock("c", "ab"), Stock("a", "bc")
+def test_fault_12_stock_leader_is_deposed_by_rejoining_node(clock: HandClock) -> None:
+    rejoining, leader = Stock("c", "ab"), Stock("a", "bc")
     leader.lead(1)
     leader.fill(20, 1)
-    returning.connect()  # it is unaware that its messages are being dropped
+    rejoining.connect()  # it is unaware that its messages are being dropped
     for _ in range(10):
         clock.now_s += 10.0
-        returning.tick()
-    assert returning.raftCurrentTerm == 10
-    request = returning.said("request_vote")[-1]
+        rejoining.tick()
+    assert rejoining.raftCurrentTerm == 10
+    request = rejoining.said("request_vote")[-1]
     leader.receive("c", **request)
     assert not leader._isLeader()
     assert leader.raftCurrentTerm == 10
@@ -47,19 +47,19 @@ def test_fault_12_ours_keeps_its_leader_and_its_term() -> None:
     cluster.start("a", "b", "c")
     leader = cluster.elect()
     term = leader.term
-    away = cluster.followers()[0]
-    cluster.isolate(away.config.name)
+    isolated = cluster.followers()[0]
+    cluster.isolate(isolated.config.name)
     cluster.time.advance(30.0)
-    assert away.term == term
+    assert isolated.term == term
     cluster.propose(leader, "meanwhile")
     cluster.network.heal()
     cluster.time.advance(10.0)
     assert cluster.leader is leader
     assert [node.term for node in cluster.nodes.values()] == [term] * 3
-    assert cluster.machine(away.config.name).payloads == [b"meanwhile"]
+    assert cluster.machine(isolated.config.name).payloads == [b"meanwhile"]
 
 
-def test_fault_12_ours_returning_node_only_asks_for_pre_votes() -> None:
+def test_fault_12_ours_isolated_node_only_requests_pre_votes() -> None:
     """A node never increments its term without a majority of pre-votes."""
     lone = Lone("c")
     for _ in range(10):
@@ -73,7 +73,7 @@ def test_fault_12_ours_returning_node_only_asks_for_pre_votes() -> None:
 # --- 13: votes are a bare counter -------------------------------------------------------------------------------------
 
 
-def test_fault_13_stock_is_elected_by_one_vote_that_comes_twice() -> None:
+def test_fault_13_stock_counts_duplicate_vote_twice() -> None:
     stock = Stock("a", "bcde")
     stock.campaign()
     stock.receive("b", type="response_vote", term=1)
@@ -94,7 +94,7 @@ def test_fault_13_ours_counts_each_voter_once() -> None:
 # --- 19: leadership transfer ------------------------------------------------------------------------------------------
 
 
-def test_fault_19_stock_refuses_a_transfer_while_an_entry_is_in_flight() -> None:
+def test_fault_19_stock_rejects_transfer_while_entry_is_in_flight() -> None:
     stock = Stock("a", "bc")
     stock.lead(1)
     for peer in "bc":
@@ -113,24 +113,24 @@ def test_fault_19_ours_transfers_leadership_under_load() -> None:
     leader = cluster.lead("a")
     responses: list[Answer] = []
 
-    def load() -> None:
+    def generate_load() -> None:
         """Send two requests every half millisecond, so that something is always in flight."""
         if len(responses) < 200:
             node = cluster.leader
             if node is not None:
                 responses.extend(cluster.propose(node, len(responses)) for _ in range(2))
-            cluster.time.call_later(0.0005, load)
+            cluster.time.call_later(0.0005, generate_load)
 
-    load()
+    generate_load()
     cluster.until(lambda: len(responses) >= 50)
     assert any(not response.is_done for response in responses)
     term = leader.term
-    handed = Answer()
-    leader.transfer("b", handed)
-    took_s = cluster.until(lambda: cluster.nodes["b"].is_leader)
-    assert took_s < 0.1
+    transfer = Answer()
+    leader.transfer("b", transfer)
+    elapsed_s = cluster.until(lambda: cluster.nodes["b"].is_leader)
+    assert elapsed_s < 0.1
     cluster.until(lambda: len(responses) >= 200 and all(response.is_done for response in responses))
-    assert handed.is_ok
+    assert transfer.is_ok
     assert cluster.nodes["b"].term == term + 1
     # Requests during the transfer were rejected. No outcome is unknown, and every acknowledged write is stored.
     assert {response.error.code for response in responses if response.error} <= {"not_leader"}
@@ -139,25 +139,25 @@ def test_fault_19_ours_transfers_leadership_under_load() -> None:
     assert len(stored) > 100
 
 
-def test_fault_19_ours_goes_on_leading_if_the_target_does_not_take_over() -> None:
+def test_fault_19_ours_remains_leader_if_transfer_fails() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
     cluster.network.cut("a", "b")
     cluster.propose(leader, "b does not hold this")
-    handed = Answer()
-    leader.transfer("b", handed)
-    refused = cluster.propose(leader, "refused during the leadership transfer")
-    assert refused.error is not None
-    assert refused.error.code == "not_leader"
-    cluster.wait(handed)
-    assert handed.error is not None
-    assert handed.error.code == "transfer_failed"
+    transfer = Answer()
+    leader.transfer("b", transfer)
+    rejected = cluster.propose(leader, "refused during the leadership transfer")
+    assert rejected.error is not None
+    assert rejected.error.code == "not_leader"
+    cluster.wait(transfer)
+    assert transfer.error is not None
+    assert transfer.error.code == "transfer_failed"
     assert leader.accepting
     assert cluster.leader is leader
 
 
-def test_fault_19_stock_raises_its_term_in_the_tick_after_a_step_down(clock: HandClock) -> None:
+def test_fault_19_stock_increments_term_right_after_stepping_down(clock: HandClock) -> None:
     stock = Stock("a", "bc", leaderFallbackTimeout=1.0)
     stock.lead(1)
     clock.now_s += 10.0
@@ -167,7 +167,7 @@ def test_fault_19_stock_raises_its_term_in_the_tick_after_a_step_down(clock: Han
     assert stock.raftCurrentTerm == 2
 
 
-def test_fault_19_ours_waits_for_a_full_timeout_and_asks_for_pre_votes_first() -> None:
+def test_fault_19_ours_keeps_term_after_stepping_down() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")

@@ -39,14 +39,14 @@ pytestmark = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
 def test_fault_01_stock_acknowledges_and_votes_without_a_sync(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     syncs: list[str] = []
 
-    class Counting(mmap.mmap):
+    class RecordingMmap(mmap.mmap):
         def flush(self, *args: Any) -> None:
             syncs.append("msync")
             super().flush(*args)
 
     for name in ("fsync", "fdatasync", "sync"):
         monkeypatch.setattr(os, name, lambda *_args, name=name: syncs.append(name))
-    monkeypatch.setattr(pysyncobj.journal, "mmap", SimpleNamespace(mmap=Counting))
+    monkeypatch.setattr(pysyncobj.journal, "mmap", SimpleNamespace(mmap=RecordingMmap))
 
     stock = Stock("b", "ac", journalFile=str(tmp_path / "journal"), fullDumpFile=str(tmp_path / "dump"), useFork=False)
     stock.append("a", 1, (1, 0), *[(STOCK_NOOP, index, 1) for index in range(2, 11)], commit_index=10)
@@ -62,7 +62,7 @@ def test_fault_01_stock_acknowledges_and_votes_without_a_sync(monkeypatch: pytes
     assert syncs == ["msync"]  # it syncs only on a clean shutdown
 
 
-def test_fault_01_ours_promises_nothing_that_a_power_loss_could_undo() -> None:
+def test_fault_01_ours_acks_and_votes_survive_power_loss() -> None:
     cluster = Cluster()
     cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
@@ -77,7 +77,7 @@ def test_fault_01_ours_promises_nothing_that_a_power_loss_could_undo() -> None:
     assert (wal.term, wal.voted_for) == (2, "a")
 
 
-def test_fault_01_ours_is_silent_when_the_disk_fails() -> None:
+def test_fault_01_ours_sends_no_replies_after_disk_failure() -> None:
     cluster = Cluster()
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
@@ -113,7 +113,7 @@ def test_fault_02_ours_keeps_acknowledged_entries() -> None:
     assert Wal.open(lone.files, "/wal", node_id="").last_index == 10
 
 
-def test_fault_02_stock_leader_sends_entries_in_flight_again() -> None:
+def test_fault_02_stock_leader_resends_in_flight_entries() -> None:
     stock = Stock("a", "bc")
     stock.lead(1)
     stock.fill(12, 1)
@@ -121,11 +121,11 @@ def test_fault_02_stock_leader_sends_entries_in_flight_again() -> None:
     stock.acknowledge("b", 6)
     stock.wire.sent.clear()
     stock.peek("sendAppendEntries")()
-    (again,) = [message for peer, message in stock.wire.sent if peer == "b"]
-    assert [index for _, index, _ in again["entries"]] == list(range(6, 13))
+    (resent,) = [message for peer, message in stock.wire.sent if peer == "b"]
+    assert [index for _, index, _ in resent["entries"]] == list(range(6, 13))
 
 
-def test_fault_02_ours_sends_entries_in_flight_only_once() -> None:
+def test_fault_02_ours_does_not_resend_in_flight_entries() -> None:
     lone = Lone("a")
     lone.lead()
     lone.propose(*[data(index) for index in range(3, 13)])
@@ -142,7 +142,7 @@ def test_fault_02_ours_sends_entries_in_flight_only_once() -> None:
 # --- 3: acknowledgements without a term -------------------------------------------------------------------------------
 
 
-def test_fault_03_stock_counts_an_acknowledgement_from_an_earlier_leadership() -> None:
+def test_fault_03_stock_counts_ack_from_earlier_term() -> None:
     stock = Stock("a", "bc")
     stock.lead(5)
     stock.fill(10, 5)
@@ -151,7 +151,7 @@ def test_fault_03_stock_counts_an_acknowledgement_from_an_earlier_leadership() -
     assert stock.raftCommitIndex == 10
 
 
-def test_fault_03_ours_ignores_an_acknowledgement_from_an_earlier_leadership() -> None:
+def test_fault_03_ours_ignores_ack_from_earlier_term() -> None:
     lone = Lone("a", entries=[(NOOP, 1, 0), *[(data(index), index, 3) for index in range(2, 10)]])
     lone.lead()
     assert lone.engine.term == 4
@@ -163,20 +163,20 @@ def test_fault_03_ours_ignores_an_acknowledgement_from_an_earlier_leadership() -
     assert lone.engine.commit_index == 10
 
 
-def test_fault_03_stock_does_not_answer_a_deposed_leader() -> None:
+def test_fault_03_stock_does_not_reply_to_deposed_leader() -> None:
     stock = Stock("b", "ac")
     stock.poke("raftCurrentTerm", 9)
     stock.append("a", 5, (1, 0))
     assert stock.wire.sent == []
 
 
-def test_fault_03_ours_answers_a_deposed_leader_and_it_steps_down() -> None:
+def test_fault_03_ours_makes_deposed_leader_step_down() -> None:
     follower, leader = Lone("b"), Lone("a")
     leader.lead()
     follower.engine.adopt_term(9)
-    (told,) = follower.receive("a", append(1, (1, 0)))
-    assert told == TermNotice(9)
-    leader.receive("b", told)
+    (notice,) = follower.receive("a", append(1, (1, 0)))
+    assert notice == TermNotice(9)
+    leader.receive("b", notice)
     assert not leader.engine.is_leader
     assert leader.engine.term == 9
 
@@ -192,7 +192,7 @@ def test_fault_04_stock_commits_unverified_entries(serialized: Any) -> None:
     assert stock.raftCommitIndex == 5
 
 
-def test_fault_04_ours_commits_only_entries_that_the_message_proved() -> None:
+def test_fault_04_ours_commits_only_verified_entries() -> None:
     lone = Lone("b", entries=[(NOOP, 1, 0), *[(data(index), index, 1) for index in range(2, 6)]])
     # Send what a peer sees during a snapshot transfer, then a heartbeat that verifies only entry 1.
     lone.receive("a", ReadProbe(3, 0))
@@ -222,7 +222,7 @@ def test_fault_05_stock_applies_uncommitted_entries(tmp_path: Path) -> None:
     stock.destroy()
 
 
-def test_fault_05_ours_commits_only_as_far_as_the_leader_says() -> None:
+def test_fault_05_ours_never_commits_beyond_leader_commit_index() -> None:
     cluster = Cluster()
     cluster.prepare_log("b", [(NOOP, 1, 0), *[(data(index), index, 1) for index in range(2, 7)]])
     (node,) = cluster.start("b")
@@ -233,7 +233,7 @@ def test_fault_05_ours_commits_only_as_far_as_the_leader_says() -> None:
     assert (node.committed, node.machine.applied_index) == (6, 6)
 
 
-def test_fault_05_ours_starts_where_the_state_ends_even_if_the_log_lost_more() -> None:
+def test_fault_05_ours_resumes_from_state_that_is_ahead_of_log() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     cluster.commit(*range(10))
@@ -255,7 +255,7 @@ def test_fault_05_ours_starts_where_the_state_ends_even_if_the_log_lost_more() -
 # --- 6: compaction rewrites in place ----------------------------------------------------------------------------------
 
 
-def test_fault_06_stock_loses_the_whole_journal_when_killed_in_a_compaction(
+def test_fault_06_stock_loses_journal_if_killed_during_compaction(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     path = str(tmp_path / "journal")
@@ -266,19 +266,19 @@ def test_fault_06_stock_loses_the_whole_journal_when_killed_in_a_compaction(
     class Killed(Exception):
         pass
 
-    def killed(*_args: object) -> None:
+    def kill(*_args: object) -> None:
         raise Killed
 
-    monkeypatch.setattr(journal, "add", killed)
+    monkeypatch.setattr(journal, "add", kill)
     with pytest.raises(Killed):
         journal.deleteEntriesTo(10)
-    again = FileJournal(path)
-    assert len(again) == 0
-    again._destroy()
+    reopened = FileJournal(path)
+    assert len(reopened) == 0
+    reopened._destroy()
     journal._destroy()
 
 
-def test_fault_06_ours_loses_nothing_wherever_it_is_stopped() -> None:
+def test_fault_06_ours_survives_crash_at_any_point_of_compaction() -> None:
     stopped = 0
     for operations in range(100):
         files = FaultyFiles(random.Random(operations))
@@ -295,10 +295,10 @@ def test_fault_06_ours_loses_nothing_wherever_it_is_stopped() -> None:
         except Stopped:
             stopped += 1
         files.crash(keep_random(files.chance))
-        again = Wal.open(files, "/wal", node_id="1", segment_bytes=2000)
-        assert again.first_index <= 60
-        assert again.last_index >= 100
-        assert again.entries[60 - again.first_index] == (data("x" * 100), 60, 1)
+        reopened = Wal.open(files, "/wal", node_id="1", segment_bytes=2000)
+        assert reopened.first_index <= 60
+        assert reopened.last_index >= 100
+        assert reopened.entries[60 - reopened.first_index] == (data("x" * 100), 60, 1)
         if files.operation_count == 0 or stopped < operations:
             break
     assert stopped > 3
@@ -307,7 +307,7 @@ def test_fault_06_ours_loses_nothing_wherever_it_is_stopped() -> None:
 # --- 16: a sole voter replies before syncing --------------------------------------------------------------------------
 
 
-def test_fault_16_stock_sole_voter_answers_before_anything_is_written(tmp_path: Path) -> None:
+def test_fault_16_stock_sole_voter_replies_without_syncing(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     stock = Stock("a", "", journalFile=str(path))
     stock.campaign()
@@ -323,7 +323,7 @@ def test_fault_16_stock_sole_voter_answers_before_anything_is_written(tmp_path: 
     stock.destroy()
 
 
-def test_fault_16_ours_answers_when_the_entry_is_durable() -> None:
+def test_fault_16_ours_replies_once_entry_is_durable() -> None:
     cluster = Cluster("a", listens=False)
     (node,) = cluster.start("a")
     cluster.elect()
@@ -336,23 +336,23 @@ def test_fault_16_ours_answers_when_the_entry_is_durable() -> None:
     assert cluster.machine("a").payloads == [b"0", b"1", b"2", b"3", b"4"]
 
 
-def slow_disk(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def slow_down_disk(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make every sync take twice `VERY_SLOW_S`, whether it runs on the event loop or in a thread."""
-    real = FaultyFile.sync
+    real_sync = FaultyFile.sync
 
-    def slow(file: FaultyFile) -> None:
+    def slow_sync(file: FaultyFile) -> None:
         cluster.time.now_s += 2 * VERY_SLOW_S
-        real(file)
+        real_sync(file)
 
     cluster.time.thread_s = 2 * VERY_SLOW_S
-    monkeypatch.setattr(FaultyFile, "sync", slow)
+    monkeypatch.setattr(FaultyFile, "sync", slow_sync)
 
 
 def test_fault_16_ours_waits_for_a_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster("a", listens=False)
     (node,) = cluster.start("a")
     cluster.elect()
-    slow_disk(cluster, monkeypatch)
+    slow_down_disk(cluster, monkeypatch)
     for _ in range(2):  # the first slow sync could have been waiting for a CPU
         cluster.propose(node, "makes it slow")
         cluster.time.advance(1.0)
@@ -367,11 +367,11 @@ def test_fault_16_ours_waits_for_a_slow_disk(monkeypatch: pytest.MonkeyPatch) ->
     assert wal.durable_index == wal.last_index
 
 
-def test_fault_16_ours_takes_proposals_while_a_slow_disk_is_at_work(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fault_16_ours_accepts_proposals_during_slow_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster("a", listens=False)
     (node,) = cluster.start("a")
     cluster.elect()
-    slow_disk(cluster, monkeypatch)
+    slow_down_disk(cluster, monkeypatch)
     for _ in range(2):  # the first slow sync could have been waiting for a CPU
         cluster.propose(node, "makes it slow")
         cluster.time.advance(1.0)
@@ -382,7 +382,7 @@ def test_fault_16_ours_takes_proposals_while_a_slow_disk_is_at_work(monkeypatch:
     assert [response.error for response in responses] == [None] * 4
 
 
-def test_fault_16_ours_promises_nothing_once_the_disk_has_failed() -> None:
+def test_fault_16_ours_acknowledges_nothing_after_disk_failure() -> None:
     cluster = Cluster("a", listens=False)
     (node,) = cluster.start("a")
     cluster.elect()
@@ -391,6 +391,6 @@ def test_fault_16_ours_promises_nothing_once_the_disk_has_failed() -> None:
     cluster.wait(response)
     assert response.error is not None
     assert response.error.code == "outcome_unknown"
-    refused = cluster.propose(node, "y")
-    assert isinstance(refused.error, Unavailable)
-    assert refused.error.code == "storage_failed"
+    rejected = cluster.propose(node, "y")
+    assert isinstance(rejected.error, Unavailable)
+    assert rejected.error.code == "storage_failed"

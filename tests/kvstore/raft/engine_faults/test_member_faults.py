@@ -16,14 +16,14 @@ from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
 from tests.support.fakes.stock_engine import Stock, membership_change
 
 
-def newcomer(name: str) -> Member:
+def new_learner(name: str) -> Member:
     return Member(name, f"{name}:1", "", f"id-{name}", False)
 
 
 # --- 7: concurrent changes --------------------------------------------------------------------------------------------
 
 
-def test_fault_07_stock_accepts_three_changes_at_once() -> None:
+def test_fault_07_stock_accepts_concurrent_membership_changes() -> None:
     stock = Stock("a", "bc")
     stock.lead(2)
     stock.poke("raftLastApplied", stock.peek("noopIDx"))
@@ -39,7 +39,7 @@ def test_fault_07_ours_accepts_one_change_at_a_time() -> None:
     cluster.time.advance(1.0)  # wait for the node ids to be recorded
     responses = [Answer(), Answer(), Answer()]
     for name, response in zip("def", responses, strict=True):
-        leader.add_learner(newcomer(name), response)
+        leader.add_learner(new_learner(name), response)
     assert [response.error and response.error.code for response in responses] == [
         None,
         "membership_busy",
@@ -47,10 +47,10 @@ def test_fault_07_ours_accepts_one_change_at_a_time() -> None:
     ]
     cluster.wait(responses[0])
     assert responses[0].is_ok
-    again = Answer()
-    leader.add_learner(newcomer("e"), again)
-    cluster.wait(again)
-    assert again.is_ok
+    retry = Answer()
+    leader.add_learner(new_learner("e"), retry)
+    cluster.wait(retry)
+    assert retry.is_ok
     assert [member.name for member in leader.members] == ["a", "b", "c", "d", "e"]
 
 
@@ -66,17 +66,17 @@ def test_fault_07_ours_leader_transfers_leadership_and_leaves() -> None:
     cluster.start("a", "b", "c")
     leaving = cluster.lead("a")
     cluster.time.advance(1.0)
-    refused, handed, removed = Answer(), Answer(), Answer()
-    leaving.remove("a", refused)
-    assert refused.error is not None
-    assert refused.error.code == "cannot_remove_leader"
-    leaving.transfer("", handed)
-    cluster.wait(handed)
+    rejected, transfer, removal = Answer(), Answer(), Answer()
+    leaving.remove("a", rejected)
+    assert rejected.error is not None
+    assert rejected.error.code == "cannot_remove_leader"
+    leaving.transfer("", transfer)
+    cluster.wait(transfer)
     leader = cluster.elect()
     cluster.time.advance(1.0)
-    leader.remove("a", removed)
-    cluster.wait(removed)
-    assert removed.is_ok
+    leader.remove("a", removal)
+    cluster.wait(removal)
+    assert removal.is_ok
     assert [member.name for member in leader.members] == ["b", "c"]
     # The node learns of its removal when it next campaigns.
     cluster.until(lambda: leaving.failure is not None)
@@ -89,7 +89,7 @@ def test_fault_07_ours_leader_transfers_leadership_and_leaves() -> None:
 # --- 17: members after a restart --------------------------------------------------------------------------------------
 
 
-def test_fault_17_stock_forgets_the_members_in_its_log_and_is_elected_by_two_of_five() -> None:
+def test_fault_17_stock_ignores_logged_members_and_wins_with_minority() -> None:
     stock = Stock("b", "ac")  # the initial members; the log entries below add d and e
     for index, entry in enumerate([membership_change("add", "d"), membership_change("add", "e"), STOCK_NOOP], 2):
         stock.log.add(entry, index, 1)
@@ -100,7 +100,7 @@ def test_fault_17_stock_forgets_the_members_in_its_log_and_is_elected_by_two_of_
     assert {node.id for node in stock.otherNodes} == set("ac")
 
 
-def test_fault_17_ours_needs_the_votes_of_three_of_five() -> None:
+def test_fault_17_ours_needs_majority_of_logged_members() -> None:
     cluster = Cluster()
     entries = [
         (NOOP, 1, 0),
@@ -150,13 +150,13 @@ def test_fault_17_ours_uses_the_newest_configuration_in_the_log() -> None:
     assert [member.name for member in node.members] == list("abcd")
 
 
-def test_fault_17_ours_finds_the_members_in_the_state_when_the_log_holds_none() -> None:
+def test_fault_17_ours_reads_members_from_state_if_log_has_none() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.elect()
     cluster.time.advance(1.0)
     added = Answer()
-    leader.add_learner(newcomer("d"), added)
+    leader.add_learner(new_learner("d"), added)
     cluster.wait(added)
     cluster.commit("x")
     machine = cluster.machine("b")
@@ -172,18 +172,18 @@ def test_fault_17_ours_finds_the_members_in_the_state_when_the_log_holds_none() 
 # --- 18: non-members and names ----------------------------------------------------------------------------------------
 
 
-def test_fault_18_stock_raises_at_an_acknowledgement_from_a_member_that_left() -> None:
+def test_fault_18_stock_raises_on_ack_from_removed_member() -> None:
     stock = Stock("a", "bc")
     stock.lead(1)
-    left = stock.node("b")
-    stock.peek("doChangeCluster")(["rem", "b", left])
+    removed = stock.node("b")
+    stock.peek("doChangeCluster")(["rem", "b", removed])
     message = {"type": "next_node_idx", "next_node_idx": 3, "reset": False, "success": True}
     for _ in range(2):
         with pytest.raises(KeyError):
-            stock.peek("onMessageReceived")(left, message)
+            stock.peek("onMessageReceived")(removed, message)
 
 
-def test_fault_18_stock_raises_at_every_tick_once_a_learner_has_become_a_voter() -> None:
+def test_fault_18_stock_raises_on_every_tick_after_promotion() -> None:
     stock = Stock("a", "bc")
     stock.lead(1)
     joining = Node("d")
@@ -197,7 +197,7 @@ def test_fault_18_stock_raises_at_every_tick_once_a_learner_has_become_a_voter()
             stock.tick()
 
 
-def test_fault_18_ours_ignores_acknowledgements_of_strangers() -> None:
+def test_fault_18_ours_ignores_acks_from_non_members() -> None:
     lone = Lone("a")
     lone.lead()
     lone.propose(data("x"))

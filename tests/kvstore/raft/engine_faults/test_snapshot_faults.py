@@ -18,7 +18,7 @@ from kvstore.protocol.errors import OutcomeUnknown
 from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.wire.messages import AppendReply
 from kvstore.raft.wire.outbox import PEER_ITERATION_BYTES_MAX
-from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, image_of
+from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, encode_image
 from tests.kvstore.raft.fixtures import NOOP, Answer, Lone, acked, append, configuration, data
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
 from tests.support.fakes.stock_engine import Stock
@@ -28,7 +28,7 @@ MEMBERS = [Node(name) for name in "abc"]
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
 
 
-def dumping(path: Path, index: int, **conf: Any) -> dict[str, Any]:
+def dump_settings(path: Path, index: int, **conf: Any) -> dict[str, Any]:
     """Return settings for a stock engine whose dumps all end at this index."""
 
     def load(_path: str) -> Any:
@@ -47,30 +47,30 @@ def dumping(path: Path, index: int, **conf: Any) -> dict[str, Any]:
 
 def install(stock: Stock, term: int, commit_index: int) -> None:
     """Deliver the leader's snapshot in two chunks."""
-    for piece in ((b"x", True, False), (b"", False, True)):
-        stock.receive("a", type="append_entries", term=term, commit_index=commit_index, serialized=piece)
+    for chunk in ((b"x", True, False), (b"", False, True)):
+        stock.receive("a", type="append_entries", term=term, commit_index=commit_index, serialized=chunk)
 
 
 # --- 14: loading a dump -----------------------------------------------------------------------------------------------
 
 
-def test_fault_14_stock_clears_a_longer_log_when_it_starts(tmp_path: Path) -> None:
+def test_fault_14_stock_discards_entries_after_dump_on_startup(tmp_path: Path) -> None:
     journal = FileJournal(str(tmp_path / "journal"))
     for index in range(90, 121):
         journal.add(STOCK_NOOP, index, 1)
     journal._destroy()
     (tmp_path / "dump").write_bytes(b"x")
-    stock = Stock("b", "ac", journalFile=str(tmp_path / "journal"), **dumping(tmp_path, 100))
+    stock = Stock("b", "ac", journalFile=str(tmp_path / "journal"), **dump_settings(tmp_path, 100))
     assert stock.end == 120
     stock.tick()
     assert (stock.log[0][1], stock.end) == (99, 100)
     stock.destroy()
 
 
-def test_fault_14_ours_keeps_acknowledged_entries_when_it_starts() -> None:
+def test_fault_14_ours_keeps_acknowledged_entries_on_startup() -> None:
     cluster = Cluster()
     cluster.prepare_log("b", [(data(index), index, 1) for index in range(90, 121)])
-    cluster.prepare_state("b", image_of(100, 1, configuration("abc")))
+    cluster.prepare_state("b", encode_image(100, 1, configuration("abc")))
     (node,) = cluster.start("b")
     wal = cluster.wal("b")
     assert (wal.first_index, wal.last_index, node.committed) == (90, 120, 100)
@@ -80,11 +80,11 @@ def test_fault_14_ours_keeps_acknowledged_entries_when_it_starts() -> None:
     assert cluster.machine("b").payloads == [str(index).encode() for index in range(101, 111)]
 
 
-def test_fault_14_stock_swallows_a_damaged_dump_and_acknowledges_its_whole_log(tmp_path: Path) -> None:
-    def damaged(_path: str) -> Any:
+def test_fault_14_stock_acknowledges_whole_log_after_damaged_dump(tmp_path: Path) -> None:
+    def fail_to_load(_path: str) -> Any:
         raise OSError("bad checksum")
 
-    stock = Stock("b", "ac", **dumping(tmp_path, 100, deserializer=damaged))
+    stock = Stock("b", "ac", **dump_settings(tmp_path, 100, deserializer=fail_to_load))
     stock.fill(50, 1)  # unverified entries
     install(stock, 3, 100)
     assert stock.said("next_node_idx")[-1]["next_node_idx"] == 51
@@ -105,11 +105,11 @@ def test_fault_14_ours_acknowledges_nothing_when_an_install_fails() -> None:
     cluster.prepare_log("b", [(NOOP, 1, 0), *[(data(index), index, 1) for index in range(2, 51)]])
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
-    ended: list[Any] = []
+    outcomes: list[Any] = []
     # The received state is missing, so the machine cannot restore from it.
-    node.snapshot_received("a", Checkpoint(100, 3, b""), "/data/state/state-7", ended.append)
+    node.snapshot_received("a", Checkpoint(100, 3, b""), "/data/state/state-7", outcomes.append)
     cluster.time.advance(0.2)
-    assert [error.code for error in ended] == ["storage_failed"]
+    assert [error.code for error in outcomes] == ["storage_failed"]
     assert node.failure is not None
     assert leader.heard(AppendReply) == []
     assert cluster.wal("b").last_index == 50
@@ -118,15 +118,15 @@ def test_fault_14_ours_acknowledges_nothing_when_an_install_fails() -> None:
 # --- 15: installing a snapshot ----------------------------------------------------------------------------------------
 
 
-def test_fault_15_stock_clears_acknowledged_entries_behind_the_snapshot(tmp_path: Path) -> None:
-    stock = Stock("b", "ac", **dumping(tmp_path, 150))
+def test_fault_15_stock_discards_acknowledged_entries_after_snapshot(tmp_path: Path) -> None:
+    stock = Stock("b", "ac", **dump_settings(tmp_path, 150))
     stock.append("a", 1, (1, 0), *[(STOCK_NOOP, index, 1) for index in range(2, 201)])
     assert stock.said("next_node_idx")[-1]["next_node_idx"] == 201
     install(stock, 1, 100)
     assert (stock.log[0][1], stock.end) == (149, 150)
 
 
-def test_fault_15_ours_installs_no_snapshot_that_its_log_covers() -> None:
+def test_fault_15_ours_skips_snapshot_covered_by_log() -> None:
     cluster = Cluster()
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
@@ -135,14 +135,14 @@ def test_fault_15_ours_installs_no_snapshot_that_its_log_covers() -> None:
     offered = Checkpoint(150, 1, configuration("abc").encode())
     assert node.is_snapshot_redundant(offered)
     # The log may also catch up while the snapshot is in transit.
-    ended: list[Any] = []
-    node.snapshot_received("a", offered, "/data/state/state-7", ended.append)
-    assert ended == [None]
+    outcomes: list[Any] = []
+    node.snapshot_received("a", offered, "/data/state/state-7", outcomes.append)
+    assert outcomes == [None]
     assert cluster.wal("b").last_index == 200
     assert node.machine.applied_index == 1
 
 
-def test_fault_15_ours_installs_no_snapshot_older_than_its_commits() -> None:
+def test_fault_15_ours_skips_snapshot_below_commit_index() -> None:
     cluster = Cluster()
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
@@ -174,7 +174,7 @@ def test_fault_15_ours_replaces_a_conflicting_log() -> None:
 
 
 def test_fault_20_stock_forgets_callbacks_below_an_installed_snapshot(tmp_path: Path) -> None:
-    stock = Stock("b", "ac", **dumping(tmp_path, 100))
+    stock = Stock("b", "ac", **dump_settings(tmp_path, 100))
     stock.tick()
     stock.lead(1)
     responses: list[Any] = []
@@ -188,7 +188,7 @@ def test_fault_20_stock_forgets_callbacks_below_an_installed_snapshot(tmp_path: 
     assert responses == []
 
 
-def test_fault_20_ours_ends_every_proposal_when_leadership_is_lost() -> None:
+def test_fault_20_ours_fails_pending_proposals_on_losing_leadership() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
@@ -228,26 +228,26 @@ def test_fault_20_ours_forwards_no_requests() -> None:
     assert data("x") not in [payload for payload, _, _ in lone.wal.entries]
 
 
-def test_fault_20_stock_backs_up_one_entry_per_round_trip() -> None:
+def test_fault_20_stock_backtracks_one_entry_per_round_trip() -> None:
     follower = Stock("b", "ac")
     follower.fill(1001, 1)
     previous, round_trips = 1001, 0
     while previous > 990:
         follower.append("a", 3, (previous, 2))
-        refusal = follower.said("next_node_idx")[-1]
-        assert not refusal["success"]
-        previous, round_trips = refusal["next_node_idx"] - 1, round_trips + 1
+        rejection = follower.said("next_node_idx")[-1]
+        assert not rejection["success"]
+        previous, round_trips = rejection["next_node_idx"] - 1, round_trips + 1
     assert round_trips == 11
 
 
 def test_fault_20_ours_finds_the_common_entry_in_one_round_trip() -> None:
     follower = Lone("b", entries=[(NOOP, 1, 0), *[(data(index), index, 1) for index in range(2, 1002)]])
-    (refusal,) = follower.receive("a", append(3, (1001, 2)))
-    assert refusal == AppendReply(3, 2, False)
+    (rejection,) = follower.receive("a", append(3, (1001, 2)))
+    assert rejection == AppendReply(3, 2, False)
     assert acked(follower.receive("a", append(3, (1, 0), *[(2, data("x"))] * 1000))) == 1001
 
 
-def test_fault_20_stock_queues_the_whole_log_for_a_peer_that_lags() -> None:
+def test_fault_20_stock_queues_whole_log_for_lagging_peer() -> None:
     size = 64 * 1024
     stock = Stock("a", "bc", appendEntriesBatchSizeBytes=4 * size)
     stock.lead(1)
@@ -260,7 +260,7 @@ def test_fault_20_stock_queues_the_whole_log_for_a_peer_that_lags() -> None:
     assert queued >= 400 * size  # 25 MiB here, but there is no upper bound
 
 
-def test_fault_20_ours_sends_a_lagging_peer_a_bounded_part_per_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fault_20_ours_limits_bytes_per_iteration_to_lagging_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
@@ -271,27 +271,27 @@ def test_fault_20_ours_sends_a_lagging_peer_a_bounded_part_per_turn(monkeypatch:
     sent: list[list[int]] = [[]]
     transport_send, end_iteration = leader._transport.send, leader._outbox.end_iteration
 
-    def counted(peer: str, body: bytes) -> bool:
-        taken = transport_send(peer, body)
-        if peer == "c" and taken:
+    def recording_send(peer: str, body: bytes) -> bool:
+        accepted = transport_send(peer, body)
+        if peer == "c" and accepted:
             sent[-1].append(len(body))
-        return taken
+        return accepted
 
-    def turn_ended() -> None:
+    def recording_end_iteration() -> None:
         end_iteration()
         sent.append([])
 
-    monkeypatch.setattr(leader._transport, "send", counted)
-    monkeypatch.setattr(leader._outbox, "end_iteration", turn_ended)
+    monkeypatch.setattr(leader._transport, "send", recording_send)
+    monkeypatch.setattr(leader._outbox, "end_iteration", recording_end_iteration)
     cluster.start("c")
     cluster.until(lambda: cluster.machine("c").applied_index == leader.machine.applied_index)
     assert sum(map(sum, sent)) > 50 * size
     # The last append of an iteration may exceed the limit.
     assert max(map(sum, sent)) < PEER_ITERATION_BYTES_MAX + 5 * 1024 * 1024
-    assert [message for turn in sent if len(turn) > 4 for message in turn] == []
+    assert [message for iteration in sent if len(iteration) > 4 for message in iteration] == []
 
 
-def test_a_lagging_peer_does_not_wait_for_a_heartbeat_after_each_part(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lagging_peer_catches_up_without_waiting_for_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the quorum depends on this peer, nothing commits, so no new entry triggers the next append."""
     monkeypatch.setattr("kvstore.raft.engine.APPEND_BYTES_MAX", 4096)
     monkeypatch.setattr("kvstore.raft.wire.outbox.PEER_ITERATION_BYTES_MAX", 4096)
@@ -300,43 +300,43 @@ def test_a_lagging_peer_does_not_wait_for_a_heartbeat_after_each_part(monkeypatc
     leader = cluster.lead("a")
     cluster.crash("c")
     cluster.commit(*["x" * 2048] * 100)
-    held = leader.match_index("c")
+    initial_match = leader.match_index("c")
     cluster.start("c")
-    cluster.until(lambda: leader.match_index("c") > held)
+    cluster.until(lambda: leader.match_index("c") > initial_match)
     cluster.crash("b")
     write = cluster.propose(leader, "needs c")
-    cluster.until(lambda: leader.committed > held + 100, within_s=10 * leader.config.heartbeat_ms / 1000)
+    cluster.until(lambda: leader.committed > initial_match + 100, within_s=10 * leader.config.heartbeat_ms / 1000)
     cluster.wait(write)
 
 
-def descriptors() -> int:
+def count_open_fds() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-def test_fault_20_stock_leaks_two_descriptors_an_engine() -> None:
-    before = descriptors()
-    kept = []
+def test_fault_20_stock_leaks_two_descriptors_per_engine() -> None:
+    before = count_open_fds()
+    notifier_attributes = []
     for _ in range(5):
         stock = Stock("a", "bc", appendEntriesUseBatch=False)
         stock.tick()
         stock.destroy()
-        kept += [stock.peek("pipeNotifier").__dict__.values()]
-    pipes = [fd for values in kept for fd in values if isinstance(fd, int)]
-    assert descriptors() >= before + 10
+        notifier_attributes += [stock.peek("pipeNotifier").__dict__.values()]
+    pipes = [fd for values in notifier_attributes for fd in values if isinstance(fd, int)]
+    assert count_open_fds() >= before + 10
     for fd in pipes:
         os.close(fd)
 
 
 def test_fault_20_ours_leaks_no_descriptors() -> None:
-    before = descriptors()
+    before = count_open_fds()
     for _ in range(5):
         lone = Lone("a")
         lone.lead()
         lone.propose(data("x"))
-    assert descriptors() == before
+    assert count_open_fds() == before
 
 
-def test_fault_20_ours_answers_each_proposal_once_across_a_change_of_leaders() -> None:
+def test_fault_20_ours_resolves_proposals_once_across_leader_changes() -> None:
     """`Answer` fails if it is called a second time."""
     cluster = Cluster()
     cluster.start("a", "b", "c")

@@ -22,7 +22,7 @@ from tests.support.fakes.files import FaultyFile, FaultyFiles
 from tests.support.fakes.network import FakeNetwork, VirtualTime
 
 
-class Bench:
+class Harness:
     """A log whose syncs spend `sync_s` on the disk and `cpu_delay_s` waiting for a CPU.
 
     Work submitted to a thread runs only when the test calls `finish_thread`.
@@ -31,7 +31,7 @@ class Bench:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s = 10.0
         self.sync_s = 0.0
-        self.processor_s = self.waited_s = 0.0
+        self.cpu_delay_s = self.waited_s = 0.0
         self.files = FaultyFiles()
         self.threads: list[Callable[[], None]] = []
         self.synced = 0
@@ -44,8 +44,8 @@ class Bench:
         real_sync = FaultyFile.sync
 
         def slow_sync(file: FaultyFile) -> None:
-            self.now_s += self.sync_s + self.processor_s
-            self.waited_s += self.processor_s
+            self.now_s += self.sync_s + self.cpu_delay_s
+            self.waited_s += self.cpu_delay_s
             real_sync(file)
 
         monkeypatch.setattr(FaultyFile, "sync", slow_sync)
@@ -69,7 +69,7 @@ class Bench:
         raise AssertionError("not used")
 
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
-        def both() -> None:
+        def run_and_report() -> None:
             try:
                 result = work()
             except OSError as error:
@@ -77,7 +77,7 @@ class Bench:
             else:
                 done(result, None)
 
-        self.threads.append(both)
+        self.threads.append(run_and_report)
 
     def finish_thread(self) -> None:
         self.threads.pop(0)()
@@ -95,204 +95,204 @@ class Bench:
 
 
 @pytest.fixture
-def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
-    return Bench(monkeypatch)
+def harness(monkeypatch: pytest.MonkeyPatch) -> Harness:
+    return Harness(monkeypatch)
 
 
-def test_a_fast_disk_is_synced_inline(bench: Bench) -> None:
+def test_a_fast_disk_is_synced_inline(harness: Harness) -> None:
     for _ in range(3):
-        bench.append()
-        bench.sync.run()
-        assert bench.wal.durable_index == bench.wal.last_index
-    assert bench.threads == []
+        harness.append()
+        harness.sync.run()
+        assert harness.wal.durable_index == harness.wal.last_index
+    assert harness.threads == []
 
 
-def test_no_sync_runs_on_the_loop_while_the_disk_has_other_work(bench: Bench) -> None:
-    bench.is_disk_busy = True
-    bench.append()
-    bench.sync.run()
-    assert bench.wal.durable_index == 0
-    bench.finish_thread()
-    bench.is_disk_busy = False
-    bench.append()
-    bench.sync.run()
-    assert bench.wal.durable_index == 2
+def test_sync_uses_thread_while_disk_is_busy(harness: Harness) -> None:
+    harness.is_disk_busy = True
+    harness.append()
+    harness.sync.run()
+    assert harness.wal.durable_index == 0
+    harness.finish_thread()
+    harness.is_disk_busy = False
+    harness.append()
+    harness.sync.run()
+    assert harness.wal.durable_index == 2
 
 
-def test_a_new_segment_is_written_in_a_thread(bench: Bench) -> None:
-    bench.append()
-    bench.sync.run()
-    bench.wal.append(bytes(SEGMENT_BYTES), 2, 1)
-    bench.sync.run()
-    assert len(bench.files.list_dir("/wal")) == 1
-    bench.finish_thread()
-    assert len(bench.files.list_dir("/wal")) == 2
+def test_a_new_segment_is_written_in_a_thread(harness: Harness) -> None:
+    harness.append()
+    harness.sync.run()
+    harness.wal.append(bytes(SEGMENT_BYTES), 2, 1)
+    harness.sync.run()
+    assert len(harness.files.list_dir("/wal")) == 1
+    harness.finish_thread()
+    assert len(harness.files.list_dir("/wal")) == 2
 
 
-def test_only_several_slow_syncs_in_a_short_time_lead_to_a_thread(bench: Bench) -> None:
+def test_sync_moves_to_thread_only_if_slow_syncs_are_frequent(harness: Harness) -> None:
     for _ in range(5):
-        bench.sync_s = 2 * SLOW_S
-        bench.append()
-        bench.sync.run()
-        bench.sync_s = 0.0
+        harness.sync_s = 2 * SLOW_S
+        harness.append()
+        harness.sync.run()
+        harness.sync_s = 0.0
         for _ in range(SLOW_WEIGHT):
-            bench.append()
-            bench.sync.run()
-    assert bench.threads == []
-    bench.sync_s = 2 * SLOW_S
+            harness.append()
+            harness.sync.run()
+    assert harness.threads == []
+    harness.sync_s = 2 * SLOW_S
     for _ in range(SLOWNESS_MAX // SLOW_WEIGHT):
-        bench.append()
-        bench.sync.run()
-    assert bench.threads == []
-    bench.append()
-    bench.sync.run()
-    assert bench.sync.running
+        harness.append()
+        harness.sync.run()
+    assert harness.threads == []
+    harness.append()
+    harness.sync.run()
+    assert harness.sync.running
 
 
-def test_nothing_to_sync_costs_nothing(bench: Bench) -> None:
-    bench.append()
-    bench.sync.run()
-    count = bench.files.sync_count
-    bench.sync.run()
-    assert bench.files.sync_count == count
+def test_sync_is_skipped_if_nothing_changed(harness: Harness) -> None:
+    harness.append()
+    harness.sync.run()
+    count = harness.files.sync_count
+    harness.sync.run()
+    assert harness.files.sync_count == count
 
 
-def test_after_a_very_slow_sync_the_next_goes_to_a_thread(bench: Bench) -> None:
-    bench.become_slow()
-    assert bench.threads == []
-    bench.append()
-    bench.sync.run()
-    assert len(bench.threads) == 1
-    assert bench.wal.durable_index == 2
-    bench.finish_thread()
-    assert not bench.sync.running
-    assert bench.wal.durable_index == 3
-    assert bench.synced == 1
+def test_sync_moves_to_thread_after_very_slow_sync(harness: Harness) -> None:
+    harness.become_slow()
+    assert harness.threads == []
+    harness.append()
+    harness.sync.run()
+    assert len(harness.threads) == 1
+    assert harness.wal.durable_index == 2
+    harness.finish_thread()
+    assert not harness.sync.running
+    assert harness.wal.durable_index == 3
+    assert harness.synced == 1
 
 
-def test_only_one_sync_runs_at_a_time_and_covers_only_earlier_entries(bench: Bench) -> None:
-    bench.become_slow()
-    bench.append()
-    bench.sync.run()
-    bench.append()
-    bench.sync.run()
-    assert len(bench.threads) == 1
-    bench.finish_thread()
-    assert bench.wal.durable_index == 3
-    bench.sync.run()
-    bench.finish_thread()
-    assert bench.wal.durable_index == 4
+def test_only_one_sync_runs_at_a_time_and_covers_only_earlier_entries(harness: Harness) -> None:
+    harness.become_slow()
+    harness.append()
+    harness.sync.run()
+    harness.append()
+    harness.sync.run()
+    assert len(harness.threads) == 1
+    harness.finish_thread()
+    assert harness.wal.durable_index == 3
+    harness.sync.run()
+    harness.finish_thread()
+    assert harness.wal.durable_index == 4
 
 
-def test_a_sync_that_waited_for_a_processor_does_not_mean_a_slow_disk(bench: Bench) -> None:
-    bench.sync_s, bench.processor_s = SLOW_S / 2, 4 * VERY_SLOW_S
+def test_cpu_wait_is_not_mistaken_for_slow_disk(harness: Harness) -> None:
+    harness.sync_s, harness.cpu_delay_s = SLOW_S / 2, 4 * VERY_SLOW_S
     for _ in range(3 * SLOWNESS_MAX):
-        bench.append()
-        bench.sync.run()
-        assert bench.threads == []
+        harness.append()
+        harness.sync.run()
+        assert harness.threads == []
 
 
-def test_a_slow_disk_is_also_noticed_on_a_busy_machine(bench: Bench) -> None:
-    bench.sync_s, bench.processor_s = 2 * SLOW_S, 4 * VERY_SLOW_S
+def test_slow_disk_is_detected_despite_cpu_contention(harness: Harness) -> None:
+    harness.sync_s, harness.cpu_delay_s = 2 * SLOW_S, 4 * VERY_SLOW_S
     for _ in range(SLOWNESS_MAX // SLOW_WEIGHT + 1):
-        bench.append()
-        bench.sync.run()
-    assert bench.sync.running
+        harness.append()
+        harness.sync.run()
+    assert harness.sync.running
 
 
-def test_syncs_return_to_the_loop_if_their_thread_waits_for_a_processor(bench: Bench) -> None:
-    bench.become_slow()
-    bench.sync_s, bench.processor_s = 0.0, 4 * VERY_SLOW_S
+def test_cpu_wait_does_not_keep_syncs_in_thread(harness: Harness) -> None:
+    harness.become_slow()
+    harness.sync_s, harness.cpu_delay_s = 0.0, 4 * VERY_SLOW_S
     for _ in range(SLOWNESS_MAX):
-        bench.append()
-        bench.sync.run()
-        bench.finish_thread()
-    bench.append()
-    bench.sync.run()
-    assert bench.threads == []
+        harness.append()
+        harness.sync.run()
+        harness.finish_thread()
+    harness.append()
+    harness.sync.run()
+    assert harness.threads == []
 
 
-def test_fast_syncs_do_not_ask_for_the_processor_time(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench, "cpu_wait_s", lambda: pytest.fail("cpu_wait_s() was called"))
+def test_fast_syncs_do_not_read_cpu_wait_time(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(harness, "cpu_wait_s", lambda: pytest.fail("cpu_wait_s() was called"))
     for _ in range(3):
-        bench.append()
-        bench.sync.run()
+        harness.append()
+        harness.sync.run()
 
 
-def test_the_time_that_a_thread_waited_for_a_processor_is_known() -> None:
+def test_system_clock_reports_cpu_wait_time() -> None:
     """Two processes share one CPU, so each waits about half of the time."""
     if not os.path.exists("/proc/thread-self/schedstat"):
         pytest.skip("requires Linux scheduler statistics")
     before = SystemClock.cpu_wait_s()
-    mine = os.sched_getaffinity(0)
-    rival = subprocess.Popen([sys.executable, "-c", "while True: pass"])
+    original_cpus = os.sched_getaffinity(0)
+    cpu_hog = subprocess.Popen([sys.executable, "-c", "while True: pass"])
     try:
-        one = {min(mine)}
-        os.sched_setaffinity(0, one)
-        os.sched_setaffinity(rival.pid, one)
+        single_cpu = {min(original_cpus)}
+        os.sched_setaffinity(0, single_cpu)
+        os.sched_setaffinity(cpu_hog.pid, single_cpu)
         deadline = time.monotonic() + 60
         while SystemClock.cpu_wait_s() < before + 0.01 and time.monotonic() < deadline:
             pass
     finally:
-        os.sched_setaffinity(0, mine)
-        rival.kill()
-        rival.wait()
+        os.sched_setaffinity(0, original_cpus)
+        cpu_hog.kill()
+        cpu_hog.wait()
     assert SystemClock.cpu_wait_s() >= before + 0.01
 
 
-def test_a_disk_that_is_fast_again_is_synced_inline_again(bench: Bench) -> None:
-    bench.become_slow()
-    bench.sync_s = 0.0
+def test_sync_returns_to_loop_when_disk_recovers(harness: Harness) -> None:
+    harness.become_slow()
+    harness.sync_s = 0.0
     for _ in range(SLOWNESS_MAX):
-        bench.append()
-        bench.sync.run()
-        bench.finish_thread()
-    bench.append()
-    bench.sync.run()
-    assert bench.threads == []
-    assert bench.wal.durable_index == bench.wal.last_index
+        harness.append()
+        harness.sync.run()
+        harness.finish_thread()
+    harness.append()
+    harness.sync.run()
+    assert harness.threads == []
+    assert harness.wal.durable_index == harness.wal.last_index
 
 
-def test_one_slow_sync_among_fast_ones_keeps_the_thread(bench: Bench) -> None:
-    bench.become_slow()
+def test_occasional_slow_sync_keeps_syncs_in_thread(harness: Harness) -> None:
+    harness.become_slow()
     for round_number in range(SLOWNESS_MAX):
-        bench.sync_s = 2 * SLOW_S if round_number == SLOWNESS_MAX - 1 else 0.0
-        bench.append()
-        bench.sync.run()
-        bench.finish_thread()
-    bench.append()
-    bench.sync.run()
-    assert bench.sync.running
+        harness.sync_s = 2 * SLOW_S if round_number == SLOWNESS_MAX - 1 else 0.0
+        harness.append()
+        harness.sync.run()
+        harness.finish_thread()
+    harness.append()
+    harness.sync.run()
+    assert harness.sync.running
 
 
-def test_a_failure_inline_raises(bench: Bench) -> None:
-    bench.append()
-    bench.files.fail_sync()
+def test_inline_sync_failure_raises(harness: Harness) -> None:
+    harness.append()
+    harness.files.fail_sync()
     with pytest.raises(OSError):
-        bench.sync.run()
-    assert bench.wal.durable_index == 0
+        harness.sync.run()
+    assert harness.wal.durable_index == 0
 
 
-def test_a_failure_in_the_thread_is_reported_and_makes_nothing_durable(bench: Bench) -> None:
-    bench.become_slow()
-    bench.append()
-    bench.sync.run()
-    bench.files.fail_sync()
-    bench.finish_thread()
-    assert len(bench.errors) == 1
-    assert bench.synced == 0
-    assert bench.wal.durable_index == 2
-    bench.append()
+def test_threaded_sync_failure_is_reported_and_keeps_durable_index(harness: Harness) -> None:
+    harness.become_slow()
+    harness.append()
+    harness.sync.run()
+    harness.files.fail_sync()
+    harness.finish_thread()
+    assert len(harness.errors) == 1
+    assert harness.synced == 0
+    assert harness.wal.durable_index == 2
+    harness.append()
     with pytest.raises(OSError):
-        bench.sync.run()
+        harness.sync.run()
 
 
-async def test_finish_waits_for_the_thread(bench: Bench) -> None:
-    await bench.sync.finish()
-    bench.become_slow()
-    bench.append()
-    bench.sync.run()
-    waiting = asyncio.ensure_future(bench.sync.finish())
-    asyncio.get_running_loop().call_soon(bench.finish_thread)
+async def test_finish_waits_for_the_thread(harness: Harness) -> None:
+    await harness.sync.finish()
+    harness.become_slow()
+    harness.append()
+    harness.sync.run()
+    waiting = asyncio.ensure_future(harness.sync.finish())
+    asyncio.get_running_loop().call_soon(harness.finish_thread)
     await waiting
-    assert bench.wal.durable_index == 3
+    assert harness.wal.durable_index == 3

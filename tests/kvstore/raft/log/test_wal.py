@@ -89,7 +89,7 @@ def test_unsynced_entries_survive_a_kill_but_not_a_power_loss() -> None:
     assert reopen(files).last_index == 6
 
 
-def test_an_entry_must_follow_the_last_one() -> None:
+def test_append_requires_consecutive_index() -> None:
     wal = open_wal(FaultyFiles())
     add(wal, 7, 8)  # an empty log can start at any index
     with pytest.raises(AssertionError):
@@ -98,7 +98,7 @@ def test_an_entry_must_follow_the_last_one() -> None:
         wal.append(b"", 8, 1)
 
 
-def test_the_list_of_entries_is_always_the_same_object() -> None:
+def test_entries_list_is_mutated_in_place() -> None:
     wal = open_wal(FaultyFiles())
     entries = wal.entries
     add(wal, 1, 9)
@@ -111,7 +111,7 @@ def test_the_list_of_entries_is_always_the_same_object() -> None:
 # --- positions and the durable index ----------------------------------------------------------------------------------
 
 
-def test_the_durable_index_follows_the_sync() -> None:
+def test_sync_advances_durable_index() -> None:
     wal = open_wal(FaultyFiles())
     add(wal, 1, 3)
     assert (wal.durable_index, wal.synced_position) == (0, 0)
@@ -137,7 +137,7 @@ def test_truncation_lowers_the_durable_index() -> None:
     assert wal.position == wal.synced_position
 
 
-def test_appends_go_on_while_a_sync_is_under_way() -> None:
+def test_appends_are_accepted_during_sync() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
     add(wal, 1, 3)
@@ -169,7 +169,7 @@ def test_entries_truncated_during_a_sync_do_not_count_as_durable() -> None:
     assert wal.durable_index == 8
 
 
-def test_after_a_reset_during_a_sync_nothing_counts_as_durable() -> None:
+def test_reset_during_sync_clears_durable_index() -> None:
     wal = open_wal(FaultyFiles())
     add(wal, 1, 9)
     work = wal.start_sync()
@@ -182,7 +182,7 @@ def test_after_a_reset_during_a_sync_nothing_counts_as_durable() -> None:
     assert wal.durable_index == 40
 
 
-def test_a_sync_is_one_write_and_one_disk_sync() -> None:
+def test_sync_costs_one_write_and_one_fsync() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
     syncs, operations = files.sync_count, files.operation_count
@@ -200,7 +200,7 @@ def test_a_sync_is_one_write_and_one_disk_sync() -> None:
 # --- segments ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_log_has_many_segments_and_one_sync_per_batch() -> None:
+def test_segment_rollover_needs_no_extra_sync() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=600)
     wal.set_term(1, "n1")
@@ -218,7 +218,7 @@ def test_a_log_has_many_segments_and_one_sync_per_batch() -> None:
     assert reopen(files, segment_bytes=600).last_index == 60
 
 
-def test_a_batch_larger_than_a_segment_has_one_of_its_own() -> None:
+def test_oversized_batch_gets_its_own_segment() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=600)
     for index in range(1, 5):
@@ -251,11 +251,11 @@ def test_removing_segments_keeps_term_and_vote() -> None:
     assert reopen(files, segment_bytes=600).last_index == 42
 
 
-def test_segments_are_removed_in_a_thread_if_there_is_one() -> None:
+def test_segments_are_removed_in_thread_if_available() -> None:
     files = FaultyFiles()
     files.make_dirs("data")
-    handed: list[Callable[[], None]] = []
-    wal = Wal.open(files, DIRECTORY, node_id="n", segment_bytes=300, in_thread=handed.append)
+    thread_jobs: list[Callable[[], None]] = []
+    wal = Wal.open(files, DIRECTORY, node_id="n", segment_bytes=300, in_thread=thread_jobs.append)
     for index in range(1, 20):
         add(wal, index, index)
         wal.sync()
@@ -263,12 +263,12 @@ def test_segments_are_removed_in_a_thread_if_there_is_one() -> None:
     wal.drop_before(19, 0)
     wal.sync()
     assert segments(files) == before
-    [work] = handed
+    [work] = thread_jobs
     work()
     assert len(segments(files)) == 1
 
 
-def test_dropping_never_takes_an_entry_that_is_needed() -> None:
+def test_drop_before_keeps_entries_from_given_index() -> None:
     for index in range(2, 40):
         files = FaultyFiles()
         wal = open_wal(files, segment_bytes=300)
@@ -282,7 +282,7 @@ def test_dropping_never_takes_an_entry_that_is_needed() -> None:
         assert index - wal.first_index < 10  # each segment has only a few entries
 
 
-def test_the_end_of_the_log_is_kept_for_peers() -> None:
+def test_drop_before_retains_tail_for_lagging_peers() -> None:
     wal = open_wal(FaultyFiles())
     add(wal, 1, 100, size_bytes=10)
     wal.drop_before(90, 500)
@@ -313,7 +313,7 @@ def test_a_log_emptied_by_a_truncation_stays_empty_after_opening() -> None:
     assert reopen(files).first_index == 30
 
 
-def test_reset_makes_a_log_of_one_entry() -> None:
+def test_reset_leaves_single_entry() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=600)
     for index in range(1, 30):
@@ -355,7 +355,7 @@ def test_an_unfinished_segment_is_deleted() -> None:
     assert not files.exists(f"{DIRECTORY}/next.tmp")
 
 
-def test_opening_makes_the_name_of_the_last_segment_durable() -> None:
+def test_open_syncs_directory_entry_of_last_segment() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=300)
     add(wal, 1, 2)
@@ -371,27 +371,27 @@ def test_opening_makes_the_name_of_the_last_segment_durable() -> None:
     assert reopen(files, segment_bytes=300).last_index == 6
 
 
-def test_a_segment_whose_removal_was_interrupted_is_removed_on_opening() -> None:
+def test_open_completes_interrupted_segment_removal() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=600)
     for index in range(1, 41):
         add(wal, index, index)
         wal.sync()
-    everything = files.image()
+    before_drop = files.image()
     wal.drop_before(40, 0)
     wal.sync()
-    newest = files.image()
+    after_drop = files.image()
     # The removed segments reappear. One is damaged, which is harmless because it is obsolete.
-    files = FaultyFiles.of_image(everything | {sorted(everything)[1]: b"junk"} | newest)
+    files = FaultyFiles.of_image(before_drop | {sorted(before_drop)[1]: b"junk"} | after_drop)
     assert len(segments(files)) > 2
     assert open_wal(files, segment_bytes=600).last_index == 40
-    assert segments(files) == [path.rpartition("/")[2] for path in sorted(newest)]
+    assert segments(files) == [path.rpartition("/")[2] for path in sorted(after_drop)]
 
 
 # --- when the disk fails ----------------------------------------------------------------------------------------------
 
 
-def test_after_a_full_disk_the_log_must_be_opened_again() -> None:
+def test_full_disk_fails_log_until_reopened() -> None:
     files = FaultyFiles(capacity_bytes=3000)
     wal = open_wal(files, segment_bytes=1000)
     acknowledged = 0
@@ -404,9 +404,9 @@ def test_after_a_full_disk_the_log_must_be_opened_again() -> None:
     assert acknowledged > 30
     assert wal.failed is caught.value
     for _ in range(2):
-        with pytest.raises(OSError, match="already failed") as again:
+        with pytest.raises(OSError, match="already failed") as retry:
             wal.sync()
-        assert again.value.errno == errno.ENOSPC
+        assert retry.value.errno == errno.ENOSPC
     position = wal.position
     add(wal, acknowledged + 2, acknowledged + 3)  # counted and kept in memory, but never written
     assert wal.position > position
@@ -430,7 +430,7 @@ def test_no_log_is_created_on_a_full_disk() -> None:
     assert open_wal(files).entries == []
 
 
-def test_a_failed_sync_is_not_repeated() -> None:
+def test_failed_sync_is_not_retried() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
     add(wal, 1, 3)
@@ -440,16 +440,16 @@ def test_a_failed_sync_is_not_repeated() -> None:
     with pytest.raises(OSError, match="Input/output error"):
         wal.sync()
     syncs = files.sync_count
-    with pytest.raises(OSError, match="already failed") as again:
+    with pytest.raises(OSError, match="already failed") as retry:
         wal.start_sync()
-    assert again.value.errno == errno.EIO
+    assert retry.value.errno == errno.EIO
     assert files.sync_count == syncs
     assert (wal.durable_index, wal.last_index) == (3, 40)
     wal.close()
     assert reopen(files).last_index >= 3
 
 
-def test_opening_writes_the_last_batch_again_after_a_failed_sync() -> None:
+def test_open_rewrites_last_batch_after_failed_sync() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=1 << 16)
     add(wal, 1, 3)
@@ -465,7 +465,7 @@ def test_opening_writes_the_last_batch_again_after_a_failed_sync() -> None:
     assert reopen(files, segment_bytes=1 << 16).last_index == 200
 
 
-def test_a_sync_that_fails_in_its_thread_fails_the_log() -> None:
+def test_threaded_sync_failure_marks_log_as_failed() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
     add(wal, 1, 3)
@@ -480,7 +480,7 @@ def test_a_sync_that_fails_in_its_thread_fails_the_log() -> None:
         wal.sync()
 
 
-def test_a_segment_that_cannot_be_created_loses_nothing() -> None:
+def test_failed_segment_creation_keeps_synced_entries() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=600)
     add(wal, 1, 8)
@@ -494,7 +494,7 @@ def test_a_segment_that_cannot_be_created_loses_nothing() -> None:
     assert reopen(files, segment_bytes=600).last_index == 8
 
 
-def test_a_removal_that_fails_fails_the_log_but_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_segment_removal_fails_log_but_keeps_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=300)
     for index in range(1, 20):
@@ -520,7 +520,7 @@ def test_a_removal_that_fails_fails_the_log_but_loses_nothing(monkeypatch: pytes
 # --- errors on open ---------------------------------------------------------------------------------------------------
 
 
-def test_a_newer_format_is_refused_by_name() -> None:
+def test_newer_format_is_rejected_with_its_version() -> None:
     header = encode_segment_header(SegmentHeader("n", 0, 0, 0, None, 0, 0, 0), version=FORMAT_VERSION + 1)
     files = FaultyFiles.of_image({f"{DIRECTORY}/{0:020d}.wal": header + bytes(4096)})
     with pytest.raises(StartupError, match=f"version {FORMAT_VERSION + 1}.*newer kvstore") as caught:
@@ -528,7 +528,7 @@ def test_a_newer_format_is_refused_by_name() -> None:
     assert caught.value.code == "data_format_newer"
 
 
-def test_a_missing_segment_is_damage() -> None:
+def test_missing_segment_is_reported_as_damage() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=600)
     for index in range(1, 41):
@@ -537,13 +537,13 @@ def test_a_missing_segment_is_damage() -> None:
     wal.close()
     image = files.image()
     for missing in sorted(image)[:-1]:
-        rest = FaultyFiles.of_image({path: data for path, data in image.items() if path != missing})
+        remaining = FaultyFiles.of_image({path: data for path, data in image.items() if path != missing})
         with pytest.raises(StartupError) as caught:
-            open_wal(rest, segment_bytes=600)
+            open_wal(remaining, segment_bytes=600)
         assert caught.value.code == "wal_damaged"
 
 
-def test_a_segment_of_another_log_is_damage() -> None:
+def test_segment_from_another_log_is_reported_as_damage() -> None:
     images = []
     for node_id in ("node-a", "node-b"):
         files = FaultyFiles()
@@ -558,7 +558,7 @@ def test_a_segment_of_another_log_is_damage() -> None:
     assert caught.value.code == "wal_damaged"
 
 
-def test_a_segment_that_cannot_be_read_is_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_segment_is_reported_as_damage(monkeypatch: pytest.MonkeyPatch) -> None:
     files = FaultyFiles()
     open_wal(files).close()
 
@@ -586,7 +586,7 @@ def test_closing_makes_everything_durable() -> None:
         wal.sync()
 
 
-def test_unloaded_entries_come_from_the_disk_and_are_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unloaded_payloads_are_read_from_disk_and_verified(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.raft.log.wal.MEMORY_BYTES_MAX", 1000)
     files = FaultyFiles()
     wal = Wal.open(files, "/wal", node_id="n", segment_bytes=2048)

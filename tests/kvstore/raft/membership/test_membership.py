@@ -61,7 +61,7 @@ def test_a_replacement_under_the_same_name_inherits_no_acknowledgements() -> Non
     assert leader.match_index("b") == leader.status().last_index
     cluster.crash("b")
     remove(cluster, leader, "b")
-    (replacement,) = cluster.start("b2", members=configuration("ac"), called="b")
+    (replacement,) = cluster.start("b2", members=configuration("ac"), member_name="b")
     cluster.until(lambda: not leader._transport.connected("b"))
     add(cluster, leader, "b2")
     assert leader.match_index("b") <= replacement.status().last_index
@@ -81,7 +81,7 @@ def test_a_replaced_node_cannot_vote_over_its_old_connections() -> None:
     successor, c would be elected while a leads with the successor."""
     cluster, leader = identified()
     follower, removed = cluster.nodes["c"], cluster.nodes["b"]
-    (successor,) = cluster.start("b2", members=configuration("ac"), called="b")
+    (successor,) = cluster.start("b2", members=configuration("ac"), member_name="b")
     for here, there in (("b2", "b"), ("b2", "c"), ("a", "b")):
         cluster.network.cut(here, there)
     assert removed.node_id in connected_ids(follower)
