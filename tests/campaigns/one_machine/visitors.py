@@ -155,7 +155,7 @@ class Visitors:
     def back_office(self) -> str:
         with _browser() as owner:
             owner.page.goto("/staff")
-            owner.type({"Email": OWNER, "Password": self._account["password"], "Code": self._code()})
+            owner.type({"Email": OWNER, "Password": self._account["password"], "Authentication code": self._code()})
             owner.press("Sign in")
             return owner.page.get_by_role("main").inner_text()
 

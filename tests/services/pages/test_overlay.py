@@ -259,7 +259,10 @@ async def test_customers_get_ours_in_place_of_a_mistake(
     with capture_logs() as logs:
         for path, status in (("/", 200), ("/cart", 200), ("/nothing", 404)):
             assert "Panier" in await get(pages, path, status)
-        assert templates.write("1", "order-paid", "", "fr", EXAMPLES["order-paid"]).subject == "Order 1234 is paid"
+        assert (
+            templates.write("1", "order-paid", "", "fr", EXAMPLES["order-paid"]).subject
+            == "Payment confirmed for order 1234"
+        )
     assert {"shop/products.html", "personal.html", "order-paid.txt"} <= {line.get("template") for line in logs}
 
 

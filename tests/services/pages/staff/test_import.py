@@ -53,7 +53,7 @@ async def test_a_file_is_checked_imported_and_exported(pages: Pages) -> None:
     await upload(await staff.open("/staff/import"), "SKU,Stock\nsale,2\n", dry_run="yes")
     await staff.waits_for("Check complete")
     assert "7 → 2" in staff.text("#changes")
-    assert "can buy: 1 of 1" in staff.text("#survey")
+    assert "available to buy: 1 of 1" in staff.text("#survey")
     await staff.open(str(staff.page.select("a[href$='report.csv']")[0]["href"]))
     assert "2,change,stock,sale,,7,2" in staff.html
 
