@@ -1,6 +1,6 @@
-"""Store credit: what customers read of it, and the requests with which the order service moves it.
+"""Store credit: customer-facing response bodies, and the order service's requests to the ledger.
 
-Amounts are in minor units. docs/shop/store-credit.md has the rules.
+Amounts are in minor units. See docs/shop/store-credit.md for the rules.
 """
 
 from __future__ import annotations
@@ -12,20 +12,23 @@ from msgspec import Meta, Struct
 
 from services.shared.store.ids import ID_MAX, Timestamp
 
-PROVIDER: Final = "store_credit"  # its name as a payment method
+PROVIDER: Final = "store_credit"  # the payment method's name
 REQUESTS_PATH: Final = "/v1/credit-requests"
 SECRET_VARIABLE: Final = "STORE_CREDIT_SECRET"  # noqa: S105  # a name, not a secret
-CREDIT_MAX: Final = 2**53 - 1  # exact in JavaScript
-# All grants of a day, in minor units of each currency. A small shop refunds far less than 10,000 euros a day as credit.
+CREDIT_MAX: Final = 2**53 - 1  # the largest safe integer in JavaScript
+# The daily cap on grants, in minor units per currency. A small shop refunds far less than €10,000 a day as credit.
 GRANTED_PER_DAY: Final = 1_000_000
 
 _KEY: Final = r"\A[1-9][0-9]{0,15}:[1-9][0-9]{0,5}:(authorise|(capture|void|refund)(-[1-9][0-9]{0,5})?)\Z"
 
 
 class CreditOperation(StrEnum):
-    """`hold` sets credit aside for a payment. `capture` spends it, and `release` frees it. `refund` gives spent credit
-    back. `grant` gives new credit, for an order that is refunded in this way. A `correction` is not a request: an
-    operator has made the ledger agree with an order, after a restore."""
+    """A ledger operation.
+
+    `hold` reserves credit for a payment, `capture` spends it, and `release` frees it. `refund` restores spent credit.
+    `grant` issues new credit when an order is refunded as store credit. `correction` cannot be requested: it records an
+    operator's reconciliation after a restore.
+    """
 
     HOLD = "hold"
     CAPTURE = "capture"
@@ -36,22 +39,25 @@ class CreditOperation(StrEnum):
 
 
 class CreditRefusal(StrEnum):
-    """Why a request has had no effect. A refusal is final for its idempotency key."""
+    """Why a request was rejected. A rejection is final for its idempotency key."""
 
     NO_ACCOUNT = "no_account"  # a guest, or an erased account
     ACCOUNT_BLOCKED = "account_blocked"
-    NOT_ENOUGH = "not_enough"  # the balance, the held amount or the captured amount is smaller
+    NOT_ENOUGH = "not_enough"  # the amount exceeds what is available, held or captured
     RELEASED = "released"
     CAPTURED = "captured"
     NO_HOLD = "no_hold"
-    TOO_MUCH = "too_much"  # the balance would be above `CREDIT_MAX`
-    DAILY_LIMIT = "daily_limit"  # the grants of this day would be above the user service's limit
-    KEY_REUSED = "key_reused"  # another request had this key
+    TOO_MUCH = "too_much"  # the balance would exceed `CREDIT_MAX`
+    DAILY_LIMIT = "daily_limit"  # today's grants would exceed the user service's limit
+    KEY_REUSED = "key_reused"  # the key was used for a different request
 
 
 class CreditRequest(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """`key` is `order:attempt:operation`, and so it also names the payment. Without an `operation`, the request only
-    asks for the result of its key. Only `hold` and `grant` have a `user_id`. `release` has no amount."""
+    """A ledger request. `key` has the form `order:attempt:operation`, and so also identifies the payment.
+
+    A request without an `operation` only looks up the key's result. `user_id` applies only to `hold` and `grant`, and
+    `release` takes no amount.
+    """
 
     key: Annotated[str, Meta(pattern=_KEY)]
     operation: CreditOperation | None = None
@@ -61,7 +67,7 @@ class CreditRequest(Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
 
 
 class Hold(Struct, frozen=True, tag_field="v", tag=1):
-    """The credit of one payment. `amount` is held until something is captured, or until it is released."""
+    """The credit reserved for one payment. `amount` is held until the first capture or a release."""
 
     user_id: int
     amount: int
@@ -72,9 +78,10 @@ class Hold(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class CreditResult(Struct, frozen=True):
-    """The result of a key: it has taken effect, or it has a `refusal`, or no request with this key has arrived.
-    `hold` is the current state of the key's payment, if that has ever held credit. `amount` is that of the first
-    request with this key."""
+    """The outcome for an idempotency key: applied (`is_done`), rejected (`refusal`), or neither if the key is unknown.
+
+    `hold` is the payment's current hold, if it ever had one. `amount` comes from the first request with this key.
+    """
 
     is_done: bool
     refusal: CreditRefusal | None
@@ -83,12 +90,12 @@ class CreditResult(Struct, frozen=True):
 
 
 def response_id(request_id: str) -> str:
-    """Return the id under which the response to a signed request is signed. So it fits no other request."""
+    """Return the id to sign a response with, which binds the response to its request."""
     return f"answer-{request_id}"
 
 
 class BalanceBody(Struct, frozen=True):
-    """`available` can be spent. A correction may make it negative. `held` is set aside for orders being paid."""
+    """A credit balance. `available` is spendable, and may be negative after a correction. `held` is reserved."""
 
     currency: str
     available: int
@@ -96,14 +103,16 @@ class BalanceBody(Struct, frozen=True):
 
 
 class CreditBody(Struct, frozen=True):
-    """An account's store credit in each currency in which it has ever had some. Currencies are never exchanged."""
+    """An account's store credit, in every currency that it has ever held. Currencies are never converted."""
 
     balances: list[BalanceBody]
 
 
 class CreditEntryBody(Struct, frozen=True):
-    """A line of a statement: the available credit has changed by `amount`, and was `available` after that. `number`
-    counts the lines of an account from 1. A `capture` has a line only if it has freed a rest of the held amount."""
+    """A statement line. `amount` is the change in available credit, and `available` the resulting balance.
+
+    An account's lines are numbered from 1. A `capture` appears only if it released part of the hold.
+    """
 
     number: int
     operation: CreditOperation

@@ -1,13 +1,12 @@
-"""Email addresses: which texts are valid, and how different spellings of one address are matched.
+"""Validation and normalisation of email addresses.
 
-`checked_email` checks the address of a customer. It returns a bare address, without a display name, comments or
-quotes. This address is stored, shown, and used for emails. So an email cannot reach another mailbox than the one that
-was checked.
+`clean_email` validates a customer's address, and returns it without a display name, comments or quotes. That exact form
+is stored, displayed and sent to, so mail cannot reach a different mailbox from the one that was validated.
 
-`normalise_email` returns one canonical form for all spellings of an address. That form is unique among accounts, and
-attempts to sign in are counted by it. It accepts any text, because people type anything to sign in.
+`normalise_email` maps all spellings of an address to one canonical form, which is unique among accounts and is the key
+for throttling sign-in attempts. It accepts any string, because sign-in input is arbitrary.
 
-`users/email_index.py` finds an account by its email.
+See `users/email_index.py` for looking up accounts by address.
 """
 
 from __future__ import annotations
@@ -19,22 +18,20 @@ from email_validator import SPECIAL_USE_DOMAIN_NAMES, EmailNotValidError, Valida
 
 from services.shared.problems import field_problem
 
-EMAIL_BYTES_MAX: Final = 254  # the longest path of RFC 5321, without its angle brackets
+EMAIL_BYTES_MAX: Final = 254  # RFC 5321's maximum path length, excluding the angle brackets
 
-# For the API document. The format alone allows `=?` and reserved domains, which `checked_email` refuses.
+# For the OpenAPI schema. The `email` format alone allows `=?` and reserved domains, which `clean_email` rejects.
 EMAIL_SCHEMA: Final = {"format": "email", "not": {"pattern": r"=\?|[@.]([Aa][Rr][Pp][Aa]|invalid|localhost|onion)$"}}
 
-# The large providers at which `a.da@` and `ada@` are the same person. At most others they are two.
+# Major providers that treat `a.da@` and `ada@` as the same mailbox. Most others do not.
 _IGNORE_DOTS: Final = frozenset({"gmail.com", "pm.me", "proton.me", "protonmail.com"})
 
-# Some companies use `.local` in their own network. The library's
-# documentation says to change this list.
+# Some companies use `.local` internally. Modifying this list is the library's documented way to allow it.
 SPECIAL_USE_DOMAIN_NAMES.remove("local")
 
 
 def checked_email(email: str, pointer: str = "/email") -> str:
-    """Return the address as it is stored. `pointer` is the JSON pointer to it in the body. Raises `Problem`
-    `invalid_body`."""
+    """Validate an address, and return the form to store. Raises `Problem` (`invalid_body`) for the field `pointer`."""
     try:
         return _as_typed(_validated(email))
     except EmailNotValidError as error:
@@ -42,7 +39,7 @@ def checked_email(email: str, pointer: str = "/email") -> str:
 
 
 def email_or_none(email: str) -> str | None:
-    """Return the address as it is stored, or None if it is not valid."""
+    """Like `clean_email`, but return None if the address is invalid."""
     try:
         return _as_typed(_validated(email))
     except EmailNotValidError:
@@ -50,19 +47,20 @@ def email_or_none(email: str) -> str | None:
 
 
 def normalise_email(email: str) -> str:
-    """Return the name that all spellings of this address share."""
+    """Return the canonical form shared by all spellings of an address."""
     return unicodedata.normalize("NFKC", email.strip()).casefold()
 
 
 def mailbox_of(email: str) -> str:
-    """Return the name under which emails to an address are counted. `ada+a@gmail.com` and `A.da@gmail.com` reach the
-    same person, so they have the same name."""
+    """Return the key for counting emails to an address. `ada+a@gmail.com` and `A.da@gmail.com` share a key."""
     return inbox_of(normalise_email(email))
 
 
 def inbox_of(email: str) -> str:
-    """Return the plainest address that reaches the same person as this stored one: in lower case, without the part
-    from + to @, and without dots that the provider ignores. Unlike `mailbox_of`, it is safe to send a secret there."""
+    """Return a stored address in lower case, without its +tag or any dots that the provider ignores.
+
+    The result reaches the same person, so unlike that of `mailbox_key`, it is safe to send secrets to.
+    """
     local, _, domain = email.lower().rpartition("@")
     local = local.partition("+")[0] or local
     domain = "gmail.com" if domain == "googlemail.com" else domain
@@ -70,8 +68,7 @@ def inbox_of(email: str) -> str:
 
 
 def index_name(email: str) -> str:
-    """Return the name that an account with this address has in the index. A domain in another script has the same name
-    as the form that browsers send for it: `xn--…`."""
+    """Return an address's name in the email index. The Unicode and Punycode forms of a domain give the same name."""
     try:
         return normalise_email(_validated(email).normalized)
     except EmailNotValidError:
@@ -79,16 +76,16 @@ def index_name(email: str) -> str:
 
 
 def _as_typed(valid: ValidatedEmail) -> str:
-    """Keep the upper and lower case that the owner typed. Mail servers ignore it."""
+    """Keep the user's capitalisation, which mail servers ignore."""
     is_same = valid.original.casefold() == valid.normalized.casefold()
     return valid.original if is_same else valid.normalized
 
 
 def _validated(email: str) -> ValidatedEmail:
-    """Parse the address, without asking a name server. Domains in `.test` are allowed, for trying the shop out."""
-    # Japanese keyboards type ＠ and full-width letters.
+    """Parse an address without DNS lookups. `.test` domains are allowed, for trying out the shop."""
+    # Japanese keyboards produce ＠ and full-width letters.
     text = unicodedata.normalize("NFKC", email.strip())
-    # Email libraries decode `=?utf-8?q?ada?=` to `ada` (RFC 2047). So the email would reach another mailbox.
+    # Email libraries decode `=?utf-8?q?ada?=` to `ada` (RFC 2047), which would redirect the mail to another mailbox.
     if "=?" in text:
         raise EmailNotValidError("An email address cannot contain =?.")
     return validate_email(text, check_deliverability=False, strict=True, test_environment=True)

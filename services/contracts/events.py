@@ -1,7 +1,6 @@
-"""The types of events, their data, and their subjects. docs/shop/events.md explains them.
+"""Event types, payloads and subjects. See docs/shop/events.md.
 
-The envelope is in `services/shared/events/envelope.py`. A subscriber must ignore types and fields that it does not
-know.
+The envelope is defined in `services/shared/events/envelope.py`. Subscribers must ignore unknown types and fields.
 """
 
 from __future__ import annotations
@@ -41,29 +40,31 @@ STOCK_CHANGED: Final = "stock.changed"
 PRODUCT_CREATED: Final = "product.created"
 PRODUCT_UPDATED: Final = "product.updated"
 
-INBOX_PATH: Final = "/v1/user-events"  # where the order service takes the events of the user service
+INBOX_PATH: Final = "/v1/user-events"  # where the order service receives the user service's events
 ALL_ACCOUNTS: Final = "users"  # the subject of `session.all_ended` and `email.surge`
 
-_Moment = Annotated[int, Meta(ge=0, le=ID_MAX)]  # milliseconds since 1970
+_Moment = Annotated[int, Meta(ge=0, le=ID_MAX)]
 
 
 class SessionEnded(Struct, frozen=True):
-    """The data of `session.ended`. `session_id` is the claim `sid` of the session's tokens."""
+    """The payload of `session.ended`. `session_id` is the `sid` claim in the session's tokens."""
 
     user_id: Id
     session_id: Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_-]{1,64}\Z")]
 
 
 class AllSessionsEnded(Struct, frozen=True):
-    """The data of `session.all_ended`: the user service was restored. Refuse the tokens from before `ended_ms`.
-    Its backup has the changes until `known_until_ms`, which is 0 if that is not known."""
+    """The payload of `session.all_ended`, which is sent when the user service is restored from a backup.
+
+    Reject tokens issued before `ended_ms`. The backup includes changes up to `known_until_ms` (0 if unknown).
+    """
 
     ended_ms: _Moment
     known_until_ms: _Moment = 0
 
 
 class RoleChanged(Struct, frozen=True, omit_defaults=True):
-    """The data of `account.role_changed` and `account.created`. Only the first has a `previous_role`."""
+    """The payload of `account.role_changed` and, without `previous_role`, of `account.created`."""
 
     user_id: Id
     role: Role
@@ -71,19 +72,22 @@ class RoleChanged(Struct, frozen=True, omit_defaults=True):
 
 
 class AccountBlocked(Struct, frozen=True):
-    """The data of `account.blocked`. Only the order service gets `mailbox`, the `mailbox_hash` of the email."""
+    """The payload of `account.blocked`. `mailbox`, the email's `mailbox_hash`, is sent only to the order service."""
 
     user_id: Id
     mailbox: Annotated[str, Meta(max_length=64)] = ""
 
 
 class AccountUnblocked(AccountBlocked, frozen=True):
-    """The data of `account.unblocked`."""
+    """The payload of `account.unblocked`."""
 
 
 class AccountErased(Struct, frozen=True):
-    """The data of `account.erased`. From `tokens_gone_ms` on, no token of the account is valid. An unfinished order may
-    keep its delivery address until `addresses_until_ms`."""
+    """The payload of `account.erased`.
+
+    All the account's tokens expire by `tokens_gone_ms`. Unfinished orders may keep their delivery address until
+    `addresses_until_ms`.
+    """
 
     user_id: Id
     tokens_gone_ms: _Moment
@@ -91,36 +95,38 @@ class AccountErased(Struct, frozen=True):
 
 
 class GuestErased(Struct, frozen=True):
-    """The data of `guest.erased`, for one order of the guest. If the order is unfinished, it may keep its delivery
-    address until `addresses_until_ms`."""
+    """The payload of `guest.erased`, which is sent for each of the guest's orders.
+
+    An unfinished order may keep its delivery address until `addresses_until_ms`.
+    """
 
     order_id: Id
     addresses_until_ms: _Moment
 
 
 class ContactCorrected(Struct, frozen=True):
-    """The data of `contact.corrected`: any email address that this order had before `corrected_ms` is wrong."""
+    """The payload of `contact.corrected`: any email address that the order had before `corrected_ms` is wrong."""
 
     order_id: Id
     corrected_ms: _Moment
 
 
 class ContactErased(Struct, frozen=True):
-    """The data of `contact.erased`: this order has lost its contact in an erasure, and must never show it again."""
+    """The payload of `contact.erased`: the order's contact details were erased, and must never be shown again."""
 
     order_id: Id
 
 
 class EmailSurge(Struct, frozen=True):
-    """The data of `email.surge`: the user service has sent `count` emails in this hour, which is unusually many."""
+    """The payload of `email.surge`: the user service has sent an unusually high `count` of emails this hour."""
 
     count: int
 
 
-# The data of the other events. Only the OpenAPI documents use these types, and tests hold the real events to them.
+# The remaining payloads are defined only for the OpenAPI documents. Tests check that real events conform to them.
 _data: Final = partial(defstruct, kw_only=True, module=__name__)
 _USER: Final = ("user_id", int)
-_METADATA: Final = ("metadata", dict[str, str], UNSET)  # a field with UNSET may be missing
+_METADATA: Final = ("metadata", dict[str, str], UNSET)  # UNSET marks an optional field
 _ORDER: Final = (("order_id", int), _USER, _METADATA)
 _NUMBER: Final = ("number", int)
 _LINES: Final = ("lines", list[LineItem])
@@ -171,20 +177,20 @@ ORDER_TYPES: Final = _by_type(
 
 
 def account(user_id: int) -> str:
-    """Return the subject of the events of an account, of its addresses and of its sessions."""
+    """Return the event subject for an account, its addresses and its sessions."""
     return f"users/{user_id}"
 
 
 def order(order_id: int) -> str:
-    """Return the subject of the events of an order, and of its payments, refunds, shipments and returns."""
+    """Return the event subject for an order and its payments, refunds, shipments and returns."""
     return f"orders/{order_id}"
 
 
 def product(product_id: int) -> str:
-    """Return the subject of the events of a product."""
+    """Return the event subject for a product."""
     return f"products/{product_id}"
 
 
 def stock(sku: str) -> str:
-    """Return the subject of the events of a variant's stock."""
+    """Return the event subject for a variant's stock."""
     return f"stock/{escaped(sku)}"

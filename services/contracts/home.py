@@ -15,7 +15,7 @@ TILES_MAX: Final = 8  # categories: two rows
 
 
 class HomeSettings(Struct, frozen=True):
-    """The owner's choices for the home page. Each may be empty. `banner` is the hash of the image."""
+    """The home page settings, all optional. `banner` is an image hash."""
 
     headline: str = ""
     intro: str = ""
@@ -25,7 +25,7 @@ class HomeSettings(Struct, frozen=True):
 
 
 class CategoryTile(Struct, frozen=True):
-    """A featured category. `picture` is the hash of the image of one of its newest products, or empty."""
+    """A featured category. `picture` is an image hash from one of its newest products, or empty."""
 
     id: int
     name: str
@@ -34,7 +34,7 @@ class CategoryTile(Struct, frozen=True):
 
 class HomeBody(Struct, frozen=True):
     """The home page. `products` are the featured products that are for sale. `categories` are the featured categories,
-    or the first top categories if the owner has chosen none."""
+    or the first top-level categories if the owner has chosen none."""
 
     settings: HomeSettings
     products: list[ProductSummary]

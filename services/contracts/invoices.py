@@ -1,4 +1,4 @@
-"""Invoices and credit notes, as the order service stores them and returns them. docs/shop/invoices.md has the rules."""
+"""Invoices and credit notes, as stored and returned by the order service. See docs/shop/invoices.md for the rules."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from services.contracts.addresses import PostalAddress
 from services.contracts.prices import PriceMode, Taxed
 from services.shared.store.ids import Timestamp
 
-# A restore may lose documents, so a new series begins after it. Its first number is the time in seconds since 1970,
-# followed by 000001. No shop issues a million documents a second, so no earlier series has come that far.
+# A restore may lose documents, so it starts a new number series: the Unix time in seconds, followed by 000001. This
+# cannot collide with an earlier series, because no shop issues a million documents per second.
 _SERIES_STEP: Final = 10**6
-_LATER_SERIES: Final = 10**15  # such numbers are at least this
+_LATER_SERIES: Final = 10**15
 
 
 class Seller(Struct, frozen=True):
-    """The shop, as its invoices name it. It has a `vat_id`, a `tax_number`, or both. `exemption` says why a sale
-    without tax has none. `footer` stands at the end of each document."""
+    """The seller's details on invoices, including a `vat_id`, a `tax_number`, or both.
+
+    `exemption` explains why no tax is charged on untaxed sales. `footer` is printed at the end of every document.
+    """
 
     address: PostalAddress
     vat_id: str = ""
@@ -30,9 +32,11 @@ class Seller(Struct, frozen=True):
 
 
 class Invoicing(Struct, frozen=True):
-    """The settings of invoices. While `is_on` is true, new orders get them. `time_zone` decides their dates,
-    unless the shop has SHOP_TIME_ZONE. After an erasure, documents keep the buyer's address for `keep_years` after the
-    end of their year."""
+    """Invoice settings. New orders are invoiced while `is_on` is true.
+
+    Documents are dated in `time_zone`, unless SHOP_TIME_ZONE is set. They retain an erased buyer's address for
+    `keep_years` after the end of the year of issue.
+    """
 
     seller: Seller
     is_on: bool
@@ -40,26 +44,26 @@ class Invoicing(Struct, frozen=True):
     keep_years: int
 
     def last_day_kept(self, issued_on: date) -> date:
-        """Return the last day on which a document keeps the address of an erased customer."""
+        """Return the last day on which a document retains an erased customer's address."""
         return date(issued_on.year + self.keep_years, 12, 31)
 
 
 class DocumentKind(StrEnum):
-    """The reason for a document.
+    """The type of an accounting document.
 
     - `invoice`: money was captured.
-    - `cancellation`: staff issue the invoice again, or an order that was paid in parts is paid in full. This cancels
-      the order's invoices, and a new one follows. No money goes back.
+    - `cancellation`: voids the order's invoices before a new one is issued, either at the request of staff or when a
+      partly paid order is paid in full. No money is refunded.
     - `credit_note`: a refund was granted.
-    - `correction`: that grant was withdrawn, or its credit note is issued again.
+    - `correction`: that grant was withdrawn, or its credit note is being reissued.
 
-    The other kinds are entries for the shop's own books. They have no tax, and customers do not see them.
+    The other kinds are internal bookkeeping entries, which carry no tax and are hidden from customers.
 
-    - `loss`: money was refunded twice. `recovery`: such money came back.
-    - `dispute_opened`: the customer's bank has taken money back. `dispute_won`: it has returned the money.
-      `dispute_lost`: it keeps the money. This last entry moves nothing.
-    - `adjustment_in`, `adjustment_out`: a grant was settled in another way than by a refund of its charge: as store
-      credit, outside the shop, or by a lost dispute. These move the amount to where the money went.
+    - `loss`, `recovery`: money was refunded twice, or such money was recovered.
+    - `dispute_opened`, `dispute_won`: the customer's bank charged money back, or returned it.
+    - `dispute_lost`: the bank keeps the money. This entry changes no balance.
+    - `adjustment_in`, `adjustment_out`: transfer a grant's amount to the account that settled it, when it was paid as
+      store credit, outside the shop or through a lost dispute rather than refunded to its charge.
     """
 
     INVOICE = "invoice"
@@ -76,7 +80,7 @@ class DocumentKind(StrEnum):
 
     @property
     def sign(self) -> int:
-        """1 if the amount adds to the shop's money, -1 if it is taken off, and 0 if no money moves."""
+        """1 if the amount increases the shop's balance, -1 if it decreases it, and 0 if no money moves."""
         is_taken_off = self in ("cancellation", "credit_note", "loss", "dispute_opened", "adjustment_out")
         return 0 if self is DocumentKind.DISPUTE_LOST else -1 if is_taken_off else 1
 
@@ -86,22 +90,22 @@ class DocumentKind(StrEnum):
 
 
 class Reference(Struct, frozen=True):
-    """An earlier document."""
+    """A reference to an earlier document."""
 
     number: int
     issued_on: date
 
 
 class Summary(Struct, frozen=True):
-    """A document without its lines. No amount is negative: `kind` says which way the money went.
+    """A document without its lines. Amounts are never negative; `kind` gives the direction.
 
-    - `number`: all documents have one series, which begins with 1 and has no gaps. A restore begins a new one.
-    - `issued_on`: the day of `issued_at` in the shop's time zone. A higher number never has an earlier `issued_at`.
+    - `number`: all documents share one gapless series starting at 1. A restore starts a new series.
+    - `issued_on`: the date of `issued_at` in the shop's time zone. `issued_at` never decreases as `number` increases.
     - `provider`, `charge`: where the money moved. `provider` is `outside` if staff paid a grant by other means.
-    - `refund`: the number of the granted refund (the grant), or 0.
-    - `refers_to`: the credit note for a correction. For a credit note or a cancellation, it is the order's first
-      invoice that was not cancelled before. For an invoice that is issued again, it is the one that it replaces.
-    - `country`: where the goods go, or empty.
+    - `refund`: the number of the grant, or 0.
+    - `refers_to`: for a correction, the credit note. For a credit note or cancellation, the order's first uncancelled
+      invoice. For a reissued invoice, the one that it replaces.
+    - `country`: the destination country, or empty.
     """
 
     number: int
@@ -121,7 +125,7 @@ class Summary(Struct, frozen=True):
 
 
 class LineKind(StrEnum):
-    """The subject of a line: units of a product, shipping, or an amount that names no units."""
+    """What a line covers: units of a product, shipping, or an amount that is not tied to units."""
 
     GOODS = "goods"
     SHIPPING = "shipping"
@@ -129,8 +133,11 @@ class LineKind(StrEnum):
 
 
 class DocumentLine(Struct, frozen=True, omit_defaults=True):
-    """A line of a document. `amount` is after the `discount`. `unit_price` and `discount` are gross or net, as the
-    document's `prices` says. They are 0 unless the line has the whole of the order's line."""
+    """A document line. `amount` is net of the `discount`.
+
+    `unit_price` and `discount` include or exclude tax according to the document's `prices`. They are 0 unless the line
+    covers a whole order line.
+    """
 
     kind: LineKind
     amount: Taxed
@@ -142,11 +149,14 @@ class DocumentLine(Struct, frozen=True, omit_defaults=True):
 
 
 class Document(Struct, frozen=True):
-    """An invoice, a credit note or another document. It never changes. The document of a refund has a line for each
-    tax rate. `refunded_goods` and `refunds_shipping` say what the refund was for. `edition` counts how often the
-    order's invoice was issued again before. If this is such an invoice, `sold_on` is the day of the first one.
-    An invoice of a seller in the EU has `delivered_on`: the day of the first parcel, or else the day of the sale.
-    A cancellation `is_printed_negative`, unless it was issued before 3.1.0."""
+    """An immutable invoice, credit note or other accounting document.
+
+    - `refunded_goods`, `refunds_shipping`: what a refund covers. Refund documents have one line per tax rate.
+    - `edition`: how many times the order's invoice has been reissued.
+    - `sold_on`: on a reissued invoice, the date of the original.
+    - `delivered_on`: on an EU seller's invoice, the date of the first shipment, or else of the sale.
+    - `is_printed_negative`: true for cancellations issued by 3.1.0 or later.
+    """
 
     summary: Summary
     seller: Seller
@@ -163,22 +173,22 @@ class Document(Struct, frozen=True):
 
 
 class DocumentBody(Document, frozen=True, kw_only=True):
-    """A document with its buyer. That is null if the order had no address, or if the time to keep it has ended."""
+    """A document with its `buyer`, which is null if the order had no address or the retention period has ended."""
 
     buyer: PostalAddress | None
 
 
 def number_text(number: int) -> str:
-    """Return the number of a document as it is printed: "000042", or "1798302602-000042" after a restore."""
+    """Format a document number for printing: "000042", or "1798302602-000042" after a restore."""
     series, place = divmod(number, _SERIES_STEP)
     return f"{series}-{place:06}" if number >= _LATER_SERIES else f"{number:06}"
 
 
 def before_series(now_ms: int) -> int:
-    """Return the number before the first one of a series that begins now."""
+    """Return the counter value for a series starting now, which is one less than its first number."""
     return now_ms // 1000 * _SERIES_STEP
 
 
 def begins_series(number: int) -> bool:
-    """Return whether a series after a restore may begin with this number."""
+    """Return whether `number` could be the first of a series started by a restore."""
     return number >= _LATER_SERIES and number % _SERIES_STEP == 1

@@ -1,4 +1,4 @@
-"""The parts of request bodies that both checkout and the endpoints of orders and payments use."""
+"""Request body types shared by the checkout, order and payment endpoints."""
 
 from __future__ import annotations
 
@@ -17,23 +17,25 @@ ReturnUrl = Annotated[
     Meta(
         max_length=500,
         pattern=r"\Ahttps?://[!-~]+\Z",
-        description="The page to which the provider sends the customer back. The order's id takes the place of "
-        "`{order_id}` in it. It must be a page of the shop. Some providers need it, such as `stripe`.",
+        description="The shop page to which the provider redirects the customer after payment. `{order_id}` is "
+        "replaced with the order's id. Required by some providers, such as `stripe`.",
     ),
 ]
 
 
 class LineItemInput(RequestBody, frozen=True):
-    """A quantity of one product, as a client sends them."""
+    """A quantity of one product."""
 
     sku: Sku
     quantity: Annotated[int, Meta(ge=1, le=QUANTITY_MAX, examples=[1])]
 
 
 class PaymentInput(RequestBody, frozen=True):
-    """An attempt to pay an order. `provider` is one of `GET /v1/payment-methods`. Without it, the shop's first provider
-    is used. Send `token` only if the provider's flow is `token`. It stands for the customer's card, and the customer's
-    browser gets it from the provider."""
+    """An attempt to pay for an order.
+
+    `provider` is one of those listed by `GET /v1/payment-methods`, and defaults to the shop's first provider. `token`
+    is the card token that the browser obtained from the provider. Send it only for the `token` flow.
+    """
 
     provider: Annotated[str, Meta(max_length=40, examples=[""])] = ""
     token: Annotated[str, Meta(max_length=200, pattern=r"\A[!-~]*\Z", examples=["tok_ok"])] = ""
@@ -41,6 +43,6 @@ class PaymentInput(RequestBody, frozen=True):
     return_url: ReturnUrl | None = None
 
     def check_allowed(self, caller: Caller | None) -> None:
-        """Raise `Problem` `forbidden` if the caller may not pay in this way. None is a guest."""
+        """Raise `Problem` (`forbidden`) if the caller may not use these options. `caller` is None for guests."""
         if self.capture is CaptureMode.MANUAL and not (caller and caller.is_staff):
             raise Problem("forbidden", "Only staff may use manual capture")

@@ -1,4 +1,4 @@
-"""The responses about orders and their parts, as customers and staff see them."""
+"""Response bodies for orders and their payments, refunds, shipments and returns."""
 
 from __future__ import annotations
 
@@ -23,32 +23,34 @@ from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.shared.api.paging import Page
 from services.shared.store.ids import ID_MAX, Timestamp
 
-# The products in an order, a cart or a command. 99 % of a wholesaler's orders have fewer. One transaction changes all
-# lines of an order. A line needs three of its 1,024 operations, and the rest of a change needs fewer than 50.
+# Lines per order, cart or command, which covers 99 % of a wholesaler's orders. All lines must fit in one transaction of
+# 1,024 operations: each takes three, and the rest of an update fewer than 50.
 LINES_MAX: Final = 250
-LINES_BYTES_MAX: Final = LINES_MAX * 1280  # of a list of lines in a request. JSON may write a character in 12 bytes
-SOLD_OUT: Final = "sold_out"  # the `cancel_reason` of an unreserved order whose goods were gone when it was paid
-NOTE_CHARS_MAX: Final = 500  # of a customer's note: a paragraph on the packing slip
-SLIPS_MAX: Final = 50  # packing slips in one request: a morning's work at one table
-# The `user_id` of a guest's order. Accounts get such ids only in the year 2094.
+LINES_BYTES_MAX: Final = LINES_MAX * 1280  # the lines in a request body; one JSON-escaped character can take 12 bytes
+SOLD_OUT: Final = "sold_out"  # the `cancel_reason` of an unreserved order that sold out before it was paid
+NOTE_CHARS_MAX: Final = 500  # a customer's note: one paragraph on the packing slip
+SLIPS_MAX: Final = 50  # packing slips per request: a morning's work for one packer
+# The `user_id` range for guest orders. Account ids do not reach it until 2094.
 GUEST_IDS: Final = range(ID_MAX + 1 - 2**24, ID_MAX + 1)
 
 
 def is_guest(user_id: int) -> bool:
-    """Return whether the `user_id` of an order is that of a guest. It names no person: guests may share it."""
+    """Return whether an order's `user_id` denotes a guest. Different guests may share the same id."""
     return user_id in GUEST_IDS
 
 
 class CaptureMode(StrEnum):
-    """When a payment is captured: as soon as it is authorised, or when staff ask for it."""
+    """When a payment is captured: immediately on authorisation, or when staff request it."""
 
     AUTOMATIC = "automatic"
     MANUAL = "manual"
 
 
 class RefundOrigin(StrEnum):
-    """The party that gave the money back: the shop, or a person in the provider's dashboard. Only version 1.0.0
-    recorded a `chargeback` as a refund, and only staff see those."""
+    """Where a refund was issued: in the shop, or in the provider's dashboard.
+
+    `chargeback` appears only in records from version 1.0.0, which only staff can see.
+    """
 
     SHOP = "shop"
     PROVIDER = "provider"
@@ -56,8 +58,11 @@ class RefundOrigin(StrEnum):
 
 
 class GrantOrigin(StrEnum):
-    """The cause of a grant. A `provider` grant is provisional: it stands for a refund in the provider's dashboard until
-    another grant takes that money."""
+    """The cause of a grant.
+
+    A `provider` grant is provisional: it accounts for a refund issued in the provider's dashboard until that refund is
+    offset against another grant.
+    """
 
     CANCELLATION = "cancellation"
     RETURN = "return"
@@ -66,7 +71,7 @@ class GrantOrigin(StrEnum):
 
 
 class Payout(StrEnum):
-    """How staff pay a grant: through the provider of the payment, as store credit, or outside the shop."""
+    """How staff pay a grant: through the original payment provider, as store credit, or outside the shop."""
 
     PROVIDER = "provider"
     STORE_CREDIT = "store_credit"
@@ -74,8 +79,10 @@ class Payout(StrEnum):
 
 
 class Disputes(Struct, frozen=True, omit_defaults=True, gc=False):
-    """The money that the customer has disputed at their bank (chargebacks), in minor units, by the state of the
-    dispute. The bank has taken what is `open` or `lost`, and has returned what the shop has `won`."""
+    """Chargeback amounts in minor units, by dispute state.
+
+    The bank has withdrawn the `open` and `lost` amounts, and returned the `won` amount to the shop.
+    """
 
     open: int = 0
     won: int = 0
@@ -86,7 +93,7 @@ class Disputes(Struct, frozen=True, omit_defaults=True, gc=False):
         return self.open + self.lost
 
     def news_since(self, before: Disputes) -> list[tuple[str, int]]:
-        """Return what has happened since `before`, each with its amount: `[("dispute_opened", 2500)]`."""
+        """Return the changes since `before` with their amounts, e.g. `[("dispute_opened", 2500)]`."""
         won = self.won - before.won
         news = {"opened": self.taken - before.taken + won, "won": won, "lost": self.lost - before.lost}
         return [(f"dispute_{name}", amount) for name, amount in news.items() if amount > 0]
@@ -100,7 +107,7 @@ class LineItem(Struct, frozen=True, gc=False):
 
 
 def added(*parts: tuple[LineItem, ...]) -> tuple[LineItem, ...]:
-    """Return the sum of several lists of goods, with one entry for each product."""
+    """Sum several lists of line items into one entry per SKU."""
     counts: Counter[str] = Counter()
     for lines in parts:
         for one in lines:
@@ -109,15 +116,14 @@ def added(*parts: tuple[LineItem, ...]) -> tuple[LineItem, ...]:
 
 
 def without(lines: tuple[LineItem, ...], less: tuple[LineItem, ...]) -> tuple[LineItem, ...]:
-    """Return `lines` without the units of `less`. Each product may be in `less` only once."""
+    """Subtract the `removed` units from `lines`. Each SKU may appear in `removed` only once."""
     gone = {one.sku: one.quantity for one in less}
     left = (LineItem(one.sku, one.quantity - gone.get(one.sku, 0)) for one in lines)
     return tuple(one for one in left if one.quantity > 0)
 
 
 class PaymentStatus(StrEnum):
-    """How far the order is paid. It follows from the authorised, captured and refunded amounts. An order that costs
-    nothing is `paid` once it is confirmed."""
+    """The payment status, derived from the order's amounts. A free order is `paid` once it is confirmed."""
 
     NONE = "none"
     AUTHORISED = "authorised"
@@ -129,7 +135,7 @@ class PaymentStatus(StrEnum):
 
 
 class FulfilmentStatus(StrEnum):
-    """How far the order is shipped and delivered. It follows from the quantities of the lines."""
+    """The shipping and delivery status, derived from the line quantities."""
 
     NONE = "none"
     PARTIAL = "partial"
@@ -138,9 +144,11 @@ class FulfilmentStatus(StrEnum):
 
 
 class OrderLineBody(Struct, frozen=True):
-    """One product in an order. Name and price are those of the moment when the order was placed. `shipped`,
-    `delivered`, `cancelled` and `returned` are numbers of units. `total` is what the customer pays for the line: after
-    its `discount`, and with its `tax`. `rate` is the tax rate, in thousandths of a percent."""
+    """An order line, with the product's name and price at the time of ordering.
+
+    `shipped`, `delivered`, `cancelled` and `returned` count units. `total` is the amount payable, after `discount` and
+    including `tax`. `rate` is the tax rate in thousandths of a percent.
+    """
 
     sku: str
     name: str
@@ -156,22 +164,24 @@ class OrderLineBody(Struct, frozen=True):
     tax: int
 
 
-# How long a customer can dispute a payment, from the delivery. Card networks allow 120 days, and PayPal 180.
+# How long after delivery a customer can dispute a payment. Card networks allow 120 days, and PayPal 180.
 CLAIM_DAYS: Final = 180
 CLAIM_MS: Final = CLAIM_DAYS * 24 * 3600 * 1000
 
 
 class OrderBody(Struct, frozen=True):
-    """An order. Amounts are in minor units of `currency`. `refunded` does not include pending refunds. `return_status`
-    is the state of the newest return.
+    """An order. Amounts are in minor units of `currency`.
 
-    If `is_unreserved`, tell the customer before they pay: the order gets its goods and its coupon only when it is paid.
-    If they are gone by then, staff wait for stock, or refund it with the `cancel_reason` `sold_out`. With cash on
-    delivery, it gets them when staff accept it. `is_handed_over`: the warehouse has been told to ship the open units.
-    `may_have_left` is also true if an upgrade or a restore has left that unknown.
-
-    If the customer is erased, a paid order keeps its contact and tracking numbers hidden, as a proof against claims.
-    They are deleted at `proof_kept_until`. If a payment is disputed at that time, they go when the dispute ends."""
+    - `refunded`: excludes pending refunds.
+    - `return_status`: the state of the latest return.
+    - `is_unreserved`: stock and coupon are claimed only on payment or, for cash on delivery, when staff accept the
+      order. Warn the customer before they pay. If either has run out by then, staff wait for stock or refund the order
+      with the `cancel_reason` `sold_out`.
+    - `is_handed_over`: the warehouse has been instructed to ship the remaining units.
+    - `may_have_left`: the order was handed over, or an upgrade or restore has left that unknown.
+    - `proof_kept_until`: after an erasure, a paid order retains its contact details and tracking numbers as hidden
+      evidence until this time, or until a dispute that is then open ends.
+    """
 
     id: int
     number: str
@@ -199,15 +209,18 @@ class OrderBody(Struct, frozen=True):
 
 
 class GuestOrderBody(Struct, frozen=True):
-    """The order of a guest. `token` is a bearer token for the customer's endpoints of this one order."""
+    """A guest order. `token` is a bearer token for the customer endpoints, valid for this order only."""
 
     order: OrderBody
     token: str
 
 
 class ContactBody(Struct, frozen=True):
-    """All personal data of an order. `email` and `language` are those for its emails. If `bill_to` is null, the invoice
-    has the delivery address. `name` is the buyer's, if it was given. `note` is the customer's note to the shop."""
+    """An order's personal data.
+
+    `email` and `language` are used for order emails. If `bill_to` is null, invoices use the delivery address. `name` is
+    the buyer's name, if provided, and `note` is their message to the shop.
+    """
 
     order_id: int
     email: str | None
@@ -227,9 +240,11 @@ class OrderTotalBody(Struct, frozen=True):
 
 
 class StaffOrderBody(Struct, frozen=True):
-    """An order with details for staff. `attention_codes` says why staff have to look at it, the oldest reason first.
-    `needs_attention` is the newest of these codes. `ship_to` is the delivery address, and `contact` has all personal
-    data of the order."""
+    """An order with staff-only details.
+
+    `attention_codes` lists the reasons why it needs attention, oldest first, and `needs_attention` is the latest one.
+    `ship_to` is the delivery address, and `contact` contains all the order's personal data.
+    """
 
     order: OrderBody
     needs_attention: str | None
@@ -240,15 +255,15 @@ class StaffOrderBody(Struct, frozen=True):
 
 
 class WaitsFor(StrEnum):
-    """The work that an order waits for. An order may wait for several things at once.
+    """An action that an order is waiting for. Several may apply at the same time.
 
-    - `transfer`: the customer has chosen a bank transfer, and staff have not marked it as paid.
-    - `capture`: it is confirmed, and less is captured than is owed.
-    - `shipment`: it is confirmed, is paid or paid on delivery, and is not on hold, and has unrefunded units to ship.
-    - `cancellation`: it is confirmed, and has unshipped units that were refunded. Only a cancellation frees them.
-    - `delivery`: it has shipped units that are not delivered.
-    - `return_decision`: it has a return that is requested.
-    - `return_goods`: it has a return that is approved or partially received.
+    - `transfer`: the customer chose bank transfer, and staff have not marked it as paid.
+    - `capture`: the order is confirmed, and less has been captured than is owed.
+    - `shipment`: it is confirmed, paid or cash on delivery, not on hold, and has unrefunded units to ship.
+    - `cancellation`: it is confirmed, and has refunded but unshipped units, which only cancelling releases.
+    - `delivery`: some shipped units have not been delivered.
+    - `return_decision`: a return has been requested.
+    - `return_goods`: a return is approved or partially received.
     """
 
     TRANSFER = "transfer"
@@ -261,8 +276,7 @@ class WaitsFor(StrEnum):
 
 
 class ListedOrderBody(Struct, frozen=True):
-    """An order in a list for staff. `contact` is null if the order has none, or if it was erased. `version` is for
-    `If-Match`."""
+    """An order in a staff list. `contact` is null if absent or erased. `version` is the value for `If-Match`."""
 
     order: OrderBody
     contact: ContactBody | None
@@ -271,9 +285,12 @@ class ListedOrderBody(Struct, frozen=True):
 
 
 class OrderListBody(Struct, frozen=True):
-    """One page of orders for staff. `counts` has the number of all orders of the shop that wait for each kind of work.
-    If `is_complete` is false, the index is still being built: orders may be missing, and counts may be wrong.
-    If `is_approximate` is true, no order has all of `q`, and these have most of its words."""
+    """One page of orders for staff.
+
+    - `counts`: the shop-wide number of orders waiting for each action.
+    - `is_complete`: false while the index is being built, when orders may be missing and counts inaccurate.
+    - `is_approximate`: true if no order matches all the terms in `q`, so the results match most of them.
+    """
 
     data: list[ListedOrderBody]
     has_more: bool
@@ -284,9 +301,11 @@ class OrderListBody(Struct, frozen=True):
 
 
 class PackingSlipBody(Struct, frozen=True):
-    """The goods and the address of a parcel. `lines` are the units that can be shipped now. If all is shipped, they
-    are those of the newest parcel, and `is_shipped` is true. They are empty if the order must not be shipped now.
-    `note` and `language` are the customer's."""
+    """A parcel's contents and address, with the customer's `note` and `language`.
+
+    `lines` are the units ready to ship, and are empty if the order must not be shipped now. If everything has shipped,
+    `is_shipped` is true and `lines` repeats the latest shipment.
+    """
 
     order: OrderBody
     ship_to: PostalAddress | None
@@ -297,29 +316,28 @@ class PackingSlipBody(Struct, frozen=True):
 
 
 class DeclineCode(StrEnum):
-    """Why the provider declined. An adapter uses `OTHER` for a code that is not in this list, and keeps the provider's
-    own code in `Declined.detail`."""
+    """Why the provider declined. Adapters map unlisted codes to `OTHER`, and put the original in `Declined.detail`."""
 
     INSUFFICIENT_FUNDS = "insufficient_funds"
-    INSUFFICIENT_CREDIT = "insufficient_credit"  # of store credit
+    INSUFFICIENT_CREDIT = "insufficient_credit"  # store credit
     STOLEN_CARD = "stolen_card"
     EXPIRED_CARD = "expired_card"
     INVALID_TOKEN = "invalid_token"  # noqa: S105  # a reason, not a secret
-    ACTION_REFUSED = "action_refused"  # the customer refused, or could not confirm their identity
+    ACTION_REFUSED = "action_refused"  # the customer cancelled or failed authentication
     VOIDED = "voided"  # voided before it was authorised
-    REFUND_FAILED = "refund_failed"  # the customer's bank does not accept the refund
+    REFUND_FAILED = "refund_failed"  # the customer's bank rejected the refund
     OTHER = "other"
 
 
 class PaymentFlow(StrEnum):
-    """The way in which a customer pays.
+    """How the customer completes a payment.
 
-    - `token`: types a card into the shop's page. The browser gets a token for it from the provider.
-    - `redirect`: opens the payment's `action_url`, and pays on the provider's page.
-    - `qr`: scans a QR code of the payment's `action_qr`.
-    - `account`: nothing. The money comes from an account that belongs to the customer, such as store credit.
-    - `transfer`: follows the payment's `instructions`. The goods are shipped after staff have marked it as paid.
-    - `on_delivery`: pays when the goods arrive. Staff mark it as paid after that.
+    - `token`: they enter card details on the shop's page, and the browser exchanges them for a provider token.
+    - `redirect`: they open the payment's `action_url`, and pay on the provider's page.
+    - `qr`: they scan a QR code that encodes the payment's `action_qr`.
+    - `account`: no action is needed. The money comes from a customer balance, such as store credit.
+    - `transfer`: they follow the payment's `instructions`. The order ships after staff mark it as paid.
+    - `on_delivery`: they pay when the goods arrive, and staff then mark the order as paid.
     """
 
     TOKEN = "token"  # noqa: S105  # a name, not a secret
@@ -331,28 +349,30 @@ class PaymentFlow(StrEnum):
 
     @property
     def takes_cards(self) -> bool:
-        """Whether somebody could try a card in this way."""
+        """Whether this flow could be used for card testing."""
         return self is PaymentFlow.TOKEN or self is PaymentFlow.REDIRECT
 
     @property
     def is_by_hand(self) -> bool:
-        """Whether staff record the money that comes and goes, because no provider tell of it."""
+        """Whether staff record payments and refunds manually, because no provider reports them."""
         return self in (PaymentFlow.TRANSFER, PaymentFlow.ON_DELIVERY)
 
     @property
     def needs_account(self) -> bool:
-        """Whether guests cannot pay in this way. With cash on delivery, a stranger could have all stock sent away."""
+        """Whether guests are barred from this flow. Anonymous cash-on-delivery orders could drain all stock."""
         return self in (PaymentFlow.ACCOUNT, PaymentFlow.ON_DELIVERY)
 
     @property
     def may_arrive_late(self) -> bool:
-        """Whether money may still come after the payment has ended, because the customer pays outside the shop."""
+        """Whether money may arrive after the payment has ended, because the customer pays outside the shop."""
         return self in (PaymentFlow.REDIRECT, PaymentFlow.QR, PaymentFlow.TRANSFER)
 
 
 class PaymentMethodBody(Struct, frozen=True):
-    """A payment method. Send `provider` with the payment. `title` is in English. If there is a `pay_within_s`, an order
-    that is paid in this way has at least this many seconds to be paid."""
+    """A payment method, selected by sending its `provider` with the payment.
+
+    `title` is in English. `pay_within_s`, if set, is the minimum number of seconds allowed for paying by this method.
+    """
 
     provider: str
     title: str
@@ -361,9 +381,12 @@ class PaymentMethodBody(Struct, frozen=True):
 
 
 class PaymentBody(Struct, frozen=True):
-    """An attempt to pay an order. In the state `requires_action` the customer has to open `action_url`, scan a QR code
-    of `action_qr`, or follow `instructions`. `failure` says why the attempt failed. If staff have marked it as paid,
-    `reference` names their proof. Only staff see it."""
+    """A payment attempt.
+
+    In the `requires_action` state, the customer must open `action_url`, scan `action_qr` as a QR code, or follow
+    `instructions`. `failure` is the reason for a failed attempt. `reference`, which only staff see, is the evidence
+    that they entered when marking it as paid.
+    """
 
     order_id: int
     attempt: int
@@ -386,8 +409,11 @@ class PaymentBody(Struct, frozen=True):
 
 
 class RefundLine(Struct, frozen=True, gc=False, rename={"is_cancelled": "cancelled"}):
-    """The part of a grant that is for one line of the order. `amount` is in minor units, with tax. `quantity` is the
-    number of units, or 0 if only the price is reduced. `cancelled`: the units are not shipped."""
+    """The part of a grant that covers one order line.
+
+    `amount` is in minor units, including tax. `quantity` is 0 for a price reduction. `cancelled` is true if the units
+    will not be shipped.
+    """
 
     sku: str
     quantity: int
@@ -396,11 +422,15 @@ class RefundLine(Struct, frozen=True, gc=False, rename={"is_cancelled": "cancell
 
 
 class GrantBody(Struct, frozen=True, rename={"is_goodwill": "goodwill"}):
-    """A granted refund: an amount that the shop owes the customer, in minor units. It has one credit note.
+    """A granted refund: an amount, in minor units, that the shop owes the customer. Each has one credit note.
 
-    `lines` and `shipping` say what it is for, and `goodwill` that it names neither. `by_rate` splits the whole amount
-    by tax rate. Of the `amount`, refunds have `paid_out` a part, including pending ones. The customer got `set_off`
-    through a lost dispute or the provider's dashboard. The rest is `outstanding`. `note` says why it was withdrawn."""
+    - `lines`, `shipping`: what it covers. `goodwill` is true if it is tied to neither.
+    - `by_rate`: the whole amount, split by tax rate.
+    - `paid_out`: the part paid by refunds, including pending ones.
+    - `set_off`: the part that the customer received through a lost dispute or the provider's dashboard.
+    - `outstanding`: the remainder.
+    - `note`: why the grant was withdrawn.
+    """
 
     order_id: int
     number: int
@@ -423,10 +453,13 @@ class GrantBody(Struct, frozen=True, rename={"is_goodwill": "goodwill"}):
 
 
 class RefundBody(Struct, frozen=True, rename={"attempt": "payment"}):
-    """Money that goes back to the customer. It pays the `grant` with this number, which is null if somebody made the
-    refund at the provider (`origin`). `payment` is the attempt that is refunded. `note` says how staff sent the money,
-    or why it came back. `to_credit`: the customer gets store credit, and the provider gives nothing back. A refund that
-    has succeeded can still fail, days later."""
+    """Money returned to the customer. A successful refund can still fail days later.
+
+    - `grant`: the number of the grant that it pays, or null if it was issued at the provider (see `origin`).
+    - `payment`: the payment attempt being refunded.
+    - `note`: how staff sent the money, or why it bounced.
+    - `to_credit`: true if it is paid as store credit instead of through the provider.
+    """
 
     order_id: int
     number: int
@@ -445,9 +478,12 @@ class RefundBody(Struct, frozen=True, rename={"attempt": "payment"}):
 
 
 class Balance(Struct, frozen=True):
-    """The money of an order, in minor units. The customer has `paid`, and the shop has `granted` a part of that back.
-    `granted` is the sum of what is `paid_out` in any way, `pending` at the provider, and still `owed`. The customer got
-    `unassigned` through a lost dispute or the provider's dashboard, and it will be set against the next grants."""
+    """An order's balance, in minor units.
+
+    Of the amount `paid`, the shop has `granted` some back, which is the sum of `paid_out` (by any means), `pending` (at
+    the provider) and `owed`. `unassigned` is money that the customer received through a lost dispute or the provider's
+    dashboard, and will be offset against future grants.
+    """
 
     paid: int
     granted: int
@@ -458,9 +494,11 @@ class Balance(Struct, frozen=True):
 
 
 class ShipmentBody(Struct, frozen=True):
-    """A parcel. `lines` are the units that were sent, and `missing` those that got lost. `reason` says why goods did
-    not arrive. `restocked` are the units that came back and can be sold again. Only staff see these.
-    `carrier` and `tracking` may be empty. A parcel of free `replacements` has no `lines`."""
+    """A shipment. `carrier` and `tracking` may be empty.
+
+    `lines` are the units sent, `missing` those lost, and `restocked` (staff only) those returned to stock. `reason`
+    explains a failed delivery. A shipment of free `replacements` has no `lines`.
+    """
 
     order_id: int
     number: int
@@ -477,9 +515,11 @@ class ShipmentBody(Struct, frozen=True):
 
 
 class ReturnBody(Struct, frozen=True, rename={"grant_number": "grant"}):
-    """Goods that a customer sends back. `lines` are the units that the customer announced, and `received` those that
-    arrived. `restocked` are those that can be sold again; the others were scrapped. Only staff see these.
-    `grant` is the number of the newest grant for the return."""
+    """A customer return.
+
+    `lines` are the units requested, `received` those that arrived, and `restocked` (staff only) those returned to stock
+    rather than scrapped. `grant` is the number of the return's latest grant.
+    """
 
     order_id: int
     number: int
@@ -495,8 +535,11 @@ class ReturnBody(Struct, frozen=True, rename={"grant_number": "grant"}):
 
 
 class WithdrawalBody(Struct, frozen=True):
-    """A withdrawal from the contract. Unless it `is_partial`, it is for the whole order. If its sender lacked the
-    order's token, only staff see `name`, `email` and `items`. `note` says why staff have closed it."""
+    """A withdrawal from the contract, which covers the whole order unless `is_partial` is true.
+
+    If it was submitted without the order's token, only staff see `name`, `email` and `items`. `note` explains why staff
+    closed it.
+    """
 
     number: int
     state: WithdrawalState
@@ -511,7 +554,7 @@ class WithdrawalBody(Struct, frozen=True):
 
 
 class OrderAction(StrEnum):
-    """A command that changes an order, or one of its parts."""
+    """A command that changes an order or one of its child records."""
 
     PAY = "pay"
     CANCEL = "cancel"
@@ -545,11 +588,14 @@ class OrderAction(StrEnum):
 
 
 class ActionBody(Struct, frozen=True, omit_defaults=True):
-    """An action that the caller can take now. `number` is the part of the order that it is about.
-    `lines` are the most units that the command can name, and `amount` is the most money, in minor units. A field is
-    left out if the action does not have it. A refund can name an amount for each of its `lines`, also if the quantity
-    is 0, and at most `shipping` of the shipping costs. For a return, `shipping` is refunded with the last unit.
-    `needs_amount` means that staff must choose the `refund_amount`."""
+    """An action currently available to the caller. Fields that do not apply are omitted.
+
+    - `number`: the payment, shipment or other child record that it applies to.
+    - `lines`: the maximum quantities. A refund may specify an amount for any of these lines, even at quantity 0.
+    - `amount`: the maximum amount, in minor units.
+    - `shipping`: the maximum refundable shipping cost. A return refunds it together with the last unit.
+    - `needs_amount`: true if staff must specify the `refund_amount`.
+    """
 
     name: OrderAction
     number: int = 0
@@ -560,8 +606,10 @@ class ActionBody(Struct, frozen=True, omit_defaults=True):
 
 
 class HoldReason(StrEnum):
-    """Why an order is on hold. Each reason is also an attention code. A held order is not on the packing list, and
-    cannot be shipped until a person releases it. Only staff see the hold."""
+    """Why an order is on hold. Each reason is also an attention code, and is visible only to staff.
+
+    A held order is left off the packing list, and cannot be shipped until it is released manually.
+    """
 
     REFUNDED_AT_PROVIDER = "refunded_at_provider"
     CHARGED_BACK = "charged_back"
@@ -580,11 +628,11 @@ class HoldReason(StrEnum):
 class ShippingHold(StrEnum):
     """Why an order cannot be shipped.
 
-    - `held`: the order is on hold, and its attention codes say why. Only staff see this.
-    - `restored`: an admin has to confirm a restore first. A customer sees this only if the order is unpaid: the shop
-      may have lost its payment.
-    - `refunded`: the price of a line that is still to be shipped was refunded. The other lines can be shipped.
-    - `disputed`: the customer's bank has taken the money back.
+    - `held`: the order is on hold for the reasons in its attention codes. Visible only to staff.
+    - `restored`: an admin must first confirm a restore. Customers see this only on unpaid orders, whose payment the
+      restore may have lost.
+    - `refunded`: an unshipped line has been refunded. The other lines can still be shipped.
+    - `disputed`: the payment has been charged back.
     """
 
     HELD = "held"
@@ -601,7 +649,7 @@ class Party(StrEnum):
 
 
 class Step(StrEnum):
-    """Something that has to happen to an order."""
+    """A step in processing an order."""
 
     PAY = "pay"
     TRANSFER = "transfer"
@@ -619,7 +667,7 @@ class Step(StrEnum):
 
     @property
     def party(self) -> Party:
-        """The one who has to take this step."""
+        """The party responsible for this step."""
         return _PARTIES.get(self, Party.SHOP)
 
 
@@ -631,18 +679,20 @@ _PARTIES: Final = {
 
 
 class Turn(Struct, frozen=True):
-    """A pending step that an order waits for. `number` is the part of the order that it is about, or 0. For
-    `send_refund`, it is a grant."""
+    """An order's pending step. `number` identifies the child record concerned (a grant for `send_refund`), or is 0."""
 
     step: Step
     number: int = 0
 
 
 class OverviewBody(Struct, frozen=True):
-    """An order with its parts, the oldest first, and with the actions that the caller can take now. All are of one
-    moment. Send `version` as `If-Match` with a command. Then the command is refused if somebody has changed the order
-    since. `disputes` is null for customers. `needs_colleague`: the caller is staff, and this is their own order, so
-    somebody else has to decide on its money. `withdrawable` are the units that a withdrawal can name."""
+    """A consistent snapshot of an order, its child records (oldest first), and the actions available to the caller.
+
+    - `version`: send it as `If-Match`, so that a command fails if the order has changed since.
+    - `disputes`: null for customers.
+    - `needs_colleague`: true if staff are viewing their own order, so someone else must take financial actions.
+    - `withdrawable`: the units that a withdrawal may cover.
+    """
 
     order: OrderBody
     payments: list[PaymentBody]
@@ -664,7 +714,7 @@ class OverviewBody(Struct, frozen=True):
 
 
 class ProofBody(Struct, frozen=True):
-    """The hidden data of an erased customer's order, with which the shop answers a dispute."""
+    """The hidden evidence retained on an erased customer's order, for responding to a dispute."""
 
     order: OrderBody
     contact: ContactBody
@@ -672,7 +722,7 @@ class ProofBody(Struct, frozen=True):
 
 
 class NoteBody(Struct, frozen=True):
-    """A note of staff on an order. `user_id` is its author."""
+    """A staff note on an order. `user_id` is its author."""
 
     number: int
     text: str
@@ -681,8 +731,11 @@ class NoteBody(Struct, frozen=True):
 
 
 class EventDetails(TypedDict, total=False):
-    """The data of an event in an order's history. A payment has an `attempt`, and other parts have a `number`. A
-    dispute has an `amount`. A cancellation or a loss has a `reason`, and `lines` if it is partial."""
+    """The details of an event in an order's history.
+
+    Payments are identified by `attempt`, and other child records by `number`. Disputes include an `amount`.
+    Cancellations and losses include a `reason`, and `lines` if they are partial.
+    """
 
     attempt: int
     number: int
@@ -692,8 +745,11 @@ class EventDetails(TypedDict, total=False):
 
 
 class EventBody(Struct, frozen=True):
-    """Something that happened to an order. `type` names the thing and its new state: `payment.authorised`. `actor` is
-    the user who gave the command. Only staff see it, in lists."""
+    """An event in an order's history.
+
+    `type` combines the record type and its new state, as in `payment.authorised`. `actor` is the user who issued the
+    command, and appears only in lists requested by staff.
+    """
 
     seq: int
     type: str
@@ -703,9 +759,13 @@ class EventBody(Struct, frozen=True):
 
 
 class OrderPageBody(OverviewBody, frozen=True):
-    """The overview of an order, with all else that its page shows. `contact` is null unless the order is the caller's.
-    `documents` are those that are issued, and `waiting_documents` more will follow in a moment. `pictures` has the hash
-    of each product's image, by SKU. Send `last_event` as `Last-Event-ID` to stream the changes after this overview."""
+    """An order's overview, plus everything else that its page displays.
+
+    - `contact`: null unless the order belongs to the caller.
+    - `documents`: the issued documents. `waiting_documents` counts those about to be issued.
+    - `pictures`: image hashes by SKU.
+    - `last_event`: send it as `Last-Event-ID` to stream subsequent changes.
+    """
 
     contact: ContactBody | None
     events: Page[EventBody]
@@ -716,9 +776,11 @@ class OrderPageBody(OverviewBody, frozen=True):
 
 
 class IntervalStatistics(Struct, frozen=True):
-    """The figures of one interval. Later changes count in their own interval. `placed`, `paid` and `lost` are the
-    orders that were placed, confirmed, and cancelled or expired. `revenue` is the captured less the refunded money, in
-    minor units by currency. A refund counts when it succeeds. If no money has moved, the currency is left out."""
+    """Sales figures for one interval. Each change counts in the interval in which it happened.
+
+    `placed`, `paid` and `lost` count the orders placed, confirmed, and cancelled or expired. `revenue` is captures
+    minus successful refunds, in minor units per currency. Currencies without activity are omitted.
+    """
 
     begins_at: Timestamp
     placed: int
@@ -728,8 +790,10 @@ class IntervalStatistics(Struct, frozen=True):
 
 
 class StatisticsBody(Struct, frozen=True):
-    """All intervals of a period, the oldest first. If `is_complete` is false, the period has too many orders, and the
-    oldest ones are not counted."""
+    """The intervals of a period, oldest first.
+
+    `is_complete` is false if the period contains too many orders, in which case the oldest are not counted.
+    """
 
     intervals: list[IntervalStatistics]
     is_complete: bool

@@ -1,6 +1,6 @@
-"""Postal codes, as people type them and as the post writes them.
+"""Normalises postal codes to their official format.
 
-| typed | country | stored |
+| input | country | stored |
 |---|---|---|
 | `01.310-100` | BR | `01310-100` |
 | `wc2a2jr` | GB | `WC2A 2JR` |
@@ -8,8 +8,8 @@
 | `D-10115` | DE | `10115` |
 | `1073` | LV | `LV-1073` |
 
-Only separators and the country's own prefix come or go. Nothing is guessed, such as a lost zero or an O for a 0. The
-prefix of another country is refused: `A-1010` is in Vienna, and 1010 in Switzerland is Lausanne.
+Only separators and the country's own prefix are added or removed. Typos, such as a missing zero or an O for a 0, are
+never corrected. Another country's prefix is rejected: `A-1010` is Vienna, whereas 1010 in Switzerland is Lausanne.
 """
 
 from __future__ import annotations
@@ -19,24 +19,23 @@ import unicodedata
 from collections.abc import Sequence
 from typing import Final
 
-# Copied texts have dashes and invisible marks. Japanese keyboards type a minus, or the mark of a long vowel.
+# Pasted text contains dashes and invisible characters, and Japanese keyboards produce a minus or a long vowel mark.
 _HYPHENS: Final = re.compile(r"[\u2010-\u2015\u2212\u30fc]")
 _IGNORED: Final = re.compile(r"[.,:/()〒。・·\u00ad\u200b-\u200f\u2060\ufeff]")
 _TYPED: Final = re.compile(r"[A-Za-z0-9 -]*")
-# People put these before a code, apart from the two letters of ISO 3166-1: the signs of cars, and the word for a code.
+# Common prefixes other than the ISO 3166-1 code: vehicle registration codes, and local terms for "postal code".
 _PREFIXES: Final = {
     "AT": "A PLZ", "BA": "BIH", "BE": "B", "BR": "CEP", "CH": "PLZ", "DE": "D PLZ", "EE": "EST", "ES": "E CP",
     "FI": "FIN SF", "FR": "F CP", "GB": "UK", "HU": "H", "IE": "IRL", "IN": "PIN", "IT": "I CAP", "LI": "FL", "LU": "L",
     "ME": "MNE", "MT": "M", "MX": "CP", "NO": "N", "OM": "PC", "PT": "P", "RS": "SRB", "RU": "RUS", "SE": "S",
     "SI": "SLO", "SM": "RSM", "US": "ZIP", "VA": "V",
 }  # fmt: skip
-# The library's form of an Eircode takes any seven letters and digits, also "Dublin 4".
+# The library's Eircode pattern accepts any seven letters and digits, even "Dublin 4".
 _STRICTER: Final = {"IE": r"[A-Z]\d[\dW] ?[\dA-Z]{4}"}
 
 
 def cleaned(text: str) -> str | None:
-    """Return a typed code in capitals and ASCII digits, with single spaces and hyphens. Return None if it has a sign
-    that no postal code has."""
+    """Convert input to upper-case ASCII with normalised separators. Return None if it contains invalid characters."""
     if not text.isascii():
         text = _HYPHENS.sub("-", unicodedata.normalize("NFKC", text))
         text = "".join(str(unicodedata.decimal(sign, sign)) for sign in text)
@@ -45,19 +44,19 @@ def cleaned(text: str) -> str | None:
 
 
 class PostalCodes:
-    """The form of one country's codes. `pattern` and `examples` are those of `google-i18n-address`."""
+    """One country's postal code format. `pattern` and `examples` come from `google-i18n-address`."""
 
     def __init__(self, country: str, pattern: str, examples: Sequence[str]) -> None:
         self.example = next(iter(examples), "")
         self._form = re.compile(_STRICTER.get(country, pattern), re.ASCII)
         self._prefixes = (country, *_PREFIXES.get(country, "").split())
         fixed = re.match(r"\^([A-Z]{2})", pattern)
-        self._fixed_letters = fixed[1] if fixed else ""  # each code of the country begins with them
+        self._fixed_letters = fixed[1] if fixed else ""  # every code in the country starts with these
         usual = [one for one in "- " if one in "".join(examples)]
         self._separators = tuple(dict.fromkeys((*usual, "", "-", " ")))
 
     def canonical(self, code: str) -> str | None:
-        """Return a `cleaned` code as the post writes it, or None if it is not a code of this country."""
+        """Return the official form of a cleaned code, or None if it is not valid in this country."""
         typed = code.replace(" ", "").replace("-", "")
         for signs in (*(typed.removeprefix(one) for one in self._prefixes if typed.startswith(one)), typed):
             if found := self._written(self._fixed_letters + signs if signs.isdigit() else signs):
@@ -65,7 +64,7 @@ class PostalCodes:
         return None
 
     def _written(self, signs: str) -> str | None:
-        """Put in the separator where the form allows one. No form has two."""
+        """Insert a separator where the pattern allows one. No format uses more than one."""
         for separator in self._separators:
             for at in range(1, len(signs)) if separator else (0,):
                 if self._form.fullmatch(code := signs[:at] + separator + signs[at:]):

@@ -1,4 +1,4 @@
-"""The shop's tables of tax rates and shipping costs, and its coupons. Amounts are in minor units."""
+"""Tax rates, shipping rates and coupons. Amounts are in minor units."""
 
 from __future__ import annotations
 
@@ -12,14 +12,15 @@ from msgspec import Struct, json
 from services.contracts.prices import PriceMode, ShippingMethod
 from services.shared.store.ids import Timestamp
 
-ONE_CODE: Final = r"[A-Za-z0-9][A-Za-z0-9_-]{0,39}"  # of a coupon; a regular expression
-METHOD_ID: Final = r"[0-9a-f]{16}"  # of a `ShippingOption`
+ONE_CODE: Final = r"[A-Za-z0-9][A-Za-z0-9_-]{0,39}"
+METHOD_ID: Final = r"[0-9a-f]{16}"  # matches `ShippingOption.id`
 
 
 class TaxRate(Struct, frozen=True):
-    """The tax on products of `tax_class` that go to one of `countries`. `rate` is in thousandths of a percent. It holds
-    from `starts_at` until a later row for the same country and class begins. Without `starts_at`, it has always
-    held."""
+    """The tax rate, in thousandths of a percent, for products of `tax_class` delivered to `countries`.
+
+    It applies from `starts_at` (always, if null) until a later row for the same country and class takes effect.
+    """
 
     countries: tuple[str, ...]
     tax_class: str
@@ -28,10 +29,12 @@ class TaxRate(Struct, frozen=True):
 
 
 class ShippingRate(Struct, frozen=True):
-    """The `price` of shipping an order in `currency` to one of `countries`. The row fits if the goods weigh at most
-    `weight_max_g` grams, and cost at least `goods_min` after the discount. Rows with the same `name` and
-    `is_pickup` are the rates of one shipping method, and the cheapest that fits applies. `ShippingMethod` describes
-    the last five fields."""
+    """The `price` of shipping an order in `currency` to one of `countries`.
+
+    The rate applies if the goods weigh at most `weight_max_g` grams and cost at least `goods_min` after discounts.
+    Rates with the same `name` and `is_pickup` form one shipping method, and the cheapest applicable one is used. See
+    `ShippingMethod` for the last five fields.
+    """
 
     countries: tuple[str, ...]
     currency: str
@@ -50,9 +53,11 @@ class ShippingRate(Struct, frozen=True):
 
 
 class ShippingOption(Struct, frozen=True, gc=False):
-    """A shipping method that the customer can choose, and its `price` for these goods. To choose it, send `id` as
-    `shipping_method`. The id changes whenever `method` does, so an order never gets a delivery time that the customer
-    has not seen. `is_chosen` is true for the option that the figures include."""
+    """An available shipping method and its `price`. To select it, send `id` as `shipping_method`.
+
+    The id changes whenever `method` does, so an order never gets a delivery time that the customer has not seen.
+    `is_chosen` marks the option included in the totals.
+    """
 
     id: str
     price: int
@@ -63,8 +68,10 @@ class ShippingOption(Struct, frozen=True, gc=False):
 def shipping_options(
     rates: Iterable[ShippingRate], currency: str, weight_g: int, goods: int, chosen_id: str = ""
 ) -> tuple[ShippingOption, ...]:
-    """Return the methods that fit an order: the cheapest first, but pickups last. `rates` are those of one country, and
-    `goods` is the price after the discount. Without `chosen_id`, the first one is chosen."""
+    """Return the methods available for an order, cheapest first, with pickups last.
+
+    `rates` must be for a single country. `goods` is the discounted subtotal. `chosen_id` defaults to the first option.
+    """
     cheapest: dict[tuple[str, bool], ShippingRate] = {}
     for row in sorted(rates, key=lambda row: (row.is_pickup, row.price)):
         if row.currency == currency and goods >= row.goods_min and weight_g <= (row.weight_max_g or weight_g):
@@ -78,15 +85,18 @@ def shipping_options(
     return tuple(options)
 
 
-@lru_cache(1024)  # twice the rows that a table may have
+@lru_cache(1024)  # twice the maximum number of rows in a table
 def _id_of(method: ShippingMethod) -> str:
     return hashlib.blake2b(json.encode(method), digest_size=8).hexdigest()
 
 
 class PriceTables(Struct, frozen=True):
-    """All tables. `home` is the shop's own country. Sales to `export_countries` have no tax. Without `tax_rates` no
-    sale has tax. Without `shipping_rates` shipping is free, and to all countries. If a country has no rate for a tax
-    class, its standard rate applies, and 0 for the class `zero`."""
+    """The shop's tax and shipping tables. `home` is the shop's own country.
+
+    Sales are untaxed if they go to `export_countries`, or if `tax_rates` is empty. If `shipping_rates` is empty,
+    shipping is free worldwide. A tax class without a rate falls back to the country's standard rate, except for the
+    `zero` class, which falls back to 0.
+    """
 
     prices: PriceMode = PriceMode.GROSS
     home: str | None = None
@@ -96,10 +106,15 @@ class PriceTables(Struct, frozen=True):
 
 
 class CountriesBody(Struct, frozen=True):
-    """`home` is the shop's own country: it is assumed if a request names none. `served` are the countries to which the
-    shop sells, or empty for all. `prices` says whether the prices of products include tax.
-    `served_without_shipping` takes the place of `served` if none of the goods needs shipping. `main_country` is `home`,
-    or the first served country if the shop does not deliver at home, and `main_rates` are its shipping rates."""
+    """The countries that the shop sells to.
+
+    - `home`: the shop's own country, and the default for requests that specify none.
+    - `served`: the supported countries, or empty for all.
+    - `served_without_shipping`: replaces `served` when nothing needs shipping.
+    - `prices`: whether product prices include tax.
+    - `main_country`: `home`, or the first served country if the shop does not deliver domestically.
+    - `main_rates`: the shipping rates for `main_country`.
+    """
 
     home: str | None
     served: tuple[str, ...]
@@ -114,9 +129,11 @@ class CountriesBody(Struct, frozen=True):
 
 
 class Coupon(Struct, frozen=True):
-    """A coupon takes `percent` or `amount` off the goods, if they cost at least `goods_min`. It holds from `starts_at`
-    until just before `ends_at`. With a `currency`, it is only for orders in that currency. `limit` is the most orders
-    that may have it, and `customer_limit` the most of one customer. 0 means no limit."""
+    """A discount of `percent` or `amount` on goods that cost at least `goods_min`.
+
+    It is valid from `starts_at` until `ends_at` (exclusive), and only for orders in `currency`, if set. `limit` caps
+    its total uses, and `customer_limit` its uses per customer. 0 means unlimited.
+    """
 
     code: str
     percent: int = 0
@@ -131,6 +148,6 @@ class Coupon(Struct, frozen=True):
 
 
 class CouponBody(Coupon, frozen=True):
-    """A coupon. `used` counts the orders that have it, without those that were cancelled or have expired."""
+    """A coupon. `used` counts the orders that use it, excluding cancelled and expired ones."""
 
     used: int = 0

@@ -1,6 +1,6 @@
-"""The figures of a sale, and what a part of it is worth. docs/shop/prices.md has the rules.
+"""Price breakdowns, and the arithmetic for prorating them. See docs/shop/prices.md for the rules.
 
-Amounts are integers of minor units. A tax rate is an integer of thousandths of a percent: 19 % is 19000.
+Amounts are integers in minor units. Tax rates are integers in thousandths of a percent: 19 % is 19000.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from typing import Final, Protocol
 
 from msgspec import Struct
 
-PERCENT: Final = 1000  # as a tax rate. Some rates have three decimals: 9.975 %
-STANDARD_CLASS: Final = "standard"  # the tax class of a product that names no other
-UNTAXED_CLASS: Final = "zero"  # its rate is 0 in each country, unless the table has a row for it
+PERCENT: Final = 1000  # 1 % as a tax rate. Some rates need three decimals, such as 9.975 %
+STANDARD_CLASS: Final = "standard"  # the default tax class
+UNTAXED_CLASS: Final = "zero"  # taxed at 0 unless the table defines a rate for it
 
 
 class PriceMode(StrEnum):
@@ -33,9 +33,11 @@ class Taxed(Struct, frozen=True, gc=False):
 
 
 class ShippingMethod(Struct, frozen=True, omit_defaults=True, gc=False):
-    """How the goods reach the customer. Without a `name` it is shown as "Standard shipping" or "Local pickup". It takes
-    from `days_min` to `days_max` business days; both are 0 if the shop has not said. `details` is a text for customers,
-    such as the address and the opening hours for a pickup. A field is left out if it is 0, empty or false."""
+    """How the goods reach the customer. Fields that are 0, empty or false are omitted.
+
+    Without a `name`, it is shown as "Standard shipping" or "Local pickup". Delivery takes `days_min` to `days_max`
+    business days (both 0 if unspecified). `details` is shown to customers, e.g. a pickup address and opening hours.
+    """
 
     name: str = ""
     days_min: int = 0
@@ -45,25 +47,26 @@ class ShippingMethod(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def days(self) -> str:
-        """The number of business days as a text, such as "2–4" or "1". It is empty if it is unknown."""
+        """The business days as a string, such as "2–4" or "1", or "" if unknown."""
         return f"{self.days_min}–{self.days_max}" if self.days_min < self.days_max else str(self.days_max or "")
 
 
 class Quote(Struct, frozen=True, omit_defaults=True, gc=False):
-    """How a total comes about. An order keeps its quote for ever, whatever happens to the shop's tables.
+    """The breakdown of a total. An order's quote is unaffected by later changes to the price tables.
 
-    The total is `subtotal` − `discount` + `shipping_price`, and with `net` prices also + `tax`. It is also the sum of
-    the lines' totals and of the `gross` of `shipping`, and the sum of the `gross` of `by_rate`.
+    The total is `subtotal` − `discount` + `shipping_price`, plus `tax` if prices are `net`. It also equals the line
+    totals plus the gross amounts in `shipping`, and the sum of the gross amounts in `by_rate`.
 
-    A field is left out if it is 0, empty or false. `prices` is left out if it is `gross`.
+    Fields that are 0, empty or false are omitted, as is `prices` if it is `gross`.
 
-    - `country`: where the goods go. It is empty if the price is the same for all countries.
-    - `is_export`: no tax is due. With `gross` prices, the unit prices are without the tax of the shop's own country.
-    - `subtotal`: the sum of unit price × quantity. `coupon`: the code that gave the `discount`, or empty.
-    - `shipping`: the shipping costs, split over the tax rates. `by_rate`: lines and shipping together. Both have the
-      highest rate first.
-    - `shipping_method`: left out if nothing is shipped, or if the shop's rate has only a price.
-    - `shipping_surcharge`: how much more the method costs than the cheapest delivery, including tax.
+    - `country`: the destination, or empty if the price is the same everywhere.
+    - `is_export`: no tax is due. With `gross` prices, domestic tax has been deducted from the unit prices.
+    - `subtotal`: the sum of unit price × quantity.
+    - `coupon`: the code that gave the `discount`.
+    - `shipping`: the shipping cost per tax rate, highest rate first.
+    - `by_rate`: the lines plus shipping per tax rate, highest rate first.
+    - `shipping_method`: omitted if nothing is shipped, or if the shipping rate specifies only a price.
+    - `shipping_surcharge`: the extra cost over the cheapest delivery method, including tax.
     """
 
     prices: PriceMode = PriceMode.GROSS
@@ -85,7 +88,7 @@ class Quote(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class QuotedLine(Protocol):
-    """A line of an order, as a record or as a response. `total` is what the customer pays for it, with `tax`."""
+    """An order line, either stored or in a response. `total` is the amount payable, including `tax`."""
 
     @property
     def quantity(self) -> int: ...
@@ -98,13 +101,15 @@ class QuotedLine(Protocol):
 
 
 def half_up(numerator: int, denominator: int) -> int:
-    """Return the quotient, rounded to the nearest integer. A half is rounded up."""
+    """Return the quotient rounded to the nearest integer, with ties rounded up."""
     return (2 * numerator + denominator) // (2 * denominator)
 
 
 def spread(amount: int, weights: Sequence[int]) -> list[int]:
-    """Split `amount` in proportion to `weights`, by largest remainder. A tie goes to the earlier one. If all weights
-    are 0, `amount` must be 0."""
+    """Split `amount` in proportion to `weights`, using the largest remainder method.
+
+    Ties go to the earlier weight. If all weights are 0, `amount` must be 0.
+    """
     if len(weights) == 1 or not amount:
         return [amount] * len(weights)
     whole = sum(weights)
@@ -117,8 +122,10 @@ def spread(amount: int, weights: Sequence[int]) -> list[int]:
 
 
 def part_of(whole: Taxed, before: int, amount: int) -> Taxed:
-    """Return `amount` of the gross of `whole`, with its tax. `before` is the gross that earlier parts have taken. All
-    parts together have exactly the tax of `whole`, however it is cut."""
+    """Return a gross `amount` of `whole` with its share of the tax. `offset` is the gross taken by earlier parts.
+
+    However `whole` is split, the taxes of the parts add up to exactly its tax.
+    """
     assert 0 <= before <= before + amount <= whole.gross, (whole, before, amount)
     gross = whole.gross or 1
     tax = half_up(whole.tax * (before + amount), gross) - half_up(whole.tax * before, gross)
@@ -126,25 +133,29 @@ def part_of(whole: Taxed, before: int, amount: int) -> Taxed:
 
 
 def whole_line(line: QuotedLine) -> Taxed:
-    """Return what all units of a line cost."""
+    """Return the net, tax and gross amounts of a whole line."""
     return Taxed(line.rate, line.total - line.tax, line.tax, line.total)
 
 
 def first_units(line: QuotedLine, count: int) -> int:
-    """Return what the customer pays for the first `count` units of a line, with tax and after the discount."""
+    """Return the price of a line's first `count` units, after discount and including tax."""
     return half_up(line.total * count, line.quantity)
 
 
 def units_of(line: QuotedLine, before: int, count: int) -> Taxed:
-    """Return what `count` units of a line cost. `before` is the number of units that earlier parts have taken. All
-    parts together are exactly the line, however it is cut."""
+    """Return the price of `count` units of a line, after earlier parts have taken `offset` units.
+
+    However the line is split, the parts add up to exactly its total.
+    """
     taken = first_units(line, before)
     return part_of(whole_line(line), taken, first_units(line, before + count) - taken)
 
 
 def price_without(total: int, gone: Iterable[tuple[QuotedLine, int]]) -> int:
-    """Return what is left of an order's `total`. `gone` has each line with the number of its units that the customer
-    does not keep. Shipping costs stay until the last unit is gone."""
+    """Return an order's `total` less the `removed` units, given as a (line, count) pair for every line.
+
+    Shipping remains payable until the last unit is removed.
+    """
     is_all_gone = None
     for line, count in gone:
         total -= first_units(line, count) if count else 0
@@ -153,7 +164,7 @@ def price_without(total: int, gone: Iterable[tuple[QuotedLine, int]]) -> int:
 
 
 def by_rate(parts: Iterable[Taxed]) -> tuple[Taxed, ...]:
-    """Return the sum of the parts for each tax rate, the highest rate first."""
+    """Sum the parts per tax rate, highest rate first."""
     sums: dict[int, tuple[int, int]] = {}
     for part in parts:
         net, tax = sums.get(part.rate, (0, 0))
@@ -162,5 +173,5 @@ def by_rate(parts: Iterable[Taxed]) -> tuple[Taxed, ...]:
 
 
 def rate_text(rate: int) -> str:
-    """Return a tax rate in percent, without the sign: "19", "5.5"."""
+    """Format a tax rate as a percentage, without the percent sign: "19", "5.5"."""
     return f"{rate // PERCENT}.{rate % PERCENT:03}".rstrip("0").rstrip(".")

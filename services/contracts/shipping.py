@@ -1,4 +1,4 @@
-"""What customers learn about shipping and payment before they order, and the export for a carrier."""
+"""Public shipping and payment information, tracking links, and carrier export limits."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from msgspec import Struct
 from services.contracts.orders import PaymentMethodBody
 from services.contracts.price_tables import CountriesBody, ShippingRate
 
-EXPORT_ORDERS_MAX: Final = 1000  # each costs a read and a write, and the pages wait 55 seconds
-NEXT_CURSOR: Final = "Next-Cursor"  # a header of an export that more orders follow
-# By the first word of the carrier's name, in lower case.
+EXPORT_ORDERS_MAX: Final = 1000  # each costs a read and a write, and the storefront times out after 55 s
+NEXT_CURSOR: Final = "Next-Cursor"  # response header, set if there are more orders to export
+# Keyed by the first word of the carrier's name, in lower case.
 _TRACKING: Final = {
     "dhl": "https://www.dhl.com/global-en/home/tracking.html?tracking-id=",
     "dpd": "https://tracking.dpd.de/status/en_US/parcel/",
@@ -26,8 +26,7 @@ _TRACKING: Final = {
 
 
 def tracking_link(carrier: str, tracking: str) -> str:
-    """Return the address of the carrier's page for a parcel, or an empty text if it is not known. For any carrier,
-    staff may give that address as the tracking number."""
+    """Return a parcel's tracking URL, or "" if unknown. Staff may also enter a URL as the tracking number."""
     if re.fullmatch(r"https://\S+", tracking):
         return tracking
     start = _TRACKING.get(carrier.strip().casefold().partition(" ")[0])
@@ -35,8 +34,10 @@ def tracking_link(carrier: str, tracking: str) -> str:
 
 
 class ShippingAndPaymentBody(Struct, frozen=True):
-    """Where the shop delivers, what that costs, and how customers can pay. Without `shipping_rates`, shipping is free.
-    Sales to `export_countries` have no tax."""
+    """Where the shop delivers, what it costs, and how customers can pay.
+
+    If `shipping_rates` is empty, shipping is free. Sales to `export_countries` are untaxed.
+    """
 
     countries: CountriesBody
     export_countries: tuple[str, ...]

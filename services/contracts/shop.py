@@ -1,4 +1,4 @@
-"""The shop's name, logo and legal texts. The order service keeps them, and the pages and all emails show them."""
+"""Shop-wide settings, such as the name, logo and legal texts, which the order service stores."""
 
 from __future__ import annotations
 
@@ -26,23 +26,23 @@ from services.shared.language import shop_language
 from services.shared.store.ids import Timestamp
 from services.shared.store.sealing import Personal
 
-NAME_CHARS_MAX: Final = 60  # it fits into the head of a page on a phone, in two lines
-TEXT_CHARS_MAX: Final = 60_000  # some twenty printed pages
-PAGE_NAME: Final = "[a-z0-9][a-z0-9-]{0,59}"  # the pattern of the last part of a page's address
-PAGES_MAX: Final = 60  # in all languages together, because the footer lists them
-FRESH_S: Final = 10.0  # each process shows a new name or logo after about this time
-_RESPONSE_WITHIN_S: Final = 2.0  # then a page or an email does without the response
+NAME_CHARS_MAX: Final = 60  # fits on two lines of a phone's page header
+TEXT_CHARS_MAX: Final = 60_000  # about twenty printed pages
+PAGE_NAME: Final = "[a-z0-9][a-z0-9-]{0,59}"  # matches the last segment of a page's URL
+PAGES_MAX: Final = 60  # across all languages; limited because the footer lists them
+FRESH_S: Final = 10.0  # how long a process may show a stale name or logo
+_RESPONSE_WITHIN_S: Final = 2.0  # after this, the page or email is rendered without the response
 _BODY_BYTES_MAX: Final = 64 * 1024
 
 T = TypeVar("T")
 log = structlog.get_logger("services")
 
-# The pattern also protects the stylesheet and the emails, into which a colour is written.
+# The pattern also prevents injection into the stylesheet and emails.
 Colour = Annotated[str, Meta(pattern=r"\A(#[0-9a-fA-F]{6})?\Z", description="Empty, or #rrggbb.", examples=["#8a2b52"])]
 
 
 class PageLink(Struct, frozen=True):
-    """A page of the owner in one language, without its text."""
+    """A link to a custom page in one language."""
 
     name: str
     language: str
@@ -50,11 +50,13 @@ class PageLink(Struct, frozen=True):
 
 
 class ShopBody(Struct, frozen=True):
-    """`name` is empty until the owner has given one. `logo` is the hash of the logo, or empty. `colour` is that of
-    buttons and links, or empty for the default. A logo replaces the name, unless `shows_name` is true.
+    """The shop's public identity.
 
-    `is_in_eu` follows from the shop's country in the price tables, or else from the seller's address. `charges_vat` is
-    true if a tax rate above 0 is in force.
+    - `name`: empty until the owner sets it.
+    - `logo`: the logo's hash, or empty. The logo replaces the name unless `shows_name` is true.
+    - `colour`: the colour of buttons and links, or empty for the default.
+    - `is_in_eu`: derived from the home country in the price tables, or else from the seller's address.
+    - `charges_vat`: true if a non-zero tax rate is in force.
     """
 
     name: str = ""
@@ -66,7 +68,7 @@ class ShopBody(Struct, frozen=True):
     pages: tuple[PageLink, ...] = ()
 
     def pages_in(self, language: str) -> list[PageLink]:
-        """Return each of the owner's pages once, in this language, or else in the shop's, or else in any."""
+        """Return one link per custom page, preferring `language`, then the shop's language, then any other."""
         ranks = {shop_language(): 1, language: 0}
         ranked = sorted(self.pages, key=lambda page: (page.name, ranks.get(page.language, 2)))
         return [next(versions) for _, versions in groupby(ranked, lambda page: page.name)]
@@ -77,16 +79,16 @@ class ShopBody(Struct, frozen=True):
 
     @property
     def logo_path(self) -> str:
-        """The path of the logo at the pages, or an empty text."""
+        """The logo's path on the storefront, or "" if there is no logo."""
         return f"/logo?v={self.logo}" if self.logo else ""
 
     def crossed_out(self, sold: VariantBody | ProductSummary) -> int:
-        """Return the price to show crossed out beside the present one, or 0."""
+        """Return the strikethrough price to show next to the current one, or 0."""
         price = sold.prior_price if self.is_in_eu else sold.former_price
         return price if price > sold.price else 0
 
     def in_emails(self, shop_url: str) -> dict[str, str]:
-        """Return the values for the templates of emails. Without a name, an email has that of its sender."""
+        """Return the email template variables. If the shop has no name, emails use the sender's."""
         values = {"shop_name": self.name, "shop_logo": self.logo and shop_url + self.logo_path}
         if self.colour:
             values |= {"shop_colour": self.colour, "shop_on_colour": text_colour_for(self.colour)}
@@ -95,7 +97,7 @@ class ShopBody(Struct, frozen=True):
 
 
 class TextName(StrEnum):
-    """A legal text. `imprint` says who runs the shop, and how to reach them."""
+    """A legal text. `imprint` identifies the shop's operator and gives contact details."""
 
     TERMS = "terms"
     RETURNS = "returns"
@@ -104,8 +106,10 @@ class TextName(StrEnum):
 
 
 class TextBody(Struct, frozen=True):
-    """A legal text or another page of the owner, in one language. `text` is plain text with line feeds, or sanitised
-    HTML if `is_html`. A legal text has no `title`."""
+    """A legal text or custom page in one language. Legal texts have no `title`.
+
+    `text` is sanitised HTML if `is_html` is true, and otherwise plain text.
+    """
 
     language: str
     text: str
@@ -116,9 +120,9 @@ class TextBody(Struct, frozen=True):
 class Budget(Struct, frozen=True):
     """The limits for unpaid orders.
 
-    - `stock_percent`: the share of a product that bank transfers and cash on delivery may reserve. 100 means no limit.
+    - `stock_percent`: the share of stock that bank transfer and cash-on-delivery orders may reserve (100: no limit).
     - `orders`: ignored since 3.1.0.
-    - `emails_per_hour`: about these orders. Mail servers notice hundreds of unwanted ones a day.
+    - `emails_per_hour`: caps emails about these orders, because hundreds of unwanted ones a day look like spam.
     """
 
     stock_percent: int = 25
@@ -127,7 +131,7 @@ class Budget(Struct, frozen=True):
 
 
 class MailDelivery(StrEnum):
-    """Where emails go: nowhere, into files on the machine, or to a mail server."""
+    """How emails are delivered: not at all, to local files, or through a mail server."""
 
     OFF = "off"
     FILES = "files"
@@ -135,14 +139,14 @@ class MailDelivery(StrEnum):
 
 
 class TestMailBody(Struct, frozen=True):
-    """The result of a test email. `failure` says why the server has not taken it, or is empty."""
+    """The result of a test email. `failure` explains why the server did not accept it, and is empty on success."""
 
     sent_at: Timestamp
     failure: str
 
 
 class OwnerMailKind(StrEnum):
-    """The things of which the owner can be told. `attention` includes holds, chargebacks and refunds by hand."""
+    """A category of owner notification. `attention` includes holds, chargebacks and manual refunds."""
 
     ORDERS = "orders"
     CANCELLATIONS = "cancellations"
@@ -152,7 +156,7 @@ class OwnerMailKind(StrEnum):
 
 
 class OwnerMailsBody(Struct, frozen=True):
-    """The address of the emails to the owner, their language, and their kinds. Without an `email`, there are none."""
+    """The owner's notification settings. If `email` is empty, no notifications are sent."""
 
     email: Personal[str] = ""
     language: str = "en"
@@ -160,7 +164,7 @@ class OwnerMailsBody(Struct, frozen=True):
 
 
 class Alarm(StrEnum):
-    """An alert: a problem of the whole shop that its owner must know about."""
+    """A shop-wide problem that the owner is alerted to."""
 
     UNPAID_ORDERS = "unpaid_orders"
     UNPAID_MAILS = "unpaid_mails"
@@ -186,7 +190,7 @@ class AlarmBody(Struct, frozen=True):
 
 
 class BackupBody(Struct, frozen=True):
-    """The newest backup. `age_seconds` is null if there is none, and may be up to ten seconds too high."""
+    """The latest backup. `age_seconds` is null if there is none, and may overestimate by up to ten seconds."""
 
     age_seconds: float | None
     has_failed: bool
@@ -194,15 +198,17 @@ class BackupBody(Struct, frozen=True):
 
 
 class LostBody(Struct, frozen=True):
-    """The time whose changes a restore has lost. `since` is null if the backup does not tell."""
+    """The period whose changes were lost in a restore. `since` is null if the backup does not record it."""
 
     since: Timestamp | None
     until: Timestamp
 
 
 class RestoreBody(Struct, frozen=True):
-    """The restores that no admin has confirmed yet. `orders` and `accounts` are null if that service has none.
-    `are_payments_listed`: the providers' books were searched for unknown payments since the last restore."""
+    """The restores awaiting confirmation by an admin. `orders` or `accounts` is null if that service has none.
+
+    `are_payments_listed` is true once the providers have been searched for unknown payments after the latest restore.
+    """
 
     is_open: bool
     noticed_at: Timestamp | None
@@ -212,8 +218,10 @@ class RestoreBody(Struct, frozen=True):
 
 
 class UnknownPaymentBody(Struct, frozen=True):
-    """A payment of which only its provider knows. `charge` is its id there. `amount` is what the provider still has or
-    holds, in minor units."""
+    """A payment that exists at the provider but not in the shop.
+
+    `charge` is the provider's id for it. `amount` is what remains captured or authorised, in minor units.
+    """
 
     order_id: int
     order_number: str
@@ -225,19 +233,19 @@ class UnknownPaymentBody(Struct, frozen=True):
 
 
 class SetupBody(Struct, frozen=True):
-    """The state of the first steps of a shop.
+    """Progress through the shop's setup checklist.
 
-    - `has_shipping`: there are shipping costs, and they fit each variant that is for sale.
-    - `has_delivery_times`: there are shipping rates, and each has a delivery time.
-    - `has_tax`: each country has a rate for each tax class that is for sale, or is listed for export. Or there are no
-      rates, and the seller's details say why no tax is due.
-    - `providers`: the names of the payment methods. With `test_providers`, anybody can order without real money.
-    - `test_mail`: the newest test email through the present server and sender, or null.
-    - `shop_url`: where the links in emails lead.
+    - `has_shipping`: shipping rates exist, and cover every variant for sale.
+    - `has_delivery_times`: shipping rates exist, and each specifies a delivery time.
+    - `has_tax`: every non-export country has a rate for every tax class on sale, or there are no rates and the seller's
+      details state an exemption.
+    - `providers`: the names of the payment methods. Those in `test_providers` let anyone order without real money.
+    - `test_mail`: the latest test email sent with the current server and sender, or null.
+    - `shop_url`: the base URL for links in emails.
     - `texts`: the legal texts that exist in at least one language.
-    - `survey`: which variants cannot be bought, and why. In a large shop it covers a sample, and so do `has_shipping`
-      and `has_tax`.
-    - `eu`: what consumer law still requires, or null if the shop is not in the EU.
+    - `survey`: which variants cannot be bought, and why. In a large shop this, `has_shipping` and `has_tax` are based
+      on a sample.
+    - `eu`: unmet consumer law requirements, or null if the shop is not in the EU.
     """
 
     has_name: bool
@@ -257,12 +265,12 @@ class SetupBody(Struct, frozen=True):
 
 
 def logo_hash(file: bytes) -> str:
-    """Return the name of a logo in `ShopBody`."""
+    """Return the hash that identifies a logo in `ShopBody`."""
     return hashlib.blake2b(file, digest_size=8).hexdigest()
 
 
 class KnownShop:
-    """The name and the logo as a process has last read them. `read` returns None if it cannot tell."""
+    """A per-process cache of the shop's identity. `read` fetches it, and returns None on failure."""
 
     def __init__(self, read: Callable[[], Awaitable[ShopBody | None]]) -> None:
         self.shop = ShopBody()
@@ -271,31 +279,31 @@ class KnownShop:
         self._reading = asyncio.Lock()
 
     def take(self, shop: ShopBody) -> None:
-        """Remember the result of a change."""
+        """Replace the cached value."""
         self.shop, self._read_s = shop, time.monotonic()
 
     async def recent(self) -> ShopBody:
-        """Return the name and the logo. If they are older than `FRESH_S`, try to read them again first."""
+        """Return the cached value, first trying to refresh it if it is older than `SHOP_CACHE_TTL_S`."""
         async with self._reading:
             if time.monotonic() - self._read_s >= FRESH_S and not await self.refresh():
-                self.take(self.shop)  # otherwise each waiting email would wait for the service too
+                self.take(self.shop)  # renew the stale value, so that queued emails don't each time out
         return self.shop
 
     async def refresh(self) -> bool:
-        """Read them again, and return whether that has worked."""
+        """Fetch the value again, and return whether that succeeded."""
         before_s, found = self._read_s, await self._read()
-        if found is not None and self._read_s == before_s:  # a change that came meanwhile is newer
+        if found is not None and self._read_s == before_s:  # don't overwrite a concurrent update
             self.take(found)
         return found is not None
 
 
 async def ask_for_shop(orders_url: str) -> ShopBody | None:
-    """Return the name and the logo from the order service, or None if it is unavailable or `orders_url` is empty."""
+    """Fetch the shop's identity from the order service. Return None if it is unavailable or `orders_url` is empty."""
     return await read_public(orders_url, "/v1/shop", ShopBody)
 
 
 async def read_public(orders_url: str, path: str, kind: type[T]) -> T | None:
-    """Return a small public resource of the order service, or None if it cannot be read promptly."""
+    """Fetch a small public resource from the order service. Return None on failure or timeout."""
     if not orders_url:
         return None
     try:
@@ -305,7 +313,7 @@ async def read_public(orders_url: str, path: str, kind: type[T]) -> T | None:
             session.get(f"{orders_url.rstrip('/')}{path}", allow_redirects=False) as response,
         ):
             if not 0 < (response.content_length or 0) <= _BODY_BYTES_MAX:
-                raise aiohttp.ClientPayloadError("the response has no length, or is too long")
+                raise aiohttp.ClientPayloadError("Content-Length is missing or too large")
             return msgspec.json.decode(await response.read(), type=kind)
     except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
         log.debug("cannot read from the order service", path=path, error=str(error) or type(error).__name__)

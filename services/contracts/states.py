@@ -1,8 +1,8 @@
-"""The state machines of orders, payments, grants, refunds, shipments and returns, as tables.
+"""State machines for orders, payments, grants, refunds, shipments and returns.
 
-A table has every possible transition. If there is none for an event in a state, the event is refused with `Problem`
-`order_state`, which names the state. Guards and effects are only documentation: they say what the transaction checks
-and writes (`draft.py`). The tables in `docs/shop/orders.md` are generated from these.
+An event with no transition from the current state raises `Problem` (`order_state`). Guards and effects are only
+documentation of what the transaction checks and writes (`draft.py`). The tables in `docs/shop/orders.md` are generated
+from this module.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Event = TypeVar("Event", bound=StrEnum)
 
 
 class Transition(NamedTuple, Generic[State, Event]):
-    """`event` leads from the state `source` to the state `target`. `source` is None if the event creates the thing."""
+    """A move from `source` to `target` on `event`. `source` is None if the event creates the record."""
 
     source: State | None
     event: Event
@@ -27,20 +27,20 @@ class Transition(NamedTuple, Generic[State, Event]):
 
 
 class StateMachine(Generic[State, Event]):
-    """A table of transitions. `noun` names the thing whose states it has: "order"."""
+    """A transition table. `noun` is the kind of record that it applies to, such as "order"."""
 
     def __init__(self, noun: str, *transitions: Transition[State, Event]) -> None:
         self.noun = noun
         self.transitions: Final = transitions
         self._targets = {(transition.source, transition.event): transition.target for transition in transitions}
-        assert len(self._targets) == len(transitions), f"a {noun} has two transitions for one state and event"
+        assert len(self._targets) == len(transitions), f"duplicate {noun} transitions for one state and event"
 
     def allows(self, source: State | None, event: Event) -> bool:
-        """Return whether the event is possible in the state `source`."""
+        """Return whether `event` is allowed in the state `source`."""
         return (source, event) in self._targets
 
     def next(self, source: State | None, event: Event) -> State:
-        """Return the state to which `event` leads. Raises `Problem` `order_state` if the event is not possible."""
+        """Return the state after `event`. Raises `Problem` (`order_state`) if the event is not allowed."""
         target = self._targets.get((source, event))
         if target is None:
             subject = f"A {self.noun}" if self.noun[0] not in "aeio" else f"An {self.noun}"
@@ -48,7 +48,7 @@ class StateMachine(Generic[State, Event]):
         return target
 
 
-# --- the order --------------------------------------------------------------------------------------------------------
+# --- Orders -----------------------------------------------------------------------------------------------------------
 
 
 class OrderState(StrEnum):
@@ -78,16 +78,16 @@ ORDER: Final = StateMachine(
         None, _OE.PLACE, _O.PENDING_PAYMENT,
         "products and cart are unchanged, stock is sufficient",
         "stock moves from on hand to reserved, unless the order is unreserved; prices are fixed; the cart is ordered; "
-        "the job for expiry is written, or the payment that came with the order",
+        "the expiry job or the accompanying payment is created",
     ),
     Transition(
         _O.PENDING_PAYMENT, _OE.PAY, _O.CONFIRMED,
         "the authorised or captured amount is at least the total",
-        "stock moves from reserved, or from on hand, to allocated; the job for expiry is deleted",
+        "stock moves from reserved, or from on hand, to allocated; the expiry job is deleted",
     ),
     Transition(
         _O.PENDING_PAYMENT, _OE.EXPIRE, _O.EXPIRED,
-        "the time to pay is over, and no payment is in progress",
+        "the payment deadline has passed, and no payment is in progress",
         "stock moves from reserved to on hand",
     ),
     Transition(
@@ -95,7 +95,7 @@ ORDER: Final = StateMachine(
     ),
     Transition(
         _O.CONFIRMED, _OE.CANCEL, _O.CANCELLING,
-        "nothing is shipped, or all came back and cash on delivery is unpaid",
+        "nothing is shipped, or an unpaid cash-on-delivery order was fully returned",
         "the payment will be voided or refunded",
     ),
     Transition(
@@ -104,15 +104,15 @@ ORDER: Final = StateMachine(
     ),
     Transition(
         _O.CONFIRMED, _OE.LOSE_PAYMENT, _O.PENDING_PAYMENT,
-        "the authorisation has expired, or somebody voided it at the provider",
-        "stock moves from allocated to reserved; a later job for expiry is written; the order needs attention",
+        "the authorisation has expired, or was voided at the provider",
+        "stock moves from allocated to reserved; a new expiry job is scheduled; the order needs attention",
     ),
     Transition(
         _O.EXPIRED, _OE.REOPEN, _O.CONFIRMED,
-        "staff accept a late bank transfer, and the goods and the coupon are still there",
+        "staff accept a late bank transfer, and the goods and coupon are still available",
         "stock moves from on hand to allocated; the coupon is used again; the same transaction records the money",
     ),
-    Transition(_O.CANCELLED, _OE.REOPEN, _O.CONFIRMED, "the same, and the shop has cancelled it", "the same"),
+    Transition(_O.CANCELLED, _OE.REOPEN, _O.CONFIRMED, "as above, and the shop cancelled it", "the same"),
     Transition(
         _O.CONFIRMED, _OE.COMPLETE, _O.COMPLETED,
         "every line is delivered or cancelled, the balance is 0, no refund is pending", "",
@@ -120,7 +120,7 @@ ORDER: Final = StateMachine(
 )  # fmt: skip
 
 
-# --- a payment attempt ------------------------------------------------------------------------------------------------
+# --- Payments ---------------------------------------------------------------------------------------------------------
 
 
 class PaymentState(StrEnum):
@@ -157,23 +157,23 @@ class PaymentEvent(StrEnum):
 
 
 _P, _PE = PaymentState, PaymentEvent
-# An order in these states has given its stock back, and keeps no money.
+# Orders in these states have released their stock, and retain no money.
 ENDED_EARLY: Final = frozenset({_O.EXPIRED, _O.CANCELLED})
 
 PAYMENT: Final = StateMachine(
     "payment",
     Transition(
         None, _PE.CREATE, _P.AUTHORISING,
-        "the order waits for payment, and no other payment is live",
-        "the request's key and the payment's job are stored; from now on the provider may have the request",
+        "the order awaits payment, and no other payment is live",
+        "the idempotency key and payment job are stored; the request may now reach the provider",
     ),
     Transition(
         None, _PE.QUEUE, _P.CREATED,
-        "the order waits for payment, and another payment is in progress", "the other payment is voided",
+        "the order awaits payment, and another payment is in progress", "the other payment is voided",
     ),
     Transition(
         _P.CREATED, _PE.SEND, _P.AUTHORISING,
-        "the other payment has ended", "the payment's job is stored; from now on the provider may have the request",
+        "the other payment has ended", "the payment job is stored; the request may now reach the provider",
     ),
     Transition(_P.CREATED, _PE.WITHDRAW, _P.FAILED, "it has no job, so it was never sent"),
     Transition(
@@ -181,35 +181,35 @@ PAYMENT: Final = StateMachine(
         "the provider did not respond", "a worker asks the provider for the result",
     ),
     Transition(
-        _P.AUTHORISING, _PE.REQUIRE_ACTION, _P.REQUIRES_ACTION, "", "the customer has to open a page of the provider",
+        _P.AUTHORISING, _PE.REQUIRE_ACTION, _P.REQUIRES_ACTION, "", "the customer must visit the provider's page",
     ),
     Transition(_P.UNKNOWN, _PE.REQUIRE_ACTION, _P.REQUIRES_ACTION),
     Transition(
-        _P.AUTHORISING, _PE.AUTHORISE, _P.AUTHORISED, "", "the order is confirmed; an automatic capture begins",
+        _P.AUTHORISING, _PE.AUTHORISE, _P.AUTHORISED, "", "the order is confirmed; an automatic capture starts",
     ),
     Transition(_P.UNKNOWN, _PE.AUTHORISE, _P.AUTHORISED),
     Transition(_P.REQUIRES_ACTION, _PE.AUTHORISE, _P.AUTHORISED),
     Transition(
-        _P.AUTHORISING, _PE.CAPTURE_ALL, _P.CAPTURED, "the provider has authorised and captured it at once",
-        "the order is paid if it still waits for payment; otherwise the money is refunded",
+        _P.AUTHORISING, _PE.CAPTURE_ALL, _P.CAPTURED, "the provider authorised and captured it in one step",
+        "the order is paid if it still awaits payment; otherwise the money is refunded",
     ),
     Transition(_P.UNKNOWN, _PE.CAPTURE_ALL, _P.CAPTURED),
     Transition(_P.REQUIRES_ACTION, _PE.CAPTURE_ALL, _P.CAPTURED),
     Transition(_P.AUTHORISING, _PE.DECLINE, _P.FAILED, "", "another attempt is possible"),
     Transition(_P.UNKNOWN, _PE.DECLINE, _P.FAILED),
     Transition(_P.REQUIRES_ACTION, _PE.DECLINE, _P.FAILED),
-    Transition(_P.AUTHORISED, _PE.CAPTURE, _P.CAPTURING, "the order is confirmed", "all that is owed is captured"),
+    Transition(_P.AUTHORISED, _PE.CAPTURE, _P.CAPTURING, "the order is confirmed", "the amount owed is captured"),
     Transition(
         _P.PARTIALLY_CAPTURED, _PE.CAPTURE, _P.CAPTURING,
-        "version 1.0.0 captured only a part, or somebody captures more at the provider",
+        "version 1.0.0 captured only part of it, or more is captured at the provider",
     ),
     Transition(
         _P.CAPTURING, _PE.CAPTURE_PART, _P.PARTIALLY_CAPTURED,
-        "lines were cancelled before, or somebody captured a part at the provider",
+        "lines were cancelled earlier, or it was partially captured at the provider",
         "if more is owed, the order needs attention",
     ),
     Transition(
-        _P.CAPTURING, _PE.CAPTURE_ALL, _P.CAPTURED, "", "if the order is not confirmed any more, the money is refunded",
+        _P.CAPTURING, _PE.CAPTURE_ALL, _P.CAPTURED, "", "if the order is no longer confirmed, the money is refunded",
     ),
     Transition(
         _P.CAPTURING, _PE.REFUSE, _P.AUTHORISED, "nothing was captured before", "the order needs attention",
@@ -218,41 +218,40 @@ PAYMENT: Final = StateMachine(
         _P.REQUIRES_ACTION, _PE.VOID, _P.VOIDING,
         "the order is cancelled or expires, or the customer tries another card",
     ),
-    Transition(_P.AUTHORISING, _PE.VOID, _P.VOIDING, "the same, while the provider has no result yet"),
+    Transition(_P.AUTHORISING, _PE.VOID, _P.VOIDING, "as above, while the provider has no result yet"),
     Transition(_P.UNKNOWN, _PE.VOID, _P.VOIDING, "the same"),
-    Transition(_P.AUTHORISED, _PE.VOID, _P.VOIDING, "the order, or this payment, is not wanted any more"),
+    Transition(_P.AUTHORISED, _PE.VOID, _P.VOIDING, "the order or this payment is no longer needed"),
     Transition(
         _P.AUTHORISED, _PE.LAPSE, _P.VOIDED, "the provider no longer holds the amount", "the customer may pay again",
     ),
-    Transition(_P.CAPTURING, _PE.LAPSE, _P.VOIDED, "the same, and nothing was captured", "the same"),
+    Transition(_P.CAPTURING, _PE.LAPSE, _P.VOIDED, "as above, and nothing was captured", "the same"),
     Transition(_P.VOIDING, _PE.FINISH_VOID, _P.VOIDED, "", "a cancelling order may be settled"),
     Transition(
-        _P.VOIDING, _PE.CAPTURE_ALL, _P.CAPTURED, "it was captured before the void came",
-        "the order is paid if it still waits for payment; otherwise the money is refunded",
+        _P.VOIDING, _PE.CAPTURE_ALL, _P.CAPTURED, "it was captured before the void arrived",
+        "the order is paid if it still awaits payment; otherwise the money is refunded",
     ),
     Transition(
-        _P.VOIDING, _PE.CAPTURE_PART, _P.PARTIALLY_CAPTURED, "the same, for a part of it", "the money is refunded",
+        _P.VOIDING, _PE.CAPTURE_PART, _P.PARTIALLY_CAPTURED, "as above, but partially", "the money is refunded",
     ),
     Transition(
         _P.VOIDED, _PE.ARRIVE_LATE, _P.CAPTURING,
-        "the customer has paid outside the shop after all, and no other payment is live",
+        "the customer's external payment arrives late, and no other payment is live",
         "the same transaction records the capture",
     ),
     Transition(_P.FAILED, _PE.ARRIVE_LATE, _P.CAPTURING, "the same", "the same"),
 )  # fmt: skip
 
-# The provider may be working on these payments, or holds or has taken money for them. An order has at most one such
-# payment. A second one may be `created`: it waits for the end of the first, and the provider does not know it yet.
+# Payments for which the provider may be processing, holding or have captured money. An order has at most one, plus at
+# most one `created` payment, which is queued behind it and not yet known to the provider.
 LIVE: Final = frozenset(_P) - {_P.VOIDED, _P.FAILED}
-# Money was taken.
 TAKEN: Final = frozenset({_P.CAPTURED, _P.PARTIALLY_CAPTURED})
-# The result is still open.
+# The outcome is not yet known.
 IN_FLIGHT: Final = frozenset({_P.CREATED, _P.AUTHORISING, _P.UNKNOWN, _P.REQUIRES_ACTION, _P.CAPTURING, _P.VOIDING})
-# The result is still open, and the customer can only wait for it.
+# In flight, with no action required from the customer.
 AT_THE_PROVIDER: Final = IN_FLIGHT - {_P.REQUIRES_ACTION}
 
 
-# --- grants, refunds, shipments, returns ------------------------------------------------------------------------------
+# --- Grants, refunds, shipments and returns ---------------------------------------------------------------------------
 
 
 class GrantState(StrEnum):
@@ -274,19 +273,19 @@ GRANT: Final = StateMachine(
     "grant",
     Transition(
         None, _GE.APPROVE, _G.APPROVED,
-        "all grants together are at most the captured amount",
+        "total grants do not exceed the captured amount",
         "a credit note is issued; a refund is requested as soon as no dispute is open",
     ),
-    Transition(_G.APPROVED, _GE.SETTLE, _G.SETTLED, "the customer has all of the money"),
+    Transition(_G.APPROVED, _GE.SETTLE, _G.SETTLED, "the customer has received the full amount"),
     Transition(
         _G.APPROVED, _GE.OPEN, _G.OPEN,
         "its refund has failed, or the order was paid by transfer or in cash", "the order needs attention",
     ),
-    Transition(_G.SETTLED, _GE.OPEN, _G.OPEN, "its money came back to the shop", "the order needs attention"),
+    Transition(_G.SETTLED, _GE.OPEN, _G.OPEN, "its refund bounced", "the order needs attention"),
     Transition(_G.OPEN, _GE.APPROVE, _G.APPROVED, "staff retry it, or pay it as store credit", "a refund is requested"),
-    Transition(_G.OPEN, _GE.SETTLE, _G.SETTLED, "staff have paid it elsewhere, or the customer got it by the provider"),
+    Transition(_G.OPEN, _GE.SETTLE, _G.SETTLED, "staff paid it externally, or it was repaid through the provider"),
     Transition(_G.OPEN, _GE.WITHDRAW, _G.WITHDRAWN, "", "its credit note is corrected"),
-    Transition(_G.APPROVED, _GE.WITHDRAW, _G.WITHDRAWN, "it waits for a dispute", "the same"),
+    Transition(_G.APPROVED, _GE.WITHDRAW, _G.WITHDRAWN, "it is waiting for a dispute", "the same"),
     Transition(_G.SETTLED, _GE.WITHDRAW, _G.WITHDRAWN, "it is provisional, and another grant replaces it", "the same"),
 )  # fmt: skip
 
@@ -311,27 +310,27 @@ REFUND: Final = StateMachine(
     "refund",
     Transition(
         None, RefundEvent.REQUEST, RefundState.PENDING,
-        "all refunds together are at most the captured amount", "the request's key and the refund's job are stored",
+        "total refunds do not exceed the captured amount", "the idempotency key and refund job are stored",
     ),
     Transition(
         None, RefundEvent.FIND, RefundState.SUCCEEDED,
-        "somebody made it at the provider", "the order needs attention",
+        "it was issued directly at the provider", "the order needs attention",
     ),
     Transition(RefundState.PENDING, RefundEvent.SUCCEED, RefundState.SUCCEEDED),
     Transition(
         RefundState.SUCCEEDED, RefundEvent.REVERSE, RefundState.FAILED,
-        "the shop did not make it, and the money came back",
+        "it was not issued by the shop, and the money was returned",
         "the order needs attention",
     ),
-    Transition(RefundState.PENDING, RefundEvent.FAIL, RefundState.FAILED, "", "its grant is open"),
+    Transition(RefundState.PENDING, RefundEvent.FAIL, RefundState.FAILED, "", "its grant is opened"),
     Transition(
         RefundState.SUCCEEDED, RefundEvent.FAIL, RefundState.FAILED,
-        "the shop made it, and the customer's bank sent the money back later", "its grant is open",
+        "the shop issued it, and the customer's bank later returned the money", "its grant is opened",
     ),
-    Transition(None, RefundEvent.SETTLE_OUTSIDE, RefundState.SETTLED_OUTSIDE, "staff have paid a grant elsewhere"),
+    Transition(None, RefundEvent.SETTLE_OUTSIDE, RefundState.SETTLED_OUTSIDE, "staff paid a grant externally"),
     Transition(
         RefundState.SETTLED_OUTSIDE, RefundEvent.FAIL, RefundState.FAILED,
-        "staff say that the money came back", "its grant is open",
+        "staff report that the money bounced", "its grant is opened",
     ),
 )  # fmt: skip
 
@@ -356,28 +355,28 @@ SHIPMENT: Final = StateMachine(
     "shipment",
     Transition(
         None, _SE.SHIP, _S.SHIPPED,
-        "the order is confirmed and paid, and the goods are still to be shipped", "stock leaves allocated",
+        "the order is confirmed and paid, and the goods are still to be shipped", "allocated stock is reduced",
     ),
     Transition(_S.SHIPPED, _SE.DELIVER, _S.DELIVERED, "", "the order may be complete"),
     Transition(
         _S.SHIPPED, _SE.LOSE, _S.LOST,
-        "", "the goods are written off; staff ship the order's lines again, or cancel them",
+        "", "the goods are written off; staff reship or cancel the lines",
     ),
     Transition(
         _S.SHIPPED, _SE.LOSE_PART, _S.SHIPPED,
-        "some of its goods are left", "the same for the missing units",
+        "only some of its goods are missing", "as above, for the missing units",
     ),
     Transition(
         _S.SHIPPED, _SE.COME_BACK, _S.RETURNED_TO_SENDER,
-        "", "as for a lost shipment, but goods that can be sold again are allocated to the order",
+        "", "as for a lost shipment, but resellable goods are allocated to the order",
     ),
     Transition(
         _S.LOST, _SE.DELIVER, _S.DELIVERED,
-        "its goods were neither shipped again nor cancelled", "the order may be complete",
+        "its goods were neither reshipped nor cancelled", "the order may be complete",
     ),
     Transition(
         _S.LOST, _SE.COME_BACK, _S.RETURNED_TO_SENDER,
-        "", "goods that can be sold again are allocated to the order if it waits for them; otherwise they are on hand",
+        "", "resellable goods are allocated to the order if it still needs them, and otherwise restocked",
     ),
 )  # fmt: skip
 
@@ -403,16 +402,16 @@ class ReturnEvent(StrEnum):
 _R, _RE = ReturnState, ReturnEvent
 RETURN: Final = StateMachine(
     "return",
-    Transition(None, _RE.REQUEST, _R.REQUESTED, "the goods are shipped, and no other open return has them"),
+    Transition(None, _RE.REQUEST, _R.REQUESTED, "the goods are shipped, and not part of another open return"),
     Transition(_R.REQUESTED, _RE.APPROVE, _R.APPROVED),
     Transition(_R.REQUESTED, _RE.REJECT, _R.REJECTED, "", "the customer may request another return of the goods"),
     Transition(
         _R.APPROVED, _RE.RECEIVE, _R.RECEIVED,
-        "all goods arrived", "restocked goods are on hand again; their price is granted",
+        "all goods arrived", "restocked goods are on hand again; a refund is granted",
     ),
     Transition(
         _R.APPROVED, _RE.RECEIVE_PART, _R.PARTIALLY_RECEIVED,
-        "some goods have not arrived yet", "the same, for the goods that arrived",
+        "some goods have not arrived yet", "as above, for the goods that arrived",
     ),
     Transition(_R.PARTIALLY_RECEIVED, _RE.RECEIVE_PART, _R.PARTIALLY_RECEIVED, "some goods have not arrived yet"),
     Transition(_R.PARTIALLY_RECEIVED, _RE.RECEIVE, _R.RECEIVED, "the rest arrived"),

@@ -1,4 +1,4 @@
-"""The responses about accounts and sessions."""
+"""Response bodies for accounts and sessions."""
 
 from __future__ import annotations
 
@@ -30,17 +30,21 @@ class AccountForStaffBody(AccountBody, frozen=True):
 
 
 class ChangedAccountBody(AccountForStaffBody, frozen=True):
-    """An account whose sessions were revoked. While `orders_acknowledged` is false, the order service may still accept
-    their access tokens, for ten minutes at most. To ask again, repeat the request."""
+    """An account whose sessions have been revoked.
+
+    While `orders_acknowledged` is false, the order service may accept their access tokens for up to ten more minutes.
+    Repeat the request to check again.
+    """
 
     orders_acknowledged: bool
 
 
 class SessionBody(Struct, frozen=True):
-    """Tokens of a session. Send `account_token` to the user service, and `access_token` to all other services.
-    `expires_in` says for how many seconds these two are valid, `refresh_expires_in` for how many the refresh token.
-    `role` is the role in the tokens. If `needs_second_factor` is true, it is that of a customer until the account
-    has enrolled one."""
+    """A session's tokens. Send `account_token` to the user service, and `access_token` to all other services.
+
+    `expires_in` is their lifetime in seconds, and `refresh_expires_in` that of the refresh token. `role` is the role
+    that they carry. If `needs_second_factor` is true, it is `customer` until a second factor is enrolled.
+    """
 
     access_token: str
     account_token: str
@@ -60,8 +64,11 @@ class SecondFactorBody(Struct, frozen=True):
 
 
 class EnrolmentBody(Struct, frozen=True):
-    """A new second factor. Give an authenticator app the `secret`, or the `uri` as a QR code. Each recovery code can
-    stand once for a code of the app. The service never tells these again."""
+    """A new second factor, whose values are shown only once.
+
+    Enter `secret` in an authenticator app, or scan `uri` as a QR code. Each recovery code can be used once in place of
+    a code from the app.
+    """
 
     secret: str
     uri: str
@@ -89,24 +96,25 @@ class SessionList(Struct, frozen=True):
     next_cursor: str | None = None
 
 
-# The most orders in one erasure of a guest. Each needs two writes, and a transaction may have 1,024.
+# Orders per guest erasure. Each takes two of a transaction's 1,024 operations.
 GUEST_ORDERS_MAX: Final = 100
 ERASED_CONTACTS_PATH: Final = "/v1/erased-contacts"
 
 
 class ErasedContacts(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The orders that have lost their contact in an erasure, and those whose email address staff have corrected."""
+    """Orders whose contact details were erased, and orders whose email address staff have corrected."""
 
     order_ids: Annotated[list[Id], Meta(max_length=GUEST_ORDERS_MAX)]
     corrections: Annotated[list[ContactCorrected], Meta(max_length=GUEST_ORDERS_MAX)] = []
 
 
 class ErasureBody(Struct, frozen=True):
-    """The account is erased. By `free_by` all copies of it are gone, also in backups. Only orders may keep an
-    address for longer: unfinished ones, and paid ones as a hidden proof for 180 days. By `orders_free_by` these
-    addresses are gone as well, unless a payment is disputed at that time.
+    """Confirms an account's erasure, which is complete only once `orders_acknowledged` is true.
 
-    The erasure is complete only when `orders_acknowledged` is true: then the order service knows of it."""
+    All copies, including backups, are deleted by `free_by`. Orders may retain an address for longer: while unfinished,
+    or for 180 days as hidden evidence if paid. Those addresses are deleted by `orders_free_by`, unless a payment is
+    then in dispute.
+    """
 
     id: int
     erased_at: Timestamp

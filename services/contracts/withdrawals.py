@@ -1,4 +1,4 @@
-"""The responses about withdrawals from a contract. `services/orders/rules/withdrawal_rules.py` has their rules."""
+"""Response bodies for contract withdrawals. The rules are in `services/orders/rules/withdrawal_rules.py`."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from services.shared.store.ids import Timestamp
 
 
 class WithdrawalState(StrEnum):
-    """The consequence of a withdrawal. Its receipt is final in every state.
+    """The state of a withdrawal. It counts as received in every state.
 
-    - `unconfirmed`: it came without the order's link or a sign-in, and waits for the customer or for staff.
-    - `open`: it comes from the customer, and staff have to decide.
-    - `applied`: the unshipped units are cancelled, and the return of the shipped ones is approved.
-    - `closed`: the customer has disowned it, or staff have explained why it has no effect.
+    - `unconfirmed`: submitted without the order link or a sign-in, and awaiting confirmation by the customer or staff.
+    - `open`: known to come from the customer, and awaiting a decision by staff.
+    - `applied`: unshipped units have been cancelled, and a return approved for the shipped ones.
+    - `closed`: the customer denied sending it, or staff have explained why it has no effect.
     """
 
     UNCONFIRMED = "unconfirmed"
@@ -29,7 +29,7 @@ class WithdrawalState(StrEnum):
 
 
 class WithdrawalSource(StrEnum):
-    """What the sender has shown: the order's link or a sign-in, its number and email, or only its number."""
+    """How the sender identified the order: by its link or a sign-in, by number and email, or by number alone."""
 
     CUSTOMER = "customer"
     NUMBER_AND_EMAIL = "number_and_email"
@@ -43,7 +43,7 @@ class WithdrawalReceipt(Struct, frozen=True):
 
 
 class UnmatchedWithdrawalBody(Struct, frozen=True):
-    """A withdrawal that the shop could not add to an order, as it was typed."""
+    """A withdrawal that could not be attached to an order, exactly as it was submitted."""
 
     id: int
     order: str

@@ -1,4 +1,4 @@
-"""The slugs that other shop systems make of a name. WooCommerce exports none, and Shopify only those of products."""
+"""Guesses the slugs that other platforms derive from names. WooCommerce exports none, and Shopify only for products."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from typing import Final
 
 from anyascii import anyascii
 
-_ENCODED_CHARS_MAX: Final = 200  # WordPress cuts a slug here: after 22 Chinese characters
+_ENCODED_CHARS_MAX: Final = 200  # WordPress truncates percent-encoded slugs here: 22 Chinese characters
 _SPELLED: Final = str.maketrans({"\N{MULTIPLICATION SIGN}": "x", "€": "e"})
 _GERMAN: Final = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue"})
 _ACCENTED: Final = re.compile("[\u00c0-\u024f\u1e00-\u1eff]")
 _SEPARATORS: Final = re.compile(r"[\s./\u2011-\u2014-]+")
-_SIGNS: Final = re.compile(r"[^\w\u0370-\u1fff\u2200-\U0010ffff-]")  # Chinese punctuation and emoji stay
+_SIGNS: Final = re.compile(r"[^\w\u0370-\u1fff\u2200-\U0010ffff-]")  # Chinese punctuation and emoji are kept
 
 
-@lru_cache(8192)  # more than a shop has categories
+@lru_cache(8192)  # more than any shop's number of categories
 def slugs_of(name: str) -> frozenset[str]:
-    """Return the likely slugs of a name. "Müsli (1,5 kg)" gives `musli-15-kg`, and for a German site `muesli-15-kg`."""
+    """Return a name's likely slugs: "Müsli (1,5 kg)" gives `musli-15-kg` and, for German sites, `muesli-15-kg`."""
     lower = name.lower().translate(_SPELLED)
     return frozenset(filter(None, map(_slug, (lower, lower.translate(_GERMAN)))))
 

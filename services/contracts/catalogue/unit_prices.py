@@ -1,4 +1,4 @@
-"""The net quantity of a variant, such as "750 ml", and the price per kilogram, litre or metre that follows from it."""
+"""Net quantities, such as "750 ml", and the resulting price per kilogram, litre or metre."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from msgspec import Meta
 
 from services.contracts.currencies import decimal_text
 
-# The base unit of each unit, and their ratio as a power of ten. § 5 PAngV allows only these five base units.
+# Unit -> (base unit, ratio as a power of ten). German law (§ 5 PAngV) allows only these five base units.
 UNITS: Final = {
     "mg": ("kg", -6), "g": ("kg", -3), "kg": ("kg", 0), "ml": ("l", -3), "cl": ("l", -2), "l": ("l", 0),
     "mm": ("m", -3), "cm": ("m", -2), "m": ("m", 0), "m2": ("m2", 0), "m3": ("m3", 0),
 }  # fmt: skip
-_UNIT_CODES: Final = {"kg": "KGM", "l": "LTR", "m": "MTR", "m2": "MTK", "m3": "MTQ"}  # of UN/CEFACT
+_UNIT_CODES: Final = {"kg": "KGM", "l": "LTR", "m": "MTR", "m2": "MTK", "m3": "MTQ"}  # UN/CEFACT codes
 
 NetQuantity = Annotated[
     str,
@@ -28,19 +28,19 @@ NetQuantity = Annotated[
 
 
 def net_quantity_of(amount: Decimal, unit: str) -> str:
-    """Return an amount and its unit in the notation of `NetQuantity`. The result is not validated."""
+    """Format an amount and unit as a `NetQuantity`, without validating the result."""
     return f"{amount.normalize():f} {unit.lower().replace('²', '2').replace('³', '3')}"
 
 
 def price_per_base_unit(price: int, net_quantity: str) -> tuple[int, str]:
-    """Return the price of one base unit, rounded to minor units, and that unit: 600 for "750 ml" is (800, "l")."""
+    """Return (price per base unit in minor units, base unit). For example, 600 for "750 ml" gives (800, "l")."""
     amount, unit = net_quantity.split()
     base, power = UNITS[unit]
     return int((price / Decimal(amount).scaleb(power)).to_integral_value(ROUND_HALF_UP)), base
 
 
 def unit_price_data(price: int, currency: str, net_quantity: str) -> dict[str, object]:
-    """Return the `priceSpecification` of an offer in schema.org: the price, its quantity, and the base unit."""
+    """Return the schema.org `priceSpecification` for an offer."""
     amount, unit = net_quantity.split()
     base, power = UNITS[unit]
     one = {"@type": "QuantitativeValue", "value": "1", "unitCode": _UNIT_CODES[base]}
