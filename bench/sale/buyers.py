@@ -20,7 +20,7 @@ from msgspec import Struct
 from bench.common.results import BenchError
 from bench.sale.connections import Connections
 from bench.sale.orders import Order
-from services.contracts.states import AT_THE_PROVIDER
+from services.contracts.states import AWAITING_PROVIDER
 from services.orders.payments.waiting_requests import WAIT_MAX_S
 from services.shared.auth.tokens import TOKEN_TTL_S, Role
 from services.users.authentication.signing_keys import KeyRing
@@ -136,7 +136,7 @@ class Buyers:
             payment = _decode_payment(await self._shop.send(line, signed_in))
             if payment.captured == order.total:
                 return
-            if payment.state not in AT_THE_PROVIDER:
+            if payment.state not in AWAITING_PROVIDER:
                 raise BenchError(f"an order was not paid: {order}, {payment}")
             await asyncio.sleep(_ASK_AGAIN_S)
 

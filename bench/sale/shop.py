@@ -29,7 +29,7 @@ from demo.seed.prices import INVOICING
 from services.admin.access_keys import provision_access_keys
 from services.admin.audit.orders.orders import ORDERS
 from services.admin.audit.run import Report
-from services.contracts.catalogue.products import escaped
+from services.contracts.catalogue.products import quote_segment
 from services.orders.emails.following import BATCH_SIZE
 from services.orders.emails.owner import decode_unsent
 from services.orders.records.invoices import WAITING
@@ -280,7 +280,7 @@ class OurShop:
 
         async def receive(sku: str) -> None:
             headers = b"%bIdempotency-Key: %b\r\n" % (staff, secrets.token_hex(16).encode())
-            await service.send(f"POST /v1/products/{escaped(sku)}/stock".encode(), headers, received)
+            await service.send(f"POST /v1/products/{quote_segment(sku)}/stock".encode(), headers, received)
 
         with closing(Connections(self._setup.port, _PRODUCTS_AT_ONCE)) as service:
             await asyncio.gather(*map(receive, skus))

@@ -19,7 +19,7 @@ import aiohttp
 import msgspec
 
 from demo.shoppers.tally import Tally
-from services.contracts.catalogue.products import escaped
+from services.contracts.catalogue.products import quote_segment
 from services.shared.http.responses import PROBLEM_TYPE
 from services.shared.problems import PROBLEMS
 
@@ -99,7 +99,7 @@ class ServiceClient:
         sent as JSON unless it is bytes. Raises `Refused`, `RetryTimeout` or `UnexpectedResponse`.
         """
         endpoint = f"{method} {template}"
-        path = template.format(*(escaped(str(part)) for part in parts)) + query
+        path = template.format(*(quote_segment(str(part)) for part in parts)) + query
         headers = dict(headers or {})
         if token:
             headers["Authorization"] = f"Bearer {token}"

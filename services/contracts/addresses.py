@@ -19,7 +19,7 @@ import phonenumbers
 from babel import Locale
 from msgspec import Meta, Struct
 
-from services.contracts.postal_codes import PostalCodes, cleaned
+from services.contracts.postal_codes import PostalCodeFormat, clean_postal_code
 from services.shared.http.bodies import Name, RequestBody
 from services.shared.problems import field_problem, unusable_value
 from services.shared.store.sealing import Personal
@@ -155,7 +155,7 @@ class _Rules(NamedTuple):
     """
 
     needs_code: bool
-    codes: PostalCodes | None
+    codes: PostalCodeFormat | None
     needs_region: bool
     regions: dict[str, re.Pattern[str] | None]
 
@@ -170,7 +170,7 @@ def _country_rules(country: str) -> _Rules:
     regions = rules.country_area_choices if country in _REGIONS_CHECKED else ()
     return _Rules(
         "postal_code" in rules.required_fields and country not in PHONE_REQUIRED_COUNTRIES,
-        PostalCodes(country, matchers[0].pattern, rules.postal_code_examples) if matchers else None,
+        PostalCodeFormat(country, matchers[0].pattern, rules.postal_code_examples) if matchers else None,
         "country_area" in rules.required_fields,
         {name.casefold(): _region_code_pattern(country, names[0]) for names in regions for name in names},
     )
@@ -187,7 +187,7 @@ def _validation_data(country: str) -> dict[str, dict[str, str]]:
 
 
 def _normalise_postal_code(text: str, country: str, pointer: str) -> str:
-    rules, code = _country_rules(country), cleaned(text)
+    rules, code = _country_rules(country), clean_postal_code(text)
     if code == "" and rules.needs_code:
         raise unusable_value(pointer, "missing", f"An address in {country} needs a postal code")
     if code and rules.codes:

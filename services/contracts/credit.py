@@ -17,7 +17,7 @@ REQUESTS_PATH: Final = "/v1/credit-requests"
 SECRET_VARIABLE: Final = "STORE_CREDIT_SECRET"  # noqa: S105  # a name, not a secret
 CREDIT_MAX: Final = 2**53 - 1  # the largest safe integer in JavaScript
 # The daily cap on grants, in minor units per currency. A small shop refunds far less than €10,000 a day as credit.
-GRANTED_PER_DAY: Final = 1_000_000
+DAILY_GRANT_LIMIT: Final = 1_000_000
 
 _KEY: Final = r"\A[1-9][0-9]{0,15}:[1-9][0-9]{0,5}:(authorise|(capture|void|refund)(-[1-9][0-9]{0,5})?)\Z"
 

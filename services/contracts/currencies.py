@@ -10,7 +10,7 @@ from typing import Final
 
 from iso4217 import Currency
 
-MINOR_DIGITS: Final = {one.code: one.exponent for one in Currency if one.exponent is not None}
+MINOR_DIGITS: Final = {currency.code: currency.exponent for currency in Currency if currency.exponent is not None}
 
 
 def amount_text(amount: int, currency: str) -> str:
@@ -26,5 +26,5 @@ def amount_text(amount: int, currency: str) -> str:
 def decimal_text(amount: int, currency: str) -> str:
     """Format an amount as a decimal number: "12.50", "-0.05". Unknown currencies get no decimal places."""
     digits = MINOR_DIGITS.get(currency, 0)
-    whole, part = divmod(abs(amount), 10**digits)
-    return f"{'-' * (amount < 0)}{whole}.{part:0{digits}}" if digits else str(amount)
+    whole, fraction = divmod(abs(amount), 10**digits)
+    return f"{'-' * (amount < 0)}{whole}.{fraction:0{digits}}" if digits else str(amount)

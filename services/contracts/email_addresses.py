@@ -30,10 +30,10 @@ _IGNORE_DOTS: Final = frozenset({"gmail.com", "pm.me", "proton.me", "protonmail.
 SPECIAL_USE_DOMAIN_NAMES.remove("local")
 
 
-def checked_email(email: str, pointer: str = "/email") -> str:
+def clean_email(email: str, pointer: str = "/email") -> str:
     """Validate an address, and return the form to store. Raises `Problem` (`invalid_body`) for the field `pointer`."""
     try:
-        return _as_typed(_validated(email))
+        return _preserve_case(_parse(email))
     except EmailNotValidError as error:
         raise field_problem(pointer, "invalid_value", f"This is not an email address. {error}") from None
 
@@ -41,7 +41,7 @@ def checked_email(email: str, pointer: str = "/email") -> str:
 def email_or_none(email: str) -> str | None:
     """Like `clean_email`, but return None if the address is invalid."""
     try:
-        return _as_typed(_validated(email))
+        return _preserve_case(_parse(email))
     except EmailNotValidError:
         return None
 
@@ -51,12 +51,12 @@ def normalise_email(email: str) -> str:
     return unicodedata.normalize("NFKC", email.strip()).casefold()
 
 
-def mailbox_of(email: str) -> str:
+def mailbox_key(email: str) -> str:
     """Return the key for counting emails to an address. `ada+a@gmail.com` and `A.da@gmail.com` share a key."""
-    return inbox_of(normalise_email(email))
+    return base_address(normalise_email(email))
 
 
-def inbox_of(email: str) -> str:
+def base_address(email: str) -> str:
     """Return a stored address in lower case, without its +tag or any dots that the provider ignores.
 
     The result reaches the same person, so unlike that of `mailbox_key`, it is safe to send secrets to.
@@ -70,18 +70,18 @@ def inbox_of(email: str) -> str:
 def index_name(email: str) -> str:
     """Return an address's name in the email index. The Unicode and Punycode forms of a domain give the same name."""
     try:
-        return normalise_email(_validated(email).normalized)
+        return normalise_email(_parse(email).normalized)
     except EmailNotValidError:
         return normalise_email(email)
 
 
-def _as_typed(valid: ValidatedEmail) -> str:
+def _preserve_case(parsed: ValidatedEmail) -> str:
     """Keep the user's capitalisation, which mail servers ignore."""
-    is_same = valid.original.casefold() == valid.normalized.casefold()
-    return valid.original if is_same else valid.normalized
+    is_same = parsed.original.casefold() == parsed.normalized.casefold()
+    return parsed.original if is_same else parsed.normalized
 
 
-def _validated(email: str) -> ValidatedEmail:
+def _parse(email: str) -> ValidatedEmail:
     """Parse an address without DNS lookups. `.test` domains are allowed, for trying out the shop."""
     # Japanese keyboards produce ＠ and full-width letters.
     text = unicodedata.normalize("NFKC", email.strip())

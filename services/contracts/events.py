@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 
 from msgspec import UNSET, Meta, Struct, defstruct
 
-from services.contracts.catalogue.products import escaped
+from services.contracts.catalogue.products import quote_segment
 from services.contracts.orders import LineItem
 from services.contracts.states import GRANT, ORDER, PAYMENT, REFUND, RETURN, SHIPMENT, StateMachine
 from services.shared.auth.tokens import Role
@@ -43,7 +43,7 @@ PRODUCT_UPDATED: Final = "product.updated"
 INBOX_PATH: Final = "/v1/user-events"  # where the order service receives the user service's events
 ALL_ACCOUNTS: Final = "users"  # the subject of `session.all_ended` and `email.surge`
 
-_Moment = Annotated[int, Meta(ge=0, le=ID_MAX)]
+_UnixMs = Annotated[int, Meta(ge=0, le=ID_MAX)]
 
 
 class SessionEnded(Struct, frozen=True):
@@ -59,8 +59,8 @@ class AllSessionsEnded(Struct, frozen=True):
     Reject tokens issued before `ended_ms`. The backup includes changes up to `known_until_ms` (0 if unknown).
     """
 
-    ended_ms: _Moment
-    known_until_ms: _Moment = 0
+    ended_ms: _UnixMs
+    known_until_ms: _UnixMs = 0
 
 
 class RoleChanged(Struct, frozen=True, omit_defaults=True):
@@ -90,8 +90,8 @@ class AccountErased(Struct, frozen=True):
     """
 
     user_id: Id
-    tokens_gone_ms: _Moment
-    addresses_until_ms: _Moment
+    tokens_gone_ms: _UnixMs
+    addresses_until_ms: _UnixMs
 
 
 class GuestErased(Struct, frozen=True):
@@ -101,14 +101,14 @@ class GuestErased(Struct, frozen=True):
     """
 
     order_id: Id
-    addresses_until_ms: _Moment
+    addresses_until_ms: _UnixMs
 
 
 class ContactCorrected(Struct, frozen=True):
     """The payload of `contact.corrected`: any email address that the order had before `corrected_ms` is wrong."""
 
     order_id: Id
-    corrected_ms: _Moment
+    corrected_ms: _UnixMs
 
 
 class ContactErased(Struct, frozen=True):
@@ -124,7 +124,7 @@ class EmailSurge(Struct, frozen=True):
 
 
 # The remaining payloads are defined only for the OpenAPI documents. Tests check that real events conform to them.
-_data: Final = partial(defstruct, kw_only=True, module=__name__)
+_payload: Final = partial(defstruct, kw_only=True, module=__name__)
 _USER: Final = ("user_id", int)
 _METADATA: Final = ("metadata", dict[str, str], UNSET)  # UNSET marks an optional field
 _ORDER: Final = (("order_id", int), _USER, _METADATA)
@@ -132,16 +132,16 @@ _NUMBER: Final = ("number", int)
 _LINES: Final = ("lines", list[LineItem])
 _MONEY: Final = (("amount", int), ("currency", str))
 _SALE: Final = (("total", int, UNSET), ("currency", str, UNSET), ("is_guest", bool, UNSET))  # 3.0.0 did not write these
-_FIGURES: Final = (("on_hand", int), ("reserved", int), ("allocated", int))
+_STOCK_LEVELS: Final = (("on_hand", int), ("reserved", int), ("allocated", int))
 _CAUSES: Final = (("order_id", int, UNSET), ("adjustment_id", int, UNSET))
-_REMARKS: Final = (
+_OTHER_ORDER_EVENTS: Final = (
     "address_changed", "email_confirmed", "invoice_reissued", "needs_attention", "attended", "withdrawal_received",
     "withdrawal_decided", "email_changed", "link_revoked", "handed_over",
 )  # fmt: skip
 
 
-def _types_of(machine: StateMachine[Any, Any], *more: str) -> list[str]:
-    return [f"{machine.noun}.{name}" for name in (*(one.target for one in machine.transitions), "updated", *more)]
+def _event_types(machine: StateMachine[Any, Any], *extra: str) -> list[str]:
+    return [f"{machine.noun}.{name}" for name in (*(row.target for row in machine.transitions), "updated", *extra)]
 
 
 def _by_type(*rows: tuple[Sequence[str], type[Struct]]) -> dict[str, type[Struct]]:
@@ -150,9 +150,9 @@ def _by_type(*rows: tuple[Sequence[str], type[Struct]]) -> dict[str, type[Struct
 
 USER_TYPES: Final = _by_type(
     ([ACCOUNT_CREATED, ROLE_CHANGED], RoleChanged),
-    ([ACCOUNT_UPDATED], _data("AccountData", [_USER, ("fields", list[str])])),
-    ([ACCOUNT_BLOCKED, ACCOUNT_UNBLOCKED], _data("BlockData", [_USER, ("sealed", str, UNSET)])),
-    ([ADDRESS_ADDED, ADDRESS_CHANGED, ADDRESS_DELETED], _data("AddressData", [_USER, ("address_id", int)])),
+    ([ACCOUNT_UPDATED], _payload("AccountData", [_USER, ("fields", list[str])])),
+    ([ACCOUNT_BLOCKED, ACCOUNT_UNBLOCKED], _payload("BlockData", [_USER, ("sealed", str, UNSET)])),
+    ([ADDRESS_ADDED, ADDRESS_CHANGED, ADDRESS_DELETED], _payload("AddressData", [_USER, ("address_id", int)])),
     ([SESSION_ENDED], SessionEnded),
     ([ALL_SESSIONS_ENDED], AllSessionsEnded),
     ([ACCOUNT_ERASED], AccountErased),
@@ -162,17 +162,23 @@ USER_TYPES: Final = _by_type(
     ([EMAIL_SURGE], EmailSurge),
 )
 ORDER_TYPES: Final = _by_type(
-    ([ORDER_PLACED], _data("PlacedData", [*_ORDER, ("total", int), ("currency", str), _LINES])),
-    (_types_of(ORDER, *_REMARKS), _data("OrderData", _ORDER)),
-    ([ORDER_CONFIRMED], _data("ConfirmedData", [*_ORDER, *_SALE])),
-    (["order.lines_cancelled", "order.lines_lost"], _data("LinesData", [*_ORDER, _LINES])),
-    ([f"order.dispute_{news}" for news in ("opened", "won", "lost")], _data("DisputeData", [*_ORDER, ("amount", int)])),
-    ([NOTE_ADDED], _data("NoteData", [*_ORDER, _NUMBER])),
-    (_types_of(PAYMENT), _data("PaymentData", [*_ORDER, ("attempt", int), *_MONEY, ("captured", int)])),
-    (_types_of(GRANT) + _types_of(REFUND), _data("RefundData", [*_ORDER, _NUMBER, *_MONEY])),
-    (_types_of(SHIPMENT) + _types_of(RETURN), _data("ParcelData", [*_ORDER, _NUMBER, _LINES])),
-    ([STOCK_CHANGED], _data("StockData", [("sku", str), *_FIGURES, *_CAUSES])),
-    ([PRODUCT_CREATED, PRODUCT_UPDATED], _data("ProductData", [("product_id", int), ("skus", list[str]), _METADATA])),
+    ([ORDER_PLACED], _payload("PlacedData", [*_ORDER, ("total", int), ("currency", str), _LINES])),
+    (_event_types(ORDER, *_OTHER_ORDER_EVENTS), _payload("OrderData", _ORDER)),
+    ([ORDER_CONFIRMED], _payload("ConfirmedData", [*_ORDER, *_SALE])),
+    (["order.lines_cancelled", "order.lines_lost"], _payload("LinesData", [*_ORDER, _LINES])),
+    (
+        [f"order.dispute_{change}" for change in ("opened", "won", "lost")],
+        _payload("DisputeData", [*_ORDER, ("amount", int)]),
+    ),
+    ([NOTE_ADDED], _payload("NoteData", [*_ORDER, _NUMBER])),
+    (_event_types(PAYMENT), _payload("PaymentData", [*_ORDER, ("attempt", int), *_MONEY, ("captured", int)])),
+    (_event_types(GRANT) + _event_types(REFUND), _payload("RefundData", [*_ORDER, _NUMBER, *_MONEY])),
+    (_event_types(SHIPMENT) + _event_types(RETURN), _payload("ParcelData", [*_ORDER, _NUMBER, _LINES])),
+    ([STOCK_CHANGED], _payload("StockData", [("sku", str), *_STOCK_LEVELS, *_CAUSES])),
+    (
+        [PRODUCT_CREATED, PRODUCT_UPDATED],
+        _payload("ProductData", [("product_id", int), ("skus", list[str]), _METADATA]),
+    ),
 )
 
 
@@ -193,4 +199,4 @@ def product(product_id: int) -> str:
 
 def stock(sku: str) -> str:
     """Return the event subject for a variant's stock."""
-    return f"stock/{escaped(sku)}"
+    return f"stock/{quote_segment(sku)}"

@@ -15,7 +15,7 @@ from services.shared.store.ids import Timestamp
 # A restore may lose documents, so it starts a new number series: the Unix time in seconds, followed by 000001. This
 # cannot collide with an earlier series, because no shop issues a million documents per second.
 _SERIES_STEP: Final = 10**6
-_LATER_SERIES: Final = 10**15
+_RESTORED_SERIES_MIN: Final = 10**15
 
 
 class Seller(Struct, frozen=True):
@@ -81,8 +81,8 @@ class DocumentKind(StrEnum):
     @property
     def sign(self) -> int:
         """1 if the amount increases the shop's balance, -1 if it decreases it, and 0 if no money moves."""
-        is_taken_off = self in ("cancellation", "credit_note", "loss", "dispute_opened", "adjustment_out")
-        return 0 if self is DocumentKind.DISPUTE_LOST else -1 if is_taken_off else 1
+        is_outflow = self in ("cancellation", "credit_note", "loss", "dispute_opened", "adjustment_out")
+        return 0 if self is DocumentKind.DISPUTE_LOST else -1 if is_outflow else 1
 
     @property
     def is_for_customer(self) -> bool:
@@ -180,15 +180,15 @@ class DocumentBody(Document, frozen=True, kw_only=True):
 
 def number_text(number: int) -> str:
     """Format a document number for printing: "000042", or "1798302602-000042" after a restore."""
-    series, place = divmod(number, _SERIES_STEP)
-    return f"{series}-{place:06}" if number >= _LATER_SERIES else f"{number:06}"
+    series, sequence = divmod(number, _SERIES_STEP)
+    return f"{series}-{sequence:06}" if number >= _RESTORED_SERIES_MIN else f"{number:06}"
 
 
-def before_series(now_ms: int) -> int:
+def series_base(now_ms: int) -> int:
     """Return the counter value for a series starting now, which is one less than its first number."""
     return now_ms // 1000 * _SERIES_STEP
 
 
-def begins_series(number: int) -> bool:
+def is_series_start(number: int) -> bool:
     """Return whether `number` could be the first of a series started by a restore."""
-    return number >= _LATER_SERIES and number % _SERIES_STEP == 1
+    return number >= _RESTORED_SERIES_MIN and number % _SERIES_STEP == 1

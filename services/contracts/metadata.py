@@ -28,9 +28,9 @@ Metadata = Annotated[
 ]
 
 
-def merged_metadata(before: dict[str, str], changes: dict[str, str]) -> dict[str, str]:
+def merge_metadata(current: dict[str, str], changes: dict[str, str]) -> dict[str, str]:
     """Apply `changes`, where an empty value deletes its key. Raises `Problem` (`invalid_body`) if too large."""
-    merged = {key: value for key, value in (before | changes).items() if value}
+    merged = {key: value for key, value in (current | changes).items() if value}
     if (size := len(encode(merged))) > BYTES_MAX:
         detail = f"The metadata would be {size} bytes of JSON, but the limit is {BYTES_MAX}: shorten or remove values"
         raise field_problem("/metadata", "too_many_bytes", detail)

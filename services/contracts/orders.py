@@ -92,11 +92,11 @@ class Disputes(Struct, frozen=True, omit_defaults=True, gc=False):
     def taken(self) -> int:
         return self.open + self.lost
 
-    def news_since(self, before: Disputes) -> list[tuple[str, int]]:
+    def changes_since(self, before: Disputes) -> list[tuple[str, int]]:
         """Return the changes since `before` with their amounts, e.g. `[("dispute_opened", 2500)]`."""
         won = self.won - before.won
-        news = {"opened": self.taken - before.taken + won, "won": won, "lost": self.lost - before.lost}
-        return [(f"dispute_{name}", amount) for name, amount in news.items() if amount > 0]
+        changes = {"opened": self.taken - before.taken + won, "won": won, "lost": self.lost - before.lost}
+        return [(f"dispute_{name}", amount) for name, amount in changes.items() if amount > 0]
 
 
 class LineItem(Struct, frozen=True, gc=False):
@@ -106,20 +106,20 @@ class LineItem(Struct, frozen=True, gc=False):
     quantity: int
 
 
-def added(*parts: tuple[LineItem, ...]) -> tuple[LineItem, ...]:
+def merge_lines(*line_groups: tuple[LineItem, ...]) -> tuple[LineItem, ...]:
     """Sum several lists of line items into one entry per SKU."""
     counts: Counter[str] = Counter()
-    for lines in parts:
-        for one in lines:
-            counts[one.sku] += one.quantity
+    for lines in line_groups:
+        for line in lines:
+            counts[line.sku] += line.quantity
     return tuple(LineItem(sku, count) for sku, count in counts.items())
 
 
-def without(lines: tuple[LineItem, ...], less: tuple[LineItem, ...]) -> tuple[LineItem, ...]:
+def subtract_lines(lines: tuple[LineItem, ...], removed: tuple[LineItem, ...]) -> tuple[LineItem, ...]:
     """Subtract the `removed` units from `lines`. Each SKU may appear in `removed` only once."""
-    gone = {one.sku: one.quantity for one in less}
-    left = (LineItem(one.sku, one.quantity - gone.get(one.sku, 0)) for one in lines)
-    return tuple(one for one in left if one.quantity > 0)
+    removed_by_sku = {line.sku: line.quantity for line in removed}
+    remaining = (LineItem(line.sku, line.quantity - removed_by_sku.get(line.sku, 0)) for line in lines)
+    return tuple(line for line in remaining if line.quantity > 0)
 
 
 class PaymentStatus(StrEnum):
@@ -353,7 +353,7 @@ class PaymentFlow(StrEnum):
         return self is PaymentFlow.TOKEN or self is PaymentFlow.REDIRECT
 
     @property
-    def is_by_hand(self) -> bool:
+    def is_manual(self) -> bool:
         """Whether staff record payments and refunds manually, because no provider reports them."""
         return self in (PaymentFlow.TRANSFER, PaymentFlow.ON_DELIVERY)
 

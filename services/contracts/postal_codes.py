@@ -22,7 +22,7 @@ from typing import Final
 # Pasted text contains dashes and invisible characters, and Japanese keyboards produce a minus or a long vowel mark.
 _HYPHENS: Final = re.compile(r"[\u2010-\u2015\u2212\u30fc]")
 _IGNORED: Final = re.compile(r"[.,:/()〒。・·\u00ad\u200b-\u200f\u2060\ufeff]")
-_TYPED: Final = re.compile(r"[A-Za-z0-9 -]*")
+_ALLOWED_CHARS: Final = re.compile(r"[A-Za-z0-9 -]*")
 # Common prefixes other than the ISO 3166-1 code: vehicle registration codes, and local terms for "postal code".
 _PREFIXES: Final = {
     "AT": "A PLZ", "BA": "BIH", "BE": "B", "BR": "CEP", "CH": "PLZ", "DE": "D PLZ", "EE": "EST", "ES": "E CP",
@@ -31,42 +31,47 @@ _PREFIXES: Final = {
     "SI": "SLO", "SM": "RSM", "US": "ZIP", "VA": "V",
 }  # fmt: skip
 # The library's Eircode pattern accepts any seven letters and digits, even "Dublin 4".
-_STRICTER: Final = {"IE": r"[A-Z]\d[\dW] ?[\dA-Z]{4}"}
+_PATTERN_OVERRIDES: Final = {"IE": r"[A-Z]\d[\dW] ?[\dA-Z]{4}"}
 
 
-def cleaned(text: str) -> str | None:
+def clean_postal_code(text: str) -> str | None:
     """Convert input to upper-case ASCII with normalised separators. Return None if it contains invalid characters."""
     if not text.isascii():
         text = _HYPHENS.sub("-", unicodedata.normalize("NFKC", text))
-        text = "".join(str(unicodedata.decimal(sign, sign)) for sign in text)
+        text = "".join(str(unicodedata.decimal(char, char)) for char in text)
     text = " ".join(_IGNORED.sub("", text).split()).strip(" -")
-    return text.upper() if _TYPED.fullmatch(text) else None
+    return text.upper() if _ALLOWED_CHARS.fullmatch(text) else None
 
 
-class PostalCodes:
+class PostalCodeFormat:
     """One country's postal code format. `pattern` and `examples` come from `google-i18n-address`."""
 
     def __init__(self, country: str, pattern: str, examples: Sequence[str]) -> None:
         self.example = next(iter(examples), "")
-        self._form = re.compile(_STRICTER.get(country, pattern), re.ASCII)
+        self._pattern = re.compile(_PATTERN_OVERRIDES.get(country, pattern), re.ASCII)
         self._prefixes = (country, *_PREFIXES.get(country, "").split())
         fixed = re.match(r"\^([A-Z]{2})", pattern)
         self._fixed_letters = fixed[1] if fixed else ""  # every code in the country starts with these
-        usual = [one for one in "- " if one in "".join(examples)]
-        self._separators = tuple(dict.fromkeys((*usual, "", "-", " ")))
+        preferred = [separator for separator in "- " if separator in "".join(examples)]
+        self._separators = tuple(dict.fromkeys((*preferred, "", "-", " ")))
 
     def canonical(self, code: str) -> str | None:
         """Return the official form of a cleaned code, or None if it is not valid in this country."""
-        typed = code.replace(" ", "").replace("-", "")
-        for signs in (*(typed.removeprefix(one) for one in self._prefixes if typed.startswith(one)), typed):
-            if found := self._written(self._fixed_letters + signs if signs.isdigit() else signs):
-                return found
+        compact = code.replace(" ", "").replace("-", "")
+        for candidate in (
+            *(compact.removeprefix(prefix) for prefix in self._prefixes if compact.startswith(prefix)),
+            compact,
+        ):
+            if formatted := self._insert_separator(
+                self._fixed_letters + candidate if candidate.isdigit() else candidate
+            ):
+                return formatted
         return None
 
-    def _written(self, signs: str) -> str | None:
+    def _insert_separator(self, compact: str) -> str | None:
         """Insert a separator where the pattern allows one. No format uses more than one."""
         for separator in self._separators:
-            for at in range(1, len(signs)) if separator else (0,):
-                if self._form.fullmatch(code := signs[:at] + separator + signs[at:]):
+            for index in range(1, len(compact)) if separator else (0,):
+                if self._pattern.fullmatch(code := compact[:index] + separator + compact[index:]):
                     return code
         return None

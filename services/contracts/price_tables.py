@@ -12,8 +12,8 @@ from msgspec import Struct, json
 from services.contracts.prices import PriceMode, ShippingMethod
 from services.shared.store.ids import Timestamp
 
-ONE_CODE: Final = r"[A-Za-z0-9][A-Za-z0-9_-]{0,39}"
-METHOD_ID: Final = r"[0-9a-f]{16}"  # matches `ShippingOption.id`
+COUPON_CODE_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9_-]{0,39}"
+METHOD_ID_PATTERN: Final = r"[0-9a-f]{16}"  # matches `ShippingOption.id`
 
 
 class TaxRate(Struct, frozen=True):
@@ -78,7 +78,7 @@ def shipping_options(
             cheapest.setdefault((row.name, row.is_pickup), row)
     options: list[ShippingOption] = []
     for row in cheapest.values():
-        method_id = _id_of(method := row.method)
+        method_id = _method_id(method := row.method)
         options.append(
             ShippingOption(method_id, row.price, method, method_id == chosen_id if chosen_id else not options)
         )
@@ -86,7 +86,7 @@ def shipping_options(
 
 
 @lru_cache(1024)  # twice the maximum number of rows in a table
-def _id_of(method: ShippingMethod) -> str:
+def _method_id(method: ShippingMethod) -> str:
     return hashlib.blake2b(json.encode(method), digest_size=8).hexdigest()
 
 

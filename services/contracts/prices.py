@@ -100,67 +100,67 @@ class QuotedLine(Protocol):
     def rate(self) -> int: ...
 
 
-def half_up(numerator: int, denominator: int) -> int:
+def divide_half_up(numerator: int, denominator: int) -> int:
     """Return the quotient rounded to the nearest integer, with ties rounded up."""
     return (2 * numerator + denominator) // (2 * denominator)
 
 
-def spread(amount: int, weights: Sequence[int]) -> list[int]:
+def apportion(amount: int, weights: Sequence[int]) -> list[int]:
     """Split `amount` in proportion to `weights`, using the largest remainder method.
 
     Ties go to the earlier weight. If all weights are 0, `amount` must be 0.
     """
     if len(weights) == 1 or not amount:
         return [amount] * len(weights)
-    whole = sum(weights)
-    shares = [amount * weight // whole for weight in weights]
-    if left := amount - sum(shares):
-        remainders = [amount * weight % whole for weight in weights]
-        for place in sorted(range(len(weights)), key=remainders.__getitem__, reverse=True)[:left]:
-            shares[place] += 1
+    total_weight = sum(weights)
+    shares = [amount * weight // total_weight for weight in weights]
+    if leftover := amount - sum(shares):
+        remainders = [amount * weight % total_weight for weight in weights]
+        for index in sorted(range(len(weights)), key=remainders.__getitem__, reverse=True)[:leftover]:
+            shares[index] += 1
     return shares
 
 
-def part_of(whole: Taxed, before: int, amount: int) -> Taxed:
+def prorate(whole: Taxed, offset: int, amount: int) -> Taxed:
     """Return a gross `amount` of `whole` with its share of the tax. `offset` is the gross taken by earlier parts.
 
     However `whole` is split, the taxes of the parts add up to exactly its tax.
     """
-    assert 0 <= before <= before + amount <= whole.gross, (whole, before, amount)
+    assert 0 <= offset <= offset + amount <= whole.gross, (whole, offset, amount)
     gross = whole.gross or 1
-    tax = half_up(whole.tax * (before + amount), gross) - half_up(whole.tax * before, gross)
+    tax = divide_half_up(whole.tax * (offset + amount), gross) - divide_half_up(whole.tax * offset, gross)
     return Taxed(whole.rate, amount - tax, tax, amount)
 
 
-def whole_line(line: QuotedLine) -> Taxed:
+def line_amount(line: QuotedLine) -> Taxed:
     """Return the net, tax and gross amounts of a whole line."""
     return Taxed(line.rate, line.total - line.tax, line.tax, line.total)
 
 
-def first_units(line: QuotedLine, count: int) -> int:
+def price_of_units(line: QuotedLine, count: int) -> int:
     """Return the price of a line's first `count` units, after discount and including tax."""
-    return half_up(line.total * count, line.quantity)
+    return divide_half_up(line.total * count, line.quantity)
 
 
-def units_of(line: QuotedLine, before: int, count: int) -> Taxed:
+def prorate_units(line: QuotedLine, offset: int, count: int) -> Taxed:
     """Return the price of `count` units of a line, after earlier parts have taken `offset` units.
 
     However the line is split, the parts add up to exactly its total.
     """
-    taken = first_units(line, before)
-    return part_of(whole_line(line), taken, first_units(line, before + count) - taken)
+    taken = price_of_units(line, offset)
+    return prorate(line_amount(line), taken, price_of_units(line, offset + count) - taken)
 
 
-def price_without(total: int, gone: Iterable[tuple[QuotedLine, int]]) -> int:
+def remaining_total(total: int, removed: Iterable[tuple[QuotedLine, int]]) -> int:
     """Return an order's `total` less the `removed` units, given as a (line, count) pair for every line.
 
     Shipping remains payable until the last unit is removed.
     """
-    is_all_gone = None
-    for line, count in gone:
-        total -= first_units(line, count) if count else 0
-        is_all_gone = is_all_gone is not False and count == line.quantity
-    return 0 if is_all_gone else total
+    all_removed = None
+    for line, count in removed:
+        total -= price_of_units(line, count) if count else 0
+        all_removed = all_removed is not False and count == line.quantity
+    return 0 if all_removed else total
 
 
 def by_rate(parts: Iterable[Taxed]) -> tuple[Taxed, ...]:

@@ -14,7 +14,7 @@ from services.contracts.price_tables import CountriesBody, ShippingRate
 EXPORT_ORDERS_MAX: Final = 1000  # each costs a read and a write, and the storefront times out after 55 s
 NEXT_CURSOR: Final = "Next-Cursor"  # response header, set if there are more orders to export
 # Keyed by the first word of the carrier's name, in lower case.
-_TRACKING: Final = {
+_TRACKING_URLS: Final = {
     "dhl": "https://www.dhl.com/global-en/home/tracking.html?tracking-id=",
     "dpd": "https://tracking.dpd.de/status/en_US/parcel/",
     "fedex": "https://www.fedex.com/fedextrack/?trknbr=",
@@ -29,8 +29,8 @@ def tracking_link(carrier: str, tracking: str) -> str:
     """Return a parcel's tracking URL, or "" if unknown. Staff may also enter a URL as the tracking number."""
     if re.fullmatch(r"https://\S+", tracking):
         return tracking
-    start = _TRACKING.get(carrier.strip().casefold().partition(" ")[0])
-    return start + quote("".join(tracking.split()), safe="") if start and tracking else ""
+    base_url = _TRACKING_URLS.get(carrier.strip().casefold().partition(" ")[0])
+    return base_url + quote("".join(tracking.split()), safe="") if base_url and tracking else ""
 
 
 class ShippingAndPaymentBody(Struct, frozen=True):

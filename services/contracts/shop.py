@@ -30,8 +30,8 @@ NAME_CHARS_MAX: Final = 60  # fits on two lines of a phone's page header
 TEXT_CHARS_MAX: Final = 60_000  # about twenty printed pages
 PAGE_NAME: Final = "[a-z0-9][a-z0-9-]{0,59}"  # matches the last segment of a page's URL
 PAGES_MAX: Final = 60  # across all languages; limited because the footer lists them
-FRESH_S: Final = 10.0  # how long a process may show a stale name or logo
-_RESPONSE_WITHIN_S: Final = 2.0  # after this, the page or email is rendered without the response
+SHOP_CACHE_TTL_S: Final = 10.0  # how long a process may show a stale name or logo
+_REQUEST_TIMEOUT_S: Final = 2.0  # after this, the page or email is rendered without the response
 _BODY_BYTES_MAX: Final = 64 * 1024
 
 T = TypeVar("T")
@@ -82,12 +82,12 @@ class ShopBody(Struct, frozen=True):
         """The logo's path on the storefront, or "" if there is no logo."""
         return f"/logo?v={self.logo}" if self.logo else ""
 
-    def crossed_out(self, sold: VariantBody | ProductSummary) -> int:
+    def crossed_out(self, item: VariantBody | ProductSummary) -> int:
         """Return the strikethrough price to show next to the current one, or 0."""
-        price = sold.prior_price if self.is_in_eu else sold.former_price
-        return price if price > sold.price else 0
+        price = item.prior_price if self.is_in_eu else item.former_price
+        return price if price > item.price else 0
 
-    def in_emails(self, shop_url: str) -> dict[str, str]:
+    def email_context(self, shop_url: str) -> dict[str, str]:
         """Return the email template variables. If the shop has no name, emails use the sender's."""
         values = {"shop_name": self.name, "shop_logo": self.logo and shop_url + self.logo_path}
         if self.colour:
@@ -264,57 +264,57 @@ class SetupBody(Struct, frozen=True):
     eu: EuDuties | None = None
 
 
-def logo_hash(file: bytes) -> str:
+def logo_hash(content: bytes) -> str:
     """Return the hash that identifies a logo in `ShopBody`."""
-    return hashlib.blake2b(file, digest_size=8).hexdigest()
+    return hashlib.blake2b(content, digest_size=8).hexdigest()
 
 
-class KnownShop:
+class ShopCache:
     """A per-process cache of the shop's identity. `read` fetches it, and returns None on failure."""
 
     def __init__(self, read: Callable[[], Awaitable[ShopBody | None]]) -> None:
         self.shop = ShopBody()
         self._read = read
-        self._read_s = float("-inf")
-        self._reading = asyncio.Lock()
+        self._updated_s = float("-inf")
+        self._lock = asyncio.Lock()
 
     def take(self, shop: ShopBody) -> None:
         """Replace the cached value."""
-        self.shop, self._read_s = shop, time.monotonic()
+        self.shop, self._updated_s = shop, time.monotonic()
 
     async def recent(self) -> ShopBody:
         """Return the cached value, first trying to refresh it if it is older than `SHOP_CACHE_TTL_S`."""
-        async with self._reading:
-            if time.monotonic() - self._read_s >= FRESH_S and not await self.refresh():
+        async with self._lock:
+            if time.monotonic() - self._updated_s >= SHOP_CACHE_TTL_S and not await self.refresh():
                 self.take(self.shop)  # renew the stale value, so that queued emails don't each time out
         return self.shop
 
     async def refresh(self) -> bool:
         """Fetch the value again, and return whether that succeeded."""
-        before_s, found = self._read_s, await self._read()
-        if found is not None and self._read_s == before_s:  # don't overwrite a concurrent update
-            self.take(found)
-        return found is not None
+        before_s, shop = self._updated_s, await self._read()
+        if shop is not None and self._updated_s == before_s:  # don't overwrite a concurrent update
+            self.take(shop)
+        return shop is not None
 
 
-async def ask_for_shop(orders_url: str) -> ShopBody | None:
+async def fetch_shop(orders_url: str) -> ShopBody | None:
     """Fetch the shop's identity from the order service. Return None if it is unavailable or `orders_url` is empty."""
-    return await read_public(orders_url, "/v1/shop", ShopBody)
+    return await fetch_public(orders_url, "/v1/shop", ShopBody)
 
 
-async def read_public(orders_url: str, path: str, kind: type[T]) -> T | None:
+async def fetch_public(orders_url: str, path: str, body_type: type[T]) -> T | None:
     """Fetch a small public resource from the order service. Return None on failure or timeout."""
     if not orders_url:
         return None
     try:
         async with (
-            asyncio.timeout(_RESPONSE_WITHIN_S),
+            asyncio.timeout(_REQUEST_TIMEOUT_S),
             aiohttp.ClientSession(connector=create_connector(), raise_for_status=True) as session,
             session.get(f"{orders_url.rstrip('/')}{path}", allow_redirects=False) as response,
         ):
             if not 0 < (response.content_length or 0) <= _BODY_BYTES_MAX:
                 raise aiohttp.ClientPayloadError("Content-Length is missing or too large")
-            return msgspec.json.decode(await response.read(), type=kind)
+            return msgspec.json.decode(await response.read(), type=body_type)
     except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
         log.debug("cannot read from the order service", path=path, error=str(error) or type(error).__name__)
         return None

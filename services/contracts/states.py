@@ -244,11 +244,11 @@ PAYMENT: Final = StateMachine(
 # Payments for which the provider may be processing, holding or have captured money. An order has at most one, plus at
 # most one `created` payment, which is queued behind it and not yet known to the provider.
 LIVE: Final = frozenset(_P) - {_P.VOIDED, _P.FAILED}
-TAKEN: Final = frozenset({_P.CAPTURED, _P.PARTIALLY_CAPTURED})
+CAPTURED_STATES: Final = frozenset({_P.CAPTURED, _P.PARTIALLY_CAPTURED})
 # The outcome is not yet known.
 IN_FLIGHT: Final = frozenset({_P.CREATED, _P.AUTHORISING, _P.UNKNOWN, _P.REQUIRES_ACTION, _P.CAPTURING, _P.VOIDING})
 # In flight, with no action required from the customer.
-AT_THE_PROVIDER: Final = IN_FLIGHT - {_P.REQUIRES_ACTION}
+AWAITING_PROVIDER: Final = IN_FLIGHT - {_P.REQUIRES_ACTION}
 
 
 # --- Grants, refunds, shipments and returns ---------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 import kvstore
 from services.contracts.events import ORDER_TYPES
-from services.contracts.shop import KnownShop
+from services.contracts.shop import ShopCache
 from services.orders.api.admission import SLOTS, OrderAdmission
 from services.orders.api.api_keys import ApiKeyEndpoints
 from services.orders.api.carts import CartApi
@@ -173,7 +173,7 @@ def create_app(
     api.add(PaymentEndpoints(store, orders, results, methods, pay_within_ms), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(store, orders), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")
-    shop_cache, survey = KnownShop(partial(read_shop, store)), ShopSurvey(store, pricing, search.extreme_items)
+    shop_cache, survey = ShopCache(partial(read_shop, store)), ShopSurvey(store, pricing, search.extreme_items)
     api.add(WithdrawalEndpoints(store, orders, shop_cache), tag="Shipments and returns")
     compliance = ComplianceApi(store, catalogue, search)
     shop = ShopApi(store, shop_cache, methods, survey, settings.mailer, settings.templates, compliance.read_status)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.catalogue.product_lists import ProductList
-from services.contracts.shop import FRESH_S, read_public
+from services.contracts.shop import SHOP_CACHE_TTL_S, fetch_public
 from services.pages.extension import ExtensionFactory
 from services.pages.serving.proxy_files import file_cache_middleware
 from services.pages.serving.rendering import check_templates, serve_static
@@ -199,6 +199,6 @@ async def _poll_shop_details(backends: Backends) -> None:
     is_loaded = False
     while True:
         is_up = await backends.known_shop.refresh()
-        if is_up and (listing := await read_public(backends.orders.url, "/v1/products?limit=1", ProductList)):
+        if is_up and (listing := await fetch_public(backends.orders.url, "/v1/products?limit=1", ProductList)):
             backends.top_categories, is_loaded = listing.categories, True
-        await asyncio.sleep(FRESH_S if is_loaded else _STARTUP_POLL_S)
+        await asyncio.sleep(SHOP_CACHE_TTL_S if is_loaded else _STARTUP_POLL_S)

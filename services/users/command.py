@@ -12,7 +12,7 @@ from typing import Any
 import click
 import uvloop
 
-from services.contracts.credit import GRANTED_PER_DAY, SECRET_VARIABLE
+from services.contracts.credit import DAILY_GRANT_LIMIT, SECRET_VARIABLE
 from services.shared.command_line import (
     ServiceCommand,
     allowance,
@@ -72,7 +72,7 @@ from services.users.erasure.retention import Retention
     "--store-credit", is_flag=True, help="Let the order service move store credit. It needs STORE_CREDIT_SECRET."
 )
 @click.option(
-    "--credit-per-day", type=click.IntRange(0), default=GRANTED_PER_DAY, show_default=True,
+    "--credit-per-day", type=click.IntRange(0), default=DAILY_GRANT_LIMIT, show_default=True,
     help="The daily limit on new store credit across all customers, in minor units of each currency.",
 )  # fmt: skip
 def main(

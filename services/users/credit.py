@@ -36,7 +36,7 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts.credit import (
     CREDIT_MAX,
-    GRANTED_PER_DAY,
+    DAILY_GRANT_LIMIT,
     BalanceBody,
     CreditBody,
     CreditEntryBody,
@@ -142,7 +142,7 @@ class _Standing(Struct, frozen=True):
 class CreditLedger:
     """The store credit of all accounts. Make one per process."""
 
-    def __init__(self, store: kvstore.Client, clock_ms: Callable[[], int], per_day: int = GRANTED_PER_DAY) -> None:
+    def __init__(self, store: kvstore.Client, clock_ms: Callable[[], int], per_day: int = DAILY_GRANT_LIMIT) -> None:
         """`per_day` is the limit for the grants of a day, in minor units of each currency."""
         self._per_day = per_day
         self._store = store

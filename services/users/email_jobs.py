@@ -38,8 +38,8 @@ import structlog
 import kvstore
 from kvstore.unstable import Job, JobRun
 from services.contracts import events
-from services.contracts.email_addresses import email_or_none, mailbox_of, normalise_email
-from services.contracts.shop import KnownShop, ask_for_shop
+from services.contracts.email_addresses import email_or_none, mailbox_key, normalise_email
+from services.contracts.shop import ShopCache, fetch_shop
 from services.shared.emails.mailers import EmailMessage, Mailer, NotSent, job_failure
 from services.shared.emails.writing import Templates
 from services.shared.problems import Problem
@@ -136,7 +136,7 @@ class EmailJobs:
     ) -> None:
         """The order service at `orders_url` knows the shop's name and logo. Emails also leave while it is
         unavailable."""
-        self._known = KnownShop(partial(ask_for_shop, orders_url))
+        self._known = ShopCache(partial(fetch_shop, orders_url))
         self._store = store
         self._mailer = mailer
         self._templates = templates
@@ -194,11 +194,11 @@ class EmailJobs:
             # The last defence: a mailer would send "x<victim@example.com>" to another mailbox.
             log.error("the account's email is not valid, so no email is sent", kind=purpose, user=user_id)
             return None
-        is_alias = mailbox_of(address) != normalise_email(address)
+        is_alias = mailbox_key(address) != normalise_email(address)
         is_limited = purpose == RESET and is_alias and not user.is_email_verified and job.attempt == 0
         if is_limited and not await self._has_room(EMAIL_ACCOUNT, address, RESET, job.subject):
             return None
-        values = (await self._known.recent()).in_emails(self._templates.shop_url)
+        values = (await self._known.recent()).email_context(self._templates.shop_url)
         if purpose in _PAGES:
             token = await self._new_token(purpose, user, to, job.arguments["secured"])
             if not token:

@@ -13,7 +13,7 @@ import msgspec
 
 import kvstore
 from services.contracts import events
-from services.contracts.email_addresses import inbox_of
+from services.contracts.email_addresses import base_address
 from services.shared.auth.tokens import mailbox_hash
 from services.shared.events.envelope import Event
 from services.shared.events.log import RawEvent
@@ -47,7 +47,7 @@ def account_changes(before: User, after: User, shop_key: DataKey) -> list[RawEve
 
 def block_event(user: User, shop_key: DataKey) -> RawEvent:
     type_ = events.ACCOUNT_BLOCKED if user.is_blocked else events.ACCOUNT_UNBLOCKED
-    sealed = shop_key.encrypt(mailbox_hash(inbox_of(user.email)).encode()).hex()
+    sealed = shop_key.encrypt(mailbox_hash(base_address(user.email)).encode()).hex()
     return type_, events.account(user.id), {"user_id": user.id, "sealed": sealed}
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec import Struct
 
 import kvstore
-from services.contracts.credit import GRANTED_PER_DAY
+from services.contracts.credit import DAILY_GRANT_LIMIT
 from services.shared.api.audit_api import AuditReader
 from services.shared.auth.tokens import Audience, Role, Tokens
 from services.shared.emails.mailers import EMAIL_DIRECTORY, FileMailer, Mailer
@@ -67,7 +67,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     webhook_networks: Networks = ()
     orders_secrets: Callable[[], Sequence[str]] = tuple  # they sign the order service's reports of erasures
     credit_secrets: Callable[[], Sequence[str]] = tuple
-    credit_per_day: int = GRANTED_PER_DAY
+    credit_per_day: int = DAILY_GRANT_LIMIT
     clock_ms: Callable[[], int] = now_ms
 
 

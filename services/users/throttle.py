@@ -33,7 +33,7 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.contracts.email_addresses import index_name, mailbox_of
+from services.contracts.email_addresses import index_name, mailbox_key
 from services.shared.http.client_addresses import address_bucket
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
@@ -186,7 +186,7 @@ async def mailbox_name(store: kvstore.Client, email: str) -> str:
     its own. Otherwise an attacker could invent such addresses to use up the limit of `ada@`. Dots that the provider
     ignores make no difference."""
     name = index_name(email)
-    mailbox = mailbox_of(name)
+    mailbox = mailbox_key(name)
     return await account_name(store, f"+ {mailbox}" if "+" in name else mailbox)
 
 

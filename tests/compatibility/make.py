@@ -21,7 +21,7 @@ import uvloop
 import kvstore
 from demo.seed.prices import COUPONS, TABLES
 from services.admin.audit.run import audit
-from services.contracts.catalogue.products import escaped
+from services.contracts.catalogue.products import quote_segment
 from services.orders.invoices.issuing import issue_all
 from services.orders.payments.reconciliation_rounds import ensure_reconciliation_jobs
 from services.orders.privacy.erasure import FORGET_CUSTOMER
@@ -131,7 +131,7 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
                 responses[path] = {part: overview[part] for part in ("grants", "balance", "withdrawals")}
         images = {path: sha256(await (await paid.shop.orders.get(path)).read()).hexdigest() for path in _UPLOADS}
         await store.txn(success=[kvstore.Put(("devices", one), name.encode()) for one, name in _DEVICES.items()])
-        levels = [await paid.get(f"/v1/products/{escaped(sku)}/stock", paid.staff) for sku in _COUNTED]
+        levels = [await paid.get(f"/v1/products/{quote_segment(sku)}/stock", paid.staff) for sku in _COUNTED]
         stock = {level.pop("sku"): level for level in levels}
         own = ("/v1/users/me", "/v1/users/me/addresses", "/v1/users/me/credit")
         own_responses = {path: await _at_users(paid, paid.buyer, "GET", path) for path in own}

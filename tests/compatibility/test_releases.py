@@ -23,7 +23,7 @@ from click.testing import CliRunner
 import kvstore
 from kvstore.cli.backup import restore
 from services.admin.audit.run import audit
-from services.contracts.catalogue.products import escaped
+from services.contracts.catalogue.products import quote_segment
 from services.contracts.states import OrderState
 from services.orders.jobs import OrderJobs
 from services.orders.migrations import MIGRATIONS
@@ -142,7 +142,7 @@ async def _stock_of_first_release(store: kvstore.Client) -> dict[str, dict[str, 
 
 async def _has_stock(paid: PaidShop, stock: dict[str, dict[str, int]]) -> None:
     for sku, figures in stock.items():
-        assert await paid.get(f"/v1/products/{escaped(sku)}/stock", paid.staff) == {"sku": sku, **figures}
+        assert await paid.get(f"/v1/products/{quote_segment(sku)}/stock", paid.staff) == {"sku": sku, **figures}
 
 
 async def _ends_orders(paid: PaidShop, facts: Facts, stock: dict[str, dict[str, int]]) -> None:

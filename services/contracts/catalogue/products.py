@@ -45,14 +45,14 @@ Sku = Annotated[
 ]
 
 
-def escaped(name: str) -> str:
+def quote_segment(name: str) -> str:
     """Percent-encode a SKU or handle as a path segment: `A/B 1` becomes `A%2FB%201`."""
     return quote(name, safe="")
 
 
-def sku_start(text: str, room: int) -> str:
+def truncate_sku(text: str, suffix_length: int) -> str:
     """Truncate `text` so that it fits in a SKU together with `suffix_length` more ASCII characters."""
-    return text[: SKU_CHARS_MAX - room].encode()[: SKU_BYTES_MAX - room].decode(errors="ignore")
+    return text[: SKU_CHARS_MAX - suffix_length].encode()[: SKU_BYTES_MAX - suffix_length].decode(errors="ignore")
 
 
 class CategoryBody(Struct, frozen=True):

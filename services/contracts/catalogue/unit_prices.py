@@ -27,7 +27,7 @@ NetQuantity = Annotated[
 ]
 
 
-def net_quantity_of(amount: Decimal, unit: str) -> str:
+def format_net_quantity(amount: Decimal, unit: str) -> str:
     """Format an amount and unit as a `NetQuantity`, without validating the result."""
     return f"{amount.normalize():f} {unit.lower().replace('²', '2').replace('³', '3')}"
 
@@ -43,10 +43,10 @@ def unit_price_data(price: int, currency: str, net_quantity: str) -> dict[str, o
     """Return the schema.org `priceSpecification` for an offer."""
     amount, unit = net_quantity.split()
     base, power = UNITS[unit]
-    one = {"@type": "QuantitativeValue", "value": "1", "unitCode": _UNIT_CODES[base]}
+    per = {"@type": "QuantitativeValue", "value": "1", "unitCode": _UNIT_CODES[base]}
     return {
         "@type": "UnitPriceSpecification",
         "price": decimal_text(price, currency),
         "priceCurrency": currency,
-        "referenceQuantity": one | {"value": f"{Decimal(amount).scaleb(power).normalize():f}", "valueReference": one},
+        "referenceQuantity": per | {"value": f"{Decimal(amount).scaleb(power).normalize():f}", "valueReference": per},
     }

@@ -12,7 +12,7 @@ import kvstore
 from services.contracts.carts import CartBody, CartItemBody, QuoteBody
 from services.contracts.catalogue.products import QUANTITY_MAX, Sku
 from services.contracts.order_inputs import LineItemInput
-from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, added
+from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, merge_lines
 from services.orders.api.prices_and_coupons import Country
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.checkout.cart_bodies import Choices, Quotes, cart_body, cart_summary
@@ -84,7 +84,7 @@ class CartApi:
         Use this for guests, whose carts are stored on the client. Nothing is saved or reserved. If a line cannot be
         ordered, its `problem` gives the reason.
         """
-        items = added(tuple(LineItem(line.sku, line.quantity) for line in body.lines))
+        items = merge_lines(tuple(LineItem(line.sku, line.quantity) for line in body.lines))
         lines = [CartLine(item.sku, item.quantity) for item in items]
         guest = Shopper(0, client_address(call.request))
         return json_response(encode(await self._quotes.quote_lines(lines, _choices(body), guest)))

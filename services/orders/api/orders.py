@@ -14,7 +14,7 @@ from msgspec.structs import asdict, replace
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, validate_address
 from services.contracts.carts import QuoteProblem
-from services.contracts.email_addresses import EMAIL_SCHEMA, checked_email, inbox_of, mailbox_of
+from services.contracts.email_addresses import EMAIL_SCHEMA, base_address, clean_email, mailbox_key
 from services.contracts.metadata import Metadata
 from services.contracts.order_inputs import LineItemInput
 from services.contracts.orders import (
@@ -34,7 +34,7 @@ from services.contracts.orders import (
     StatisticsBody,
     is_guest,
 )
-from services.contracts.states import AT_THE_PROVIDER, OrderState
+from services.contracts.states import AWAITING_PROVIDER, OrderState
 from services.orders.api.event_stream import EventFeed
 from services.orders.api.payments import WaitQuery
 from services.orders.checkout.placement import GuestOrderInput, OrderInput, OrderPlacement
@@ -208,7 +208,7 @@ class OrderEndpoints:
         email = body.require_contact().email
         user_id = await network_number(self._personal, client_address(call.request))
         # Fall back to the mailbox for a loopback address, which may be a proxy shared by all guests.
-        user_id = user_id or await guest_number(self._personal, mailbox_of(email))
+        user_id = user_id or await guest_number(self._personal, mailbox_key(email))
         call.charge_write(user_id, Role.CUSTOMER)
         response = await self._place(call, user_id, body, query.wait)
         if response.status != 201:
@@ -465,12 +465,12 @@ class OrderEndpoints:
         unverified. Existing holds remain. The request fails if the old address is blocked, and the order is put on hold
         if the new one is.
         """
-        email, (old_value, before) = checked_email(body.email), await self._read_contact(id)
+        email, (old_value, before) = clean_email(body.email), await self._read_contact(id)
         after = before and replace(before, email=email)
         new_value = await self._personal.encode(after, SHOP) if after else b""
         keys = [await block_keys(self._store, contact) for contact in (before, after)]
         was_blocked, is_blocked = [any(await self._store.get_many(group)) for group in keys]
-        is_own = any(contact and call.caller.has_mailbox(inbox_of(contact.email)) for contact in (before, after))
+        is_own = any(contact and call.caller.has_mailbox(base_address(contact.email)) for contact in (before, after))
 
         def correct(draft: Draft) -> None:
             if is_own and call.caller.role is not Role.ADMIN:
@@ -696,7 +696,7 @@ def _first_payment_key(response: Response) -> bytes:
 
 
 def _has_result(payment: Payment, _: int) -> bool:
-    return payment.state not in AT_THE_PROVIDER
+    return payment.state not in AWAITING_PROVIDER
 
 
 def _postal_address(ship_to: ShipTo | None) -> PostalAddress | None:

@@ -37,7 +37,7 @@ from services.contracts.orders import (
     RefundBody,
     RefundLine,
 )
-from services.contracts.states import AT_THE_PROVIDER
+from services.contracts.states import AWAITING_PROVIDER
 from services.orders.checkout.unpaid_budget import reservation_for, reservation_limits
 from services.orders.fulfilment.blocked_customers import is_customer_blocked
 from services.orders.order.contacts import confirmation_code, is_own_mailbox, network_number, read_ship_to
@@ -315,7 +315,7 @@ class PaymentEndpoints:
         caller, request = call.caller, call.request
 
         def is_ready(payment: Payment, revision: int) -> bool:
-            should_wait = payment.state in AT_THE_PROVIDER or is_not_modified(request, etag(revision))
+            should_wait = payment.state in AWAITING_PROVIDER or is_not_modified(request, etag(revision))
             return not (should_wait and may_see(caller, payment))
 
         result = await self._results.wait(

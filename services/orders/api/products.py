@@ -19,7 +19,7 @@ from services.contracts.catalogue.products import (
     Sku,
     SkuBody,
     VariantBody,
-    escaped,
+    quote_segment,
 )
 from services.contracts.catalogue.unit_prices import NetQuantity
 from services.contracts.metadata import Metadata
@@ -287,7 +287,7 @@ class SkuApi:
         response = json_response(encode(sku_body), 201 if is_new else 200)
         response.headers["ETag"] = etag(stored.revision)
         if is_new:
-            response.headers["Location"] = f"/v1/products/{escaped(sku_body.sku)}"
+            response.headers["Location"] = f"/v1/products/{quote_segment(sku_body.sku)}"
         return response
 
     @get("/v1/products/{sku}", {200: SkuBody, 304: None})

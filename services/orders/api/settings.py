@@ -20,7 +20,7 @@ from services.contracts.catalogue.compliance import EuDuties
 from services.contracts.catalogue.descriptions import clean_html, is_html, plain_text
 from services.contracts.catalogue.obstacles import SHIPPING_OBSTACLES, TAX_OBSTACLES
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX
-from services.contracts.email_addresses import EMAIL_SCHEMA, checked_email
+from services.contracts.email_addresses import EMAIL_SCHEMA, clean_email
 from services.contracts.shop import (
     NAME_CHARS_MAX,
     PAGE_NAME,
@@ -30,12 +30,12 @@ from services.contracts.shop import (
     BackupBody,
     Budget,
     Colour,
-    KnownShop,
     MailDelivery,
     OwnerMailKind,
     OwnerMailsBody,
     SetupBody,
     ShopBody,
+    ShopCache,
     TestMailBody,
     TextBody,
     TextName,
@@ -154,7 +154,7 @@ class ShopApi:
     def __init__(
         self,
         store: kvstore.Client,
-        shop_cache: KnownShop,
+        shop_cache: ShopCache,
         methods: PaymentMethods,
         survey: ShopSurvey,
         mailer: Mailer | None,
@@ -261,7 +261,7 @@ class ShopApi:
 
         The request waits up to ten seconds for the mail server to accept or reject the email. Failures are not retried.
         """
-        recipient = checked_email(body.email)
+        recipient = clean_email(body.email)
         # Write the audit entry first, because that fails if the caller is no longer an admin.
         await self._audit.update(call.staff, TEST_EMAIL_KEY, lambda _: (Change(target="shop/test-mail"), []))
         failure = (await self._send_test_email(recipient, body.language))[:_FAILURE_CHARS_MAX]
@@ -281,7 +281,7 @@ class ShopApi:
 
         The audit log records `kinds`, but not the address. The address is removed if you lose the admin role.
         """
-        email = "" if body.email is None else checked_email(body.email)
+        email = "" if body.email is None else clean_email(body.email)
         new = StoredOwner(email, body.language, body.kinds, Grant(call.staff.user_id, now_ms()))
         change = Change(target="shop/owner-mails", after={"kinds": " ".join(new.kinds if new.email else ())})
         write = await owner_write(self._store, new)
@@ -364,7 +364,7 @@ class ShopApi:
         """Send the test email. Return an error message, or an empty string on success."""
         if self._mailer is None:
             return "the order service has no MAIL_URL"
-        values = (await self._shop_cache.recent()).in_emails(self._templates.shop_url)
+        values = (await self._shop_cache.recent()).email_context(self._templates.shop_url)
         try:
             message = self._templates.write(f"test/{secrets.token_hex(8)}", TEST_EMAIL, recipient, language, values)
             async with asyncio.timeout(_TEST_EMAIL_TIMEOUT_S):

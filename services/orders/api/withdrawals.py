@@ -8,9 +8,9 @@ from typing import ClassVar, Final
 from aiohttp import web
 
 import kvstore
-from services.contracts.email_addresses import checked_email
+from services.contracts.email_addresses import clean_email
 from services.contracts.orders import LINES_BYTES_MAX, WithdrawalBody
-from services.contracts.shop import KnownShop, ShopBody
+from services.contracts.shop import ShopBody, ShopCache
 from services.contracts.withdrawals import UnmatchedWithdrawalBody, WithdrawalReceipt
 from services.orders.api.orders import LineItems, line_items
 from services.orders.api.payments import Number
@@ -77,7 +77,7 @@ def _check_offered(shop: ShopBody) -> None:
 
 
 class WithdrawalEndpoints:
-    def __init__(self, store: kvstore.Client, orders: OrderStore, shop_cache: KnownShop) -> None:
+    def __init__(self, store: kvstore.Client, orders: OrderStore, shop_cache: ShopCache) -> None:
         self._store = store
         self._orders = orders
         self._shop_cache = shop_cache
@@ -94,7 +94,7 @@ class WithdrawalEndpoints:
         order's own email address. It takes effect when the customer or staff apply it.
         """
         _check_offered(await self._shop_cache.recent())
-        email = checked_email(body.email)
+        email = clean_email(body.email)
         if (address := address_bucket(client_address(call.request))) is not None:
             self._limit.take(address)
 

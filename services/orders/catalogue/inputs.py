@@ -27,7 +27,7 @@ from services.contracts.catalogue.products import (
 )
 from services.contracts.catalogue.unit_prices import NetQuantity
 from services.contracts.currencies import MINOR_DIGITS
-from services.contracts.metadata import Metadata, merged_metadata
+from services.contracts.metadata import Metadata, merge_metadata
 from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.prior_prices import with_history
 from services.orders.records.products import Currency, Price, Product, ProductImage, TaxClass, Variant
@@ -173,7 +173,7 @@ def build_product(
         pictures=images,
         is_active=data.is_active,
         changed_by=before.changed_by if before else user_id,
-        metadata=merged_metadata(before.metadata if before else {}, data.metadata),
+        metadata=merge_metadata(before.metadata if before else {}, data.metadata),
         safety_information=old_safety_text if data.safety_information is None else data.safety_information,
     )
     product = with_history(product, before, at_ms, is_imported=is_imported)

@@ -39,8 +39,8 @@ import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, validate_address
 from services.contracts.catalogue.products import ITEM_NAME_CHARS_MAX
 from services.contracts.currencies import amount_text
-from services.contracts.email_addresses import EMAIL_BYTES_MAX, EMAIL_SCHEMA, checked_email
-from services.contracts.metadata import Metadata, merged_metadata
+from services.contracts.email_addresses import EMAIL_BYTES_MAX, EMAIL_SCHEMA, clean_email
+from services.contracts.metadata import Metadata, merge_metadata
 from services.contracts.order_inputs import LineItemInput, PaymentInput
 from services.contracts.orders import LINES_MAX, NOTE_CHARS_MAX, HoldReason, is_guest
 from services.contracts.states import ORDER, OrderEvent
@@ -353,7 +353,7 @@ class OrderPlacement:
             detail = "These items are pickup only: send shipping_method if the customer agrees"
             raise field_problem("/shipping_method", "no_shipping_rate", detail, problem="no_shipping_rate")
         if body.metadata is not UNSET:
-            order = replace(order, metadata=merged_metadata({}, body.metadata))
+            order = replace(order, metadata=merge_metadata({}, body.metadata))
         if body.expected_total not in (UNSET, order.total):
             raise _total_changed(order, "expected_total")
         if body.expected_currency not in (UNSET, order.currency):
@@ -499,7 +499,7 @@ def _build_ship_to(body: OrderInput) -> ShipTo | None:
         bill_to = PostalAddress(**asdict(validate_address(body.bill_to, "/bill_to", is_for_invoice=True)))
     if contact is UNSET:
         return ShipTo(**ship_to, bill_to=bill_to)
-    email = checked_email(contact.email, "/contact/email")
+    email = clean_email(contact.email, "/contact/email")
     language = shop_language_tag() if contact.language is UNSET else contact.language
     return ShipTo(**ship_to, email=email, language=language, bill_to=bill_to, buyer_name=contact.name or "")
 

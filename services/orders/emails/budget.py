@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import Final
 
 import kvstore
-from services.contracts.email_addresses import inbox_of
+from services.contracts.email_addresses import base_address
 from services.orders.checkout.unpaid_budget import BUDGET_KEY, budget_from_record
 from services.orders.records.alerts import Alarm, raise_alert
 from services.orders.records.orders import Order
@@ -51,7 +51,7 @@ class EmailBudget:
         shop_key = b"orders/budget/emails/%d" % (now_ms() // HOUR_MS)
         limits = {shop_key: budget_from_record(await self._store.get(BUDGET_KEY)).emails_per_hour}
         if not order.is_proved:
-            mailbox = await personal_data(self._store, Service.ORDERS).pseudonym(f"mailbox {inbox_of(email)}")
+            mailbox = await personal_data(self._store, Service.ORDERS).pseudonym(f"mailbox {base_address(email)}")
             limits[f"orders/mailbox/{mailbox}/{now_ms() // _DAY_MS}".encode()] = UNVERIFIED_MAX
         lease = kvstore.lease_for(_DAY_MS / 1000)
         compare = [kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.LESS, limits[key]) for key in limits]

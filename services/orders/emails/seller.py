@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 import kvstore
 from services.contracts.catalogue.descriptions import with_line_breaks
 from services.contracts.invoices import Invoicing
-from services.contracts.shop import FRESH_S, TextBody, TextName
+from services.contracts.shop import SHOP_CACHE_TTL_S, TextBody, TextName
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.settings import read_text
 from services.shared.emails.mailers import Attachment
@@ -26,7 +26,7 @@ class LegalInfo(NamedTuple):
 
 
 class LegalInfoCache:
-    """Caches `LegalInfo` for `FRESH_S` to avoid extra reads on each sale. One instance per process."""
+    """Caches `LegalInfo` for `SHOP_CACHE_TTL_S` to avoid extra reads on each sale. One instance per process."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
@@ -37,7 +37,7 @@ class LegalInfoCache:
     async def recent(self, language: str) -> LegalInfo:
         """Return the legal content for a language such as `zh`. Raises `KvError`."""
         async with self._lock:
-            if time.monotonic() - self._cleared_s >= FRESH_S:
+            if time.monotonic() - self._cleared_s >= SHOP_CACHE_TTL_S:
                 self._by_language, self._cleared_s = {}, time.monotonic()
             if language not in self._by_language:
                 settings = await self._store.get(SETTINGS_KEY)

@@ -29,7 +29,7 @@ import kvstore
 from kvstore import Again, Park, unstable
 from kvstore.unstable import JobRun
 from services.contracts.orders import is_guest
-from services.contracts.shop import KnownShop
+from services.contracts.shop import ShopCache
 from services.orders.emails.budget import HOUR_MS, EmailBudget, is_rate_limited
 from services.orders.emails.following import BATCH_SIZE
 from services.orders.emails.owner import summary_values
@@ -69,7 +69,7 @@ log = structlog.get_logger("services.orders")
 class OrderEmails:
     """Handles the jobs on the email queue. One instance per process."""
 
-    def __init__(self, store: kvstore.Client, mailer: Mailer, templates: Templates, shop: KnownShop) -> None:
+    def __init__(self, store: kvstore.Client, mailer: Mailer, templates: Templates, shop: ShopCache) -> None:
         self._store = store
         self._orders = OrderStore(store)
         self._personal = personal_data(store, Service.ORDERS)
@@ -201,7 +201,7 @@ class OrderEmails:
     async def _deliver(
         self, id_: str, kind: str, to: str, language: str, values: dict[str, Any], files: tuple[Attachment, ...] = ()
     ) -> None:
-        shop_values = (await self._shop.recent()).in_emails(self._templates.shop_url)
+        shop_values = (await self._shop.recent()).email_context(self._templates.shop_url)
         message = self._templates.write(id_, kind, to, language, values | shop_values)
         translate = partial(self._templates.overlay.translated, self._templates.language_of(language))
         files = tuple(Attachment(_file_name(file.name, translate), file.text) for file in files)

@@ -16,7 +16,7 @@ import msgspec
 import kvstore
 from kvstore.unstable import JobRun
 from services.contracts import events
-from services.contracts.email_addresses import inbox_of
+from services.contracts.email_addresses import base_address
 from services.contracts.orders import ContactBody, HoldReason
 from services.contracts.states import OrderState
 from services.orders.order.contacts import read_contacts
@@ -42,7 +42,7 @@ async def block_keys(
     store: kvstore.Client, contact: ShipTo | ContactBody | None, account_hash: str = ""
 ) -> list[bytes]:
     """Return the marker keys for an order's contact and account. `account_hash` is the account's `mailbox_hash`."""
-    contact_hash = mailbox_hash(inbox_of(contact.email)) if contact is not None and contact.email else ""
+    contact_hash = mailbox_hash(base_address(contact.email)) if contact is not None and contact.email else ""
     personal = personal_data(store, Service.ORDERS)
     return [
         BLOCKED + (await personal.pseudonym(f"blocked {digest}")).encode()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import kvstore
 from kvstore import unstable
-from services.contracts.email_addresses import inbox_of
+from services.contracts.email_addresses import base_address
 from services.contracts.withdrawals import WithdrawalSource
 from services.orders.order.contacts import read_ship_to
 from services.orders.order.order_store import OrderStore
@@ -30,7 +30,7 @@ async def match_withdrawal(store: kvstore.Client, orders: OrderStore, run: unsta
     declaration = await personal.decode(Declaration, record.value)
     order_id = parse_order_number(declaration.order)
     if order_id is not None and (contact := await read_ship_to(store, order_id)) is not None and contact.email:
-        email_matches = inbox_of(contact.email) == inbox_of(declaration.email)
+        email_matches = base_address(contact.email) == base_address(declaration.email)
         source = WithdrawalSource.NUMBER_AND_EMAIL if email_matches else WithdrawalSource.NUMBER
 
         def add(draft: Draft) -> None:

@@ -9,7 +9,7 @@ from functools import partial
 
 from services.contracts.addresses import EU_COUNTRIES
 from services.contracts.invoices import DocumentKind, DocumentLine, Invoicing, LineKind, Reference, Summary
-from services.contracts.prices import Taxed, by_rate, first_units, part_of, whole_line
+from services.contracts.prices import Taxed, by_rate, line_amount, price_of_units, prorate
 from services.orders.records.invoices import Cause, Counter, StoredDocument
 from services.orders.records.orders import Grant, Order
 from services.orders.rules.refund_parts import allocate_by_rate, subtract_by_rate
@@ -121,9 +121,9 @@ def _charged_lines(cause: Cause, order: Order) -> list[DocumentLine]:
     """
     lines, zeros = [], [0] * len(order.lines)
     for line, cancelled, uncharged in zip(order.lines, cause.cancelled or zeros, cause.uncharged or zeros, strict=True):
-        uncharged_units = bisect_right(range(1, cancelled + 1), uncharged, key=partial(first_units, line))
+        uncharged_units = bisect_right(range(1, cancelled + 1), uncharged, key=partial(price_of_units, line))
         if uncharged_units < line.quantity:
-            amount = part_of(whole_line(line), uncharged, line.total - uncharged)
+            amount = prorate(line_amount(line), uncharged, line.total - uncharged)
             price = (0, 0) if uncharged_units or uncharged else (line.unit_price, line.discount)
             lines.append(
                 DocumentLine(LineKind.GOODS, amount, line.quantity - uncharged_units, line.sku, line.name, *price)

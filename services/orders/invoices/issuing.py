@@ -21,7 +21,7 @@ from msgspec.structs import astuple
 import kvstore
 from kvstore import Again
 from kvstore.unstable import JobRun
-from services.contracts.invoices import DocumentKind, Summary, before_series
+from services.contracts.invoices import DocumentKind, Summary, series_base
 from services.orders.invoices.contents import build_document
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import decode_intact
@@ -82,7 +82,7 @@ async def issue_batch(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
     settings = decode_settings(settings_read.records[0].value)
     counter = decode_counter(counter_read.records[0].value) if counter_read.records else Counter()
     if counter_read.is_from_backup(record_of(counter_read)):  # the next numbers may already have been issued
-        counter = Counter(max(counter.number, before_series(now_ms())), counter.issued_ms)
+        counter = Counter(max(counter.number, series_base(now_ms())), counter.issued_ms)
     causes = await decode_intact(store, waiting.records, decode_cause)
     keys = {order_key(cause.order_id) for cause in causes}
     keys.update(part_key("grant", cause.order_id, cause.refund) for cause in causes if cause.refund)

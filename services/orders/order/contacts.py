@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final
 
 import kvstore
-from services.contracts.email_addresses import inbox_of
+from services.contracts.email_addresses import base_address
 from services.contracts.orders import GUEST_IDS, ContactBody
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import Order, ShipTo, address_key, decode_order, order_key
@@ -62,7 +62,7 @@ def is_own_mailbox(caller: Caller | None, contact: ShipTo | None) -> bool:
     """Return whether the caller's email address is verified and the contact does not specify a different one."""
     if caller is None or not caller.is_email_verified:
         return False
-    return contact is None or not contact.email or caller.has_mailbox(inbox_of(contact.email))
+    return contact is None or not contact.email or caller.has_mailbox(base_address(contact.email))
 
 
 async def confirmation_code(personal: PersonalData, order: Order) -> str:

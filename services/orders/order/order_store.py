@@ -22,7 +22,7 @@ from msgspec.structs import replace
 import kvstore
 from kvstore import Again
 from kvstore.unstable import JobRun
-from services.contracts.email_addresses import inbox_of
+from services.contracts.email_addresses import base_address
 from services.orders.order.contacts import read_ship_to
 from services.orders.records.orders import (
     DECODERS,
@@ -147,7 +147,7 @@ class OrderStore:
         if snapshot.order.user_id == caller.user_id:
             return True
         ship_to = await read_ship_to(self._store, snapshot.order.id) if caller.mailbox else None
-        return ship_to is not None and caller.has_mailbox(inbox_of(ship_to.email))
+        return ship_to is not None and caller.has_mailbox(base_address(ship_to.email))
 
     async def change(
         self,

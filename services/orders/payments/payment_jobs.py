@@ -32,7 +32,7 @@ from kvstore import Again, Park
 from kvstore.unstable import Job, JobRun
 from services.contracts import credit
 from services.contracts.orders import CaptureMode
-from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
+from services.contracts.states import CAPTURED_STATES, OrderState, PaymentState, RefundState
 from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore, commit
 from services.orders.payments.inbox import Inbox
@@ -185,7 +185,7 @@ class PaymentJobs:
                 await self._record_authorisation(run, full_order, payment, await self._authorise(run, payment))
             case PaymentState.REQUIRES_ACTION:
                 if (
-                    payment.flow.is_by_hand
+                    payment.flow.is_manual
                     and not payment.is_unwanted
                     and await self._postpone_after_restore(run, order_id)
                 ):
@@ -515,11 +515,11 @@ class PaymentJobs:
 
 def _may_change_at_provider(payment: Payment) -> bool:
     """Return whether a payment can change at the provider while the shop has no request in flight."""
-    if payment.flow.is_by_hand:
+    if payment.flow.is_manual:
         return False
     if payment.state in (PaymentState.VOIDED, PaymentState.FAILED):
         return payment.flow.may_arrive_late and bool(payment.charge)
-    return payment.state in (PaymentState.AUTHORISED, *TAKEN)
+    return payment.state in (PaymentState.AUTHORISED, *CAPTURED_STATES)
 
 
 def _lookup(payment: Payment) -> Lookup:

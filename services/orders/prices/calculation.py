@@ -8,7 +8,7 @@ from typing import Final
 from msgspec import Struct
 
 from services.contracts.price_tables import ShippingOption
-from services.contracts.prices import PERCENT, PriceMode, Quote, Taxed, half_up, spread
+from services.contracts.prices import PERCENT, PriceMode, Quote, Taxed, apportion, divide_half_up
 
 _HUNDRED_PERCENT: Final = 100 * PERCENT
 
@@ -78,16 +78,18 @@ def calculate(
         lines.append(line)
         groups.setdefault(rate, []).append(line)
 
-    discount = min(subtotal, half_up(subtotal * coupon.percent, 100) if coupon.percent else coupon.amount)  # rule 2
+    discount = min(
+        subtotal, divide_half_up(subtotal * coupon.percent, 100) if coupon.percent else coupon.amount
+    )  # rule 2
     if discount:
-        for line, share in zip(lines, spread(discount, [line.total for line in lines]), strict=True):
+        for line, share in zip(lines, apportion(discount, [line.total for line in lines]), strict=True):
             line.discount = share
             line.total -= share
 
     rates = sorted(groups, reverse=True)
     shipping_price = shipping_for(subtotal - discount)
     # rule 3
-    shares = [shipping_price] if len(rates) == 1 else spread(shipping_price, _shipping_weights(items, lines, rates))
+    shares = [shipping_price] if len(rates) == 1 else apportion(shipping_price, _shipping_weights(items, lines, rates))
 
     shipping: list[Taxed] = []
     by_rate: list[Taxed] = []
@@ -97,7 +99,7 @@ def calculate(
         amounts.append(share)
         amount = sum(amounts)
         tax = _tax(amount, rate, is_gross)
-        taxes = spread(tax, amounts)
+        taxes = apportion(tax, amounts)
         for line, line_tax in zip(groups[rate], taxes, strict=False):  # the last one is the tax on shipping
             line.tax = line_tax
             line.total += 0 if is_gross else line_tax
@@ -122,7 +124,7 @@ def calculate(
 
 
 def _tax(amount: int, rate: int, is_gross: bool) -> int:
-    return half_up(amount * rate, _HUNDRED_PERCENT + rate if is_gross else _HUNDRED_PERCENT)
+    return divide_half_up(amount * rate, _HUNDRED_PERCENT + rate if is_gross else _HUNDRED_PERCENT)
 
 
 def _taxed(rate: int, amount: int, tax: int, is_gross: bool) -> Taxed:

@@ -14,7 +14,7 @@ from cachetools import FIFOCache
 from msgspec import Meta
 
 import kvstore
-from services.contracts.price_tables import METHOD_ID, ONE_CODE, PriceTables
+from services.contracts.price_tables import COUPON_CODE_PATTERN, METHOD_ID_PATTERN, PriceTables
 from services.orders.prices.tables_and_coupons import Offer, Tables, Terms
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.prices import (
@@ -35,14 +35,17 @@ from services.shared.store.records import StaleReads, revision_of
 Code = Annotated[
     str,
     Meta(
-        pattern=rf"\A{ONE_CODE}\Z",
+        pattern=rf"\A{COUPON_CODE_PATTERN}\Z",
         description="A case-insensitive coupon code: up to 40 letters (A to Z), digits, hyphens and underscores.",
         examples=["WELCOME10"],
     ),
 ]
 MethodId = Annotated[
     str,
-    Meta(pattern=rf"\A{METHOD_ID}\Z", description="The `id` of one of the `shipping_options` of a quote or a cart."),
+    Meta(
+        pattern=rf"\A{METHOD_ID_PATTERN}\Z",
+        description="The `id` of one of the `shipping_options` of a quote or a cart.",
+    ),
 ]
 
 _CACHED_MAX: Final = 10_000  # about 5 MB; a cache miss costs one read

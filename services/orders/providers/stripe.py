@@ -31,7 +31,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.orders import HoldReason, PaymentFlow
-from services.contracts.prices import half_up
+from services.contracts.prices import divide_half_up
 from services.orders.providers.provider import (
     LIST_MAX,
     Ability,
@@ -238,7 +238,7 @@ class _Dispute(_Object, frozen=True, kw_only=True):
         withdrawn = -sum(txn.amount for txn in self.balance_transactions if txn.amount < 0)
         if self.status in _DISPUTES_NOT_DEBITED or not withdrawn:
             return self.amount if self.status in _DISPUTES_DEBITED else 0
-        return half_up(self.amount * max(0, -sum(txn.amount for txn in self.balance_transactions)), withdrawn)
+        return divide_half_up(self.amount * max(0, -sum(txn.amount for txn in self.balance_transactions)), withdrawn)
 
 
 class _EventObject(_Object, frozen=True, kw_only=True):

@@ -201,7 +201,7 @@ def _movement_documents(old: Books, new: Books) -> Iterator[Cause]:
             if change := new_totals[account] - old_totals[account]:
                 kind = DocumentKind.ADJUSTMENT_IN if change > 0 else DocumentKind.ADJUSTMENT_OUT
                 yield Cause(kind, new.order.id, abs(change), *account)
-    for event, amount in new.order.disputes.news_since(old.order.disputes):
+    for event, amount in new.order.disputes.changes_since(old.order.disputes):
         payment = new.payments[new.order.live_payment]
         yield Cause(DocumentKind(event), payment.order_id, amount, payment.provider, payment.charge)
 
@@ -232,7 +232,7 @@ def _adjustments(books: Books) -> defaultdict[tuple[str, str], int]:
             amount = 0 if is_void else refund.amount
             if refund.origin is not RefundOrigin.SHOP:
                 sums[charge] -= amount
-            elif refund.to_credit or (refund.state is RefundState.SETTLED_OUTSIDE and not payment.flow.is_by_hand):
+            elif refund.to_credit or (refund.state is RefundState.SETTLED_OUTSIDE and not payment.flow.is_manual):
                 sums[charge] += amount
                 sums[credit.PROVIDER if refund.to_credit else OUTSIDE, ""] -= amount
     return sums

@@ -50,9 +50,9 @@ from services.contracts.orders import (
     PaymentFlow,
     RefundLine,
     RefundOrigin,
-    without,
+    subtract_lines,
 )
-from services.contracts.prices import Quote, Taxed, price_without
+from services.contracts.prices import Quote, Taxed, remaining_total
 from services.contracts.states import (
     GRANT,
     PAYMENT,
@@ -381,7 +381,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     @property
     def owed(self) -> int:
         """The price of the units that were not cancelled, with shipping, in minor units."""
-        return price_without(self.total, [(line, line.cancelled) for line in self.lines])
+        return remaining_total(self.total, [(line, line.cancelled) for line in self.lines])
 
 
 class ShipTo(PostalAddress, frozen=True, tag_field="v", tag=1):
@@ -581,7 +581,7 @@ class Shipment(Struct, frozen=True, tag_field="v", tag=1):
     @property
     def goods(self) -> tuple[LineItem, ...]:
         """The units sent, excluding missing ones."""
-        return without(self.lines, self.missing)
+        return subtract_lines(self.lines, self.missing)
 
 
 class ReturnWait(StrEnum):
@@ -622,7 +622,7 @@ class Return(Struct, frozen=True, tag_field="v", tag=1):
     @property
     def awaited_lines(self) -> tuple[LineItem, ...]:
         """The units that have not arrived yet."""
-        return without(self.lines, self.received)
+        return subtract_lines(self.lines, self.received)
 
     @property
     def waits_for(self) -> ReturnWait | None:

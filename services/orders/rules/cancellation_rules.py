@@ -6,8 +6,8 @@ import msgspec
 from msgspec.structs import replace
 
 from services.contracts.orders import HoldReason, LineItem
-from services.contracts.prices import units_of
-from services.contracts.states import TAKEN, OrderEvent, OrderState, PaymentState
+from services.contracts.prices import prorate_units
+from services.contracts.states import CAPTURED_STATES, OrderEvent, OrderState, PaymentState
 from services.orders.records.orders import StockHeld
 from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.draft import EXPIRY_JOB, PAYMENT_JOB, Draft, payment_subject, settle
@@ -94,7 +94,7 @@ def cancel_lines(
         unheld = quantity - held[line.sku]
         draft.take_from_stock(line.sku, held[line.sku])
         draft.restock(line.sku, sellable.get(line.sku, 0))
-        uncharged = min(not_captured, units_of(line, line.cancelled, quantity).gross)
+        uncharged = min(not_captured, prorate_units(line, line.cancelled, quantity).gross)
         not_captured -= uncharged
         changed.append(
             replace(
@@ -138,6 +138,6 @@ def expire(draft: Draft) -> None:
     payment = draft.live_payment
     if payment is not None and payment.state is PaymentState.REQUIRES_ACTION:
         draft.schedule(PAYMENT_JOB, payment_subject(order.id, payment.attempt), once=True)
-    if draft.live_payment is None or draft.live_payment.state in TAKEN:
+    if draft.live_payment is None or draft.live_payment.state in CAPTURED_STATES:
         draft.hold_stock_as(StockHeld.NONE)
         draft.advance(OrderEvent.EXPIRE)

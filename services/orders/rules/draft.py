@@ -40,9 +40,18 @@ from msgspec import Struct, ValidationError, convert
 from msgspec.structs import asdict, replace
 
 import kvstore
-from services.contracts.metadata import merged_metadata
+from services.contracts.metadata import merge_metadata
 from services.contracts.orders import CLAIM_MS, HoldReason, PaymentFlow
-from services.contracts.states import IN_FLIGHT, LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentEvent, PaymentState
+from services.contracts.states import (
+    CAPTURED_STATES,
+    IN_FLIGHT,
+    LIVE,
+    ORDER,
+    OrderEvent,
+    OrderState,
+    PaymentEvent,
+    PaymentState,
+)
 from services.orders.records.declined_cards import UNRESOLVED, record_decline
 from services.orders.records.invoices import REISSUES_MAX, WAITING, buyer_key, issue_job, required_documents
 from services.orders.records.movements import record_movement
@@ -306,7 +315,7 @@ class Draft:
         if self.order.forget_by_ms:
             raise Problem("customer_erased", "Metadata cannot be changed because the customer's data has been erased")
         before = decrypt_metadata(self._shop_key, self.order)
-        if (merged := merged_metadata(before, changes)) != before:
+        if (merged := merge_metadata(before, changes)) != before:
             self.order = with_metadata(self._shop_key, self.order, merged)
 
     def advance(self, event: OrderEvent, **data: Any) -> None:
@@ -783,7 +792,7 @@ def settle(draft: Draft) -> None:
     Rules that move money or goods call this last.
     """
     order, payment = draft.order, draft.live_payment
-    is_captured = payment is not None and payment.state in TAKEN
+    is_captured = payment is not None and payment.state in CAPTURED_STATES
     if order.state is OrderState.PENDING_PAYMENT and (payment is None or is_captured):
         # The expiry job does nothing during a payment, so schedule it again. If money was captured but the order is
         # still unpaid, the amount was too small and is refunded.

@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from services.contracts.currencies import amount_text
-from services.contracts.orders import GrantOrigin, HoldReason, LineItem, added
+from services.contracts.orders import GrantOrigin, HoldReason, LineItem, merge_lines
 from services.contracts.states import (
     RETURN,
     SHIPMENT,
@@ -237,7 +237,7 @@ def mark_lost(draft: Draft, number: int, lost: tuple[LineItem, ...] | None, reas
     missing = shipment.missing
     if {line.sku: quantity for line, quantity in lost_lines} != goods:
         state = SHIPMENT.next(shipment.state, ShipmentEvent.LOSE_PART)
-        missing = added(missing, lost)
+        missing = merge_lines(missing, lost)
         draft.add_event("order.lines_lost", lines=[msgspec.to_builtins(item) for item in lost], reason=reason)
     _reopen(draft, lost)
     return draft.put(shipment, state=state, missing=missing, reason=reason)
@@ -410,8 +410,8 @@ def receive_return(
         approved,
         state=state,
         note=note,
-        received=added(approved.received, received),
-        restocked=added(approved.restocked, restocked),
+        received=merge_lines(approved.received, received),
+        restocked=merge_lines(approved.restocked, restocked),
         grant_number=grant_number,
     )
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Protocol
 
 from services.contracts.orders import PaymentFlow, Step, Turn
-from services.contracts.states import AT_THE_PROVIDER, GrantState, OrderState, RefundState, ShipmentState
+from services.contracts.states import AWAITING_PROVIDER, GrantState, OrderState, RefundState, ShipmentState
 from services.orders.records.orders import Grant, Order, Payment, Refund, Return, ReturnWait, Shipment
 
 
@@ -35,7 +35,7 @@ class OrderWithParts(Protocol):
 def pending_steps(snapshot: OrderWithParts) -> Iterator[Turn]:
     """Yield every step that the order is waiting for."""
     order, payment = snapshot.order, snapshot.payments.get(snapshot.order.payments)
-    if payment is not None and payment.state in AT_THE_PROVIDER:
+    if payment is not None and payment.state in AWAITING_PROVIDER:
         yield Turn(Step.PROCESS_PAYMENT, payment.attempt)
     elif order.waits_for_stock:
         yield Turn(Step.RESTOCK)

@@ -95,7 +95,7 @@ def set_disputes(draft: Draft, taken: int, lost: int) -> list[str]:
     after = Disputes(taken - lost, before.won + max(0, before.taken - taken), lost)
     if after != before:
         draft.set(disputes=after)
-    events = dict(after.news_since(before))
+    events = dict(after.changes_since(before))
     for name, amount in events.items():
         draft.add_event(f"order.{name}", amount=amount)
     return list(events)

@@ -23,7 +23,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from services.contracts.orders import GrantOrigin, RefundLine
-from services.contracts.prices import Taxed, by_rate, first_units, part_of, spread, whole_line
+from services.contracts.prices import Taxed, apportion, by_rate, line_amount, price_of_units, prorate
 from services.contracts.states import OrderState
 from services.orders.records.orders import Grant, Order, OrderLine
 
@@ -98,7 +98,7 @@ class GrantTotals:
     def price_of(self, line: OrderLine, count: int) -> int:
         """Return the amount to grant for `count` more shipped units of a line."""
         before = self.manual_units[line.sku]
-        return min(first_units(line, before + count) - first_units(line, before), self.remaining(line))
+        return min(price_of_units(line, before + count) - price_of_units(line, before), self.remaining(line))
 
     def shippable(self, line: OrderLine) -> int:
         """Return the line's open units, or 0 if the line is fully refunded or the whole payment was reversed."""
@@ -167,7 +167,7 @@ class GrantTotals:
         """
         order = self._order
         lines = {line.sku: line for line in order.lines}
-        paid = (part_of(whole_line(line), line.uncharged, line.total - line.uncharged) for line in order.lines)
+        paid = (prorate(line_amount(line), line.uncharged, line.total - line.uncharged) for line in order.lines)
         remaining = subtract_by_rate(
             [*paid, *order.quote.shipping], (part for grant in (*self._grants, *provisional) for part in grant.by_rate)
         )
@@ -175,12 +175,12 @@ class GrantTotals:
         itemised = list(shipping)
         for refund_line in purpose.lines:
             line = lines[refund_line.sku]
-            itemised.append(part_of(whole_line(line), line.total - self.remaining(line), refund_line.amount))
+            itemised.append(prorate(line_amount(line), line.total - self.remaining(line), refund_line.amount))
         return shipping, allocate_by_rate(remaining, amount, itemised if order.captured >= order.owed else ())
 
 
 def _refund_value(line: OrderLine) -> int:
-    return first_units(line, line.cancelled_or_returned) - line.uncharged
+    return price_of_units(line, line.cancelled_or_returned) - line.uncharged
 
 
 def subtract_by_rate(whole: Iterable[Taxed], deductions: Iterable[Taxed]) -> tuple[Taxed, ...]:
@@ -207,12 +207,12 @@ def allocate_by_rate(remaining: Sequence[Taxed], amount: int, itemised: Iterable
 
 def _spread_over(remaining: Sequence[Taxed], amount: int) -> tuple[Taxed, ...]:
     """Split `amount` and its tax in proportion to the remaining balance at each rate."""
-    shares = spread(amount, [part.gross for part in remaining])
-    return tuple(part_of(part, 0, share) for part, share in zip(remaining, shares, strict=True) if share)
+    shares = apportion(amount, [part.gross for part in remaining])
+    return tuple(prorate(part, 0, share) for part, share in zip(remaining, shares, strict=True) if share)
 
 
 def _clamp(part: Taxed, remaining: Taxed) -> Taxed:
     """Cap `part` at the remaining balance for its rate, so that the final part receives exactly the remaining tax."""
     gross = min(part.gross, remaining.gross)
-    tax = min(max(part_of(part, 0, gross).tax, gross - remaining.net), remaining.tax)
+    tax = min(max(prorate(part, 0, gross).tax, gross - remaining.net), remaining.tax)
     return Taxed(part.rate, gross - tax, tax, gross)

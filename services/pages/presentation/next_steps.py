@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from services.contracts.orders import OrderBody, Party, PaymentFlow, PaymentStatus, ShippingHold, Step, Turn
-from services.contracts.prices import price_without
+from services.contracts.prices import remaining_total
 from services.contracts.states import GrantState, OrderState, PaymentState, ReturnState, ShipmentState
 from services.pages.presentation.order_view import OrderView
 from services.pages.presentation.wording import N_
@@ -38,7 +38,7 @@ def _unshipped_units(order: OrderBody) -> int:
 
 def owed(order: OrderBody) -> int:
     """Return the order total less cancelled items, in minor units. It includes shipping."""
-    return price_without(order.total, [(line, line.cancelled) for line in order.lines])
+    return remaining_total(order.total, [(line, line.cancelled) for line in order.lines])
 
 
 def _is_awaiting_capture(order: OrderBody) -> bool:

@@ -26,7 +26,7 @@ from services.contracts.orders import (
     is_guest,
 )
 from services.contracts.shipping import tracking_link
-from services.contracts.states import AT_THE_PROVIDER, OrderState, PaymentState
+from services.contracts.states import AWAITING_PROVIDER, OrderState, PaymentState
 from services.pages.presentation.wording import N_, STAFF_ONLY_EVENTS
 from services.pages.visitor.visit import Visit
 
@@ -82,7 +82,7 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
         if kind == "shipment" and self.order.quote.is_pickup and state in ("shipped", "delivered"):
             return f"pickup_{state}"
         is_manual = kind == "payment" and any(
-            payment.flow.is_by_hand for payment in self.payments if payment.attempt == number
+            payment.flow.is_manual for payment in self.payments if payment.attempt == number
         )
         return _MANUAL_PAYMENT_STATES.get(state, state) if is_manual else state
 
@@ -94,7 +94,7 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
     @property
     def is_paying(self) -> bool:
         """Whether the provider is processing a payment, as opposed to waiting for the customer."""
-        return self.payment is not None and self.payment.state in AT_THE_PROVIDER
+        return self.payment is not None and self.payment.state in AWAITING_PROVIDER
 
     @property
     def is_guest_order(self) -> bool:

@@ -34,7 +34,7 @@ from services.contracts.catalogue.unit_prices import unit_price_data
 from services.contracts.currencies import decimal_text
 from services.contracts.invoices import number_text
 from services.contracts.orders import OrderBody
-from services.contracts.shop import KnownShop
+from services.contracts.shop import ShopCache
 from services.pages.presentation import next_steps, plots, wording
 from services.pages.serving.compression import accepts_gzip, deflate_segment, gzip_encode, may_compress_secrets
 from services.pages.visitor.localization import Reader, language_name
@@ -235,7 +235,7 @@ def _favicon(name: str, colour: str) -> str:
     )
 
 
-async def serve_stylesheet(overlay: Overlay, known_shop: KnownShop, request: web.Request) -> web.Response:
+async def serve_stylesheet(overlay: Overlay, known_shop: ShopCache, request: web.Request) -> web.Response:
     """Serve the stylesheet.
 
     After an upgrade or a colour change, a page may request a different version. That response must not be cached.

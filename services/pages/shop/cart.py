@@ -9,9 +9,9 @@ from typing import Final
 
 from services.contracts.addresses import COUNTRIES
 from services.contracts.carts import CartBody, CartState, LineProblem, QuoteBody, QuoteProblem
-from services.contracts.catalogue.products import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, SkuBody, escaped
+from services.contracts.catalogue.products import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, SkuBody, quote_segment
 from services.contracts.orders import LINES_MAX, LineItem, OrderBody
-from services.contracts.price_tables import METHOD_ID, ONE_CODE, CountriesBody
+from services.contracts.price_tables import COUPON_CODE_PATTERN, METHOD_ID_PATTERN, CountriesBody
 from services.pages.presentation.order_view import order_path
 from services.pages.presentation.wording import N_, REFUSALS
 from services.pages.serving.rendering import View
@@ -23,7 +23,7 @@ from services.pages.visitor.cookie import cart_fits
 from services.pages.visitor.visit import Visit
 from services.shared.http.admission import Stage
 
-_COUPON_CODE: Final = re.compile(ONE_CODE)
+_COUPON_CODE: Final = re.compile(COUPON_CODE_PATTERN)
 _ITEMS_UNAVAILABLE: Final = N_("Some items are no longer available. Please review your cart.")
 
 
@@ -31,7 +31,7 @@ def sku_path(sku: str) -> str:
     """Return the API path for a SKU. Raises `Refusal` if it is not a valid SKU, such as `..`."""
     if len(sku) > SKU_CHARS_MAX or not re.fullmatch(SKU_PATTERN, sku):
         raise Refusal("not_found", 404)
-    return f"/v1/products/{escaped(sku)}"
+    return f"/v1/products/{quote_segment(sku)}"
 
 
 async def read_sku(visit: Visit, sku: str) -> SkuBody:
@@ -55,7 +55,7 @@ async def read_cart(visit: Visit) -> CartBody | QuoteBody | None:
 
 async def _priced_cart(visit: Visit) -> CartBody | QuoteBody | None:
     terms = {"country": visit.memory.country, "coupon": visit.memory.coupon}
-    if re.fullmatch(METHOD_ID, visit.text("shipping_method")):  # only the checkout form has this field
+    if re.fullmatch(METHOD_ID_PATTERN, visit.text("shipping_method")):  # only the checkout form has this field
         terms["shipping_method"] = visit.text("shipping_method")
     cart = await (read_user_cart if visit.user is not None else _quote_guest_cart)(visit, **terms)
     if cart is not None and cart.problem is QuoteProblem.SHIPPING_METHOD_UNAVAILABLE:

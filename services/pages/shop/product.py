@@ -18,7 +18,7 @@ from markupsafe import Markup
 
 from services.contracts.catalogue.descriptions import plain_text
 from services.contracts.catalogue.product_lists import ProductList, ProductSummary
-from services.contracts.catalogue.products import TEXT_CHARS_MAX, CategoryBody, ProductBody, VariantBody, escaped
+from services.contracts.catalogue.products import TEXT_CHARS_MAX, CategoryBody, ProductBody, VariantBody, quote_segment
 from services.pages.serving.rendering import IMAGE_CACHE_CONTROL, View
 from services.pages.serving.routing import Moved, Page, redirect
 from services.pages.shop import cart
@@ -70,7 +70,7 @@ async def show_product(visit: Visit) -> View:
     """Show a product by its handle, falling back to a SKU lookup because people copy SKUs from labels."""
     handle = visit.path_param("handle").encode(errors="replace").decode()  # the URL may contain invalid UTF-8
     product, countries = await asyncio.gather(
-        visit.orders.find(f"/v1/catalogue/handles/{escaped(handle)}", ProductBody), cart.read_countries(visit)
+        visit.orders.find(f"/v1/catalogue/handles/{quote_segment(handle)}", ProductBody), cart.read_countries(visit)
     )
     has_moved = product is not None and product.handle != handle
     requested_sku = visit.text("sku") or visit.parameter("sku")
@@ -81,7 +81,7 @@ async def show_product(visit: Visit) -> View:
     variants = [variant for variant in product.variants if variant.is_active]  # staff also receive inactive variants
     if not (product.is_active and variants):
         raise Refusal("not_found", 404)
-    canonical = f"/products/{escaped(product.handle)}"
+    canonical = f"/products/{quote_segment(product.handle)}"
     if has_moved and not visit.form:  # redirecting a rejected form would lose its error
         raise Moved(
             f"{canonical}?{urlencode({'sku': requested_sku}, errors='replace')}" if requested_sku else canonical
@@ -150,7 +150,7 @@ async def _category_path(visit: Visit, deepest: CategoryBody | None) -> list[Cat
 async def show_variant(visit: Visit) -> web.Response:
     """Redirect a SKU to its product page. Cart lines link here because they do not include the handle."""
     item = await cart.read_sku(visit, visit.parameter("sku"))
-    return redirect(f"/products/{escaped(item.handle)}?{urlencode({'sku': item.sku})}")
+    return redirect(f"/products/{quote_segment(item.handle)}?{urlencode({'sku': item.sku})}")
 
 
 async def serve_image(visit: Visit) -> web.Response:

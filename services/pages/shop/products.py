@@ -10,7 +10,7 @@ from aiohttp import web
 from markupsafe import Markup
 
 from services.contracts.catalogue.product_lists import ProductSummary, Sort
-from services.contracts.catalogue.products import escaped
+from services.contracts.catalogue.products import quote_segment
 from services.contracts.catalogue.unit_prices import unit_price_data
 from services.contracts.currencies import decimal_text
 from services.contracts.home import HomeBody
@@ -65,7 +65,7 @@ def _item_list(origin: str, products: list[ProductSummary]) -> Markup:
         }
         if product.net_quantity and product.variants == 1:
             offers["priceSpecification"] = unit_price_data(product.price, product.currency, product.net_quantity)
-        url = f"{origin}/products/{escaped(product.handle)}"
+        url = f"{origin}/products/{quote_segment(product.handle)}"
         item = {"@type": "Product", "name": product.name, "url": url, "offers": offers}
         items.append({"@type": "ListItem", "position": position, "item": item})
     data = msgspec.json.encode({"@context": "https://schema.org", "@type": "ItemList", "itemListElement": items})

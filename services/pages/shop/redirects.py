@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import Final, NoReturn
 from urllib.parse import urlencode
 
-from services.contracts.catalogue.products import TEXT_CHARS_MAX, ProductBody, escaped
-from services.contracts.catalogue.slugs import slugs_of
+from services.contracts.catalogue.products import TEXT_CHARS_MAX, ProductBody, quote_segment
+from services.contracts.catalogue.slugs import guess_slugs
 from services.pages.serving.routing import Moved, Page
 from services.pages.shop.product import read_categories
 from services.pages.visitor.backend import Refusal
@@ -18,10 +18,10 @@ from services.pages.visitor.visit import Visit
 
 async def redirect_to_product(visit: Visit) -> NoReturn:
     slug = _slug(visit)
-    product = await visit.orders.find(f"/v1/catalogue/handles/{escaped(slug)}", ProductBody)
+    product = await visit.orders.find(f"/v1/catalogue/handles/{quote_segment(slug)}", ProductBody)
     if product is None and visit.path_param("base") == "shop":  # WooCommerce may also put categories under /shop
         await redirect_to_category(visit)
-    raise Moved(f"/products/{escaped(product.handle)}") if product else _search_redirect(slug)
+    raise Moved(f"/products/{quote_segment(product.handle)}") if product else _search_redirect(slug)
 
 
 async def redirect_to_category(visit: Visit) -> NoReturn:
@@ -34,14 +34,14 @@ async def redirect_to_category(visit: Visit) -> NoReturn:
     slug, segments = _slug(visit).lower(), set(visit.request.path.lower().split("/"))
 
     def matches_slug(path: tuple[str, ...]) -> bool:
-        parents = slugs_of(path[-2]) if path[1:] else ()
+        parents = guess_slugs(path[-2]) if path[1:] else ()
         candidates = {slug.removesuffix(f"-{parent}").replace("-", "") for parent in ("", *parents)}
-        return any(leaf_slug.replace("-", "") in candidates for leaf_slug in slugs_of(path[-1]))
+        return any(leaf_slug.replace("-", "") in candidates for leaf_slug in guess_slugs(path[-1]))
 
     matches = [category for category in await read_categories(visit) if matches_slug(category.path)]
     if not matches:
         raise _search_redirect(slug)
-    best = max(matches, key=lambda category: sum(1 if segments & slugs_of(name) else -1 for name in category.path))
+    best = max(matches, key=lambda category: sum(1 if segments & guess_slugs(name) else -1 for name in category.path))
     raise Moved(f"/?category={best.id}")
 
 

@@ -13,7 +13,7 @@ from typing import Final
 from aiohttp import web
 
 from services.contracts.catalogue.product_lists import SitemapPart
-from services.contracts.catalogue.products import escaped
+from services.contracts.catalogue.products import quote_segment
 from services.contracts.shop import TextName
 from services.pages.serving.routing import Page
 from services.pages.shop import shipping
@@ -53,7 +53,7 @@ async def list_categories(visit: Visit) -> web.Response:
 
 async def list_products(visit: Visit) -> web.Response:
     part = await visit.orders.get(f"/v1/catalogue/sitemap/{visit.path_param('part')}", SitemapPart)
-    paths = [f"/products/{escaped(handle)}" for handle in part.handles]
+    paths = [f"/products/{quote_segment(handle)}" for handle in part.handles]
     return _xml_response(visit, "urlset", "url", paths or ["/"])  # a sitemap must not be empty
 
 

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from services.contracts.addresses import COUNTRIES
-from services.contracts.price_tables import ONE_CODE, Coupon, CouponBody, PriceTables
+from services.contracts.price_tables import COUPON_CODE_PATTERN, Coupon, CouponBody, PriceTables
 from services.contracts.prices import PERCENT
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
@@ -141,7 +141,7 @@ def _parse_coupon(visit: Visit) -> Json:
 
 
 async def create_coupon(visit: Visit) -> str:
-    if not re.fullmatch(ONE_CODE, code := visit.text("code")):
+    if not re.fullmatch(COUPON_CODE_PATTERN, code := visit.text("code")):
         raise invalid_field("code", "invalid_code")
     try:
         await visit.orders.send("PUT", f"/v1/coupons/{code}", _parse_coupon(visit), headers={"If-None-Match": "*"})
@@ -167,5 +167,5 @@ _ACTIONS: Final[dict[str, Action]] = {
 PAGES: Final = [
     Page("/staff/prices", show_tables, Access.STAFF, _ACTIONS),
     Page("/staff/coupons", show_coupons, Access.STAFF, {"create": create_coupon}),
-    Page(f"/staff/coupons/{{code:{ONE_CODE}}}", show_coupon, Access.STAFF, {"save": save_coupon}),
+    Page(f"/staff/coupons/{{code:{COUPON_CODE_PATTERN}}}", show_coupon, Access.STAFF, {"save": save_coupon}),
 ]

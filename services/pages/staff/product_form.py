@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from services.contracts.catalogue.products import SKU_CHARS_MAX, VARIANTS_MAX, ProductBody, VariantBody, sku_start
+from services.contracts.catalogue.products import SKU_CHARS_MAX, VARIANTS_MAX, ProductBody, VariantBody, truncate_sku
 from services.contracts.currencies import MINOR_DIGITS
 from services.pages.visitor.backend import Refusal, invalid_field
 from services.pages.visitor.localization import Reader
@@ -266,8 +266,8 @@ class ProductForm:
         taken = {row.variant.sku for row in self.rows} | {variant.sku for variant in product.variants}
         for row in self.rows:
             if not row.variant.sku:
-                parts = (sku_start(stem, SKU_CHARS_MAX // 2), *row.variant.options)
-                sku = base_sku = sku_start("-".join(filter(None, parts)), 5).strip()
+                parts = (truncate_sku(stem, SKU_CHARS_MAX // 2), *row.variant.options)
+                sku = base_sku = truncate_sku("-".join(filter(None, parts)), 5).strip()
                 for number in range(2, len(taken) + 3):
                     if sku not in taken:
                         break

@@ -28,7 +28,7 @@ from aiohttp import web
 from cryptography.fernet import Fernet, InvalidToken, MultiFernet
 from msgspec import Struct, field
 
-from services.contracts.catalogue.products import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, escaped
+from services.contracts.catalogue.products import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, quote_segment
 from services.contracts.orders import LINES_MAX
 from services.pages.visitor.checkout_pass import CheckoutPass
 from services.shared.auth.tokens import Role
@@ -173,7 +173,7 @@ def cart_fits(cart: dict[str, int]) -> bool:
 def _encode_cart(cart: dict[str, int]) -> list[str]:
     values: list[str] = []
     for sku, quantity in cart.items():
-        line = f"{escaped(sku)}:{quantity}"
+        line = f"{quote_segment(sku)}:{quantity}"
         if values and len(values[-1]) + len(line) < _CART_COOKIE_BYTES:
             values[-1] += f"|{line}"
         else:

@@ -19,7 +19,7 @@ import i18naddress
 from babel import Locale, UnknownLocaleError, dates, localedata, numbers, units
 
 from services.contracts.addresses import COUNTRIES, PHONE_REQUIRED_COUNTRIES, PostalAddress, address_lines
-from services.contracts.catalogue.unit_prices import UNITS, net_quantity_of, price_per_base_unit
+from services.contracts.catalogue.unit_prices import UNITS, format_net_quantity, price_per_base_unit
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import rate_text
 from services.shared.language import shop_language, shop_language_tag
@@ -130,7 +130,7 @@ class Reader:
             return None
         if len(match[3] or "") == 3 and match[2] != numbers.get_decimal_symbol(self._locale):
             return None
-        return net_quantity_of(Decimal(f"{match[1]}.{match[3] or 0}"), match[4])
+        return format_net_quantity(Decimal(f"{match[1]}.{match[3] or 0}"), match[4])
 
     def unit_price(self, price: int, currency: str, net_quantity: str) -> str:
         """Return the price per kilogram, litre or metre, such as "€8.00/l"."""

@@ -20,7 +20,7 @@ from yarl import URL
 
 from services.contracts.addresses import lacks_house_number
 from services.contracts.catalogue.product_lists import CategoryCount
-from services.contracts.shop import KnownShop, ShopBody, ask_for_shop
+from services.contracts.shop import ShopBody, ShopCache, fetch_shop
 from services.contracts.users import SessionBody
 from services.pages.visitor.backend import Backend, Refusal, Reply, Service, ServiceName, invalid_field
 from services.pages.visitor.cache import Cache, Entry, Region
@@ -98,7 +98,7 @@ class Backends:
         self.renewals = Renewals()
         self.stock: LRUCache[str, tuple[int | None, float]] = LRUCache(_STOCK_SKUS_MAX)
         """Maps each SKU to its last known available units and the monotonic time at which they were read."""
-        self.known_shop = KnownShop(partial(ask_for_shop, site.orders_url))
+        self.known_shop = ShopCache(partial(fetch_shop, site.orders_url))
         self.top_categories: list[CategoryCount] = []
         self.page_ttl_s = SHARED_TTL_S if site.has_cache else 0
         self._lookups = Counter("pages_cache_lookups", "Hits and misses.", ("cache", "result"), registry=registry)

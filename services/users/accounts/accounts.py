@@ -15,7 +15,7 @@ import msgspec
 import structlog
 
 import kvstore
-from services.contracts.email_addresses import checked_email
+from services.contracts.email_addresses import clean_email
 from services.shared.auth.tokens import Caller, Role
 from services.shared.events.records import suspend_subscriptions
 from services.shared.language import shop_language
@@ -100,7 +100,7 @@ class Accounts:
     ) -> User:
         """Create an account. Only the operator gives another role than customer, and knows who the owner is. Raises
         `Problem`: `email_taken`, `common_password`, `invalid_body`, `registration_throttled`."""
-        email = checked_email(email)
+        email = clean_email(email)
         address = await address_name(self._store, origin.address)
         counters = [AttemptCounter(REGISTRATION, address)] if address else []
         await self._throttle.count_attempt("registration_throttled", counters)

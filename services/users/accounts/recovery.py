@@ -18,7 +18,7 @@ from collections.abc import Callable
 import msgspec
 
 import kvstore
-from services.contracts.email_addresses import checked_email, normalise_email
+from services.contracts.email_addresses import clean_email, normalise_email
 from services.shared.auth.tokens import Caller
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Origin
@@ -134,7 +134,7 @@ class Recovery:
     async def ask_for_email(self, user_id: int, password: str, email: str, origin: Origin) -> None:
         """Ask a worker to email a token to the new address. Replaces an earlier change that is not confirmed. Raises
         `Problem`: `wrong_password`, `sign_in_throttled`, `mail_throttled`, `invalid_body`."""
-        email = checked_email(email)
+        email = clean_email(email)
         checked = await self._credentials.confirm(user_id, password, origin, "/password")
         # Count emails by sender and by receiver. The counter for the receiver is not the one for password resets,
         # because the owner of that address cannot use this email to get into an account.

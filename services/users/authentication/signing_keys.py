@@ -27,7 +27,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.email_addresses import inbox_of
+from services.contracts.email_addresses import base_address
 from services.shared.auth import tokens
 from services.shared.auth.public_keys import ALGORITHM, KeySet, PublicKey, PublicKeys
 from services.shared.auth.tokens import ISSUER, TOKEN_AGE_MAX_S, Audience, Role
@@ -88,7 +88,7 @@ class SigningKey(Struct, frozen=True):
         if session_id:
             claims["sid"] = session_id
         if email:
-            claims |= {"mailbox": tokens.mailbox_hash(inbox_of(email)), "email_verified": is_email_verified}
+            claims |= {"mailbox": tokens.mailbox_hash(base_address(email)), "email_verified": is_email_verified}
         return jwt.encode(claims, Ed25519PrivateKey.from_private_bytes(self.secret), ALGORITHM, {"kid": self.kid})
 
 

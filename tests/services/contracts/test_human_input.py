@@ -11,7 +11,7 @@ import pytest
 import kvstore
 from services.contracts.addresses import COUNTRIES, AddressInput, validate_address
 from services.contracts.currencies import amount_text
-from services.contracts.email_addresses import checked_email, index_name, normalise_email
+from services.contracts.email_addresses import clean_email, index_name, normalise_email
 from services.orders.catalogue.writes import product_write
 from services.orders.records.products import Product, Variant
 from services.shared.auth.tokens import Role
@@ -45,7 +45,7 @@ from tests.support.shop.shop import PASSWORD, Shop, problem
 )
 def test_a_text_that_is_not_exactly_an_email_is_refused(email: str) -> None:
     with pytest.raises(Problem) as refused:
-        checked_email(email)
+        clean_email(email)
     assert refused.value.errors[0].pointer == "/email"
 
 
@@ -61,9 +61,9 @@ def test_a_text_that_is_not_exactly_an_email_is_refused(email: str) -> None:
     ],
 )
 def test_an_email_is_stored_in_the_form_used_for_emails(typed: str, stored: str) -> None:
-    assert checked_email(typed) == stored
+    assert clean_email(typed) == stored
     assert index_name(typed) == normalise_email(stored)
-    assert checked_email(stored) == stored
+    assert clean_email(stored) == stored
 
 
 async def test_an_email_never_leads_to_another_mailbox_than_the_checked_one(shop: Shop) -> None:

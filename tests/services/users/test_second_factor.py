@@ -15,7 +15,7 @@ from aiohttp import ClientResponse
 
 import kvstore
 from kvstore.cli.main import run
-from services.contracts.email_addresses import mailbox_of
+from services.contracts.email_addresses import mailbox_key
 from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
 from services.users.authentication.second_factor import ENROLS_WITHIN_S, STEP_S
@@ -82,7 +82,7 @@ async def actions(shop: Shop, who: Person) -> list[str]:
 
 async def use_up_notices(shop: Shop, who: Person) -> None:
     """Do what a stranger can do with an account of their own, whose email leads to the same mailbox."""
-    counter = AttemptCounter(EMAIL_NOTICE, await account_name(shop.users_store, mailbox_of(who.email)))
+    counter = AttemptCounter(EMAIL_NOTICE, await account_name(shop.users_store, mailbox_key(who.email)))
     with suppress(Problem):
         for _ in range(EMAIL_NOTICE.free + 1):
             await Throttle(shop.users_store, shop.clock.now_ms).count_attempt("mail_throttled", [counter])

@@ -11,7 +11,7 @@ from urllib.parse import unquote
 import msgspec
 
 import kvstore
-from services.contracts.catalogue.products import escaped
+from services.contracts.catalogue.products import quote_segment
 from services.contracts.events import ORDER_TYPES, USER_TYPES
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.records.products import reserved_key
@@ -51,7 +51,11 @@ async def check_every_change_has_its_event(store: kvstore.Client) -> set[re.Patt
     skus = {unquote(one.key.decode().split("/")[2]) async for one in store.scan(prefix=b"orders/units/")}
     levels = await Catalogue(store).stocks(sorted(skus), for_staff=True)
     assert stock == Counter(
-        {f"stock/{escaped(sku)}/{name}": getattr(level, name) for sku, level in levels.items() for name in _FIGURES}
+        {
+            f"stock/{quote_segment(sku)}/{name}": getattr(level, name)
+            for sku, level in levels.items()
+            for name in _FIGURES
+        }
     )
     last = max(told)
     seen = set()
@@ -60,7 +64,7 @@ async def check_every_change_has_its_event(store: kvstore.Client) -> set[re.Patt
             for pattern, kind in _TOLD:
                 if found := pattern.match(change.key.decode(errors="replace")):
                     seen.add(pattern)
-                    if f"{kind}/{escaped(name := unquote(found[1]))}" not in told[change.revision]:
+                    if f"{kind}/{quote_segment(name := unquote(found[1]))}" not in told[change.revision]:
                         # Units in flight may move to this counter, which changes no figure (`records/stock.py`).
                         assert change.key == reserved_key(name), f"{change.key!r} has no event"
                         before, after = [await _reserved(store, name, change.revision - back) for back in (1, 0)]

@@ -13,7 +13,7 @@ from services.admin.audit.findings import Difference, declare
 from services.admin.audit.orders.money import MANUAL_FLOWS, counts_as_refunded
 from services.admin.audit.orders.order_case import Case, DurableJobs
 from services.admin.audit.view import PAGE_RECORDS, View, batched
-from services.contracts.invoices import Document, Summary, begins_series
+from services.contracts.invoices import Document, Summary, is_series_start
 from services.contracts.prices import Taxed
 from services.orders.invoices.issuing import FAILED_JOB
 from services.orders.records.invoices import (
@@ -112,7 +112,7 @@ class DocumentPass:
                 [b"%b%d/%016d" % (DOCUMENTS, summary.order_id, summary.number) for _, summary in summaries]
             )
             for (record, summary), stored in zip(summaries, document_records, strict=True):
-                is_next = summary.number == last_number + 1 or begins_series(summary.number)
+                is_next = summary.number == last_number + 1 or is_series_start(summary.number)
                 if not is_next or record.key != b"%b%016d" % (SUMMARIES, summary.number):
                     findings.add(NUMBERS, record.key, f"number {last_number + 1}", summary.number)
                 if summary.issued_at < last_issued_at:

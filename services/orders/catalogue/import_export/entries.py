@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct, field
 
 from services.contracts.catalogue.imports import Remark, RemarkCode
-from services.contracts.catalogue.unit_prices import net_quantity_of
+from services.contracts.catalogue.unit_prices import format_net_quantity
 from services.contracts.currencies import MINOR_DIGITS
 
 GRAMS_PER_UNIT: Final = {
@@ -261,7 +261,7 @@ def parse_net_quantity(entry: Entry, row: Row, unit: str) -> dict[str, str]:
         return {"net_quantity": ""} if "net_amount" in row.cells else {}
     with suppress(Refused):
         if "," not in cell or not _THOUSANDS.search(cell):
-            return {"net_quantity": net_quantity_of(value, unit) if (value := parse_number(cell)) else ""}
+            return {"net_quantity": format_net_quantity(value, unit) if (value := parse_number(cell)) else ""}
     entry.warn(row.number, "value_left_out", f"{cell} {unit}")
     return {}
 

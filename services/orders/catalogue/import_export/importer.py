@@ -32,7 +32,7 @@ from services.contracts.catalogue.descriptions import clean_html
 from services.contracts.catalogue.imports import VALUE_CHARS_MAX, Counts, FieldChange, Remark, RemarkCode
 from services.contracts.catalogue.obstacles import Survey
 from services.contracts.catalogue.products import PRODUCT_CATEGORIES_MAX, SKU_CHARS_MAX
-from services.contracts.catalogue.slugs import slugs_of
+from services.contracts.catalogue.slugs import guess_slugs
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.images import Images
 from services.orders.catalogue.import_export.changes import field_changes
@@ -482,5 +482,5 @@ def _former_handles(write: ProductWrite) -> list[kvstore.Operation]:
     """Return writes that register a new product's WooCommerce slugs as former handles, unless already registered."""
     product = write.product
     suffix = product.handle.removeprefix(slugify(product.name))  # both systems call a second "Mug" `mug-2`
-    keys = map(former_handle_key, sorted({slug + suffix for slug in slugs_of(product.name)} - {product.handle}))
+    keys = map(former_handle_key, sorted({slug + suffix for slug in guess_slugs(product.name)} - {product.handle}))
     return [kvstore.Txn((kvstore.absent(key),), (kvstore.Put(key, b"%d" % product.id),), ()) for key in keys]

@@ -17,7 +17,7 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from services.contracts.catalogue.products import SKU_CHARS_MAX, sku_start
+from services.contracts.catalogue.products import SKU_CHARS_MAX, truncate_sku
 from services.orders.catalogue.import_export import sheet, shopify, woocommerce
 from services.orders.catalogue.import_export.entries import (
     Entry,
@@ -306,7 +306,7 @@ def generate_sku(entry: Entry, variant: VariantEntry) -> str:
     name = entry.handle or entry.fields.get("name", "")
     words = variant.sku or entry.sku_prefix + "-".join(re.findall(r"\w+", " ".join([name, *variant.options]).lower()))
     suffix = _short_hash([name, entry.foreign_id, variant.options])
-    return f"{sku_start(words, SKU_CHARS_MAX // 2)}-{suffix}".lstrip("-")
+    return f"{truncate_sku(words, SKU_CHARS_MAX // 2)}-{suffix}".lstrip("-")
 
 
 def _short_hash(value: object) -> str:

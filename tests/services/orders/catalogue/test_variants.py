@@ -12,7 +12,7 @@ import pytest
 import kvstore
 from services.admin.audit.run import audit
 from services.contracts.catalogue.descriptions import clean_html, plain_text
-from services.contracts.catalogue.products import IMAGES_MAX, SKU_BYTES_MAX, VARIANTS_MAX, escaped
+from services.contracts.catalogue.products import IMAGES_MAX, SKU_BYTES_MAX, VARIANTS_MAX, quote_segment
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.categories import DEPTH_MAX, Categories
 from services.orders.catalogue.inputs import PictureInput, ProductInput, VariantInput, slugify
@@ -49,10 +49,12 @@ async def test_skus_with_signs_and_other_capitals_are_sold_apart(store: kvstore.
         product = await paid.did(staff, PRODUCTS, hoodie(*skus))
         cart = await paid.did(buyer, "/v1/carts")
         for units, sku in enumerate(skus, 1):
-            await paid.did(staff, f"/v1/products/{escaped(sku)}/stock", {"delta": 10, "reason": "delivery"})
-            path = f"/v1/carts/{cart['id']}/lines/{escaped(sku)}"
+            await paid.did(staff, f"/v1/products/{quote_segment(sku)}/stock", {"delta": 10, "reason": "delivery"})
+            path = f"/v1/carts/{cart['id']}/lines/{quote_segment(sku)}"
             assert (await client.put(path, json={"quantity": units}, headers=buyer.headers)).status == 200
-        await problem(await client.get(f"/v1/products/{escaped(ODD.capitalize())}"), 404, "not_found")  # which one?
+        await problem(
+            await client.get(f"/v1/products/{quote_segment(ODD.capitalize())}"), 404, "not_found"
+        )  # which one?
         order = await paid.did(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": ADDRESS})
         assert {(one["sku"], one["name"], one["unit_price"]) for one in order["lines"]} == {
             (sku, f"Men's Hoodie ({at})", 1000 + at) for at, sku in enumerate(skus)
@@ -65,7 +67,7 @@ async def test_skus_with_signs_and_other_capitals_are_sold_apart(store: kvstore.
         )
         shown = await (await client.get("/v1/catalogue/handles/mens-hoodie")).json()
         assert (shown["id"], [one["available"] for one in shown["variants"]]) == (product["id"], [9, 10, 7])
-        levels = await (await client.get("/v1/stock", params={"skus": ",".join(map(escaped, skus))})).json()
+        levels = await (await client.get("/v1/stock", params={"skus": ",".join(map(quote_segment, skus))})).json()
         assert [one["sku"] for one in levels] == list(skus)
         await paid.becomes(order, payment_status="partially_refunded")
         assert (await audit(store, paid.books)).violations == []

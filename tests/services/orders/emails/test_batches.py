@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 import kvstore
 from kvstore import unstable
-from services.contracts.shop import Alarm, KnownShop
+from services.contracts.shop import Alarm, ShopCache
 from services.orders.emails import following
 from services.orders.emails.following import BATCH_SIZE, NotificationFollower
 from services.orders.emails.sending import DUPLICATES_MAX, OrderEmails, email_job
@@ -66,7 +66,7 @@ def version_of(message: EmailMessage) -> int:
 @asynccontextmanager
 async def sending(store: kvstore.Client, mailer: Outbox) -> AsyncIterator[None]:
     """Run the emails' worker of one process. At the end its jobs are cut off, as by a kill."""
-    worker = OrderEmails(store, mailer, Templates(), KnownShop(partial(read_shop, store))).worker
+    worker = OrderEmails(store, mailer, Templates(), ShopCache(partial(read_shop, store))).worker
     worker._stop_s = 0
     working = asyncio.create_task(worker.run())
     try:

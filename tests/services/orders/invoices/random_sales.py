@@ -9,7 +9,7 @@ from msgspec.structs import asdict
 from services.contracts.addresses import PostalAddress
 from services.contracts.invoices import DocumentBody, DocumentKind, Invoicing, Seller
 from services.contracts.orders import GrantOrigin, RefundLine
-from services.contracts.prices import PriceMode, first_units, price_without, units_of
+from services.contracts.prices import PriceMode, price_of_units, prorate_units, remaining_total
 from services.contracts.states import GrantState, OrderState
 from services.orders.invoices.contents import build_document
 from services.orders.prices.calculation import Discount, Item, calculate
@@ -52,7 +52,7 @@ def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
     documents: list[DocumentBody] = []
 
     def issue(kind: DocumentKind, amount: int, refund: Grant | None = None, cancelled: tuple[int, ...] = ()) -> None:
-        uncharged = tuple(map(first_units, order.lines, cancelled))
+        uncharged = tuple(map(price_of_units, order.lines, cancelled))
         cause = Cause(
             kind,
             order.id,
@@ -70,7 +70,7 @@ def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
     way, line = chance.random(), order.lines[-1]
     if way < 0.2 and len(order.lines) > 1:
         gone = (1, *[0] * (len(order.lines) - 1))
-        issue(DocumentKind.INVOICE, price_without(order.total, zip(order.lines, gone, strict=True)), cancelled=gone)
+        issue(DocumentKind.INVOICE, remaining_total(order.total, zip(order.lines, gone, strict=True)), cancelled=gone)
     else:
         if way < 0.4:
             first, both = sorted(chance.sample(range(1, order.total), 2))
@@ -79,7 +79,7 @@ def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
             issue(DocumentKind.CANCELLATION, both)
         issue(DocumentKind.INVOICE, order.total)
     if chance.random() < 0.7:
-        unit = units_of(line, 0, 1)
+        unit = prorate_units(line, 0, 1)
         named = (RefundLine(line.sku, 1, unit.gross),)
         refund = Grant(
             1, 1, GrantState.SETTLED, GrantOrigin.STAFF, unit.gross, order.currency, "", 0, 0, named, (), (unit,)

@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from services.contracts.orders import CaptureMode, LineItem, RefundLine
-from services.contracts.prices import PriceMode, Taxed, by_rate, whole_line
+from services.contracts.prices import PriceMode, Taxed, by_rate, line_amount
 from services.orders.prices.calculation import Discount, Item, calculate
 from services.orders.records.orders import OrderLine
 from services.orders.rules import cancellation_rules, fulfilment_rules, refund_rules
@@ -140,7 +140,7 @@ def test_a_reduction_counts_only_for_its_line_and_shipping_goes_back_last() -> N
         send_back(rules, "cup", 7600)
         scratch, bulb, lamp = rules.full_order().grants.values()
         assert scratch.by_rate == (Taxed(19000, 2521, 479, 3000),)
-        assert (bulb.lines, bulb.by_rate) == ((RefundLine("pot", 1, 2000),), (whole_line(rules.order.lines[1]),))
+        assert (bulb.lines, bulb.by_rate) == ((RefundLine("pot", 1, 2000),), (line_amount(rules.order.lines[1]),))
         assert (lamp.lines, lamp.shipping) == ((RefundLine("cup", 1, 7000),), rules.order.quote.shipping)
 
 
@@ -231,7 +231,7 @@ def test_a_refund_at_the_provider_gives_back_no_tax_of_goods_that_were_never_cha
         rules.work_off()
         rules.money_moves_without_us(10000, "refund")
         rules.work_off()
-        assert given_back(rules) == (whole_line(rules.order.lines[0]),)
+        assert given_back(rules) == (line_amount(rules.order.lines[0]),)
 
 
 @pytest.mark.parametrize(

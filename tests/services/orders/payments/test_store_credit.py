@@ -17,7 +17,7 @@ from kvstore import Again
 from services.admin.audit.run import audit
 from services.admin.reconcile_credit import reconcile_credit
 from services.contracts.credit import (
-    GRANTED_PER_DAY,
+    DAILY_GRANT_LIMIT,
     REQUESTS_PATH,
     CreditOperation,
     CreditRequest,
@@ -190,7 +190,7 @@ async def test_a_refund_to_credit_pays_the_next_order_although_each_response_is_
 
 
 async def test_the_grants_of_a_day_have_a_limit_and_a_refund_above_it_keeps_its_money(paid: PaidShop) -> None:
-    await paid.open_credit(paid.session).grant(paid.buyer.id, grant(GRANTED_PER_DAY - 999))
+    await paid.open_credit(paid.session).grant(paid.buyer.id, grant(DAILY_GRANT_LIMIT - 999))
     await paid.shop.stock(paid.staff, "cup", 10, price=1000)
     order = await bought(paid, 1)
     await refund(paid, order, 1000, to_credit=True)

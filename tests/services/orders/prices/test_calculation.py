@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from services.contracts.prices import PERCENT, PriceMode, Taxed, by_rate, price_without, rate_text, units_of
+from services.contracts.prices import PERCENT, PriceMode, Taxed, by_rate, prorate_units, rate_text, remaining_total
 from services.orders.prices.calculation import Discount, Item, Priced, calculate
 from services.orders.records.orders import OrderLine
 from tests.services.orders.prices import reference
@@ -75,7 +75,7 @@ def test_a_known_case(case: Json) -> None:
     priced, lines = calculated(case["input"])
     assert as_json(priced) == reference.quote(case["input"]) == case["expected"]
     for refund in case.get("refunds", ()):
-        part = units_of(lines[refund["line"]], 0, refund["pieces"])
+        part = prorate_units(lines[refund["line"]], 0, refund["pieces"])
         assert {"gross": part.gross, "tax": part.tax} == refund["expected"]
 
 
@@ -88,12 +88,12 @@ def test_random_quotes_follow_the_rules_and_all_parts_give_back_what_was_paid() 
 
         gone, parts = [0] * len(lines), list(priced.quote.shipping)
         while left := [place for place, line in enumerate(lines) if gone[place] < line.quantity]:
-            kept = price_without(priced.total, zip(lines, gone, strict=True))
+            kept = remaining_total(priced.total, zip(lines, gone, strict=True))
             assert kept == priced.total - sum(part.gross for part in parts[len(priced.quote.shipping) :]), seed
             place = random.choice(left)
             line, before = lines[place], gone[place]
             gone[place] = random.randint(before + 1, line.quantity)
-            part = units_of(line, before, gone[place] - before)
+            part = prorate_units(line, before, gone[place] - before)
             was, now = (
                 reference.first_units(expected["lines"][place], k, line.quantity) for k in (before, gone[place])
             )
@@ -101,4 +101,4 @@ def test_random_quotes_follow_the_rules_and_all_parts_give_back_what_was_paid() 
             assert min(part.net, part.tax) >= 0, seed
             parts.append(part)
         assert by_rate(parts) == priced.quote.by_rate, seed
-        assert price_without(priced.total, zip(lines, gone, strict=True)) == 0, seed
+        assert remaining_total(priced.total, zip(lines, gone, strict=True)) == 0, seed

@@ -79,7 +79,7 @@ async def test_the_logo_replaces_the_name_and_the_colour_reaches_pages_and_email
     assert "--brand: #ffee00; --on-brand: #000000" in admin.html
     assert (admin.headers or {})["Content-Encoding"] == "gzip"
 
-    values = ShopBody("Lamps", "abc", "#ffee00").in_emails("https://lamps.example")
+    values = ShopBody("Lamps", "abc", "#ffee00").email_context("https://lamps.example")
     html = Templates().write("1", "test", "ada@example.com", "en", values).html
     assert ("solid #ffee00" in html, 'alt="Lamps"' in html, ">Lamps</p>" in html) == (True, True, False)
 
